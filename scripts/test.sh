@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 
 # Incremental compilation only slows down a full build.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
-# Two tests per CPU, because `TestSlot` in tests/src/isolation.rs allows two clusters per CPU.
+# Two tests per CPU, because `TestResourceReservation` in tests/src/isolation.rs allows two clusters per CPU.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * $(nproc)))}
 
 cargo build --locked --workspace --bins --examples --test '*'

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use bulkhead_harness::{TestClusterConfig, TestNetworkKind};
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use clap::{Parser, Subcommand};
 
 use crate::live::{DIRECTORY, clean_up};
@@ -47,7 +47,7 @@ enum ChaosCommand {
     Flood(flood::FloodArgs),
     /// Inject faults into a new local cluster with one network namespace per node. With --target, use an
     /// existing cluster created with --allow-fault-injection. Requires root, `ip` and `nft`.
-    Live(live::LiveRunArgs),
+    Live(live::ChaosRunArgs),
     /// Inject faults into a new or running docker-compose cluster. Requires root, docker, docker-compose and
     /// `nft`.
     Compose(live::ComposeArgs),
@@ -102,7 +102,7 @@ pub fn main() -> ExitCode {
 
 /// The locations of a cluster's binaries and data.
 #[derive(Debug, clap::Args)]
-struct ClusterDirectories {
+struct ClusterDirectoryArgs {
     /// Directory of the cluster's binaries (default: the directory of this binary).
     #[arg(long, value_name = "DIR")]
     bin: Option<PathBuf>,
@@ -111,7 +111,7 @@ struct ClusterDirectories {
     directory: Option<PathBuf>,
 }
 
-impl ClusterDirectories {
+impl ClusterDirectoryArgs {
     fn bin_dir(&self) -> anyhow::Result<PathBuf> {
         if let Some(directory) = &self.bin {
             return Ok(directory.clone());
@@ -136,7 +136,7 @@ impl ClusterDirectories {
             prefix,
             network,
             disk: None,
-            timeouts: Timeouts::SHORTEST,
+            timeouts: HeartbeatTimeouts::SHORTEST,
         })
     }
 }

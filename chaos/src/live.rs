@@ -2,7 +2,7 @@
 //! context.
 //!
 //! All three share the same faults, clients, invariants and report. Faults are generated from a seed
-//! (`RandomFaultPlan`) or listed in a [`Scenario`]; their exact timing depends on the machine. Start reading at
+//! (`RandomFaultPlan`) or listed in a [`ChaosScenario`]; their exact timing depends on the machine. Start reading at
 //! `campaign`.
 
 mod campaign;
@@ -32,8 +32,8 @@ pub(crate) use cluster::ClusterKind;
 pub(crate) use fault::validate_targets;
 pub(crate) use journal::{DIRECTORY, clean_up};
 pub(crate) use plan::RandomFaultPlan;
+pub use scenario::ChaosScenario;
 pub(crate) use scenario::ClusterSize;
-pub use scenario::Scenario;
 
 fn micros(time: std::time::Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)

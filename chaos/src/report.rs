@@ -209,7 +209,7 @@ impl SeedRangeSummary {
 /// The details of the one simulation that a report shows. This is the minimized failing run if there was a
 /// failure, and the last run otherwise.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct RunDetails {
+pub(crate) struct SimulationRunDetails {
     plan: SimulationPlan,
     digest: String,
     elapsed_us: u64,
@@ -224,7 +224,7 @@ pub(crate) struct RunDetails {
 /// The number of trailing trace lines that a report quotes.
 const QUOTED_LINES: usize = 60;
 
-impl RunDetails {
+impl SimulationRunDetails {
     /// Collects the details of a run. `replay` is the command that reproduces it.
     pub(crate) fn new(plan: SimulationPlan, report: SimRunResult, replay: String) -> Self {
         let from = report.lines.len().saturating_sub(QUOTED_LINES);
@@ -251,7 +251,7 @@ pub(crate) struct SimulationReport {
     rules: Vec<RuleResult>,
     counts: RunEventCounts,
     coverage: Vec<EventCoverage>,
-    run_details: RunDetails,
+    run_details: SimulationRunDetails,
 }
 
 impl SimulationReport {
@@ -261,7 +261,7 @@ impl SimulationReport {
         counts: RunEventCounts,
         coverage: Vec<EventCoverage>,
         broken: &[(u64, InvariantViolation)],
-        run_details: RunDetails,
+        run_details: SimulationRunDetails,
     ) -> io::Result<Self> {
         let (level, levels) = match run_details.plan.level {
             SimulationLevel::Core => ("core simulation", CORE),
@@ -344,7 +344,7 @@ mod tests {
         let report = plan.clone().run();
         let seeds = SeedRangeSummary::new((3, 1), broken, report.elapsed_us, Duration::from_millis(100));
         let counts = report.counts.clone();
-        let run_details = RunDetails::new(plan, report, "bulkhead-chaos sim --replay 3".into());
+        let run_details = SimulationRunDetails::new(plan, report, "bulkhead-chaos sim --replay 3".into());
         SimulationReport::new(seeds, counts, coverage, broken, run_details).expect("read the test executable")
     }
 

@@ -29,10 +29,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_raft::RaftTiming;
-use bulkhead_raft::log_store::{FlushMode, Options};
-use bulkhead_raft::runtime::{PauseGate, seeded};
+use bulkhead_raft::log_store::{FlushMode, RaftStoreOptions};
+use bulkhead_raft::runtime::{TaskPauseSwitch, seeded};
 use serde::Serialize;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
@@ -192,26 +192,26 @@ impl SimulationPlan {
 
     /// Returns the log store options for a process. A flush takes between 50 µs and `flush_micros`, and
     /// blocks while `stall` is closed.
-    pub(crate) fn log_options(&self, seed: u64, stall: PauseGate) -> Options {
+    pub(crate) fn log_options(&self, seed: u64, stall: TaskPauseSwitch) -> RaftStoreOptions {
         let rng = SimRng::new(seed, 4);
         let slowest = self.flush_micros;
-        Options {
+        RaftStoreOptions {
             segment_bytes: self.segment_bytes,
             flushing: FlushMode::Delayed(Arc::new(move || {
                 let delay = sleep(rng.micros(50, slowest));
                 let stall = stall.clone();
                 Box::pin(stall.hold(delay))
             })),
-            ..Options::default()
+            ..RaftStoreOptions::default()
         }
     }
 
     /// Returns the election timeout, and the snapshot and log retention settings.
     pub(crate) fn timing(&self) -> RaftTiming {
         let timeouts = if self.tolerated {
-            Timeouts::DEFAULT
+            HeartbeatTimeouts::DEFAULT
         } else {
-            Timeouts::SHORTEST
+            HeartbeatTimeouts::SHORTEST
         };
         RaftTiming {
             election_timeout: timeouts.election,

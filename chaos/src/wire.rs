@@ -30,7 +30,7 @@ use self::operator::{SimOperatorContext, SimulationPhase};
 use self::outage::WorkerOutage;
 use crate::counts::RunEventCounter;
 use crate::rules::InvariantRule;
-use crate::sim::record::{EventKind, SimRecorder, SimRunResult};
+use crate::sim::record::{SimEventKind, SimRecorder, SimRunResult};
 use crate::sim::rng::SimRng;
 use crate::sim::world::{self, STEPPED, SimClock};
 use crate::sim::{REPLICA_CONVERGENCE_TIMEOUT, START_MS, SimulationPlan};
@@ -225,7 +225,7 @@ impl DaemonSimulation<'_> {
         if machine.is_manager() {
             self.context
                 .record
-                .event(EventKind::Exited { member: machine.id });
+                .event(SimEventKind::Exited { member: machine.id });
         }
     }
 

@@ -13,7 +13,7 @@ use crate::client::context::{CliContextStore, DEFAULT, name as context_name};
 use crate::client::daemon::DaemonKind;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{
-    self, FilterArgs, ObjectListing, OutputFormat, OutputStyleArgs, ProgressDisplay, ProgressKind,
+    self, FilterArgs, OutputFormat, OutputStyleArgs, OutputTable, ProgressDisplay, ProgressKind,
 };
 
 /// Flags that every command accepts, at any position.
@@ -176,7 +176,7 @@ impl<'a> CliInvocation<'a> {
     }
 
     /// Prints a list.
-    pub(crate) fn list(&mut self, listing: ObjectListing, filters: &FilterArgs) -> Result<(), CliError> {
+    pub(crate) fn list(&mut self, listing: OutputTable, filters: &FilterArgs) -> Result<(), CliError> {
         let text = output::listing(listing, filters, self.global.style())?;
         self.is_watching = filters.watch;
         if self.is_watching && self.environment.stdout_terminal {

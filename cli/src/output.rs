@@ -77,7 +77,7 @@ fn filter(text: &str) -> Result<(String, String), String> {
 
 /// One object of a list.
 #[derive(Debug, Clone)]
-pub(crate) struct ListingRow {
+pub(crate) struct OutputTableRow {
     /// The ID that `-q` prints.
     pub(crate) id: String,
     /// The table cells.
@@ -88,18 +88,18 @@ pub(crate) struct ListingRow {
 
 /// A list to print.
 #[derive(Debug)]
-pub(crate) struct ObjectListing {
+pub(crate) struct OutputTable {
     /// The table's columns.
     pub(crate) headers: &'static [&'static str],
     /// The fields that a filter may use, in addition to `label`.
     pub(crate) keys: &'static [&'static str],
     /// The rows.
-    pub(crate) rows: Vec<ListingRow>,
+    pub(crate) rows: Vec<OutputTableRow>,
 }
 
 /// Filters, sorts and formats a list.
 pub(crate) fn listing(
-    listing: ObjectListing,
+    listing: OutputTable,
     filters: &FilterArgs,
     style: OutputStyleArgs,
 ) -> Result<String, CliError> {
@@ -110,11 +110,11 @@ pub(crate) fn listing(
             return Err(CliError::new(Code::BadField, "--filter", reason, help));
         }
     }
-    let fits = |row: &ListingRow| {
+    let fits = |row: &OutputTableRow| {
         let mut wanted = filters.filters.iter();
         wanted.all(|(key, value)| matches_filter(&row.json, key, value))
     };
-    let mut rows: Vec<ListingRow> = listing.rows.into_iter().filter(fits).collect();
+    let mut rows: Vec<OutputTableRow> = listing.rows.into_iter().filter(fits).collect();
     rows.sort_by_cached_key(|row| natural_sort_key(row.json["name"].as_str().unwrap_or_default()));
     if style.quiet {
         return Ok(rows.iter().map(|row| format!("{}\n", row.id)).collect());
@@ -270,13 +270,13 @@ mod tests {
         OutputStyleArgs::default()
     }
 
-    fn nodes() -> ObjectListing {
-        let row = |id: &str, name: &str, zone: &str| ListingRow {
+    fn nodes() -> OutputTable {
+        let row = |id: &str, name: &str, zone: &str| OutputTableRow {
             id: id.into(),
             cells: vec![id[..2].into(), name.into(), "ready".into()],
             json: json!({ "id": id, "name": name, "state": "ready", "labels": { "zone": zone } }),
         };
-        ObjectListing {
+        OutputTable {
             headers: &["ID", "NAME", "STATE"],
             keys: &["id", "name", "state"],
             rows: vec![row("aaaa", "server-1", "a"), row("abbb", "w2", "b")],

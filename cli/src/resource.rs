@@ -2,7 +2,7 @@
 
 use std::marker::PhantomData;
 
-use bulkhead_proto::object::{KindInfo, OPERATOR, StateObject};
+use bulkhead_proto::object::{OPERATOR, ObjectKindInfo, StateObject};
 use bulkhead_proto::wire::{Label, ListItem, ListRequest, RemoveRequest, object::Object as Any};
 use clap::Args;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, removal};
 use crate::error::{CliError, Code};
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 
 /// An object kind that the CLI can print. `list_item` holds the details that managers add to an object in a list.
 pub(crate) trait PrintableObject: StateObject {
@@ -90,7 +90,7 @@ pub(crate) fn list<T: PrintableObject>(
     let is_table = app.prints_table(filters);
     let row = |item: &ListItem| {
         let object = item.of::<T>()?;
-        Some(ListingRow {
+        Some(OutputTableRow {
             id: text::id(object.id()),
             cells: object.cells(item, app),
             json: if is_table {
@@ -100,7 +100,7 @@ pub(crate) fn list<T: PrintableObject>(
             },
         })
     };
-    let listing = ObjectListing {
+    let listing = OutputTable {
         headers: T::HEADERS,
         keys: T::KEYS,
         rows: all.iter().filter_map(row).collect(),
@@ -122,7 +122,7 @@ pub(crate) async fn inspect<T: PrintableObject>(
 /// Like [`inspect`], with a custom function for an object's JSON, which may send further requests.
 pub(crate) async fn inspect_as(
     app: &mut CliInvocation<'_>,
-    what: KindInfo,
+    what: ObjectKindInfo,
     selectors: &[String],
     json: impl AsyncFn(&mut ApiConnection, &str, &ListItem) -> Result<Option<Value>, CliError>,
 ) -> Result<(), CliError> {
@@ -138,7 +138,7 @@ pub(crate) async fn inspect_as(
 /// Removes the selected objects, and prints the ID or name of each.
 pub(crate) async fn rm(
     app: &mut CliInvocation<'_>,
-    what: KindInfo,
+    what: ObjectKindInfo,
     selectors: &[String],
     force: bool,
     print_as: RemovalOutput,

@@ -3,19 +3,22 @@
 use serde::Serialize;
 
 use crate::query::url_decode;
-use crate::response::{Config, ImageSummary, Labels, Network, Node, Secret, Service, Task, Volume};
+use crate::response::{
+    DockerNetwork, DockerVolume, ImageSummary, Labels, SwarmConfig, SwarmNode, SwarmSecret, SwarmService,
+    SwarmTask,
+};
 
 /// A cluster object in Docker's format.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(untagged)]
 pub enum DockerObject {
-    Service(Box<Service>),
-    Task(Box<Task>),
-    Node(Box<Node>),
-    Network(Network),
-    Secret(Secret),
-    Config(Config),
-    Volume(Volume),
+    Service(Box<SwarmService>),
+    Task(Box<SwarmTask>),
+    Node(Box<SwarmNode>),
+    Network(DockerNetwork),
+    Secret(SwarmSecret),
+    Config(SwarmConfig),
+    Volume(DockerVolume),
     Image(ImageSummary),
 }
 
@@ -61,31 +64,31 @@ impl DockerObject {
     }
 
     /// Returns the service, or `None` for another kind of object.
-    pub(crate) fn as_service(&self) -> Option<&Service> {
+    pub(crate) fn as_service(&self) -> Option<&SwarmService> {
         let Self::Service(service) = self else { return None };
         Some(service)
     }
 
     /// Returns the task, or `None` for another kind of object.
-    pub fn as_task(&self) -> Option<&Task> {
+    pub fn as_task(&self) -> Option<&SwarmTask> {
         let Self::Task(task) = self else { return None };
         Some(task)
     }
 
     /// Returns the node, or `None` for another kind of object.
-    pub(crate) fn as_node(&self) -> Option<&Node> {
+    pub(crate) fn as_node(&self) -> Option<&SwarmNode> {
         let Self::Node(node) = self else { return None };
         Some(node)
     }
 
     /// Returns the network, or `None` for another kind of object.
-    pub(crate) fn as_network(&self) -> Option<&Network> {
+    pub(crate) fn as_network(&self) -> Option<&DockerNetwork> {
         let Self::Network(network) = self else { return None };
         Some(network)
     }
 
     /// Returns the volume, or `None` for another kind of object.
-    pub(crate) fn as_volume(&self) -> Option<&Volume> {
+    pub(crate) fn as_volume(&self) -> Option<&DockerVolume> {
         let Self::Volume(volume) = self else { return None };
         Some(volume)
     }

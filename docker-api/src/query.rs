@@ -139,10 +139,10 @@ pub fn url_decode(text: &str) -> String {
 mod tests {
     use super::*;
     use crate::object::find_by_selector;
-    use crate::response::{ReplicatedService, Service};
+    use crate::response::{ReplicatedService, SwarmService};
 
     fn replicated_service(id: &str, name: &str) -> DockerObject {
-        let mut service = Service::default();
+        let mut service = SwarmService::default();
         service.meta.id = id.into();
         service.spec.name = name.into();
         service.spec.labels.insert("a".into(), "b".into());

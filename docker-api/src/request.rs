@@ -20,14 +20,14 @@ pub use lenient::{JsonObject, parse};
 /// The name and labels of an object to create or update.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct Annotations {
+pub struct NameAndLabels {
     #[serde(deserialize_with = "lenient::or_default")]
     name: String,
     #[serde(deserialize_with = "lenient::or_default")]
     labels: JsonObject,
 }
 
-impl Annotations {
+impl NameAndLabels {
     /// Returns the name, or an error if it is absent or empty.
     pub fn name(&self) -> Result<&str, ApiError> {
         if self.name.is_empty() {
@@ -79,7 +79,7 @@ impl fmt::Debug for Base64Data {
 #[serde(default, rename_all = "PascalCase")]
 pub struct SecretSpec {
     #[serde(flatten)]
-    pub annotations: Annotations,
+    pub annotations: NameAndLabels,
     pub data: Base64Data,
 }
 
@@ -88,16 +88,16 @@ pub struct SecretSpec {
 #[serde(default, rename_all = "PascalCase")]
 pub struct ConfigSpec {
     #[serde(flatten)]
-    pub annotations: Annotations,
+    pub annotations: NameAndLabels,
     pub data: Base64Data,
     #[serde(deserialize_with = "lenient::object")]
-    pub templating: Driver,
+    pub templating: DriverSpec,
 }
 
 /// The template engine of a config.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct Driver {
+pub struct DriverSpec {
     #[serde(deserialize_with = "lenient::or_default")]
     pub name: String,
 }
@@ -107,7 +107,7 @@ pub struct Driver {
 #[serde(default, rename_all = "PascalCase")]
 pub struct NetworkCreateRequest {
     #[serde(flatten)]
-    pub annotations: Annotations,
+    pub annotations: NameAndLabels,
 }
 
 /// The body of `POST /volumes/create`.
@@ -115,7 +115,7 @@ pub struct NetworkCreateRequest {
 #[serde(default, rename_all = "PascalCase")]
 pub struct VolumeCreateOptions {
     #[serde(flatten)]
-    pub annotations: Annotations,
+    pub annotations: NameAndLabels,
     #[serde(deserialize_with = "lenient::or_default")]
     pub driver_opts: JsonObject,
 }
@@ -125,7 +125,7 @@ pub struct VolumeCreateOptions {
 #[serde(default, rename_all = "PascalCase")]
 pub struct NodeSpec {
     #[serde(flatten)]
-    pub annotations: Annotations,
+    pub annotations: NameAndLabels,
     #[serde(deserialize_with = "lenient::or_default")]
     pub role: Option<String>,
     #[serde(deserialize_with = "lenient::or_default")]

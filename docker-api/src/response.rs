@@ -109,7 +109,7 @@ pub struct ClusterInfo {
 /// A worker or manager.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Node {
+pub struct SwarmNode {
     #[serde(flatten)]
     pub meta: SwarmObjectMetadata,
     pub spec: NodeSpec,
@@ -134,7 +134,7 @@ pub struct NodeSpec {
 pub struct NodeDescription {
     pub hostname: String,
     pub platform: Platform,
-    pub resources: Resources,
+    pub resources: ResourceAmounts,
     pub engine: EngineDescription,
 }
 
@@ -175,7 +175,7 @@ pub struct ManagerStatus {
 /// The capacity of a node, or the limits or reservations of a task.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Resources {
+pub struct ResourceAmounts {
     #[serde(rename = "NanoCPUs")]
     pub nano_cpus: u64,
     pub memory_bytes: u64,
@@ -205,11 +205,11 @@ pub struct DiscreteResourceSpec {
 /// A service with its current spec and status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Service {
+pub struct SwarmService {
     #[serde(flatten)]
     pub meta: SwarmObjectMetadata,
     pub spec: ServiceSpec,
-    pub endpoint: Endpoint,
+    pub endpoint: ServiceEndpoint,
     /// A hash of the task template. Not part of Docker's API.
     pub spec_version: ObjectVersion,
     pub service_status: ServiceStatus,
@@ -280,7 +280,7 @@ pub struct EndpointPortConfig {
 /// The published ports and virtual IPs of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Endpoint {
+pub struct ServiceEndpoint {
     pub spec: EndpointSpec,
     pub ports: Vec<EndpointPortConfig>,
     #[serde(rename = "VirtualIPs")]
@@ -398,7 +398,7 @@ pub struct TmpfsOptions {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SecretReference {
-    pub file: FileTarget,
+    pub file: SecretOrConfigFile,
     #[serde(rename = "SecretID")]
     pub secret_id: String,
     pub secret_name: String,
@@ -408,7 +408,7 @@ pub struct SecretReference {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ConfigReference {
-    pub file: FileTarget,
+    pub file: SecretOrConfigFile,
     #[serde(rename = "ConfigID")]
     pub config_id: String,
     pub config_name: String,
@@ -417,7 +417,7 @@ pub struct ConfigReference {
 /// The path, owner and permissions of a mounted secret or config.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct FileTarget {
+pub struct SecretOrConfigFile {
     pub name: String,
     #[serde(rename = "UID")]
     pub uid: String,
@@ -451,8 +451,8 @@ pub struct HealthConfig {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ResourceRequirements {
-    pub limits: Resources,
-    pub reservations: Resources,
+    pub limits: ResourceAmounts,
+    pub reservations: ResourceAmounts,
 }
 
 /// The policy for restarting tasks that exit.
@@ -499,7 +499,7 @@ pub struct NetworkAttachmentConfig {
 /// A task with its spec and status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Task {
+pub struct SwarmTask {
     #[serde(flatten)]
     pub meta: SwarmObjectMetadata,
     pub labels: Labels,
@@ -562,7 +562,7 @@ pub struct AttachedNetwork {
 /// A network, reported as an encrypted overlay network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Network {
+pub struct DockerNetwork {
     pub name: String,
     pub id: String,
     pub created: Option<Timestamp>,
@@ -571,7 +571,7 @@ pub struct Network {
     #[serde(rename = "EnableIPv6")]
     pub enable_ipv6: bool,
     #[serde(rename = "IPAM")]
-    pub ipam: Ipam,
+    pub ipam: IpamConfig,
     pub internal: bool,
     pub attachable: bool,
     pub ingress: bool,
@@ -583,7 +583,7 @@ pub struct Network {
 /// The IP address management settings of a network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Ipam {
+pub struct IpamConfig {
     pub driver: &'static str,
     pub config: Vec<EmptyJsonObject>,
 }
@@ -591,7 +591,7 @@ pub struct Ipam {
 /// A secret, without its value.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Secret {
+pub struct SwarmSecret {
     #[serde(flatten)]
     pub meta: SwarmObjectMetadata,
     pub spec: SecretSpec,
@@ -608,7 +608,7 @@ pub struct SecretSpec {
 /// A config.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Config {
+pub struct SwarmConfig {
     #[serde(flatten)]
     pub meta: SwarmObjectMetadata,
     pub spec: ConfigSpec,
@@ -627,7 +627,7 @@ pub struct ConfigSpec {
 /// A volume. Docker identifies volumes by name only.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Volume {
+pub struct DockerVolume {
     pub name: String,
     pub driver: &'static str,
     pub scope: &'static str,
@@ -641,7 +641,7 @@ pub struct Volume {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct VolumeListResponse {
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<DockerVolume>,
     pub warnings: Vec<String>,
 }
 

@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::error::ApiError;
 use crate::object::{DockerObject, find_by_selector};
 use crate::query::{QueryParameters, url_decode};
-use crate::response::{ErrorResponse, SystemInfo, Task, VolumeListResponse};
+use crate::response::{ErrorResponse, SwarmTask, SystemInfo, VolumeListResponse};
 use crate::{API_VERSION, view};
 
 /// The body of an HTTP response.
@@ -110,7 +110,7 @@ async fn list_filtered(
 }
 
 /// Returns whether a task was created from the current spec of its service.
-fn is_up_to_date(task: &Task, services: &[DockerObject]) -> bool {
+fn is_up_to_date(task: &SwarmTask, services: &[DockerObject]) -> bool {
     services
         .iter()
         .filter_map(DockerObject::as_service)

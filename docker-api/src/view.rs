@@ -15,12 +15,12 @@ use prost::Message as _;
 
 use crate::object::DockerObject;
 use crate::response::{
-    AttachedNetwork, ClusterInfo, ComponentVersion, Config, ConfigSpec, ContainerStatus,
-    DiscreteResourceSpec, DistributionInspect, EmptyJsonObject, Endpoint, EndpointVirtualIp,
-    EngineDescription, GenericResource, ImageSummary, Ipam, Labels, ManagerStatus, NameOnlyJsonObject,
-    Network, NetworkAttachment, Node, NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor,
-    Platform, Resources, Secret, SecretSpec, Service, ServiceStatus, SwarmInfo, SwarmObjectMetadata,
-    SystemInfo, SystemVersion, Task, TaskStatus, Timestamp, UpdateStatus, Volume,
+    AttachedNetwork, ClusterInfo, ComponentVersion, ConfigSpec, ContainerStatus, DiscreteResourceSpec,
+    DistributionInspect, DockerNetwork, DockerVolume, EmptyJsonObject, EndpointVirtualIp, EngineDescription,
+    GenericResource, ImageSummary, IpamConfig, Labels, ManagerStatus, NameOnlyJsonObject, NetworkAttachment,
+    NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor, Platform, ResourceAmounts,
+    SecretSpec, ServiceEndpoint, ServiceStatus, SwarmConfig, SwarmInfo, SwarmNode, SwarmObjectMetadata,
+    SwarmSecret, SwarmService, SwarmTask, SystemInfo, SystemVersion, TaskStatus, Timestamp, UpdateStatus,
 };
 use crate::{API_VERSION, STACK_LABEL};
 use spec::service_spec;
@@ -38,9 +38,9 @@ pub trait WorkloadAddresses {
 
 /// The [`WorkloadAddresses`] of a client outside the cluster's networks, which can reach no service or task.
 #[derive(Debug, Clone, Copy)]
-pub struct NoWorkloadAddresses;
+pub struct EmptyWorkloadAddresses;
 
-impl WorkloadAddresses for NoWorkloadAddresses {
+impl WorkloadAddresses for EmptyWorkloadAddresses {
     fn service(&self, _: &str) -> Option<Ipv4Addr> {
         None
     }
@@ -126,7 +126,7 @@ pub fn info(status: &ClusterStatus, nodes: &[DockerObject]) -> SystemInfo {
     }
 }
 
-fn node(node: &wire::Node, status: &ClusterStatus) -> Node {
+fn node(node: &wire::Node, status: &ClusterStatus) -> SwarmNode {
     let description = node.description.clone().unwrap_or_default();
     let member = status
         .members
@@ -144,7 +144,7 @@ fn node(node: &wire::Node, status: &ClusterStatus) -> Node {
         .address
         .rsplit_once(':')
         .map_or(&*node.address, |(host, _)| host);
-    Node {
+    SwarmNode {
         meta: meta(node),
         spec: NodeSpec {
             role: if node.machine_role().is_raft_member() {
@@ -165,7 +165,7 @@ fn node(node: &wire::Node, status: &ClusterStatus) -> Node {
                 architecture: description.architecture,
                 os: "linux",
             },
-            resources: Resources {
+            resources: ResourceAmounts {
                 nano_cpus: description.cpu_millis * NANOS_PER_MILLI,
                 memory_bytes: description.memory_bytes,
                 pids: None,
@@ -193,7 +193,7 @@ fn node(node: &wire::Node, status: &ClusterStatus) -> Node {
 }
 
 /// Converts a service, including the virtual IP at which the client can reach it.
-pub fn service(item: &ListItem, addresses: &impl WorkloadAddresses) -> Service {
+pub fn service(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmService {
     let service = item.of::<wire::Service>().cloned().unwrap_or_default();
     let spec = current_spec(&service).cloned().unwrap_or_default();
     let docker_spec = service_spec(&spec);
@@ -204,9 +204,9 @@ pub fn service(item: &ListItem, addresses: &impl WorkloadAddresses) -> Service {
             addr: format!("{}/32", address?),
         })
     });
-    Service {
+    SwarmService {
         meta: meta(&service),
-        endpoint: Endpoint {
+        endpoint: ServiceEndpoint {
             spec: docker_spec.endpoint_spec.clone(),
             ports: docker_spec.endpoint_spec.ports.clone(),
             virtual_ips: virtual_ips.collect(),
@@ -250,7 +250,7 @@ fn spec_version(spec: &wire::ServiceSpec) -> ObjectVersion {
 }
 
 /// Converts a task, including the IP address at which the client can reach it.
-fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> Task {
+fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmTask {
     let task = item.of::<wire::Task>().cloned().unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
     let spec = item.spec.clone().unwrap_or_default();
@@ -278,7 +278,7 @@ fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> Task {
             },
         })
     });
-    Task {
+    SwarmTask {
         meta: meta(&task),
         labels: docker_spec.labels,
         spec: docker_spec.task_template,
@@ -313,15 +313,15 @@ fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> Task {
     }
 }
 
-fn network(network: &wire::Network) -> Network {
-    Network {
+fn network(network: &wire::Network) -> DockerNetwork {
+    DockerNetwork {
         name: network.name.clone(),
         id: id(&network.id),
         created: meta(network).created_at,
         scope: "swarm",
         driver: "overlay",
         enable_ipv6: true,
-        ipam: Ipam {
+        ipam: IpamConfig {
             driver: "default",
             config: Vec::new(),
         },
@@ -334,8 +334,8 @@ fn network(network: &wire::Network) -> Network {
     }
 }
 
-fn secret(secret: &wire::Secret) -> Secret {
-    Secret {
+fn secret(secret: &wire::Secret) -> SwarmSecret {
+    SwarmSecret {
         meta: meta(secret),
         spec: SecretSpec {
             name: secret.name.clone(),
@@ -345,8 +345,8 @@ fn secret(secret: &wire::Secret) -> Secret {
 }
 
 /// Converts a config to Docker's format. The content is empty if the config came from a list response.
-pub fn config(config: &wire::Config) -> Config {
-    Config {
+pub fn config(config: &wire::Config) -> SwarmConfig {
+    SwarmConfig {
         meta: meta(config),
         spec: ConfigSpec {
             name: config.name.clone(),
@@ -357,8 +357,8 @@ pub fn config(config: &wire::Config) -> Config {
 }
 
 /// Converts a volume to Docker's format.
-pub fn volume(volume: &wire::Volume) -> Volume {
-    Volume {
+pub fn volume(volume: &wire::Volume) -> DockerVolume {
+    DockerVolume {
         name: volume.name.clone(),
         driver: "local",
         scope: "global",

@@ -44,7 +44,7 @@ const FRAME_BYTES: usize = 1 + LENGTH_BYTES;
 
 /// An error from starting a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum SealError {
+pub enum BackupEncryptionError {
     /// The header's recovery key is not a usable public key.
     #[error("the recovery key is not a valid public key")]
     Key,
@@ -112,13 +112,17 @@ impl BackupEncryptor {
     /// bytes of the file.
     ///
     /// # Errors
-    /// [`SealError`].
-    pub fn begin(header: &BackupHeader, entropy: &dyn Entropy) -> Result<(Self, Vec<u8>), SealError> {
-        let recipient = PublicKey::from_bytes(&header.recovery_key).map_err(|_| SealError::Key)?;
+    /// [`BackupEncryptionError`].
+    pub fn begin(
+        header: &BackupHeader,
+        entropy: &dyn Entropy,
+    ) -> Result<(Self, Vec<u8>), BackupEncryptionError> {
+        let recipient =
+            PublicKey::from_bytes(&header.recovery_key).map_err(|_| BackupEncryptionError::Key)?;
         let mut seed = Zeroizing::new([0; 32]);
         entropy.fill(seed.as_mut())?;
         let setup = hpke::setup_sender(&OpModeS::Base, &recipient, INFO, &mut StdRng::from_seed(*seed));
-        let (encapsulated, context) = setup.map_err(|_| SealError::Key)?; // a point of small order (RFC 9180 §7.1.4)
+        let (encapsulated, context) = setup.map_err(|_| BackupEncryptionError::Key)?; // a point of small order (RFC 9180 §7.1.4)
         let mut sealer = Self(context);
         let mut bytes = MAGIC.to_vec();
         bytes.extend(encode_length(header.encoded_len()));
@@ -547,7 +551,7 @@ mod tests {
         };
         assert!(matches!(
             BackupEncryptor::begin(&none, &SystemEntropy),
-            Err(SealError::Key)
+            Err(BackupEncryptionError::Key)
         ));
     }
 

@@ -30,7 +30,7 @@ use sha2::{Digest as _, Sha256};
 use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 use crate::keys::unlock_key::UnlockKey;
-use crate::{Bundle, Certificate, Credentials, Identity, Key, Subject};
+use crate::{Certificate, CertificateSubject, Credentials, Identity, PrivateKey, TrustBundle};
 use bulkhead_platform::environment::{EntropyError, SystemEntropy};
 use bulkhead_platform::locked_memory::LockedMemory;
 
@@ -93,14 +93,14 @@ pub struct LockedKeyFile {
     /// The node's name in the cluster.
     pub name: String,
     /// The identity in the node's certificate.
-    pub subject: Subject,
+    pub subject: CertificateSubject,
     /// The generation of the unlock key that decrypts the file.
     pub generation: u32,
 }
 
 /// An error from reading or writing a key file.
 #[derive(Debug, thiserror::Error)]
-pub enum StoreError {
+pub enum KeyFileError {
     /// The key file is encrypted by autolock, and no unlock key was given.
     #[error("the key file {} is locked with unlock key {}; run `bulkhead cluster unlock`", .0.path.display(), .0.generation)]
     Locked(Box<LockedKeyFile>),
@@ -168,23 +168,23 @@ struct KeyFileSecrets {
 
 impl KeyFile {
     /// Returns the node's identity.
-    pub fn subject(&self) -> Subject {
+    pub fn subject(&self) -> CertificateSubject {
         self.credentials.certificate.subject()
     }
 
     /// Reads a key file that is not locked. Does not check whether the certificate has expired.
     ///
     /// # Errors
-    /// Returns `Missing` if there is no file, `Locked` if it needs an unlock key, or another [`StoreError`].
-    pub fn load(path: &Path) -> Result<Self, StoreError> {
+    /// Returns `Missing` if there is no file, `Locked` if it needs an unlock key, or another [`KeyFileError`].
+    pub fn load(path: &Path) -> Result<Self, KeyFileError> {
         Self::open(path, None)
     }
 
     /// Reads a key file, using `unlock` if it is locked.
     ///
     /// # Errors
-    /// [`StoreError`].
-    pub fn open(path: &Path, unlock: Option<&UnlockKey>) -> Result<Self, StoreError> {
+    /// [`KeyFileError`].
+    pub fn open(path: &Path, unlock: Option<&UnlockKey>) -> Result<Self, KeyFileError> {
         Self::parse(&read(path)?, path, unlock)
     }
 
@@ -192,8 +192,8 @@ impl KeyFile {
     ///
     /// # Errors
     /// As [`KeyFile::open`].
-    pub fn parse(bytes: &[u8], path: &Path, unlock: Option<&UnlockKey>) -> Result<Self, StoreError> {
-        let corrupt = |what| StoreError::Corrupt {
+    pub fn parse(bytes: &[u8], path: &Path, unlock: Option<&UnlockKey>) -> Result<Self, KeyFileError> {
+        let corrupt = |what| KeyFileError::Corrupt {
             path: path.to_owned(),
             what,
         };
@@ -204,7 +204,7 @@ impl KeyFile {
         let (secrets, lock) = match (generation, unlock) {
             (0, _) => (KeyFileSecrets::decode(secrets), None),
             (_, None) => {
-                return Err(StoreError::Locked(Box::new(LockedKeyFile {
+                return Err(KeyFileError::Locked(Box::new(LockedKeyFile {
                     path: path.to_owned(),
                     name: node.name,
                     subject: certificate?.subject(),
@@ -213,7 +213,7 @@ impl KeyFile {
             }
             (_, Some(unlock)) => {
                 let opened = unlock.open(record, secrets);
-                let opened = opened.map_err(|_| StoreError::WrongUnlockKey {
+                let opened = opened.map_err(|_| KeyFileError::WrongUnlockKey {
                     path: path.to_owned(),
                     generation,
                 })?;
@@ -228,10 +228,10 @@ impl KeyFile {
     /// the plaintext is also overwritten. That erases it only on file systems that write in place.
     ///
     /// # Errors
-    /// [`StoreError`], in which case the old file remains. A failure to overwrite the old contents is only
+    /// [`KeyFileError`], in which case the old file remains. A failure to overwrite the old contents is only
     /// logged.
-    pub fn save(&self, path: &Path) -> Result<(), StoreError> {
-        let io_error = |source| StoreError::Io {
+    pub fn save(&self, path: &Path) -> Result<(), KeyFileError> {
+        let io_error = |source| KeyFileError::Io {
             path: path.to_owned(),
             source,
         };
@@ -336,19 +336,19 @@ fn is_plaintext(file: &File) -> bool {
 }
 
 /// Reads a small file that only its owner may access.
-pub(crate) fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, StoreError> {
-    let io_error = |source| StoreError::Io {
+pub(crate) fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyFileError> {
+    let io_error = |source| KeyFileError::Io {
         path: path.to_owned(),
         source,
     };
     let file = open(path, false).map_err(io_error)?;
-    let file = file.ok_or_else(|| StoreError::Missing(path.to_owned()))?;
+    let file = file.ok_or_else(|| KeyFileError::Missing(path.to_owned()))?;
     let found = file.metadata().map_err(io_error)?;
     if !found.is_file() || found.uid() != rustix::process::geteuid().as_raw() {
-        return Err(StoreError::Owner(path.to_owned()));
+        return Err(KeyFileError::Owner(path.to_owned()));
     }
     if found.mode() & 0o077 != 0 {
-        return Err(StoreError::Exposed {
+        return Err(KeyFileError::Exposed {
             path: path.to_owned(),
             mode: found.mode() & 0o777,
         });
@@ -367,9 +367,9 @@ fn key_file(
     lock: Option<UnlockKey>,
 ) -> Result<KeyFile, &'static str> {
     let previous = (!node.previous_root.is_empty()).then_some(node.previous_root.as_slice());
-    let bundle = Bundle::from_ders(node.roots).and_then(|bundle| bundle.with_previous_root(previous));
+    let bundle = TrustBundle::from_ders(node.roots).and_then(|bundle| bundle.with_previous_root(previous));
     let credentials = Arc::new(Credentials {
-        key: Key::from_pkcs8(&secrets.key).map_err(|_| "its private key is not valid")?,
+        key: PrivateKey::from_pkcs8(&secrets.key).map_err(|_| "its private key is not valid")?,
         certificate,
         chain: node.chain,
         bundle: bundle.map_err(|_| "its root certificates are not valid")?,

@@ -16,12 +16,12 @@ mod testing;
 pub mod tls;
 pub mod x509;
 
-pub use keys::private_key::{Key, KeyError};
+pub use keys::private_key::{KeyError, PrivateKey};
 pub use keys::unlock_key::{UnlockKey, UnlockKeyError};
-pub use peer::{ConnectInfo, Connection, LocalConnection, Peer, listen_local};
+pub use peer::{ConnectInfo, Connection, LocalConnection, PeerIdentity, listen_local};
 pub use tls::credentials::{Credentials, CredentialsError, Identity};
 pub use tls::pinned_keys::PinnedKeys;
 #[cfg(any(test, feature = "authority"))]
-pub use x509::authority::{Authority, IssueError};
-pub use x509::bundle::{Bundle, BundleError};
-pub use x509::certificate::{Certificate, ProfileError, Subject};
+pub use x509::authority::{CertificateAuthority, IssueCertificateError};
+pub use x509::bundle::{TrustBundle, TrustBundleError};
+pub use x509::certificate::{Certificate, CertificateProfileError, CertificateSubject};

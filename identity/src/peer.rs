@@ -17,7 +17,7 @@ use crate::Certificate;
 /// The identity that a client proved when it connected. Whether its key is still authorized is checked
 /// separately, against the cluster state.
 #[derive(Debug, Clone)]
-pub enum Peer {
+pub enum PeerIdentity {
     /// The peer presented no certificate.
     Anonymous,
     /// The peer holds the key of this certificate, which chains to a trusted root CA and matches the cluster's
@@ -34,7 +34,7 @@ pub enum Peer {
 #[derive(Debug, Clone)]
 pub struct ConnectInfo {
     /// The peer's identity.
-    pub peer: Peer,
+    pub peer: PeerIdentity,
     /// The peer's keys, newest first. The first is the key of its certificate. Each further key is an earlier
     /// key of the peer that signed its successor. A node that does not know the newest key yet can recognize
     /// the peer by an earlier key that the node still trusts.
@@ -46,12 +46,12 @@ pub struct ConnectInfo {
 }
 
 /// A stream with its peer's identity, as served by tonic.
-pub type Connection<S> = net::Connection<S, ConnectInfo>;
+pub type Connection<S> = net::AcceptedConnection<S, ConnectInfo>;
 
 /// A connection from an authorized local process.
 pub type LocalConnection = Connection<net::Stream>;
 
-/// Listens on a daemon's Unix socket, and identifies each client as a [`Peer::Local`].
+/// Listens on a daemon's Unix socket, and identifies each client as a [`PeerIdentity::Local`].
 ///
 /// # Errors
 /// As [`unix_socket::listen`].
@@ -62,7 +62,7 @@ pub fn listen_local(
     let incoming = unix_socket::listen(path, own)?.map_ok(|connection| Connection {
         stream: connection.stream,
         info: ConnectInfo {
-            peer: Peer::Local {
+            peer: PeerIdentity::Local {
                 uid: connection.info.uid,
             },
             keys: [].into(),

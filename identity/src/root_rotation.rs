@@ -5,10 +5,10 @@ use crate::Credentials;
 
 /// The root CA certificates that the managers have told this node to trust.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AnnouncedRoots<'a> {
+pub struct AnnouncedRootCertificates<'a> {
     /// The root CAs to trust, in DER, oldest first. Empty if nothing has been announced yet.
     pub roots: &'a [Vec<u8>],
-    /// The previous root CA ([`crate::Bundle::with_previous_root`]), which is announced only to managers.
+    /// The previous root CA ([`crate::TrustBundle::with_previous_root`]), which is announced only to managers.
     pub previous_root: Option<&'a [u8]>,
     /// Key id of the current signing root CA.
     pub issuer: &'a [u8],
@@ -24,7 +24,10 @@ pub enum RotationAction {
 }
 
 /// Returns the next step of a root CA rotation for a node with the `current` credentials, if any.
-pub fn next_action(current: &Credentials, announced: &AnnouncedRoots<'_>) -> Option<RotationAction> {
+pub fn next_action(
+    current: &Credentials,
+    announced: &AnnouncedRootCertificates<'_>,
+) -> Option<RotationAction> {
     let bundle = &current.bundle;
     if announced.roots.is_empty() {
         return None;
@@ -44,17 +47,19 @@ mod tests {
 
     use super::*;
     use crate::testing::{authority, credentials};
-    use crate::{Authority, Bundle};
+    use crate::{CertificateAuthority, TrustBundle};
 
     #[test]
     fn root_ca_rotation_updates_trust_bundle_before_renewing_certificate() {
         let (old, new, other) = (authority(), authority(), authority());
-        let der = |root: &Authority| root.root_der().to_vec();
-        let id = |root: &Authority| Bundle::from_ders(vec![der(root)]).expect("a root").key_ids()[0].clone();
-        let current = |trusted: &[&Authority], issuer: &Authority| {
+        let der = |root: &CertificateAuthority| root.root_der().to_vec();
+        let id = |root: &CertificateAuthority| {
+            TrustBundle::from_ders(vec![der(root)]).expect("a root").key_ids()[0].clone()
+        };
+        let current = |trusted: &[&CertificateAuthority], issuer: &CertificateAuthority| {
             let roots = trusted.iter().map(|root| der(root)).collect();
             Credentials {
-                bundle: Bundle::from_ders(roots).expect("roots"),
+                bundle: TrustBundle::from_ders(roots).expect("roots"),
                 ..credentials(issuer, Role::Worker, 1)
             }
         };
@@ -73,7 +78,7 @@ mod tests {
             (&[&old], &old, &both[..1], &other, None),
         ] {
             let issuer = id(issuer);
-            let announced = AnnouncedRoots {
+            let announced = AnnouncedRootCertificates {
                 roots,
                 previous_root: None,
                 issuer: &issuer,
@@ -82,7 +87,7 @@ mod tests {
         }
         let manager = current(&[&new], &new);
         let (issuer, previous_root) = (id(&new), der(&old));
-        let announced = AnnouncedRoots {
+        let announced = AnnouncedRootCertificates {
             roots: &both[1..],
             previous_root: Some(&previous_root),
             issuer: &issuer,

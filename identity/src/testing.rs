@@ -3,7 +3,7 @@
 use bulkhead_proto::{ClusterId, NodeId, Role};
 
 use crate::x509::csr;
-use crate::{Authority, Bundle, Certificate, Credentials, Key, Subject};
+use crate::{Certificate, CertificateAuthority, CertificateSubject, Credentials, PrivateKey, TrustBundle};
 use bulkhead_platform::environment::{Clock as _, SystemClock};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -13,27 +13,33 @@ pub(crate) fn now_ms() -> i64 {
     i64::try_from(SystemClock::start().wall_millis()).expect("a date")
 }
 
-pub(crate) fn authority() -> Authority {
-    Authority::generate(CLUSTER, now_ms() - HOUR_MS).expect("a root")
+pub(crate) fn authority() -> CertificateAuthority {
+    CertificateAuthority::generate(CLUSTER, now_ms() - HOUR_MS).expect("a root")
 }
 
-pub(crate) fn subject(role: Role, node: u8) -> Subject {
-    Subject {
+pub(crate) fn subject(role: Role, node: u8) -> CertificateSubject {
+    CertificateSubject {
         cluster: CLUSTER,
         node: NodeId::from_bytes([node; 16]),
         role,
     }
 }
 
-pub(crate) fn issue(authority: &Authority, key: &Key, subject: Subject, from_ms: i64, to_ms: i64) -> Vec<u8> {
+pub(crate) fn issue(
+    authority: &CertificateAuthority,
+    key: &PrivateKey,
+    subject: CertificateSubject,
+    from_ms: i64,
+    to_ms: i64,
+) -> Vec<u8> {
     let public = csr::public_key(&key.csr().expect("a request")).expect("our own request");
     authority
         .issue(&subject, &public, now_ms() + from_ms, now_ms() + to_ms)
         .expect("a certificate")
 }
 
-pub(crate) fn credentials(authority: &Authority, role: Role, node: u8) -> Credentials {
-    let key = Key::generate().expect("a key");
+pub(crate) fn credentials(authority: &CertificateAuthority, role: Role, node: u8) -> Credentials {
+    let key = PrivateKey::generate().expect("a key");
     let der = issue(authority, &key, subject(role, node), -60_000, HOUR_MS);
     Credentials {
         key,
@@ -43,8 +49,8 @@ pub(crate) fn credentials(authority: &Authority, role: Role, node: u8) -> Creden
     }
 }
 
-pub(crate) fn bundle(authority: &Authority) -> Bundle {
-    Bundle::from_ders(vec![authority.root_der().to_vec()]).expect("our own root")
+pub(crate) fn bundle(authority: &CertificateAuthority) -> TrustBundle {
+    TrustBundle::from_ders(vec![authority.root_der().to_vec()]).expect("our own root")
 }
 
 /// A well-formed CSR for an RSA key: `openssl genrsa 2048`, then `openssl req -new -subj / -sha256`. The key

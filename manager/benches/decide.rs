@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use bulkhead_manager::controllers::leader::{WorkQueue, pack};
 use bulkhead_manager::controllers::orchestrator::revision;
-use bulkhead_manager::plan::{Plan, Step};
+use bulkhead_manager::plan::{AtomicChangeSet, ControllerPlan};
 use bulkhead_proto::{ServiceId, wire};
 use bulkhead_raft::state::{FEATURE_VERSION, State};
 use prost::Message as _;
@@ -65,7 +65,7 @@ impl BenchmarkCluster {
     fn new(nodes: u32) -> Self {
         let mut cluster = Self::default();
         let steps = (0..nodes).map(|number| {
-            let mut step = Step::default();
+            let mut step = AtomicChangeSet::default();
             step.create(node(number));
             step
         });
@@ -73,7 +73,7 @@ impl BenchmarkCluster {
         cluster
     }
 
-    fn commit(&mut self, steps: Vec<Step>) {
+    fn commit(&mut self, steps: Vec<AtomicChangeSet>) {
         let start = Instant::now();
         for batch in pack(steps) {
             let index = self.state.index() + 1;
@@ -116,12 +116,12 @@ impl BenchmarkCluster {
         };
         let mut id = [7; 16];
         id[..8].copy_from_slice(&self.services.to_be_bytes());
-        let mut step = Step::default();
+        let mut step = AtomicChangeSet::default();
         step.create(revision::create(ServiceId::from_bytes(id), spec, NOW_MS));
         self.commit(vec![step]);
     }
 
-    fn decide(&mut self, decide: impl FnOnce(&mut WorkQueue) -> Plan) -> Plan {
+    fn decide(&mut self, decide: impl FnOnce(&mut WorkQueue) -> ControllerPlan) -> ControllerPlan {
         let start = Instant::now();
         self.queue.follow(&self.state);
         let plan = decide(&mut self.queue);
@@ -218,7 +218,7 @@ fn measure(nodes: u32, per_second: f64) -> Value {
 
     let mut lost = node(nodes / 2);
     lost.set_status(wire::NodeStatus::Down);
-    let mut step = Step::default();
+    let mut step = AtomicChangeSet::default();
     step.replace(lost);
     cluster.commit(vec![step]);
     let start = Instant::now();

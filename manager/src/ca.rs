@@ -19,11 +19,11 @@ pub mod trust;
 
 use std::time::Duration;
 
-use bulkhead_identity::x509::authority::{Authority, IssueError};
-use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::x509::authority::{CertificateAuthority, IssueCertificateError};
+use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::x509::template::{CertificateTemplate, TemplateMismatchError};
-use bulkhead_identity::{Certificate, Key, Subject};
+use bulkhead_identity::{Certificate, CertificateSubject, PrivateKey};
 use bulkhead_platform::environment::{SystemEntropy, millis, random};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::{Cluster, ExternalSigner, ManagerAddress, Node, NodeKey};
@@ -32,7 +32,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use self::external_signer::{SignerClient, SignerError};
-use self::trust::SigningRoot;
+use self::trust::SigningRootCa;
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::queries;
 use crate::status_error::{error_status, internal};
@@ -54,7 +54,7 @@ pub enum CaError {
     KeyRing(#[from] KeyRingError),
     /// Signing failed.
     #[error("the certificate could not be signed")]
-    Issue(#[from] IssueError),
+    Issue(#[from] IssueCertificateError),
     /// The external signer failed.
     #[error("the external signer at {url} failed to sign")]
     Signer {
@@ -70,7 +70,7 @@ pub enum CaError {
 
 /// The certificate authority. It reads the root CA key from the replicated state for each signature.
 #[derive(Debug, Clone)]
-pub struct Ca {
+pub struct ClusterCa {
     ring: KeyRing,
     signers: SignerClient,
 }
@@ -108,7 +108,7 @@ impl CertificateValidity {
     }
 }
 
-impl Ca {
+impl ClusterCa {
     /// Creates a CA whose private key is decrypted with `ring` or held by an external signer reached through `signers`.
     pub(crate) fn new(ring: KeyRing, signers: SignerClient) -> Self {
         Self { ring, signers }
@@ -158,11 +158,13 @@ impl Ca {
     /// # Errors
     /// See [`CaError`].
     pub async fn probe(&self, root: &[u8], signer: &ExternalSigner) -> Result<(), CaError> {
-        let node = random(&SystemEntropy).map_err(|_| IssueError::Entropy)?;
-        let key = Key::generate().map_err(|_| IssueError::Entropy)?;
-        let key = PublicKey::from_spki(&key.public()).map_err(|_| IssueError::Key)?;
-        let subject = Subject {
-            cluster: Root::from_der(root).map_err(IssueError::from)?.cluster(),
+        let node = random(&SystemEntropy).map_err(|_| IssueCertificateError::Entropy)?;
+        let key = PrivateKey::generate().map_err(|_| IssueCertificateError::Entropy)?;
+        let key = PublicKey::from_spki(&key.public()).map_err(|_| IssueCertificateError::Key)?;
+        let subject = CertificateSubject {
+            cluster: RootCertificate::from_der(root)
+                .map_err(IssueCertificateError::from)?
+                .cluster(),
             node: NodeId::from_bytes(node),
             role: Role::Worker,
         };
@@ -174,7 +176,7 @@ impl Ca {
     async fn sign(
         &self,
         cluster: &Cluster,
-        by: SigningRoot<'_>,
+        by: SigningRootCa<'_>,
         template: &CertificateTemplate,
     ) -> Result<Vec<u8>, CaError> {
         match by.external_signer {
@@ -206,7 +208,7 @@ pub(crate) fn node_template(
     validity: CertificateValidity,
 ) -> Result<CertificateTemplate, CaError> {
     let cluster = cluster_id(cluster)?;
-    let subject = Subject { cluster, node, role };
+    let subject = CertificateSubject { cluster, node, role };
     CertificateTemplate::leaf(subject, key, validity.not_before, validity.not_after).map_err(CaError::Issue)
 }
 
@@ -220,16 +222,27 @@ fn backdated(now_ms: i64) -> i64 {
 }
 
 /// Generates a new root CA for this cluster.
-fn new_root(cluster: &Cluster, now_ms: i64) -> Result<Authority, CaError> {
-    Ok(Authority::generate(cluster_id(cluster)?, backdated(now_ms))?)
+fn new_root(cluster: &Cluster, now_ms: i64) -> Result<CertificateAuthority, CaError> {
+    Ok(CertificateAuthority::generate(
+        cluster_id(cluster)?,
+        backdated(now_ms),
+    )?)
 }
 
 /// Returns the template of the cross-certificate with which nodes that only trust `root` can verify `next`.
-fn cross_template(root: &[u8], next: &[u8], now_ms: i64) -> Result<CertificateTemplate, IssueError> {
-    CertificateTemplate::cross(&Root::from_der(root)?, &Root::from_der(next)?, backdated(now_ms))
+fn cross_template(
+    root: &[u8],
+    next: &[u8],
+    now_ms: i64,
+) -> Result<CertificateTemplate, IssueCertificateError> {
+    CertificateTemplate::cross(
+        &RootCertificate::from_der(root)?,
+        &RootCertificate::from_der(next)?,
+        backdated(now_ms),
+    )
 }
 
-/// Signs a certificate like [`Ca::issue`], but cannot use an external signer. A manager that is not running
+/// Signs a certificate like [`ClusterCa::issue`], but cannot use an external signer. A manager that is not running
 /// yet uses this with a root CA key that is stored in the cluster state.
 pub(crate) fn issue_locally(
     ring: &KeyRing,
@@ -246,7 +259,7 @@ pub(crate) fn issue_locally(
 fn sign_locally(
     ring: &KeyRing,
     cluster: &Cluster,
-    by: SigningRoot<'_>,
+    by: SigningRootCa<'_>,
     template: &CertificateTemplate,
 ) -> Result<Vec<u8>, CaError> {
     if by.external_signer.is_some() {
@@ -257,13 +270,13 @@ fn sign_locally(
         cluster_object_key(cluster)?,
         by.key.ok_or(CaError::NoRoot)?,
     )?;
-    Ok(Authority::from_parts(by.root, &pkcs8)?.sign(template)?)
+    Ok(CertificateAuthority::from_parts(by.root, &pkcs8)?.sign(template)?)
 }
 
 /// Logs that a certificate was signed, and returns the entry to add to the node's list of keys.
 fn to_node_key(template: &CertificateTemplate, der: Vec<u8>) -> Result<NodeKey, CaError> {
-    let certificate =
-        Certificate::from_der(&der).map_err(|error| IssueError::from(TemplateMismatchError::from(error)))?;
+    let certificate = Certificate::from_der(&der)
+        .map_err(|error| IssueCertificateError::from(TemplateMismatchError::from(error)))?;
     let subject = certificate.subject();
     tracing::info!(
         target: "audit",

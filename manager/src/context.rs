@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use bulkhead_platform::environment::{Clock, Entropy, random};
 use bulkhead_proto::{NodeId, RequestId};
-use bulkhead_raft::Replica;
+use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::State;
 use tonic::Status;
 
 use crate::auth::audit::AuditBuffer;
 use crate::auth::authz::Principal;
 use crate::keys::key_ring::KeyRing;
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 use crate::replication::freshness::FreshnessMonitor;
-use crate::replication::proposer::Proposer;
+use crate::replication::proposer::RaftProposer;
 use crate::status_error::contention_error;
 use crate::workers::{ReportSender, WorkerHeartbeats, WorkerSessionTable};
 
@@ -22,13 +22,13 @@ pub(crate) const MAX_CONFLICT_ATTEMPTS: usize = 8;
 
 /// Handles for reading and changing a manager's state.
 #[derive(Debug)]
-pub struct Context {
+pub struct ManagerContext {
     /// This manager's node id.
     pub node: NodeId,
     /// The Raft replica, for reading the state.
-    pub replica: Replica,
+    pub replica: RaftReplica,
     /// Proposes changes to the state.
-    pub proposer: Proposer,
+    pub proposer: RaftProposer,
     /// Tracks whether the Raft replica is up to date enough to act on. Checked again before any secret is sent.
     pub fresh: FreshnessMonitor,
     /// Decrypts secrets.
@@ -48,7 +48,7 @@ pub struct Context {
     pub entropy: Arc<dyn Entropy>,
 }
 
-impl Context {
+impl ManagerContext {
     /// Returns the time in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> i64 {
         self.clock.now_ms()
@@ -70,7 +70,7 @@ impl Context {
         &self,
         actor: &str,
         request: RequestId,
-        decide: impl Fn(&State) -> Result<Option<Step>, Status>,
+        decide: impl Fn(&State) -> Result<Option<AtomicChangeSet>, Status>,
     ) -> Result<Option<u64>, Status> {
         for _ in 0..MAX_CONFLICT_ATTEMPTS {
             let Some(step) = decide(&self.replica.state())? else {

@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_identity::enrollment::join::JoinAttempts;
-use bulkhead_identity::key_file::{KeyFile, StoreError};
+use bulkhead_identity::key_file::{KeyFile, KeyFileError};
 use bulkhead_identity::{LocalConnection, listen_local};
 use bulkhead_identity::{UnlockKey, UnlockKeyError};
 use bulkhead_platform::error::error_chain;
@@ -38,7 +38,7 @@ use bulkhead_platform::grpc::SingleMessageLayer;
 use bulkhead_platform::hardening;
 use bulkhead_proto::Role;
 use bulkhead_proto::wire::SetAddressesRequest;
-use bulkhead_raft::transport::RolledBackError;
+use bulkhead_raft::transport::LogRolledBackError;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use tokio::sync::mpsc;
@@ -49,7 +49,7 @@ use tonic::transport::Server;
 use zeroize::Zeroizing;
 
 use self::environment::disk_error;
-use self::member::Member;
+use self::member::ActiveManager;
 use self::stage::DaemonStage;
 use self::standby::StandbyManager;
 use self::task_group::TaskGroup;
@@ -57,17 +57,17 @@ use self::task_group::TaskGroup;
 pub use self::consensus_runtime::ConsensusRuntime;
 pub use self::environment::{ManagerEnvironment, ReplicaObserver};
 pub use self::error::DaemonError;
-pub use self::join::UnattendedJoin;
+pub use self::join::UnattendedJoinOptions;
 
 /// The manager's startup configuration.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct ManagerConfig {
     /// The data directory, for exclusive use by this daemon.
     pub data: PathBuf,
     /// Path of the local socket.
     pub socket: PathBuf,
     /// Options for joining automatically if the manager is not in a cluster yet.
-    pub join: Option<UnattendedJoin>,
+    pub join: Option<UnattendedJoinOptions>,
     /// The addresses to apply at startup if the manager is already in a cluster.
     pub addresses: SetAddressesRequest,
     /// Path of the unlock key, for an unattended start with autolock.
@@ -108,7 +108,7 @@ pub(crate) struct ManagerDaemon {
 ///
 /// # Errors
 /// Returns a [`DaemonError`], which has an exit code.
-pub async fn run(config: Config, stop: CancellationToken) -> Result<(), DaemonError> {
+pub async fn run(config: ManagerConfig, stop: CancellationToken) -> Result<(), DaemonError> {
     let (consensus, _threads) = ConsensusRuntime::start().map_err(DaemonError::ConsensusRuntime)?;
     let environment = ManagerEnvironment {
         consensus,
@@ -123,7 +123,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), DaemonEr
 /// Returns a [`DaemonError`], which has an exit code.
 pub async fn run_on(
     environment: ManagerEnvironment,
-    config: Config,
+    config: ManagerConfig,
     stop: CancellationToken,
 ) -> Result<(), DaemonError> {
     bulkhead_data_format::ensure_format(&config.data, DATA_FORMAT_VERSION)?;
@@ -188,7 +188,7 @@ async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> 
         .ok()
     });
     let keys = match KeyFile::open(&path, unlock.as_ref()) {
-        Err(error @ StoreError::WrongUnlockKey { .. }) => {
+        Err(error @ KeyFileError::WrongUnlockKey { .. }) => {
             tracing::error!(%error, "the key in the unlock key file does not unlock this manager");
             KeyFile::load(&path)
         }
@@ -199,8 +199,8 @@ async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> 
             addresses::apply_flags(daemon, &mut keys).await?;
             daemon.clone().resume_role(keys).await
         }
-        Err(StoreError::Missing(_)) => Ok(()),
-        Err(StoreError::Locked(locked)) => {
+        Err(KeyFileError::Missing(_)) => Ok(()),
+        Err(KeyFileError::Locked(locked)) => {
             tracing::warn!(
                 node = locked.name,
                 unlock_key = locked.generation,
@@ -242,7 +242,7 @@ enum ManagerStopReason {
     Restart,
     Recover(recover::RecoveryOptions),
     /// The Raft store was rolled back: it is behind the log position that other managers recorded for it.
-    RolledBack(RolledBackError),
+    RolledBack(LogRolledBackError),
     Failure(DaemonError),
 }
 
@@ -275,7 +275,7 @@ impl ManagerDaemon {
 
     /// Restarts this manager as the Raft member that it was before, and makes it a voter again if needed. If
     /// its Raft store is lost, the manager rejoins as a new member.
-    async fn resume_member(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
+    async fn resume_member(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<ActiveManager>, DaemonError> {
         let lock = keys.lock.clone();
         let member = match self.start(keys).await {
             Err(DaemonError::Replica(lost)) if lost.is_data_loss() => {
@@ -292,9 +292,9 @@ impl ManagerDaemon {
     }
 
     /// Starts this manager as a cluster member, and supervises it until it stops.
-    async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
+    async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<ActiveManager>, DaemonError> {
         let (end, stop_requests) = mpsc::channel(1);
-        let (member, mut tasks) = Member::start(self, keys, end).await?;
+        let (member, mut tasks) = ActiveManager::start(self, keys, end).await?;
         tracing::info!(node.id = %member.node, raft.member = member.replica.member(), "started as a member of the cluster");
         let own = || member.clone();
         tasks.spawn("peer watermarks", maintenance::persist_watermarks(own()));
@@ -313,7 +313,7 @@ impl ManagerDaemon {
     /// stop reason.
     async fn supervise(
         self: Arc<Self>,
-        member: Arc<Member>,
+        member: Arc<ActiveManager>,
         mut tasks: TaskGroup,
         mut stop_requests: mpsc::Receiver<ManagerStopReason>,
     ) {

@@ -29,17 +29,17 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::auth::authz::Principal;
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::controllers::orchestrator::removal;
 use crate::enrollment::EnrollmentService;
-use crate::images::{self, Registry};
-use crate::plan::Step;
-use crate::replication::peers::Peers;
+use crate::images::{self, ImageRegistry};
+use crate::plan::AtomicChangeSet;
+use crate::replication::peers::PeerManagers;
 use crate::ticker::Ticker;
 use crate::workers::{assignments, ownership};
 
 use task_certificates::TaskCertifier;
-use worker::Worker;
+use worker::ConnectedWorker;
 
 /// Capacity of the queue of messages to a worker.
 const SEND_QUEUE_CAPACITY: usize = 16;
@@ -52,8 +52,8 @@ const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The `Dispatcher` gRPC service, which workers and standbys call.
 #[derive(Debug, Clone)]
 pub(crate) struct DispatcherService {
-    context: Arc<Context>,
-    registry: Registry,
+    context: Arc<ManagerContext>,
+    registry: ImageRegistry,
     enrollment: EnrollmentService,
     certifier: Arc<TaskCertifier>,
 }
@@ -65,7 +65,7 @@ impl DispatcherService {
     async fn commit(
         &self,
         caller: &Principal,
-        decide: impl Fn(&State) -> Result<Option<Step>, Status>,
+        decide: impl Fn(&State) -> Result<Option<AtomicChangeSet>, Status>,
     ) -> Result<Option<u64>, Status> {
         let id = self.context.request_id().ok_or_else(|| {
             Code::Internal.to_status("the manager's entropy source failed", "try another manager")
@@ -75,8 +75,8 @@ impl DispatcherService {
 
     /// Creates the server for workers and standbys. `enrollment` renews the certificates of all roles.
     pub(crate) fn server(
-        context: Arc<Context>,
-        registry: Registry,
+        context: Arc<ManagerContext>,
+        registry: ImageRegistry,
         enrollment: EnrollmentService,
     ) -> DispatcherServer<Self> {
         let service = Self {
@@ -99,7 +99,7 @@ impl Dispatcher for DispatcherService {
         let context = self.context.clone();
         let caller = Principal::of(&request)?;
         let node = caller.node_and_key()?.0.node;
-        let worker = Worker {
+        let worker = ConnectedWorker {
             context,
             caller,
             node,
@@ -176,7 +176,7 @@ impl Dispatcher for DispatcherService {
                     .as_mut()
                     .filter(|session| !session.restarting)?
                     .restarting = true;
-                Some(Step::replacing(node, new))
+                Some(AtomicChangeSet::replacing(node, new))
             }))
         };
         if self.commit(&caller, decide).await?.is_some() {
@@ -202,7 +202,7 @@ impl Dispatcher for DispatcherService {
                     "a manager leaves with `bulkhead cluster leave` on its own machine",
                 ));
             }
-            Ok(Some(Step {
+            Ok(Some(AtomicChangeSet {
                 preconditions: vec![unchanged(node)],
                 changes: removal::remove_node(state, subject.node, context.now_ms()),
             }))
@@ -285,7 +285,11 @@ fn unrequested_stream() -> Status {
 
 /// Periodically reports to the leader how long ago each of this manager's workers sent a heartbeat. Does
 /// nothing on the leader.
-pub(crate) async fn report_liveness(context: Arc<Context>, peers: Peers, stop: CancellationToken) {
+pub(crate) async fn report_liveness(
+    context: Arc<ManagerContext>,
+    peers: PeerManagers,
+    stop: CancellationToken,
+) {
     let (replica, mut ticker) = (&context.replica, Ticker::new(LIVENESS_REPORT_INTERVAL, &stop));
     while ticker.next().await {
         let leader = replica.leadership().borrow().leader;

@@ -14,7 +14,7 @@ use bulkhead_identity::enrollment::reenroll::{ChallengeIssuer, SignaturePurpose}
 use bulkhead_identity::peers::manager_search::check_addresses;
 use bulkhead_identity::x509::csr::{self, PublicKey};
 use bulkhead_platform::environment::SystemEntropy;
-use bulkhead_platform::rate_limit::{KeyedRateLimiter, Rate};
+use bulkhead_platform::rate_limit::{KeyedRateLimiter, RateLimit};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::enrollment_server::{Enrollment, EnrollmentServer};
@@ -26,20 +26,20 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::ca::admission::{self, AdmissionDecision, AdmissionRequest};
-use crate::ca::clone_detection::{self, CloneReport};
-use crate::ca::proof::{IdentityClaim, ProofError};
+use crate::ca::clone_detection::{self, ClonedNodeReport};
+use crate::ca::proof::{IdentityClaim, KeyPossessionProofError};
 use crate::ca::renewal::{self, RenewalDecision};
-use crate::ca::{Ca, CaError, CertificateValidity, listed_key, manager_addresses, trust};
-use crate::context::{Context, MAX_CONFLICT_ATTEMPTS};
+use crate::ca::{CaError, CertificateValidity, ClusterCa, listed_key, manager_addresses, trust};
+use crate::context::{MAX_CONFLICT_ATTEMPTS, ManagerContext};
 use crate::keys::autolock;
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 use crate::queries;
-use crate::replication::address_book::AddressBook;
+use crate::replication::address_book::ManagerAddressBook;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{contention_error, denied, error_status, failed_precondition, internal, invalid};
 
 /// Burst size and refill interval of a node's renewals. Each renewal is a Raft log entry.
-const RENEWAL_RATE_LIMIT: Rate = Rate::events(5, Duration::from_secs(60));
+const RENEWAL_RATE_LIMIT: RateLimit = RateLimit::events(5, Duration::from_secs(60));
 /// Maximum number of nodes with a renewal limit of their own. Any others share one limit.
 const MAX_RATE_LIMITED_NODES: usize = 4_096;
 /// Maximum number of certificates that this manager issues concurrently. If a thousand nodes renew at once,
@@ -53,9 +53,9 @@ const NOT_LISTED: &str = "the cluster does not list this node with this key";
 /// The service that admits nodes and renews their certificates.
 #[derive(Debug, Clone)]
 pub(crate) struct EnrollmentService {
-    context: Arc<Context>,
-    ca: Ca,
-    addresses: AddressBook,
+    context: Arc<ManagerContext>,
+    ca: ClusterCa,
+    addresses: ManagerAddressBook,
     challenges: Arc<ChallengeIssuer>,
     renewals: Arc<Mutex<KeyedRateLimiter<NodeId>>>,
     issue_permits: Arc<Semaphore>,
@@ -77,7 +77,11 @@ struct SignRequest<'a> {
 impl EnrollmentService {
     /// Creates the enrollment service, which issues node certificates. The service handles requests only
     /// while this manager's Raft replica is up to date.
-    pub(crate) fn new(context: Arc<Context>, ca: Ca, addresses: AddressBook) -> Result<Self, KeyError> {
+    pub(crate) fn new(
+        context: Arc<ManagerContext>,
+        ca: ClusterCa,
+        addresses: ManagerAddressBook,
+    ) -> Result<Self, KeyError> {
         Ok(Self {
             context,
             ca,
@@ -123,7 +127,7 @@ impl EnrollmentService {
         };
         for _ in 0..MAX_CONFLICT_ATTEMPTS {
             let state = self.fresh_state()?;
-            let mut step = Step::default();
+            let mut step = AtomicChangeSet::default();
             match admission::plan(&state, &join_request, context.now_ms()).map_err(deny)? {
                 AdmissionDecision::Known(node) => {
                     self.fresh_state()?; // recheck freshness right before returning a certificate
@@ -338,9 +342,9 @@ impl EnrollmentService {
         };
         let state = self.fresh_state()?;
         let proved = claim.check(&state, context.now_ms()).map_err(|error| match error {
-            ProofError::Unknown => deny(NOT_LISTED),
-            ProofError::Forged(reason) => deny(reason),
-            ProofError::Superseded(node, key) => {
+            KeyPossessionProofError::Unknown => deny(NOT_LISTED),
+            KeyPossessionProofError::Forged(reason) => deny(reason),
+            KeyPossessionProofError::Superseded(node, key) => {
                 tracing::warn!(target: "audit", %node, address = format_ip(from), "denied a node's request to re-enroll with an old key that a newer key has replaced");
                 self.deny_clone(caller, node, key)
             }
@@ -384,7 +388,7 @@ impl EnrollmentService {
 
     /// Reports a caller with a superseded key as a clone, and returns the error for it.
     fn deny_clone(&self, caller: &Principal, node: NodeId, key: KeyId) -> Status {
-        self.context.notes.report_clone(CloneReport {
+        self.context.notes.report_clone(ClonedNodeReport {
             node,
             key,
             address: caller.address.map(|address| address.ip()),
@@ -479,7 +483,7 @@ impl Enrollment for EnrollmentService {
                 let fresh = context.fresh.is_fresh();
                 return Ok(Response::new(wire::GetManagersResponse { managers, fresh }));
             }
-            Ok(_) => ProofError::Unknown,
+            Ok(_) => KeyPossessionProofError::Unknown,
             Err(error) => error,
         };
         let (from, detail) = (
@@ -489,8 +493,10 @@ impl Enrollment for EnrollmentService {
         tracing::warn!(target: "audit", address = format_ip(from), ?error, "denied a request for the list of managers");
         context.notes.record_denial("anonymous", from, detail);
         Err(match error {
-            ProofError::Superseded(node, key) => self.deny_clone(&caller, node, key),
-            ProofError::Unknown | ProofError::Forged(_) => unknown_caller(NOT_LISTED),
+            KeyPossessionProofError::Superseded(node, key) => self.deny_clone(&caller, node, key),
+            KeyPossessionProofError::Unknown | KeyPossessionProofError::Forged(_) => {
+                unknown_caller(NOT_LISTED)
+            }
         })
     }
 }

@@ -38,7 +38,7 @@ use crate::status_error::{error_status, internal};
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A source of channels to the other managers.
-pub trait Peers: Send + Sync {
+pub trait PeerManagerChannels: Send + Sync {
     /// Returns all other managers, including unreachable ones, because a blob must be replicated to a
     /// majority of all managers.
     fn others(&self) -> Vec<(MemberId, Channel)>;
@@ -46,23 +46,23 @@ pub trait Peers: Send + Sync {
 
 /// The image store of one manager.
 #[derive(Clone)]
-pub struct Registry {
+pub struct ImageRegistry {
     store: Arc<BlobStore>,
-    peers: Arc<dyn Peers>,
+    peers: Arc<dyn PeerManagerChannels>,
     /// One lock per blob digest. If many workers request the same layer at once, this manager fetches it only
     /// once.
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
 }
 
-impl std::fmt::Debug for Registry {
+impl std::fmt::Debug for ImageRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Registry").finish_non_exhaustive()
+        f.debug_struct("ImageRegistry").finish_non_exhaustive()
     }
 }
 
-impl Registry {
+impl ImageRegistry {
     /// Opens the store in this manager's data directory.
-    pub(crate) fn open(directory: &Path, peers: Arc<dyn Peers>) -> Result<Self, BlobError> {
+    pub(crate) fn open(directory: &Path, peers: Arc<dyn PeerManagerChannels>) -> Result<Self, BlobError> {
         Ok(Self {
             store: BlobStore::open(directory).map_err(disk_error("be opened"))?,
             peers,
@@ -290,7 +290,7 @@ impl From<BlobError> for Status {
     }
 }
 
-impl Peers for crate::replication::peers::Peers {
+impl PeerManagerChannels for crate::replication::peers::PeerManagers {
     fn others(&self) -> Vec<(MemberId, Channel)> {
         self.other_members()
     }

@@ -20,6 +20,6 @@ mod testing;
 mod ticker;
 pub mod workers;
 
-pub use context::Context;
+pub use context::ManagerContext;
 pub use replication::freshness::{FreshnessMonitor, ReplicaFreshnessTracker};
-pub use replication::proposer::Proposer;
+pub use replication::proposer::RaftProposer;

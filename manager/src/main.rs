@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use bulkhead_identity::key_file::ensure_private_dir;
-use bulkhead_manager::daemon::{self, Config, UnattendedJoin};
+use bulkhead_manager::daemon::{self, ManagerConfig, UnattendedJoinOptions};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::hardening::{self, DaemonKind};
 use bulkhead_platform::logging;
@@ -116,14 +116,14 @@ async fn stop_at_signal(stop: CancellationToken) -> std::io::Result<()> {
     Ok(())
 }
 
-fn config(arguments: ManagerArgs) -> Config {
+fn config(arguments: ManagerArgs) -> ManagerConfig {
     let socket = arguments.data.join("manager.sock");
     let addresses = SetAddressesRequest {
         listen: arguments.listen.clone(),
         advertise: arguments.advertise.clone(),
         managers: arguments.join.clone(),
     };
-    let join = arguments.token_file.map(|token_file| UnattendedJoin {
+    let join = arguments.token_file.map(|token_file| UnattendedJoinOptions {
         token_file,
         request: JoinRequest {
             addresses: arguments.join,
@@ -133,7 +133,7 @@ fn config(arguments: ManagerArgs) -> Config {
             ..Default::default()
         },
     });
-    Config {
+    ManagerConfig {
         data: arguments.data,
         socket: arguments.socket.unwrap_or(socket),
         join,

@@ -6,10 +6,10 @@ use bulkhead_raft::state::{StateObject, create, delete, replace, unchanged};
 
 /// The changes that one pass of a controller proposes.
 #[derive(Debug, Default)]
-pub struct Plan {
+pub struct ControllerPlan {
     /// Groups of changes that can be committed independently. The next pass plans any uncommitted group
     /// again.
-    pub steps: Vec<Step>,
+    pub steps: Vec<AtomicChangeSet>,
     /// Time at which to plan again even if nothing changes, in Unix milliseconds.
     pub wake_at_ms: Option<i64>,
     /// Whether some work did not fit into this plan. If so, the controller plans again once this plan is
@@ -19,16 +19,16 @@ pub struct Plan {
 
 /// Changes that are committed atomically.
 #[derive(Debug, Default, PartialEq)]
-pub struct Step {
+pub struct AtomicChangeSet {
     /// The objects that the step depends on, and that must not have changed.
     pub preconditions: Vec<wire::Precondition>,
     /// The changes, in order.
     pub changes: Vec<wire::Change>,
 }
 
-impl Plan {
+impl ControllerPlan {
     /// Merges another plan into this one.
-    pub fn append(&mut self, other: Plan) {
+    pub fn append(&mut self, other: ControllerPlan) {
         self.steps.extend(other.steps);
         self.is_partial |= other.is_partial;
         other.wake_at_ms.into_iter().for_each(|at| self.wake_at(at));
@@ -40,8 +40,8 @@ impl Plan {
     }
 }
 
-impl FromIterator<Step> for Plan {
-    fn from_iter<I: IntoIterator<Item = Step>>(steps: I) -> Self {
+impl FromIterator<AtomicChangeSet> for ControllerPlan {
+    fn from_iter<I: IntoIterator<Item = AtomicChangeSet>>(steps: I) -> Self {
         Self {
             steps: steps.into_iter().collect(),
             ..Self::default()
@@ -49,7 +49,7 @@ impl FromIterator<Step> for Plan {
     }
 }
 
-impl Step {
+impl AtomicChangeSet {
     /// Returns a step that replaces an object if it is unchanged since it was read.
     pub fn replacing<T: StateObject>(read: &T, new: T) -> Self {
         Self {
@@ -58,7 +58,7 @@ impl Step {
         }
     }
 
-    /// Like [`Step::replacing`], with an edited copy of `read` as the new object.
+    /// Like [`AtomicChangeSet::replacing`], with an edited copy of `read` as the new object.
     pub fn editing<T: StateObject>(read: &T, edit: impl FnOnce(&mut T)) -> Self {
         let mut new = read.clone();
         edit(&mut new);

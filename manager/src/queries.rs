@@ -2,16 +2,16 @@
 
 use bulkhead_identity::Certificate;
 use bulkhead_proto::port::HostPort;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
     Kind, Node, NodeKey, NodeStatus, PublishMode, PublishedPort, Service, ServiceSpec, Task, Volume,
 };
 use bulkhead_proto::{NodeId, Role};
-use bulkhead_raft::state::{Key, State, current_spec};
+use bulkhead_raft::state::{ObjectKey, State, current_spec};
 
 /// Returns the cluster's timeouts for failure detection.
-pub fn timeouts(state: &State) -> Timeouts {
-    Timeouts::of(state.cluster())
+pub fn timeouts(state: &State) -> HeartbeatTimeouts {
+    HeartbeatTimeouts::of(state.cluster())
 }
 
 /// Returns all managers, ordered by id.
@@ -21,7 +21,7 @@ pub fn managers(state: &State) -> impl Iterator<Item = &Node> {
 
 /// Returns the stored tasks that were assigned to a node.
 pub fn tasks_of(state: &State, node: NodeId) -> impl Iterator<Item = &Task> {
-    state.users(Key::new(Kind::Node, *node.as_bytes()))
+    state.users(ObjectKey::new(Kind::Node, *node.as_bytes()))
 }
 
 /// Returns whether a task's node is down, so that the task's last reported state may be outdated.
@@ -32,7 +32,7 @@ pub fn is_on_down_node(state: &State, task: &Task) -> bool {
 
 /// Returns the volumes on a node.
 pub fn volumes_of(state: &State, node: NodeId) -> impl Iterator<Item = &Volume> {
-    state.users(Key::new(Kind::Node, *node.as_bytes()))
+    state.users(ObjectKey::new(Kind::Node, *node.as_bytes()))
 }
 
 /// Returns the first port of `spec` that another service publishes on the same nodes, with that service.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use bulkhead_raft::Replica;
-use bulkhead_raft::runtime::watch::Receiver;
+use bulkhead_raft::RaftReplica;
+use bulkhead_raft::runtime::watch::OrderedWatchReceiver;
 use bulkhead_raft::state::State;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -34,7 +34,10 @@ impl Ticker {
     }
 
     /// Waits for the next tick or applied entry. Returns `None` once stopped. Cancel-safe.
-    pub(crate) async fn next_or_applied(&mut self, applied: &mut Receiver<u64>) -> Option<TickerWakeup> {
+    pub(crate) async fn next_or_applied(
+        &mut self,
+        applied: &mut OrderedWatchReceiver<u64>,
+    ) -> Option<TickerWakeup> {
         tokio::select! {
             biased;
             () = self.stop.cancelled() => None,
@@ -54,7 +57,7 @@ pub(crate) struct TickerWakeup {
 /// Calls `on_change` with each new state and the previous one, until stopped. The first state is compared
 /// with the empty state.
 pub(crate) async fn watch_state(
-    replica: &Replica,
+    replica: &RaftReplica,
     stop: &CancellationToken,
     on_change: impl Fn(&State, &State),
 ) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_manager::daemon::{self, Config, DaemonError};
+use bulkhead_manager::daemon::{self, DaemonError, ManagerConfig};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_platform::unix_socket;
 use bulkhead_proto::wire::control_client::ControlClient;
@@ -34,7 +34,7 @@ struct RunningManager {
 fn start(data: &Path) -> RunningManager {
     let stop = CancellationToken::new();
     let socket = data.join("manager.sock");
-    let config = Config {
+    let config = ManagerConfig {
         data: data.to_owned(),
         socket: socket.clone(),
         join: None,

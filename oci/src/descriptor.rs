@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A reference to a blob. The `urls` field is omitted on purpose, so that no code can follow those URLs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Descriptor {
+pub struct ContentDescriptor {
     /// The media type of the blob, or an empty string if the document omits it.
     #[serde(default)]
     pub media_type: String,
@@ -17,7 +17,7 @@ pub struct Descriptor {
     pub size: u64,
 }
 
-impl Descriptor {
+impl ContentDescriptor {
     /// Creates a descriptor for a blob with a known digest and size.
     pub fn new(media_type: &str, digest: Digest, size: u64) -> Self {
         Self {

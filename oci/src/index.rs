@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Descriptor, Platform, SCHEMA_VERSION, media_type};
+use crate::{ContentDescriptor, Platform, SCHEMA_VERSION, media_type};
 
 /// The annotation that names an image inside a layout (image specification, annotations.md).
 const REF_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
@@ -15,12 +15,12 @@ const ATTESTATION_ANNOTATIONS: [&str; 2] = ["vnd.docker.reference.type", "io.con
 
 /// A list of manifests or nested indexes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Index {
+pub struct OciImageIndex {
     /// The entries.
     pub manifests: Vec<IndexEntry>,
 }
 
-impl Index {
+impl OciImageIndex {
     /// Parses a document that is either an index or a manifest. Returns `None` for a manifest.
     pub fn parse(content: &[u8]) -> serde_json::Result<Option<Self>> {
         #[derive(Deserialize)]
@@ -67,7 +67,7 @@ impl Index {
 pub struct IndexEntry {
     /// The manifest or nested index.
     #[serde(flatten)]
-    pub descriptor: Descriptor,
+    pub descriptor: ContentDescriptor,
     /// Arbitrary metadata, which includes the name of the image.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
@@ -78,7 +78,7 @@ pub struct IndexEntry {
 
 impl IndexEntry {
     /// Creates an entry with an optional image name and platform.
-    pub fn new(descriptor: Descriptor, name: Option<&str>, platform: Option<Platform>) -> Self {
+    pub fn new(descriptor: ContentDescriptor, name: Option<&str>, platform: Option<Platform>) -> Self {
         let annotation = name.map(|name| (REF_NAME_ANNOTATION.to_owned(), name.to_owned()));
         Self {
             descriptor,
@@ -123,7 +123,7 @@ mod tests {
             json!({ "digest": name, "size": 1, "platform": platform })
         };
         let content = json!({ "manifests": platforms.iter().map(entry).collect::<Vec<_>>() }).to_string();
-        let index = Index::parse(content.as_bytes())
+        let index = OciImageIndex::parse(content.as_bytes())
             .expect("valid JSON")
             .expect("an index");
         index

@@ -17,9 +17,9 @@ mod tar_writer;
 
 pub use bulkhead_proto::Digest;
 pub use config::{ExecutionConfig, Healthcheck, ImageConfig, RootFs};
-pub use descriptor::Descriptor;
-pub use index::{Index, IndexEntry};
-pub use manifest::{Manifest, SCHEMA_VERSION};
+pub use descriptor::ContentDescriptor;
+pub use index::{IndexEntry, OciImageIndex};
+pub use manifest::{OciManifest, SCHEMA_VERSION};
 pub use platform::{HOST_ARCHITECTURE, Platform};
 pub use reference::{ImageReference, ImageReferenceError, registry_address};
 #[cfg(feature = "writer")]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Descriptor, media_type};
+use crate::{ContentDescriptor, media_type};
 
 /// The only supported schema version of a manifest or an index.
 pub const SCHEMA_VERSION: u32 = 2;
@@ -10,7 +10,7 @@ pub const SCHEMA_VERSION: u32 = 2;
 /// The config and the layers of an image for one platform.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Manifest {
+pub struct OciManifest {
     /// The schema version. A manager requires [`SCHEMA_VERSION`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schema_version: Option<u32>,
@@ -18,14 +18,14 @@ pub struct Manifest {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub media_type: Option<String>,
     /// The image config.
-    pub config: Descriptor,
+    pub config: ContentDescriptor,
     /// The layers, lowest first.
-    pub layers: Vec<Descriptor>,
+    pub layers: Vec<ContentDescriptor>,
 }
 
-impl Manifest {
+impl OciManifest {
     /// Creates an OCI manifest.
-    pub fn new(config: Descriptor, layers: Vec<Descriptor>) -> Self {
+    pub fn new(config: ContentDescriptor, layers: Vec<ContentDescriptor>) -> Self {
         Self {
             schema_version: Some(SCHEMA_VERSION),
             media_type: Some(media_type::MANIFEST.to_owned()),

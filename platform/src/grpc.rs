@@ -35,24 +35,24 @@ fn limit(request: Request<Body>) -> Request<Body> {
     if Method::from_path(request.uri().path()).is_some_and(Method::takes_stream) {
         return request;
     }
-    let read = MessageProgress::default();
+    let read = GrpcMessageReadState::default();
     request.map(|body| Body::new(SingleMessageBody { body, read }))
 }
 
 /// A gRPC request body that returns an error if the client sends a second message, or no message at all.
 struct SingleMessageBody {
     body: Body,
-    read: MessageProgress,
+    read: GrpcMessageReadState,
 }
 
 /// The progress of reading the first message.
 #[derive(Debug, Default)]
-struct MessageProgress {
+struct GrpcMessageReadState {
     prefix: [u8; 5],
     bytes: u64,
 }
 
-impl MessageProgress {
+impl GrpcMessageReadState {
     /// Consumes the next `bytes` of a gRPC request body, and returns whether they extend past the body's
     /// first message.
     fn goes_past(&mut self, bytes: &[u8]) -> bool {
@@ -188,7 +188,7 @@ mod tests {
     fn end_of_a_grpc_message_is_detected_however_it_is_split_across_http2_frames() {
         let message = [0, 0, 0, 1, 2].into_iter().chain([7; 258]).collect::<Vec<u8>>();
         for cut in 0..message.len() {
-            let mut read = MessageProgress::default();
+            let mut read = GrpcMessageReadState::default();
             assert!(
                 !read.goes_past(&message[..cut]) && !read.goes_past(&message[cut..]),
                 "{cut}"

@@ -7,7 +7,7 @@ mod connection;
 pub mod dial;
 pub mod resolver;
 
-pub use connection::Connection;
+pub use connection::AcceptedConnection;
 
 use std::fmt;
 use std::io;
@@ -23,15 +23,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 
 /// A bidirectional byte stream: TCP, a local socket or a simulated connection.
-pub trait Io: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Io for S {}
+pub trait AsyncByteStream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
+impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> AsyncByteStream for S {}
 
-/// A bidirectional byte stream that can be moved to another async task. Unlike [`Io`], it need not implement
+/// A bidirectional byte stream that can be moved to another async task. Unlike [`AsyncByteStream`], it need not implement
 /// `Debug`.
 pub trait DuplexIo: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> DuplexIo for T {}
 /// A network connection as a boxed byte stream. The same async task must do both the reading and the writing.
-pub type Stream = Box<dyn Io>;
+pub type Stream = Box<dyn AsyncByteStream>;
 
 /// Connects over TCP.
 pub async fn connect(to: SocketAddr) -> io::Result<Stream> {
@@ -65,9 +65,9 @@ impl ListeningSocket for TcpListener {
 
 /// A manager's listening socket, real or simulated.
 #[derive(Debug)]
-pub struct Listener(pub Box<dyn ListeningSocket>);
+pub struct NetworkListener(pub Box<dyn ListeningSocket>);
 
-impl Listener {
+impl NetworkListener {
     /// Listens at `IP:PORT`.
     ///
     /// # Errors
@@ -81,7 +81,7 @@ impl Listener {
     }
 }
 
-impl From<TcpListener> for Listener {
+impl From<TcpListener> for NetworkListener {
     fn from(listener: TcpListener) -> Self {
         Self(Box::new(listener))
     }

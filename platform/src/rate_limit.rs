@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// A sustained rate and a burst size.
 #[derive(Debug, Clone, Copy)]
-pub struct Rate {
+pub struct RateLimit {
     /// Number of tokens that are refilled in each `period`.
     tokens: u32,
     period: Duration,
@@ -16,7 +16,7 @@ pub struct Rate {
     tolerance: u64,
 }
 
-impl Rate {
+impl RateLimit {
     /// Returns a rate that allows `burst` events at once, and then one per `interval`. An event costs one token.
     pub const fn events(burst: u32, interval: Duration) -> Self {
         assert!(burst > 0, "the burst must allow an event");
@@ -48,13 +48,13 @@ impl Rate {
 /// The rate limiter for one source.
 #[derive(Debug, Clone)]
 pub struct TokenBucket {
-    rate: Rate,
+    rate: RateLimit,
     full_at: Duration,
 }
 
 impl TokenBucket {
     /// Creates a full bucket.
-    pub fn new(rate: Rate) -> Self {
+    pub fn new(rate: RateLimit) -> Self {
         Self {
             rate,
             full_at: Duration::ZERO,
@@ -84,7 +84,7 @@ impl TokenBucket {
 /// A rate limiter with one [`TokenBucket`] per key and bounded memory.
 #[derive(Debug)]
 pub struct KeyedRateLimiter<K> {
-    rate: Rate,
+    rate: RateLimit,
     max_keys: usize,
     /// The buckets that are not full. `None` is the key of the overflow bucket.
     buckets: BTreeMap<Option<K>, TokenBucket>,
@@ -93,7 +93,7 @@ pub struct KeyedRateLimiter<K> {
 impl<K: Ord + Copy> KeyedRateLimiter<K> {
     /// Creates a rate limiter with one token bucket per key. Once `max_keys` buckets are in use, all further
     /// keys share a single bucket.
-    pub fn new(rate: Rate, max_keys: usize) -> Self {
+    pub fn new(rate: RateLimit, max_keys: usize) -> Self {
         Self {
             rate,
             max_keys,
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn token_bucket_refills_over_time_after_burst() {
-        let mut limiter = KeyedRateLimiter::new(Rate::events(2, SECOND), MAX_KEYS);
+        let mut limiter = KeyedRateLimiter::new(RateLimit::events(2, SECOND), MAX_KEYS);
         assert!(limiter.try_spend(1, 1, SECOND));
         assert!(limiter.try_spend(1, 1, SECOND));
         assert!(!limiter.try_spend(1, 1, SECOND));
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn taking_more_tokens_than_the_bucket_holds_delays_the_next_request() {
-        let mut bucket = TokenBucket::new(Rate::bytes(100, 100));
+        let mut bucket = TokenBucket::new(RateLimit::bytes(100, 100));
         bucket.spend(100, SECOND);
         assert!(bucket.allows(SECOND));
         bucket.spend(300, SECOND);
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn rate_limiter_puts_new_clients_in_one_shared_bucket_once_its_table_is_full() {
-        let mut limiter = KeyedRateLimiter::new(Rate::events(1, SECOND), MAX_KEYS);
+        let mut limiter = KeyedRateLimiter::new(RateLimit::events(1, SECOND), MAX_KEYS);
         (0..MAX_KEYS).for_each(|key| limiter.spend(key, 1, Duration::ZERO));
         limiter.spend(usize::MAX, 1, Duration::ZERO);
         assert!(!limiter.allows(usize::MAX - 1, Duration::ZERO));

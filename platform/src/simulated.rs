@@ -14,18 +14,18 @@ use std::rc::Rc;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
-pub use crate::net::{Io, ListeningSocket};
+pub use crate::net::{AsyncByteStream, ListeningSocket};
 
 /// A simulated operating system.
 pub trait SimulatedOs {
     /// Listens at `IP:PORT` on the currently running machine.
     fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn ListeningSocket>>>;
     /// Connects from the currently running machine.
-    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn AsyncByteStream>>>;
     /// Listens on a local socket.
-    fn listen_local(&self, path: &Path) -> io::Result<mpsc::Receiver<Box<dyn Io>>>;
+    fn listen_local(&self, path: &Path) -> io::Result<mpsc::Receiver<Box<dyn AsyncByteStream>>>;
     /// Connects to a local socket.
-    fn connect_local(&self, path: &Path) -> io::Result<Box<dyn Io>>;
+    fn connect_local(&self, path: &Path) -> io::Result<Box<dyn AsyncByteStream>>;
     /// Returns the simulated time, in milliseconds since 1970.
     fn wall_millis(&self) -> u64;
     /// Fills `buffer` with random bytes, which need not be cryptographically secure.

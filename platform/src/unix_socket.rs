@@ -24,7 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 
 pub use self::dial::{DialError, SocketError};
 use crate::hardening::DaemonKind;
-use crate::net::{Connection, Stream};
+use crate::net::{AcceptedConnection, Stream};
 
 /// Timeout of the greeting that identifies the daemon on a new Unix socket connection, which normally takes
 /// microseconds.
@@ -46,13 +46,13 @@ fn daemon_for_socket(path: &Path) -> Option<DaemonKind> {
 
 /// The process at the other end of a Unix socket.
 #[derive(Debug, Clone, Copy)]
-pub struct LocalPeer {
+pub struct UnixSocketPeer {
     /// The process's user id, as reported by the kernel.
     pub uid: u32,
 }
 
 /// A connection from an authorized local process.
-pub type LocalConnection = Connection<Stream, LocalPeer>;
+pub type LocalConnection = AcceptedConnection<Stream, UnixSocketPeer>;
 
 /// Listens on a Unix socket with mode 0600. In a set-group-ID directory the mode is 0660 instead, so that the
 /// directory's group can connect. A rootless worker uses this to give its user access.
@@ -93,13 +93,13 @@ pub fn listen(path: &Path, own: DaemonKind) -> io::Result<BoxStream<'static, io:
     crate::fs::remove_if_exists(&temp_path)?;
     let listener = bind(&temp_path)?;
     fs::rename(&temp_path, path)?;
-    let socket = Socket {
+    let socket = UnixSocketListener {
         listener,
         path: path.to_owned(),
         own,
         greeted: FuturesUnordered::new(),
     };
-    let next = |mut socket: Socket| async { Some((Ok(socket.next().await), socket)) };
+    let next = |mut socket: UnixSocketListener| async { Some((Ok(socket.next().await), socket)) };
     Ok(stream::unfold(socket, next).boxed())
 }
 
@@ -142,18 +142,18 @@ async fn greet(stream: &mut UnixStream, daemon_kind: DaemonKind) -> io::Result<[
 
 /// Wraps a stream as a connection from the local user `uid`.
 fn local(stream: Stream, uid: u32) -> LocalConnection {
-    let info = LocalPeer { uid };
-    Connection { stream, info }
+    let info = UnixSocketPeer { uid };
+    AcceptedConnection { stream, info }
 }
 
-struct Socket {
+struct UnixSocketListener {
     listener: UnixListener,
     path: PathBuf,
     own: DaemonKind,
     greeted: FuturesUnordered<BoxFuture<'static, Option<LocalConnection>>>,
 }
 
-impl Socket {
+impl UnixSocketListener {
     async fn next(&mut self) -> LocalConnection {
         loop {
             // Both are cancel-safe: a connection is in the kernel's queue or in the set.
@@ -201,7 +201,7 @@ async fn accept_greeting(mut stream: UnixStream, uid: u32, own: DaemonKind) -> O
     None
 }
 
-impl Drop for Socket {
+impl Drop for UnixSocketListener {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path); // the next start replaces it in any case
     }
@@ -246,8 +246,8 @@ mod tests {
             &self,
             request: Request<GetRootRequest>,
         ) -> Result<Response<GetRootResponse>, Status> {
-            match request.extensions().get::<LocalPeer>().copied() {
-                Some(LocalPeer { uid }) => Ok(Response::new(GetRootResponse {
+            match request.extensions().get::<UnixSocketPeer>().copied() {
+                Some(UnixSocketPeer { uid }) => Ok(Response::new(GetRootResponse {
                     now: uid.into(),
                     ..Default::default()
                 })),

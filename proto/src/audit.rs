@@ -96,17 +96,19 @@ impl fmt::Display for AuditChainHead {
 /// An error from parsing an [`AuditChainHead`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("invalid audit head: expected a number, a colon and 64 hexadecimal digits")]
-pub struct ParseHeadError;
+pub struct ParseAuditChainHeadError;
 
 impl FromStr for AuditChainHead {
-    type Err = ParseHeadError;
+    type Err = ParseAuditChainHeadError;
 
-    fn from_str(text: &str) -> Result<Self, ParseHeadError> {
-        let (sequence, hash) = text.split_once(':').ok_or(ParseHeadError)?;
-        let hash = HEXLOWER.decode(hash.as_bytes()).map_err(|_| ParseHeadError)?;
+    fn from_str(text: &str) -> Result<Self, ParseAuditChainHeadError> {
+        let (sequence, hash) = text.split_once(':').ok_or(ParseAuditChainHeadError)?;
+        let hash = HEXLOWER
+            .decode(hash.as_bytes())
+            .map_err(|_| ParseAuditChainHeadError)?;
         Ok(AuditChainHead {
-            sequence: sequence.parse().map_err(|_| ParseHeadError)?,
-            hash: hash.try_into().map_err(|_| ParseHeadError)?,
+            sequence: sequence.parse().map_err(|_| ParseAuditChainHeadError)?,
+            hash: hash.try_into().map_err(|_| ParseAuditChainHeadError)?,
         })
     }
 }
@@ -291,7 +293,11 @@ mod tests {
             &whole[..whole.len() - 1],
             &whole.replace(':', " "),
         ] {
-            assert_eq!(text.parse::<AuditChainHead>(), Err(ParseHeadError), "{text}");
+            assert_eq!(
+                text.parse::<AuditChainHead>(),
+                Err(ParseAuditChainHeadError),
+                "{text}"
+            );
         }
     }
 }

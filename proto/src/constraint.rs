@@ -74,7 +74,7 @@ impl ConstraintOperator {
 
 /// A placement constraint: one condition that a node must meet to run a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Constraint {
+pub struct PlacementConstraint {
     /// The node attribute to test.
     pub attribute: NodeAttribute,
     /// The comparison operator, such as `==`.
@@ -125,7 +125,7 @@ pub enum ConstraintError {
 
 const LABEL_PREFIX: &str = "node.labels.";
 
-impl Constraint {
+impl PlacementConstraint {
     fn new(key: &str, relation: ConstraintOperator, value: &str) -> Result<Self, ConstraintError> {
         let (key, value) = (key.trim(), value.trim());
         let max = limits::MAX_LABEL_CHARS;
@@ -239,7 +239,7 @@ impl Constraint {
     }
 }
 
-impl FromStr for Constraint {
+impl FromStr for PlacementConstraint {
     type Err = ConstraintError;
 
     fn from_str(text: &str) -> Result<Self, ConstraintError> {
@@ -255,7 +255,7 @@ impl FromStr for Constraint {
     }
 }
 
-impl TryFrom<&wire::Constraint> for Constraint {
+impl TryFrom<&wire::Constraint> for PlacementConstraint {
     type Error = ConstraintError;
 
     fn try_from(wire: &wire::Constraint) -> Result<Self, ConstraintError> {
@@ -279,12 +279,12 @@ impl TryFrom<&wire::Constraint> for Constraint {
 
 /// Formats a constraint in its command-line syntax.
 pub fn text(constraint: &wire::Constraint) -> String {
-    Constraint::try_from(constraint)
+    PlacementConstraint::try_from(constraint)
         .map_or_else(|_| constraint.key.clone(), |constraint| constraint.to_string())
 }
 
-impl From<&Constraint> for wire::Constraint {
-    fn from(constraint: &Constraint) -> Self {
+impl From<&PlacementConstraint> for wire::Constraint {
+    fn from(constraint: &PlacementConstraint) -> Self {
         let (_, relation, equal) = constraint.relation.encoding();
         Self {
             key: constraint.attribute.to_string(),
@@ -308,7 +308,7 @@ impl fmt::Display for NodeAttribute {
     }
 }
 
-impl fmt::Display for Constraint {
+impl fmt::Display for PlacementConstraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (operator, ..) = self.relation.encoding();
         write!(f, "{}{operator}{}", self.attribute, self.value)
@@ -341,7 +341,7 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, guards: SecretExposure, holds: bool) {
-        let constraint: Constraint = text.parse().expect("a valid constraint");
+        let constraint: PlacementConstraint = text.parse().expect("a valid constraint");
         assert_eq!(constraint.is_satisfied_by(&node(), guards), holds, "{text}");
     }
 
@@ -392,7 +392,7 @@ mod tests {
 
     #[test]
     fn invalid_constraint_is_rejected() {
-        let parse_error = |text: &str| text.parse::<Constraint>().expect_err("no constraint");
+        let parse_error = |text: &str| text.parse::<PlacementConstraint>().expect_err("no constraint");
         assert_eq!(
             parse_error("node.role=worker"),
             ConstraintError::Operator("node.role=worker".into())
@@ -436,10 +436,10 @@ mod tests {
             "node.labels.a exists",
             "node.labels.a>=5",
         ] {
-            let constraint: Constraint = text.parse().expect("valid");
+            let constraint: PlacementConstraint = text.parse().expect("valid");
             assert_eq!(constraint.to_string(), text);
             assert_eq!(
-                Constraint::try_from(&wire::Constraint::from(&constraint)),
+                PlacementConstraint::try_from(&wire::Constraint::from(&constraint)),
                 Ok(constraint)
             );
         }

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use crate::egress::{Egress, Host, is_blocked_address};
+use crate::egress::{EgressDestination, EgressHost, is_blocked_address};
 use crate::limits;
 use crate::text::is_alphanumeric_or;
 use crate::wire::ServiceSpec;
@@ -54,16 +54,19 @@ pub fn external_servers(spec: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
 
 /// Returns whether a service's egress rules allow it to send queries to a DNS server.
 pub fn may_query(spec: &ServiceSpec, server: IpAddr) -> bool {
-    let rules = spec.egress.iter().filter_map(|rule| Egress::try_from(rule).ok());
+    let rules = spec
+        .egress
+        .iter()
+        .filter_map(|rule| EgressDestination::try_from(rule).ok());
     let mut on_port = rules.filter(|rule| rule.port == 0 || rule.port == PORT);
     on_port.any(|rule| allows_address(&rule.host, server))
 }
 
 /// Returns whether the host of an egress rule covers an external IP address.
-pub fn allows_address(host: &Host, address: IpAddr) -> bool {
+pub fn allows_address(host: &EgressHost, address: IpAddr) -> bool {
     let is_covered = match address {
         IpAddr::V4(address) => host.matches_address(address),
-        IpAddr::V6(_) => *host == Host::Any,
+        IpAddr::V6(_) => *host == EgressHost::Any,
     };
     is_covered && !is_blocked_address(address)
 }
@@ -100,7 +103,7 @@ mod tests {
             ("any", "169.254.169.254", false),
         ] {
             let spec = ServiceSpec {
-                egress: vec![rule.parse::<Egress>().expect("a valid rule").into()],
+                egress: vec![rule.parse::<EgressDestination>().expect("a valid rule").into()],
                 ..Default::default()
             };
             let address = server.parse().expect("an address");

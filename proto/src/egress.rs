@@ -13,18 +13,18 @@ use crate::wire;
 
 /// The IPv4 range of the virtual network through which tasks reach services. Every task sees the same range,
 /// and it is not routable from outside the cluster.
-pub const SERVICE_NETWORK: Host = Host::Network(Ipv4Addr::new(10, 64, 0, 0), 12);
+pub const SERVICE_NETWORK: EgressHost = EgressHost::Network(Ipv4Addr::new(10, 64, 0, 0), 12);
 
 /// The egress host name that stands for the host of the task's own node, as in Docker.
 pub const OWN_HOST: &str = "host.docker.internal";
 
 /// The IPv4 networks in which no address is a valid egress destination: "this network", loopback, link-local, multicast
 /// and the service network.
-const BLOCKED_NETWORKS: [Host; 5] = [
-    Host::Network(Ipv4Addr::UNSPECIFIED, 8),
-    Host::Network(Ipv4Addr::new(127, 0, 0, 0), 8),
-    Host::Network(Ipv4Addr::new(169, 254, 0, 0), 16),
-    Host::Network(Ipv4Addr::new(224, 0, 0, 0), 4),
+const BLOCKED_NETWORKS: [EgressHost; 5] = [
+    EgressHost::Network(Ipv4Addr::UNSPECIFIED, 8),
+    EgressHost::Network(Ipv4Addr::new(127, 0, 0, 0), 8),
+    EgressHost::Network(Ipv4Addr::new(169, 254, 0, 0), 16),
+    EgressHost::Network(Ipv4Addr::new(224, 0, 0, 0), 4),
     SERVICE_NETWORK,
 ];
 
@@ -39,7 +39,7 @@ const METADATA_ADDRESSES: [IpAddr; 5] = [
 
 /// The host part of an egress destination.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Host {
+pub enum EgressHost {
     /// `*`: any host.
     Any,
     /// A single host name, in lowercase.
@@ -52,9 +52,9 @@ pub enum Host {
 
 /// A host and port to which a service may open outbound connections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Egress {
+pub struct EgressDestination {
     /// The host name, pattern or address range of the destination.
-    pub host: Host,
+    pub host: EgressHost,
     /// The port, or 0 for all ports.
     pub port: u16,
 }
@@ -108,7 +108,7 @@ pub fn is_blocked_address(address: IpAddr) -> bool {
         || METADATA_ADDRESSES.contains(&address)
 }
 
-impl Host {
+impl EgressHost {
     /// Returns whether this matches `name`, which must be lowercase.
     pub fn matches_name(&self, name: &str) -> bool {
         match self {
@@ -150,7 +150,7 @@ impl Host {
     }
 }
 
-impl FromStr for Host {
+impl FromStr for EgressHost {
     type Err = EgressError;
 
     fn from_str(text: &str) -> Result<Self, EgressError> {
@@ -162,20 +162,20 @@ impl FromStr for Host {
     }
 }
 
-fn parse_host(text: &str) -> Option<Host> {
+fn parse_host(text: &str) -> Option<EgressHost> {
     if text == "*" {
-        return Some(Host::Any);
+        return Some(EgressHost::Any);
     }
     if let Some(end) = text.strip_prefix("*.") {
-        return Some(Host::Subdomains(format!(".{}", parse_hostname(end)?)));
+        return Some(EgressHost::Subdomains(format!(".{}", parse_hostname(end)?)));
     }
     let (address, prefix) = text.split_once('/').unwrap_or((text, "32"));
     match address.parse() {
-        Ok(address) => Some(Host::Network(
+        Ok(address) => Some(EgressHost::Network(
             address,
             prefix.parse().ok().filter(|length| *length <= 32)?,
         )),
-        Err(_) => parse_hostname(text).map(Host::Name),
+        Err(_) => parse_hostname(text).map(EgressHost::Name),
     }
 }
 
@@ -191,7 +191,7 @@ fn parse_hostname(text: &str) -> Option<String> {
     fits.then(|| text.to_ascii_lowercase())
 }
 
-impl fmt::Display for Host {
+impl fmt::Display for EgressHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Any => f.write_str("*"),
@@ -203,13 +203,13 @@ impl fmt::Display for Host {
     }
 }
 
-impl FromStr for Egress {
+impl FromStr for EgressDestination {
     type Err = EgressError;
 
     fn from_str(text: &str) -> Result<Self, EgressError> {
         if text == "any" {
             return Ok(Self {
-                host: Host::Any,
+                host: EgressHost::Any,
                 port: 0,
             });
         }
@@ -224,17 +224,17 @@ impl FromStr for Egress {
     }
 }
 
-impl fmt::Display for Egress {
+impl fmt::Display for EgressDestination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.host, self.port) {
-            (Host::Any, 0) => f.write_str("any"),
+            (EgressHost::Any, 0) => f.write_str("any"),
             (host, port) => write!(f, "{host}:{port}"),
         }
     }
 }
 
-impl From<Egress> for wire::Egress {
-    fn from(egress: Egress) -> Self {
+impl From<EgressDestination> for wire::Egress {
+    fn from(egress: EgressDestination) -> Self {
         Self {
             host: egress.host.to_string(),
             port: egress.port.into(),
@@ -242,7 +242,7 @@ impl From<Egress> for wire::Egress {
     }
 }
 
-impl TryFrom<&wire::Egress> for Egress {
+impl TryFrom<&wire::Egress> for EgressDestination {
     type Error = EgressError;
 
     fn try_from(message: &wire::Egress) -> Result<Self, EgressError> {
@@ -251,10 +251,10 @@ impl TryFrom<&wire::Egress> for Egress {
             host: host_text,
             port,
         } = message;
-        let host: Host = host_text.parse()?;
+        let host: EgressHost = host_text.parse()?;
         let port = u16::try_from(*port).ok();
         // Port 0 is valid only with `*`, so that omitting a port never opens all ports of a host by accident.
-        let port = port.filter(|port| *port > 0 || host == Host::Any);
+        let port = port.filter(|port| *port > 0 || host == EgressHost::Any);
         Ok(Self {
             port: port.ok_or_else(|| EgressError::Port(quoted(host_text)))?,
             host,
@@ -266,7 +266,7 @@ impl TryFrom<&wire::Egress> for Egress {
 mod tests {
     use super::*;
 
-    fn parse_egress(text: &str) -> Result<Egress, EgressError> {
+    fn parse_egress(text: &str) -> Result<EgressDestination, EgressError> {
         text.parse()
     }
 
@@ -285,7 +285,10 @@ mod tests {
         ] {
             let read = parse_egress(text).expect(text);
             assert_eq!(read.to_string(), shown);
-            assert_eq!(Egress::try_from(&wire::Egress::from(read.clone())), Ok(read));
+            assert_eq!(
+                EgressDestination::try_from(&wire::Egress::from(read.clone())),
+                Ok(read)
+            );
         }
     }
 
@@ -329,12 +332,12 @@ mod tests {
             host: "example.com".into(),
             port: 0,
         };
-        assert!(Egress::try_from(&all_of_a_name).is_err());
+        assert!(EgressDestination::try_from(&all_of_a_name).is_err());
     }
 
     #[test]
     fn egress_host_pattern_matches_either_dns_names_or_ip_addresses() {
-        let host = |text: &str| text.parse::<Host>().expect(text);
+        let host = |text: &str| text.parse::<EgressHost>().expect(text);
         for (text, name, means) in [
             ("a.org", "a.org", true),
             ("a.org", "b.a.org", false),

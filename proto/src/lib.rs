@@ -38,5 +38,5 @@ pub use ids::{
     ClusterId, Digest, ImageId, JoinTokenId, KeyId, MemberId, NodeId, RequestId, Role, SecretId, ServiceId,
     TaskId, VolumeId,
 };
-pub use method::{Caller, CallerKeyCheck, Method};
+pub use method::{CallerClass, CallerKeyCheck, Method};
 pub use state_digest::StateDigest;

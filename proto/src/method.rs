@@ -6,7 +6,7 @@ use std::fmt;
 
 /// The authenticated class of a caller, determined before the request is read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Caller {
+pub enum CallerClass {
     /// A client without a certificate. This includes a joining node, which sends its join token in the
     /// request instead.
     Anonymous,
@@ -22,38 +22,38 @@ pub enum Caller {
     Local,
 }
 
-impl Caller {
+impl CallerClass {
     /// Every class of callers.
-    pub const ALL: [Caller; 6] = [
-        Caller::Anonymous,
-        Caller::Worker,
-        Caller::Manager,
-        Caller::Operator,
-        Caller::Standby,
-        Caller::Local,
+    pub const ALL: [CallerClass; 6] = [
+        CallerClass::Anonymous,
+        CallerClass::Worker,
+        CallerClass::Manager,
+        CallerClass::Operator,
+        CallerClass::Standby,
+        CallerClass::Local,
     ];
 }
 
-impl fmt::Display for Caller {
+impl fmt::Display for CallerClass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Caller::Anonymous => "anonymous",
-            Caller::Worker => "worker",
-            Caller::Manager => "manager",
-            Caller::Operator => "operator",
-            Caller::Standby => "standby",
-            Caller::Local => "local",
+            CallerClass::Anonymous => "anonymous",
+            CallerClass::Worker => "worker",
+            CallerClass::Manager => "manager",
+            CallerClass::Operator => "operator",
+            CallerClass::Standby => "standby",
+            CallerClass::Local => "local",
         })
     }
 }
 
 /// A set of caller classes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CallerClassSet(&'static [Caller]);
+pub struct CallerClassSet(&'static [CallerClass]);
 
 impl CallerClassSet {
     /// Returns whether the set contains `caller`.
-    pub fn contains(self, caller: Caller) -> bool {
+    pub fn contains(self, caller: CallerClass) -> bool {
         self.0.contains(&caller)
     }
 }
@@ -113,8 +113,8 @@ impl Method {
 
     /// Returns the method's entry in the authorization table. Each gRPC service has a default entry, which
     /// individual methods override.
-    const fn row(self) -> (&'static [Caller], CallerKeyCheck) {
-        use Caller::{Anonymous, Local, Manager, Operator, Standby, Worker};
+    const fn row(self) -> (&'static [CallerClass], CallerKeyCheck) {
+        use CallerClass::{Anonymous, Local, Manager, Operator, Standby, Worker};
         match (self.service(), self) {
             (Service::Enrollment, _) => (
                 &[Anonymous, Worker, Manager, Operator, Standby],
@@ -170,18 +170,18 @@ mod tests {
             let managers_only = ["/bulkhead.v1.Raft/", "/bulkhead.v1.Peer/"]
                 .iter()
                 .any(|p| path.starts_with(p));
-            for caller in Caller::ALL {
+            for caller in CallerClass::ALL {
                 if managers_only {
                     assert_eq!(
                         method.callers().contains(caller),
-                        caller == Caller::Manager,
+                        caller == CallerClass::Manager,
                         "{path} {caller}"
                     );
                 }
                 if path.starts_with("/bulkhead.v1.Control/") {
                     let may = match method {
-                        Method::ControlSetRecoveryKey => caller == Caller::Local,
-                        _ => matches!(caller, Caller::Operator | Caller::Local),
+                        Method::ControlSetRecoveryKey => caller == CallerClass::Local,
+                        _ => matches!(caller, CallerClass::Operator | CallerClass::Local),
                     };
                     assert_eq!(method.callers().contains(caller), may, "{path} {caller}");
                 }
@@ -193,7 +193,9 @@ mod tests {
     fn standby_manager_may_only_send_heartbeats_renew_certificate_and_leave() {
         let may: Vec<_> = Method::ALL
             .iter()
-            .filter(|m| m.callers().contains(Caller::Standby) && !m.callers().contains(Caller::Anonymous))
+            .filter(|m| {
+                m.callers().contains(CallerClass::Standby) && !m.callers().contains(CallerClass::Anonymous)
+            })
             .collect();
         let own = [
             &Method::DispatcherStandbyHeartbeat,
@@ -223,7 +225,7 @@ mod tests {
     fn only_the_node_enrollment_rpcs_allow_callers_without_a_certificate() {
         let open: Vec<_> = Method::ALL
             .iter()
-            .filter(|m| m.callers().contains(Caller::Anonymous))
+            .filter(|m| m.callers().contains(CallerClass::Anonymous))
             .collect();
         assert_eq!(
             open,

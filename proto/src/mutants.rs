@@ -8,7 +8,7 @@ compile_error!("the feature `mutants` injects bugs on purpose and is only for de
 
 /// The subsystem that contains an injected bug. It determines which tests can detect the bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BugSubsystem {
+pub enum InjectedBugSubsystem {
     /// The injected bug is in the replicated store.
     Store,
     /// The injected bug is in root CA rotation.
@@ -37,9 +37,9 @@ macro_rules! bugs {
             pub const ALL: &[Bug] = &[$($(Bug::$bug,)*)*];
 
             /// Returns the subsystem that the mutant is in.
-            pub fn part(self) -> BugSubsystem {
+            pub fn part(self) -> InjectedBugSubsystem {
                 match self {
-                    $($(Bug::$bug)|* => BugSubsystem::$part,)*
+                    $($(Bug::$bug)|* => InjectedBugSubsystem::$part,)*
                 }
             }
         }

@@ -15,12 +15,12 @@ use crate::wire::{
 
 /// The key of an object in the cluster state: its kind and its id. Keys sort by kind, then by id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Key {
+pub struct ObjectKey {
     kind: Kind,
     id: [u8; 16],
 }
 
-impl Ord for Key {
+impl Ord for ObjectKey {
     /// Compares the ids as integers, which equals byte order but is faster. Every lookup in the state uses
     /// this.
     fn cmp(&self, other: &Self) -> Ordering {
@@ -29,17 +29,17 @@ impl Ord for Key {
     }
 }
 
-impl PartialOrd for Key {
+impl PartialOrd for ObjectKey {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Key {
+impl ObjectKey {
     /// A sentinel key that sorts before the key of every object.
-    pub const MIN: Key = Key::first(Kind::Unspecified);
+    pub const MIN: ObjectKey = ObjectKey::first(Kind::Unspecified);
     /// A sentinel key that sorts after the key of every object.
-    pub const MAX: Key = Key::last(LAST);
+    pub const MAX: ObjectKey = ObjectKey::last(LAST);
 
     /// Creates the store key of the object with this kind and id.
     pub const fn new(kind: Kind, id: [u8; 16]) -> Self {
@@ -92,7 +92,7 @@ impl Key {
 
 /// A reference from one object to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reference<'a> {
+pub struct ObjectReference<'a> {
     /// The target's kind.
     pub kind: Kind,
     /// The target's id; empty if there is no target.
@@ -101,9 +101,9 @@ pub struct Reference<'a> {
     pub needed: bool,
 }
 
-fn strong_reference(kind: Kind, id: &[u8]) -> Reference<'_> {
+fn strong_reference(kind: Kind, id: &[u8]) -> ObjectReference<'_> {
     let needed = true;
-    Reference { kind, id, needed }
+    ObjectReference { kind, id, needed }
 }
 
 /// A message type that is stored as an object in the replicated state.
@@ -111,7 +111,7 @@ pub trait StateObject: Clone + prost::Message + 'static {
     /// The type's object kind.
     const KIND: Kind;
     /// The user-facing description of its kind.
-    const ABOUT: KindInfo;
+    const ABOUT: ObjectKindInfo;
     /// Downcasts `object` to this type.
     fn of_any(object: &Any) -> Option<&Self>;
     /// The mutable version of [`StateObject::of`].
@@ -134,8 +134,8 @@ pub trait StateObject: Clone + prost::Message + 'static {
     }
 
     /// Returns the key, or `None` if the id has the wrong length.
-    fn key(&self) -> Option<Key> {
-        Key::parse(Self::KIND, self.id())
+    fn key(&self) -> Option<ObjectKey> {
+        ObjectKey::parse(Self::KIND, self.id())
     }
 
     /// Returns a reference to this object.
@@ -179,7 +179,7 @@ impl IntoObject for Any {
 
 /// The user-facing description of an object kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KindInfo {
+pub struct ObjectKindInfo {
     /// The object kind that this table entry describes.
     pub kind: Kind,
     /// The singular name of the kind.
@@ -191,11 +191,11 @@ pub struct KindInfo {
 macro_rules! objects {
     ($($kind:ident $noun:literal $listing:literal { name: $name:expr, refers: $refers:expr, hides: $hides:expr })*) => {
         /// Every kind, in the order of [`Kind`].
-        pub const KINDS: &[KindInfo] = &[$(wire::$kind::ABOUT),*];
+        pub const KINDS: &[ObjectKindInfo] = &[$(wire::$kind::ABOUT),*];
 
         $(impl StateObject for wire::$kind {
             const KIND: Kind = Kind::$kind;
-            const ABOUT: KindInfo = KindInfo { kind: Kind::$kind, noun: $noun, list_command: $listing };
+            const ABOUT: ObjectKindInfo = ObjectKindInfo { kind: Kind::$kind, noun: $noun, list_command: $listing };
             fn of_any(object: &Any) -> Option<&Self> {
                 match object { Any::$kind(inner) => Some(&**inner), _ => None }
             }
@@ -227,8 +227,8 @@ macro_rules! objects {
             }
 
             /// Returns the key, or `None` if the id has the wrong length.
-            pub fn key(&self) -> Option<Key> {
-                Key::parse(self.kind(), self.id())
+            pub fn key(&self) -> Option<ObjectKey> {
+                ObjectKey::parse(self.kind(), self.id())
             }
 
             /// Returns the object's raw id bytes, without checking that they are a valid id.
@@ -258,10 +258,10 @@ macro_rules! objects {
             }
 
             /// Returns this object's references to other objects.
-            pub fn references(&self) -> Vec<Reference<'_>> {
+            pub fn references(&self) -> Vec<ObjectReference<'_>> {
                 let mut references = match self {
                     $(Any::$kind(inner) => {
-                        let refers: fn(&wire::$kind) -> Vec<Reference<'_>> = $refers;
+                        let refers: fn(&wire::$kind) -> Vec<ObjectReference<'_>> = $refers;
                         refers(inner)
                     })*
                 };
@@ -290,7 +290,7 @@ objects! {
     }
     Secret "secret" "secret ls" {
         name: |secret| secret.successor.is_empty().then_some(&*secret.name),
-        refers: |secret| vec![Reference { needed: false, ..strong_reference(Kind::Secret, &secret.successor) }],
+        refers: |secret| vec![ObjectReference { needed: false, ..strong_reference(Kind::Secret, &secret.successor) }],
         hides: |secret| secret.value = None
     }
     Image "image" "image ls" {
@@ -312,7 +312,7 @@ objects! {
         name: |volume| Some(&volume.name),
         // A volume outlives its node's record, and then reports that its data is lost.
         refers: |volume| vec![
-            Reference { needed: false, ..strong_reference(Kind::Node, &volume.node_id) },
+            ObjectReference { needed: false, ..strong_reference(Kind::Node, &volume.node_id) },
             strong_reference(Kind::Secret, &volume.secret_id),
         ],
         hides: |_| {}
@@ -329,12 +329,12 @@ objects! {
     }
     Config "config" "config ls" {
         name: |config| config.successor.is_empty().then_some(&*config.name),
-        refers: |config| vec![Reference { needed: false, ..strong_reference(Kind::Config, &config.successor) }],
+        refers: |config| vec![ObjectReference { needed: false, ..strong_reference(Kind::Config, &config.successor) }],
         hides: |config| config.value.clear() // too long for lists
     }
     Grant "grant" "grant ls" {
         name: |_| None,
-        refers: |grant| vec![Reference { needed: false, ..strong_reference(Kind::Node, &grant.node_id) }],
+        refers: |grant| vec![ObjectReference { needed: false, ..strong_reference(Kind::Node, &grant.node_id) }],
         hides: |_| {}
     }
 }
@@ -342,7 +342,7 @@ objects! {
 const LAST: Kind = KINDS[KINDS.len() - 1].kind;
 
 /// The description of operators, which are stored as nodes.
-pub const OPERATOR: KindInfo = KindInfo {
+pub const OPERATOR: ObjectKindInfo = ObjectKindInfo {
     kind: Kind::Node,
     noun: "operator",
     list_command: "operator ls",
@@ -350,7 +350,7 @@ pub const OPERATOR: KindInfo = KindInfo {
 
 /// Returns the user-facing description of `kind`, or `None` if the kind is unspecified. Operators are stored
 /// as nodes; set `operators` to get their description instead.
-pub fn kind_info(kind: Kind, operators: bool) -> Option<KindInfo> {
+pub fn kind_info(kind: Kind, operators: bool) -> Option<ObjectKindInfo> {
     match (kind, operators) {
         (Kind::Node, true) => Some(OPERATOR),
         _ => KINDS.iter().find(|info| info.kind == kind).copied(),
@@ -524,7 +524,7 @@ fn hide_keys(cluster: &mut wire::Cluster) {
 }
 
 /// Returns the images, secrets and configs of all retained specs, and the networks of the current spec.
-fn service_references(service: &wire::Service) -> Vec<Reference<'_>> {
+fn service_references(service: &wire::Service) -> Vec<ObjectReference<'_>> {
     let specs = service
         .versions
         .iter()
@@ -548,9 +548,9 @@ fn service_references(service: &wire::Service) -> Vec<Reference<'_>> {
 
 /// Returns the objects that a task refers to. A terminated task does not prevent the removal of its node and
 /// volumes, although the task object still shows where it ran.
-fn task_references(task: &wire::Task) -> Vec<Reference<'_>> {
+fn task_references(task: &wire::Task) -> Vec<ObjectReference<'_>> {
     let state = task.status.as_ref().map_or(0, |status| status.state);
-    let while_live = |reference| Reference {
+    let while_live = |reference| ObjectReference {
         needed: state < i32::from(TaskState::Complete),
         ..reference
     };

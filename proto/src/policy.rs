@@ -46,12 +46,12 @@ pub enum PortAccess {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InboundPolicy {
     callers: BTreeSet<String>,
-    permissions: Vec<Permission>,
+    permissions: Vec<HttpAccessRule>,
     audit: bool,
 }
 
 #[derive(Debug, Clone)]
-struct Permission {
+struct HttpAccessRule {
     method: String,
     resource: String,
     allow: BTreeSet<String>,
@@ -59,15 +59,15 @@ struct Permission {
     compiled: OnceLock<Option<Regex>>,
 }
 
-impl Eq for Permission {}
+impl Eq for HttpAccessRule {}
 
-impl PartialEq for Permission {
+impl PartialEq for HttpAccessRule {
     fn eq(&self, other: &Self) -> bool {
         (&self.method, &self.resource, &self.allow) == (&other.method, &other.resource, &other.allow)
     }
 }
 
-impl Permission {
+impl HttpAccessRule {
     fn allows(&self, caller: &str, method: &str, resource: &[u8]) -> bool {
         let any = self.method == "*" && method != CONNECT;
         (any || self.method == method) && self.allow.contains(caller) && {
@@ -91,7 +91,7 @@ impl InboundPolicy {
                 resource,
                 allow,
             } = permission;
-            Permission {
+            HttpAccessRule {
                 method: method.clone(),
                 resource: resource.clone(),
                 allow: allow.iter().cloned().collect(),
@@ -137,7 +137,7 @@ impl InboundPolicy {
         }
     }
 
-    fn permissions_for<'a>(&'a self, caller: &'a str) -> impl Iterator<Item = &'a Permission> {
+    fn permissions_for<'a>(&'a self, caller: &'a str) -> impl Iterator<Item = &'a HttpAccessRule> {
         self.permissions
             .iter()
             .filter(|permission| permission.allow.contains(caller))

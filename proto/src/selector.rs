@@ -19,14 +19,14 @@ use crate::text::quoted;
 
 /// The name, id or id prefix by which a user refers to an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Selector<'a> {
+pub enum ObjectSelector<'a> {
     /// A full id, or `None` if the text has the format of an id but does not decode.
     Id(Option<[u8; ID_BYTES]>),
     /// A name or an id prefix.
     NameOrPrefix(&'a str),
 }
 
-impl<'a> Selector<'a> {
+impl<'a> ObjectSelector<'a> {
     /// Parses a selector.
     pub fn parse(text: &'a str) -> Self {
         let decoded = match is_id(text) {
@@ -165,7 +165,7 @@ mod tests {
     const VICTIM: [u8; ID_BYTES] = [0xA5; ID_BYTES];
 
     fn selects(text: &str, id: u8, name: &str) -> bool {
-        Selector::parse(text).matches(&[id; ID_BYTES], Some(name))
+        ObjectSelector::parse(text).matches(&[id; ID_BYTES], Some(name))
     }
 
     #[test]
@@ -193,7 +193,7 @@ mod tests {
         let whole = NodeId::from_bytes(VICTIM).to_string();
         let short = &whole[..SHORT_ID_CHARS - 1];
         assert!(!selects(short, 0xA5, "web") && selects(short, 7, short));
-        let task = |text: &str| Selector::parse(text).matches(&VICTIM, None);
+        let task = |text: &str| ObjectSelector::parse(text).matches(&VICTIM, None);
         assert!(task(short) && task(&whole[..1]) && !task("") && !task("web"));
     }
 

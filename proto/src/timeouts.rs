@@ -5,24 +5,26 @@ use std::time::Duration;
 
 use crate::wire::{Cluster, ClusterSettings};
 
-/// The allowed values of [`Timeouts::election`].
-pub const ELECTION_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.election..=Duration::from_secs(10);
-/// The allowed values of [`Timeouts::node`].
-pub const NODE_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.node..=Duration::from_secs(600);
+/// The allowed values of [`HeartbeatTimeouts::election`].
+pub const ELECTION_TIMEOUTS: RangeInclusive<Duration> =
+    HeartbeatTimeouts::SHORTEST.election..=Duration::from_secs(10);
+/// The allowed values of [`HeartbeatTimeouts::node`].
+pub const NODE_TIMEOUTS: RangeInclusive<Duration> =
+    HeartbeatTimeouts::SHORTEST.node..=Duration::from_secs(600);
 
 /// The value of `lost_after_ms` with which the tasks of a down node are never replaced.
 pub const NEVER_MS: u64 = u64::MAX;
 
 /// The cluster's two heartbeat timeouts: one for Raft leader election, and one for marking a worker down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timeouts {
+pub struct HeartbeatTimeouts {
     /// The time within which the managers replace a silent leader. They tolerate silence for 3/4 of it.
     pub election: Duration,
     /// The time without a heartbeat after which a worker is marked down.
     pub node: Duration,
 }
 
-impl Timeouts {
+impl HeartbeatTimeouts {
     /// The timeouts of a new cluster. They tolerate links between continents, and hosts that stall.
     pub const DEFAULT: Self = Self {
         election: Duration::from_secs(2),
@@ -109,8 +111,8 @@ mod tests {
 
     #[test]
     fn updating_one_cluster_timeout_leaves_the_other_unchanged() {
-        let updated = Timeouts::DEFAULT.updated(0, 60_000).expect("allowed");
-        assert_eq!(updated.election, Timeouts::DEFAULT.election);
+        let updated = HeartbeatTimeouts::DEFAULT.updated(0, 60_000).expect("allowed");
+        assert_eq!(updated.election, HeartbeatTimeouts::DEFAULT.election);
         assert_eq!(updated.node, Duration::from_secs(60));
     }
 
@@ -118,7 +120,7 @@ mod tests {
     fn timeout_outside_its_range_is_rejected() {
         for (election_ms, node_ms) in [(449, 0), (10_001, 0), (0, 2_499), (0, u64::MAX)] {
             assert!(
-                Timeouts::DEFAULT.updated(election_ms, node_ms).is_err(),
+                HeartbeatTimeouts::DEFAULT.updated(election_ms, node_ms).is_err(),
                 "{election_ms} {node_ms}"
             );
         }

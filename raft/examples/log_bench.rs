@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_raft::encryption::{DataKeys, FrameCipher};
-use bulkhead_raft::file_system::{File, FileSystem as _, OpenMode, RealFileSystem};
-use bulkhead_raft::log_store::{LogStore, Options};
-use bulkhead_raft::store::Store;
-use bulkhead_raft::{Command, Entry, TypeConfig, log_id};
+use bulkhead_raft::file_system::{FileSystem as _, OpenFile, OpenMode, RealFileSystem};
+use bulkhead_raft::log_store::{LogStore, RaftStoreOptions};
+use bulkhead_raft::store::RaftStoreConfig;
+use bulkhead_raft::{Entry, RaftCommand, TypeConfig, log_id};
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
@@ -53,7 +53,7 @@ async fn main() -> io::Result<()> {
 }
 
 async fn run(directory: &Path) -> io::Result<(LatencyPercentiles, LatencyPercentiles)> {
-    let store = Store {
+    let store = RaftStoreConfig {
         fs: Arc::new(RealFileSystem),
         directory: directory.join("log"),
         sealing: FrameCipher {
@@ -63,7 +63,7 @@ async fn run(directory: &Path) -> io::Result<(LatencyPercentiles, LatencyPercent
             member: 1,
         },
         entropy: Arc::new(SystemEntropy),
-        log: Options::default(),
+        log: RaftStoreOptions::default(),
     };
     let mut store = LogStore::open(&store).map_err(io::Error::other)?;
     let plain = UnencryptedBaselineLog::new(&directory.join("plain"))?;
@@ -75,7 +75,7 @@ async fn run(directory: &Path) -> io::Result<(LatencyPercentiles, LatencyPercent
         let entries: Vec<Entry> = (at..at + ENTRIES)
             .map(|index| Entry {
                 log_id: log_id(1, index),
-                payload: EntryPayload::Normal(Command(payload.clone())),
+                payload: EntryPayload::Normal(RaftCommand(payload.clone())),
             })
             .collect();
         let (sender, flushed) = TypeConfig::oneshot();
@@ -131,7 +131,7 @@ fn print_json(log: LatencyPercentiles, file: LatencyPercentiles) {
 
 /// The baseline: a log that only writes, without encryption, checksums or a writer thread.
 struct UnencryptedBaselineLog {
-    file: Box<dyn File>,
+    file: Box<dyn OpenFile>,
     batch: Vec<u8>,
 }
 

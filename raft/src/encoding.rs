@@ -10,7 +10,9 @@ use bulkhead_proto::wire::{EntryId, LeaderVote, LogEntry, RaftMember, RaftMember
 use openraft::EntryPayload;
 
 use crate::type_config::SnapshotMeta;
-use crate::type_config::{Command, Entry, LogId, Member, Membership, StoredMembership, Vote, log_id};
+use crate::type_config::{
+    Entry, LogId, Membership, RaftCommand, RaftMemberInfo, StoredMembership, Vote, log_id,
+};
 
 /// An error from decoding a malformed Raft message. It has no details, because they would only help an
 /// attacker.
@@ -80,7 +82,7 @@ pub(crate) fn to_members(wire: RaftMembers) -> Result<Membership, MalformedRaftM
     let mut members = BTreeMap::new();
     for RaftMember { id, node_id, address } in wire.members {
         let node = NodeId::try_from(node_id.as_slice()).map_err(|_| MalformedRaftMessageError)?;
-        members.insert(id, Member { node, address });
+        members.insert(id, RaftMemberInfo { node, address });
     }
     Membership::new(voters, members).map_err(|_| MalformedRaftMessageError)
 }
@@ -88,7 +90,7 @@ pub(crate) fn to_members(wire: RaftMembers) -> Result<Membership, MalformedRaftM
 pub(crate) fn from_entry(entry: &Entry) -> LogEntry {
     let (command, members) = match &entry.payload {
         EntryPayload::Blank => (None, None),
-        EntryPayload::Normal(Command(bytes)) => (Some(bytes.clone()), None),
+        EntryPayload::Normal(RaftCommand(bytes)) => (Some(bytes.clone()), None),
         EntryPayload::Membership(membership) => (None, Some(from_members(membership))),
     };
     LogEntry {
@@ -101,7 +103,7 @@ pub(crate) fn from_entry(entry: &Entry) -> LogEntry {
 pub(crate) fn to_entry(wire: LogEntry) -> Result<Entry, MalformedRaftMessageError> {
     let payload = match (wire.command, wire.members) {
         (None, None) => EntryPayload::Blank,
-        (Some(bytes), None) => EntryPayload::Normal(Command(bytes)),
+        (Some(bytes), None) => EntryPayload::Normal(RaftCommand(bytes)),
         (None, Some(members)) => EntryPayload::Membership(to_members(members)?),
         (Some(_), Some(_)) => return Err(MalformedRaftMessageError),
     };
@@ -138,7 +140,7 @@ pub(crate) mod tests {
         let members = (1..=4u64).map(|id| {
             let node = NodeId::from_bytes([u8::try_from(id).expect("small"); 16]);
             let address = format!("m{id}:7443");
-            (id, Member { node, address })
+            (id, RaftMemberInfo { node, address })
         });
         let configs = vec![BTreeSet::from([1, 2]), BTreeSet::from([1, 2, 3])];
         Membership::new(configs, members.collect::<BTreeMap<_, _>>()).expect("every voter has a node")
@@ -148,8 +150,8 @@ pub(crate) mod tests {
     pub(crate) fn entries() -> Vec<Entry> {
         let payloads = [
             EntryPayload::Blank,
-            EntryPayload::Normal(Command(Bytes::from_static(b"transaction"))),
-            EntryPayload::Normal(Command(Bytes::new())),
+            EntryPayload::Normal(RaftCommand(Bytes::from_static(b"transaction"))),
+            EntryPayload::Normal(RaftCommand(Bytes::new())),
             EntryPayload::Membership(membership()),
         ];
         let ids = (7..).map(|index| log_id(3, index));

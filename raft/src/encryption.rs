@@ -79,7 +79,7 @@ impl FramePosition {
 /// A parsed, encrypted unit of the Raft store's files that has not been authenticated yet. `FrameCipher::open`
 /// authenticates it.
 #[derive(Debug)]
-pub struct Frame<'a> {
+pub struct EncryptedFrame<'a> {
     pub(crate) position: FramePosition,
     pub(crate) bytes: &'a [u8],
 }
@@ -104,7 +104,7 @@ pub enum FrameError {
     Decrypt,
 }
 
-impl<'a> Frame<'a> {
+impl<'a> EncryptedFrame<'a> {
     /// Returns the total length of the frame that begins with `start`.
     pub(crate) fn total_len(start: &[u8]) -> Result<usize, FrameError> {
         let header = start.first_chunk::<HEADER_BYTES>().ok_or(FrameError::Truncated)?;
@@ -238,7 +238,7 @@ impl FrameCipher {
     }
 
     /// Decrypts a frame with the current or the previous key.
-    pub(crate) fn open(&self, frame: &Frame<'_>) -> Result<Zeroizing<Vec<u8>>, FrameError> {
+    pub(crate) fn open(&self, frame: &EncryptedFrame<'_>) -> Result<Zeroizing<Vec<u8>>, FrameError> {
         let (header, rest) = frame.bytes.split_at(HEADER_BYTES);
         let (prefix, nonce) = header.split_at(POSITION_BYTES);
         let (sealed, tag) = rest.split_at(rest.len() - TAG_BYTES);
@@ -296,7 +296,7 @@ mod tests {
         part: RaftStoreSection,
         bytes: &[u8],
     ) -> Result<Vec<u8>, FrameError> {
-        Ok(sealing.open(&Frame::read(part, bytes)?)?.to_vec())
+        Ok(sealing.open(&EncryptedFrame::read(part, bytes)?)?.to_vec())
     }
 
     #[test]
@@ -350,7 +350,7 @@ mod tests {
                 Err(FrameError::Truncated)
             );
         }
-        let nothing = Frame::read(RaftStoreSection::Log, &[0; 99]).expect_err("zeros");
+        let nothing = EncryptedFrame::read(RaftStoreSection::Log, &[0; 99]).expect_err("zeros");
         assert_eq!(nothing, FrameError::Blank);
     }
 
@@ -365,7 +365,7 @@ mod tests {
         );
         let mut frame = encrypt_frame(&cipher_with_key(1), b"entry");
         frame[..4].copy_from_slice(&u32::MAX.to_le_bytes());
-        let rejected = Frame::read(RaftStoreSection::Log, &frame).expect_err("too long");
+        let rejected = EncryptedFrame::read(RaftStoreSection::Log, &frame).expect_err("too long");
         assert_eq!(rejected, FrameError::Length(u32::MAX));
     }
 

@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 pub use real::RealFileSystem;
-pub use sim::{CrashOutcomeChooser, Fault, SimFileSystem};
+pub use sim::{CrashOutcomeChooser, DiskFault, SimFileSystem};
 
 /// The access mode of a file, and whether it must exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,7 +32,7 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// Creates a directory with mode 0700. An existing one is left unchanged.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
     /// Opens a file; a new one gets mode 0600.
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>>;
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn OpenFile>>;
     /// Atomically renames a file, replacing any existing one. Durable after the directory is synced.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file. Durable after the directory is synced.
@@ -55,7 +55,7 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
 }
 
 /// An open file. All I/O takes an offset, so there is no cursor to share by mistake.
-pub trait File: fmt::Debug + Send + Sync {
+pub trait OpenFile: fmt::Debug + Send + Sync {
     /// Fills the buffer from an offset.
     ///
     /// # Errors

@@ -1,6 +1,6 @@
 //! The replicated store.
 //!
-//! The upper layers are [`Replica`], the handle through which a manager reads the state and proposes changes;
+//! The upper layers are [`RaftReplica`], the handle through which a manager reads the state and proposes changes;
 //! [`transport`], which carries Raft messages between managers; and [`state`], the pure state machine. Below
 //! them are the log, the snapshot file, frame encryption, and the file system interface, which has a
 //! simulated disk that can lose power.
@@ -21,14 +21,14 @@ mod timing;
 pub mod transport;
 mod type_config;
 
-pub use membership::Members;
+pub use membership::RaftMembership;
 pub use replica::{
-    FatalReplicaError, LeadershipStatus, MembershipError, ProposeError, RaftReadError, ReconcileProgress,
-    Replica, ReplicaConfig, StartError,
+    FatalReplicaError, LeadershipStatus, MembershipError, ProposeError, RaftReadError, RaftReplica,
+    ReconcileProgress, ReplicaConfig, StartError,
 };
 pub use state_machine::{Raft, Snapshot, StateMachine, StateSnapshotBuilder};
 pub use timing::RaftTiming;
 pub use type_config::{
-    ApplyResponse, Command, Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig,
-    Vote, log_id,
+    ApplyResponse, Entry, LogId, Membership, RaftCommand, RaftMemberInfo, SnapshotMeta, StoredMembership,
+    TypeConfig, Vote, log_id,
 };

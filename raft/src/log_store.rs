@@ -26,8 +26,8 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
-use crate::store_config::Store;
-pub use crate::store_config::{Delay, FlushMode, Options};
+use crate::store_config::RaftStoreConfig;
+pub use crate::store_config::{Delay, FlushMode, RaftStoreOptions};
 use crate::type_config::{Entry, LogId, TypeConfig, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
 use writer::{SharedLogState, WriterGuard};
@@ -162,7 +162,7 @@ impl LogStore {
     ///
     /// # Errors
     /// [`OpenStoreError`]. Nothing was modified, except for a store that was being created.
-    pub fn open(store: &Store) -> Result<Self, OpenStoreError> {
+    pub fn open(store: &RaftStoreConfig) -> Result<Self, OpenStoreError> {
         let (disk, view) = recovery::open(store)?;
         let guard = WriterGuard::start(disk, view).map_err(OpenStoreError::io(&store.directory))?;
         Ok(Self(Arc::new(guard)))

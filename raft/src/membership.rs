@@ -10,17 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 
-use crate::Member;
+use crate::RaftMemberInfo;
 
 /// This manager's view of the Raft membership.
 #[derive(Clone, Debug, Default)]
-pub struct Members {
+pub struct RaftMembership {
     /// The Raft voters. During a joint consensus, this includes the voters of both configurations.
     pub voters: BTreeSet<u64>,
     /// Members that do not vote.
     pub learners: BTreeSet<u64>,
     /// The node id and address of each member.
-    pub nodes: BTreeMap<u64, Member>,
+    pub nodes: BTreeMap<u64, RaftMemberInfo>,
     /// The match index of each member. Empty except on the leader.
     pub matched: BTreeMap<u64, Option<u64>>,
     /// The last log index of each member's store, as last reported to this manager directly or through other
@@ -56,7 +56,7 @@ pub(crate) enum MembershipStep {
 
 /// Returns the next change to the Raft membership. Returns `None` if the voters already match the desired
 /// set, or if no change is safe yet.
-pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<MembershipStep> {
+pub(crate) fn next_step(members: &RaftMembership, desired: &BTreeSet<u64>) -> Option<MembershipStep> {
     if members.joint {
         return Some(MembershipStep::Flatten);
     }
@@ -84,7 +84,7 @@ pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<Me
 }
 
 /// Returns whether a Raft member has replicated nearly all of the leader's log.
-pub(crate) fn has_caught_up(members: &Members, id: u64) -> bool {
+pub(crate) fn has_caught_up(members: &RaftMembership, id: u64) -> bool {
     let matched = members.matched.get(&id).copied().flatten();
     matched.is_some_and(|matched| matched + MAX_PROMOTION_LAG >= members.last_log.unwrap_or(0))
 }
@@ -92,25 +92,25 @@ pub(crate) fn has_caught_up(members: &Members, id: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Member;
+    use crate::RaftMemberInfo;
 
     /// Returns the membership as seen by leader 1, whose last log index is 1,000.
-    fn members(configs: &[&[u64]], learners: &[(u64, Option<u64>)]) -> Members {
+    fn members(configs: &[&[u64]], learners: &[(u64, Option<u64>)]) -> RaftMembership {
         let voters: BTreeSet<u64> = configs.concat().into_iter().collect();
         let ids = voters.iter().chain(learners.iter().map(|(id, _)| id));
         let nodes = ids.map(|id| {
             let node = bulkhead_proto::NodeId::from_bytes([0; 16]);
             let address = format!("m{id}:1");
-            (*id, Member { node, address })
+            (*id, RaftMemberInfo { node, address })
         });
-        Members {
+        RaftMembership {
             nodes: nodes.collect(),
             voters,
             joint: configs.len() > 1,
             matched: learners.iter().copied().collect(),
             last_log: Some(1_000),
             leader: Some(1),
-            ..Members::default()
+            ..RaftMembership::default()
         }
     }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::limits;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::Outcome;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -29,13 +29,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::log_store::LogStore;
-use crate::membership::{Members, MembershipStep, has_caught_up, next_step};
-use crate::runtime::watch::{Receiver, Sender};
-use crate::runtime::{Runtime, seeded};
-use crate::state::{CompactedError, Event, State};
+use crate::membership::{MembershipStep, RaftMembership, has_caught_up, next_step};
+use crate::runtime::watch::{OrderedWatchReceiver, OrderedWatchSender};
+use crate::runtime::{DeterministicRuntime, seeded};
+use crate::state::{EventsCompactedError, ObjectEvent, State};
 use crate::state_machine::{AppliedStateView, Raft, SnapshotStore, StateMachine};
 use crate::transport::RollbackDetector;
-use crate::{Command, LogId, Member, TypeConfig};
+use crate::{LogId, RaftCommand, RaftMemberInfo, TypeConfig};
 use bulkhead_platform::environment::random;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -53,7 +53,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// change.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An error from [`Replica::propose`].
+/// An error from [`RaftReplica::propose`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This manager is not the leader; nothing was proposed.
@@ -82,7 +82,7 @@ pub enum ProposeError {
     Stopped,
 }
 
-/// An error from [`Replica::read_index`].
+/// An error from [`RaftReplica::read_index`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RaftReadError {
     /// This manager is not the leader.
@@ -113,7 +113,7 @@ pub enum MembershipError {
     Stopped,
 }
 
-/// The result of one call of [`Replica::reconcile_voters`], which moves the Raft voters toward the desired
+/// The result of one call of [`RaftReplica::reconcile_voters`], which moves the Raft voters toward the desired
 /// set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReconcileProgress {
@@ -140,13 +140,13 @@ pub enum FatalReplicaError {
 
 /// A manager's Raft replica. Clones are handles to the same replica.
 #[derive(Clone)]
-pub struct Replica(Arc<SharedReplicaState>);
+pub struct RaftReplica(Arc<SharedReplicaState>);
 
 struct SharedReplicaState {
     member: u64,
     raft: Raft,
     view: Arc<AppliedStateView>,
-    leadership: Receiver<LeadershipStatus>,
+    leadership: OrderedWatchReceiver<LeadershipStatus>,
     /// Whether free disk space is above the reserved minimum.
     has_disk_space: AtomicBool,
     election_timeout: Duration,
@@ -158,13 +158,13 @@ struct SharedReplicaState {
     log: Mutex<Option<LogStore>>,
 }
 
-impl fmt::Debug for Replica {
+impl fmt::Debug for RaftReplica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Replica({})", self.0.member)
+        write!(f, "RaftReplica({})", self.0.member)
     }
 }
 
-impl Replica {
+impl RaftReplica {
     /// Opens the Raft store and starts the replica.
     ///
     /// # Errors
@@ -201,7 +201,7 @@ impl Replica {
         let keeper = machine.snapshots.clone();
         let network = replica_config.network;
         let raft = Raft::new(member, config, network.clone(), log.clone(), machine).await;
-        let leadership = Sender::new(LeadershipStatus::default());
+        let leadership = OrderedWatchSender::new(LeadershipStatus::default());
         let replica = Self(Arc::new(SharedReplicaState {
             member,
             raft: raft.map_err(StartError::Raft)?,
@@ -224,7 +224,7 @@ impl Replica {
                 () = failover => {}
             }
         };
-        *lock(&replica.0.watcher) = Some(<Runtime as openraft::AsyncRuntime>::spawn(watcher));
+        *lock(&replica.0.watcher) = Some(<DeterministicRuntime as openraft::AsyncRuntime>::spawn(watcher));
         Ok(replica)
     }
 
@@ -232,7 +232,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`FatalReplicaError`] if the replica has stopped.
-    pub async fn initialize(&self, me: Member) -> Result<(), FatalReplicaError> {
+    pub async fn initialize(&self, me: RaftMemberInfo) -> Result<(), FatalReplicaError> {
         let members = BTreeMap::from([(self.0.member, me)]);
         match self.0.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(_)) => Ok(()), // the only API error is "already initialized"
@@ -252,7 +252,7 @@ impl Replica {
 
     /// Returns how long this Raft replica's state counts as up to date after it has obtained a read index.
     pub fn freshness(&self) -> Duration {
-        Timeouts::freshness(self.election_timeout())
+        HeartbeatTimeouts::freshness(self.election_timeout())
     }
 
     /// Returns an immutable snapshot of the latest applied state. This only copies pointers.
@@ -265,8 +265,8 @@ impl Replica {
         self.0.view.now().state.index()
     }
 
-    /// Subscribes to the applied index. Use [`Replica::events_since`] to find out what changed.
-    pub fn applied(&self) -> Receiver<u64> {
+    /// Subscribes to the applied index. Use [`RaftReplica::events_since`] to find out what changed.
+    pub fn applied(&self) -> OrderedWatchReceiver<u64> {
         self.0.view.applied.subscribe()
     }
 
@@ -289,13 +289,13 @@ impl Replica {
     /// Returns the events after `index`.
     ///
     /// # Errors
-    /// Returns [`CompactedError`] if some of these events are no longer retained.
-    pub fn events_since(&self, index: u64) -> Result<Vec<Arc<Event>>, CompactedError> {
+    /// Returns [`EventsCompactedError`] if some of these events are no longer retained.
+    pub fn events_since(&self, index: u64) -> Result<Vec<Arc<ObjectEvent>>, EventsCompactedError> {
         self.0.view.now().events.since(index)
     }
 
     /// Subscribes to the current leader and to whether this Raft replica may act as the leader.
-    pub fn leadership(&self) -> Receiver<LeadershipStatus> {
+    pub fn leadership(&self) -> OrderedWatchReceiver<LeadershipStatus> {
         self.0.leadership.clone()
     }
 
@@ -313,7 +313,7 @@ impl Replica {
             return Err(ProposeError::Full);
         }
         let _slot = self.0.proposals.try_acquire().map_err(|_| ProposeError::Busy)?;
-        let write = self.0.raft.client_write(Command(transaction));
+        let write = self.0.raft.client_write(RaftCommand(transaction));
         let error = match timeout(PROPOSAL_TIMEOUT, write).await {
             Ok(Ok(written)) => {
                 let mut outcome = written.data.0;
@@ -384,7 +384,7 @@ impl Replica {
     }
 
     /// Returns the current membership.
-    pub fn members(&self) -> Members {
+    pub fn members(&self) -> RaftMembership {
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let nodes = membership.nodes().map(|(id, member)| (*id, member.clone()));
@@ -394,7 +394,7 @@ impl Replica {
         let recent = acks.filter(|(_, at)| at.is_some_and(|at| self.is_recent(&*at)));
         // A leader always counts itself as alive.
         let own = metrics.heartbeat.is_some().then_some(self.0.member);
-        Members {
+        RaftMembership {
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
             nodes: nodes.collect(),
@@ -414,7 +414,7 @@ impl Replica {
     }
 
     /// Returns the membership, or an error if this Raft replica is not the leader.
-    fn members_if_leader(&self) -> Result<Members, MembershipError> {
+    fn members_if_leader(&self) -> Result<RaftMembership, MembershipError> {
         let members = Some(self.members()).filter(|members| members.leader == Some(self.0.member));
         members.ok_or(MembershipError::NotLeader)
     }
@@ -423,7 +423,7 @@ impl Replica {
     ///
     /// # Errors
     /// See [`MembershipError`]. After `TimedOut`, the learner may have been added.
-    pub async fn add_learner(&self, id: u64, member: Member) -> Result<(), MembershipError> {
+    pub async fn add_learner(&self, id: u64, member: RaftMemberInfo) -> Result<(), MembershipError> {
         let waited = timeout(MEMBERSHIP_TIMEOUT, async {
             let known = self.members().nodes.get(&id).cloned();
             if known.as_ref() != Some(&member) {
@@ -478,7 +478,7 @@ impl Replica {
     /// planned.
     async fn change_members(
         &self,
-        change: ChangeMembers<u64, Member>,
+        change: ChangeMembers<u64, RaftMemberInfo>,
         keep_as_learner: bool,
     ) -> Result<(), MembershipError> {
         let last_membership_log_id = *self.0.raft.metrics().borrow_watched().membership_config.log_id();
@@ -499,7 +499,7 @@ impl Replica {
     /// Starts a leadership transfer to `to`, or to the most up-to-date voter if `None`. Does not wait for the
     /// transfer.
     pub async fn transfer_leadership(&self, to: Option<u64>) {
-        let Members { voters, matched, .. } = self.members();
+        let RaftMembership { voters, matched, .. } = self.members();
         let others = matched
             .into_iter()
             .filter(|(id, _)| *id != self.0.member && voters.contains(id));

@@ -17,7 +17,7 @@ use openraft::AsyncRuntime;
 use openraft::impls::TokioRuntime;
 use openraft_rand::{SeedableRng as _, rngs::SmallRng};
 
-pub use gate::PauseGate;
+pub use gate::TaskPauseSwitch;
 pub(crate) use gate::spawn;
 
 tokio::task_local! {
@@ -50,9 +50,9 @@ fn mix(seed: u64, gamma: u64) -> u64 {
 /// An async runtime for openraft: Tokio with seeded random numbers and watch channels that wake in order. Everything
 /// else delegates to openraft's tokio runtime.
 #[derive(Debug)]
-pub struct Runtime(TokioRuntime);
+pub struct DeterministicRuntime(TokioRuntime);
 
-impl AsyncRuntime for Runtime {
+impl AsyncRuntime for DeterministicRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: Send + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -138,7 +138,7 @@ impl BlockingExecutor {
     ) -> io::Result<T> {
         match self {
             Self::Inline => work(),
-            Self::Threads => Runtime::spawn_blocking(work).await?,
+            Self::Threads => DeterministicRuntime::spawn_blocking(work).await?,
         }
     }
 }
@@ -150,12 +150,12 @@ mod tests {
     use super::*;
 
     async fn draws() -> Vec<u64> {
-        let child = Runtime::spawn(async { Runtime::thread_rng().next_u64() });
-        let own = Runtime::thread_rng().next_u64();
+        let child = DeterministicRuntime::spawn(async { DeterministicRuntime::thread_rng().next_u64() });
+        let own = DeterministicRuntime::thread_rng().next_u64();
         vec![
             own,
             child.await.expect("the task does not panic"),
-            Runtime::thread_rng().next_u64(),
+            DeterministicRuntime::thread_rng().next_u64(),
         ]
     }
 

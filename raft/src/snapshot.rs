@@ -13,17 +13,17 @@ use prost::Message as _;
 use zeroize::Zeroizing;
 
 use crate::encoding::{MalformedRaftMessageError, from_head, to_head};
-use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
-use crate::file_system::{File, OpenMode};
+use crate::encryption::{EncryptedFrame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
+use crate::file_system::{OpenFile, OpenMode};
 use crate::state::{SnapshotDecoder, SnapshotError, State, chunks};
-use crate::store_config::Store;
+use crate::store_config::RaftStoreConfig;
 use crate::type_config::SnapshotMeta;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 const SNAPSHOT_FILE: &str = "snapshot";
 const TEMP_SNAPSHOT_FILE: &str = "snapshot.new";
 
-impl Store {
+impl RaftStoreConfig {
     /// Replaces the snapshot and returns its size in bytes. On success the new snapshot is durable; on
     /// failure the old one is intact. Blocks.
     ///
@@ -122,8 +122,8 @@ enum SnapshotLoadError {
 }
 
 struct SnapshotReader<'a> {
-    store: &'a Store,
-    file: &'a dyn File,
+    store: &'a RaftStoreConfig,
+    file: &'a dyn OpenFile,
     end: u64,
     offset: u64,
     next: FramePosition,
@@ -151,8 +151,8 @@ impl SnapshotReader<'_> {
 
     fn read_frame(&mut self) -> Result<Zeroizing<Vec<u8>>, SnapshotLoadError> {
         let mut bytes = self.read_bytes(HEADER_BYTES)?;
-        bytes = self.read_bytes(Frame::total_len(&bytes)?)?;
-        let frame = Frame::read(RaftStoreSection::Snapshot, &bytes)?;
+        bytes = self.read_bytes(EncryptedFrame::total_len(&bytes)?)?;
+        let frame = EncryptedFrame::read(RaftStoreSection::Snapshot, &bytes)?;
         if frame.position != self.next {
             return Err(SnapshotLoadError::Chain);
         }

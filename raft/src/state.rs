@@ -17,7 +17,7 @@ mod tests;
 use std::sync::Arc;
 
 pub use bulkhead_proto::object::{
-    IntoObject, Key, StateObject, create, current_spec, delete, replace, unchanged, unchanged_since,
+    IntoObject, ObjectKey, StateObject, create, current_spec, delete, replace, unchanged, unchanged_since,
 };
 use bulkhead_proto::wire::{Kind, Node, Object};
 use bulkhead_proto::{KeyId, StateDigest};
@@ -28,27 +28,27 @@ use sha2::{Digest as _, Sha256};
 pub use apply::{ApplyResult, FEATURE_VERSION, FatalApplyError};
 pub use audit::AuditLog;
 use events::RecentChanges;
-pub use events::{CompactedError, Event, EventRing, ObjectChange};
+pub use events::{EventRingBuffer, EventsCompactedError, ObjectChange, ObjectEvent};
 pub use snapshot::{SnapshotDecoder, SnapshotError, chunks};
 
 /// The replicated cluster state: all objects at one commit index. A clone is an immutable snapshot.
 #[derive(Clone, Default, Debug)]
 pub struct State {
     index: u64,
-    objects: OrdMap<Key, HashedObject>,
+    objects: OrdMap<ObjectKey, HashedObject>,
     /// Index from an object's kind and name to its key. The strings are shared because an update copies the tree nodes
     /// that it touches.
-    names: OrdMap<(Kind, Arc<str>), Key>,
+    names: OrdMap<(Kind, Arc<str>), ObjectKey>,
     /// An index of references between objects, as (target, source) pairs. All objects that refer to one
     /// target, such as the tasks of a node, are adjacent.
-    references: OrdSet<(Key, Key)>,
+    references: OrdSet<(ObjectKey, ObjectKey)>,
     /// Index from a public key to the node that owns it.
-    keys: OrdSet<(KeyId, Key)>,
+    keys: OrdSet<(KeyId, ObjectKey)>,
     digest: StateDigest,
     /// The audit log. It is in an `Arc` because most transactions write no audit record.
     audit: Arc<AuditLog>,
     /// The key of the cluster object, cached because every request needs it.
-    cluster: Option<Key>,
+    cluster: Option<ObjectKey>,
     recent: RecentChanges,
 }
 
@@ -120,18 +120,18 @@ impl State {
     }
 
     /// Returns the object with this key.
-    pub fn get(&self, key: Key) -> Option<&Arc<Object>> {
+    pub fn get(&self, key: ObjectKey) -> Option<&Arc<Object>> {
         self.objects.get(&key).map(|held| &held.object)
     }
 
     /// Returns all objects of a kind, ordered by id.
     pub fn list(&self, kind: Kind) -> impl Iterator<Item = &Arc<Object>> {
-        self.list_from(Key::first(kind))
+        self.list_from(ObjectKey::first(kind))
     }
 
     /// Returns the objects that have the same kind as the key `first`, in id order, starting at that key.
-    pub fn list_from(&self, first: Key) -> impl Iterator<Item = &Arc<Object>> {
-        let entries = self.objects.range(first..=Key::last(first.kind()));
+    pub fn list_from(&self, first: ObjectKey) -> impl Iterator<Item = &Arc<Object>> {
+        let entries = self.objects.range(first..=ObjectKey::last(first.kind()));
         entries.map(|(_, held)| &held.object)
     }
 
@@ -142,14 +142,14 @@ impl State {
 
     /// Returns the objects of kind `source` that refer to `target`, such as the tasks of a node or the
     /// services that use a secret.
-    pub fn referrers(&self, target: Key, source: Kind) -> impl Iterator<Item = &Arc<Object>> {
-        self.referrers_from(target, Key::first(source))
+    pub fn referrers(&self, target: ObjectKey, source: Kind) -> impl Iterator<Item = &Arc<Object>> {
+        self.referrers_from(target, ObjectKey::first(source))
     }
 
     /// Returns the objects that refer to `target` and have the same kind as the key `first`, starting at that
     /// key.
-    pub fn referrers_from(&self, target: Key, first: Key) -> impl Iterator<Item = &Arc<Object>> {
-        let last = Key::last(first.kind());
+    pub fn referrers_from(&self, target: ObjectKey, first: ObjectKey) -> impl Iterator<Item = &Arc<Object>> {
+        let last = ObjectKey::last(first.kind());
         let entries = self.references.range((target, first)..=(target, last));
         entries.filter_map(|(_, source)| self.get(*source))
     }
@@ -176,15 +176,15 @@ impl State {
             })
     }
 
-    fn is_needed(&self, target: Key) -> bool {
+    fn is_needed(&self, target: ObjectKey) -> bool {
         self.references
-            .range((target, Key::MIN)..=(target, Key::MAX))
+            .range((target, ObjectKey::MIN)..=(target, ObjectKey::MAX))
             .filter_map(|(_, source)| self.get(*source))
             .any(|source| object::needs(source, target))
     }
 
     /// Inserts an object and updates the indexes. The caller has validated the object.
-    fn insert(&mut self, key: Key, object: Arc<Object>) {
+    fn insert(&mut self, key: ObjectKey, object: Arc<Object>) {
         let hash = StateDigest::hash(&object);
         self.digest.mix(&hash);
         let held = HashedObject {
@@ -201,7 +201,7 @@ impl State {
         self.update_indexes(key, before.as_ref().map(|held| &*held.object), Some(&object));
     }
 
-    fn remove(&mut self, key: Key) -> Option<Arc<Object>> {
+    fn remove(&mut self, key: ObjectKey) -> Option<Arc<Object>> {
         let held = self.objects.remove(&key)?;
         self.digest.mix(&held.hash);
         self.update_indexes(key, Some(&held.object), None);
@@ -209,7 +209,7 @@ impl State {
     }
 
     /// Updates the name, reference and key indexes after a change. Most changes affect none of them.
-    fn update_indexes(&mut self, key: Key, old: Option<&Object>, new: Option<&Object>) {
+    fn update_indexes(&mut self, key: ObjectKey, old: Option<&Object>, new: Option<&Object>) {
         let [was, is] = [old, new].map(|object| object.and_then(object::name));
         if was != is {
             let name = |name: &str| (key.kind(), Arc::from(name));
@@ -224,7 +224,7 @@ impl State {
 }
 
 /// Replaces `owner`'s old entries in an index (`was`) with its new ones (`is`).
-fn relink<T: Ord + Copy>(index: &mut OrdSet<(T, Key)>, owner: Key, was: &[T], is: &[T]) {
+fn relink<T: Ord + Copy>(index: &mut OrdSet<(T, ObjectKey)>, owner: ObjectKey, was: &[T], is: &[T]) {
     for gone in was.iter().filter(|entry| !is.contains(entry)) {
         index.remove(&(*gone, owner));
     }

@@ -15,11 +15,11 @@ use openraft::storage::{ApplyResponder, EntryResponder};
 use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 
 use crate::runtime::BlockingExecutor;
-use crate::runtime::watch::Sender;
-use crate::state::{ApplyResult, Event, EventRing, State};
-use crate::store_config::Store;
+use crate::runtime::watch::OrderedWatchSender;
+use crate::state::{ApplyResult, EventRingBuffer, ObjectEvent, State};
+use crate::store_config::RaftStoreConfig;
 use crate::type_config::SnapshotMeta;
-use crate::{ApplyResponse, Command, LogId, RaftTiming, StoredMembership, TypeConfig};
+use crate::{ApplyResponse, LogId, RaftCommand, RaftTiming, StoredMembership, TypeConfig};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// A snapshot: its metadata and the state.
@@ -34,23 +34,23 @@ const MAX_ENTRIES_BETWEEN_SNAPSHOTS: u64 = 200_000;
 /// The latest applied cluster state and its events, which readers on this manager see.
 #[derive(Debug)]
 pub(crate) struct AppliedStateView {
-    published: Mutex<PublishedState>,
+    published: Mutex<ReaderVisibleState>,
     /// Notifies waiters when the applied index advances.
-    pub(crate) applied: Sender<u64>,
+    pub(crate) applied: OrderedWatchSender<u64>,
 }
 
 #[derive(Debug)]
-pub(crate) struct PublishedState {
+pub(crate) struct ReaderVisibleState {
     pub(crate) state: State,
     /// The id of the last applied log entry. A new leader uses it to check whether it has applied an entry of
     /// its own term.
     pub(crate) last: Option<LogId>,
-    pub(crate) events: EventRing,
+    pub(crate) events: EventRingBuffer,
 }
 
 impl AppliedStateView {
     /// Locks the published state. Publishing blocks while the guard is held.
-    pub(crate) fn now(&self) -> MutexGuard<'_, PublishedState> {
+    pub(crate) fn now(&self) -> MutexGuard<'_, ReaderVisibleState> {
         lock(&self.published)
     }
 }
@@ -59,7 +59,7 @@ impl AppliedStateView {
 /// newer one was installed in the meantime.
 #[derive(Debug)]
 pub(crate) struct SnapshotStore {
-    pub(crate) store: Store,
+    pub(crate) store: RaftStoreConfig,
     /// The executor for snapshot writes.
     pub(crate) blocking: BlockingExecutor,
     newest: Mutex<Option<(SnapshotMeta, State, u64)>>,
@@ -133,19 +133,19 @@ const MAX_EVENTS_BETWEEN_YIELDS: usize = 256;
 
 /// The events and responses of entries that were applied but not made visible to readers yet.
 #[derive(Default)]
-struct UnpublishedBatch {
-    events: Vec<Vec<Event>>,
+struct AppliedEntryBatch {
+    events: Vec<Vec<ObjectEvent>>,
     responses: Vec<(ApplyResponder<TypeConfig>, Outcome)>,
 }
 
 /// The growth of the log since the latest snapshot.
 #[derive(Clone, Copy, Debug, Default)]
-struct LogGrowth {
+struct LogSizeSinceSnapshot {
     entries: u64,
     bytes: u64,
 }
 
-impl LogGrowth {
+impl LogSizeSinceSnapshot {
     /// Returns whether a Raft snapshot is due, which is when the log has grown by the size of the last
     /// snapshot. This limits write amplification to a factor of about two, and keeps the log no larger than
     /// the state.
@@ -161,7 +161,7 @@ pub struct StateMachine {
     /// The last entry that was applied.
     pub(crate) last: Option<LogId>,
     membership: StoredMembership,
-    log_growth: LogGrowth,
+    log_growth: LogSizeSinceSnapshot,
     /// Number of bytes of new log entries that triggers a snapshot, even if there are only a few entries.
     snapshot_threshold_bytes: u64,
     pub(crate) view: Arc<AppliedStateView>,
@@ -170,22 +170,26 @@ pub struct StateMachine {
 
 impl StateMachine {
     /// Loads the snapshot from disk, or starts with an empty state.
-    pub(crate) fn load(store: Store, blocking: BlockingExecutor, timing: &RaftTiming) -> io::Result<Self> {
+    pub(crate) fn load(
+        store: RaftStoreConfig,
+        blocking: BlockingExecutor,
+        timing: &RaftTiming,
+    ) -> io::Result<Self> {
         let found = store.load_snapshot()?;
         let (meta, state, _) = found.clone().unwrap_or_default();
         Ok(Self {
             view: Arc::new(AppliedStateView {
-                applied: Sender::new(state.index()),
-                published: Mutex::new(PublishedState {
+                applied: OrderedWatchSender::new(state.index()),
+                published: Mutex::new(ReaderVisibleState {
                     state: state.clone(),
                     last: meta.last_log_id,
-                    events: EventRing::new(state.index(), timing.events),
+                    events: EventRingBuffer::new(state.index(), timing.events),
                 }),
             }),
             state,
             last: meta.last_log_id,
             membership: meta.last_membership,
-            log_growth: LogGrowth::default(),
+            log_growth: LogSizeSinceSnapshot::default(),
             snapshot_threshold_bytes: timing.snapshot_bytes,
             snapshots: Arc::new(SnapshotStore {
                 store,
@@ -206,7 +210,7 @@ impl StateMachine {
         self.log_growth.entries += 1;
         self.log_growth.bytes += ENTRY_OVERHEAD_BYTES;
         let applied = match entry.payload {
-            EntryPayload::Normal(Command(bytes)) => {
+            EntryPayload::Normal(RaftCommand(bytes)) => {
                 self.log_growth.bytes += bytes.len() as u64;
                 let is_skipped = (is_injected(Bug::AppliesDifferently) && self.log_growth.entries % 50 == 7)
                     || (is_injected(Bug::SkipsEntry) && index.is_multiple_of(97))
@@ -230,7 +234,7 @@ impl StateMachine {
     }
 
     /// Publishes the current state together with the changes that `update_events` makes to the event ring.
-    fn update_view(&self, update_events: impl FnOnce(&mut EventRing)) {
+    fn update_view(&self, update_events: impl FnOnce(&mut EventRingBuffer)) {
         let mut published = self.view.now();
         published.state = self.state.clone();
         published.last = self.last;
@@ -240,7 +244,7 @@ impl StateMachine {
     }
 
     /// Publishes the applied entries, then responds to their proposers.
-    fn publish(&self, batch: &mut UnpublishedBatch) {
+    fn publish(&self, batch: &mut AppliedEntryBatch) {
         self.update_view(|ring| batch.events.drain(..).for_each(|events| ring.push(events)));
         for (responder, outcome) in batch.responses.drain(..) {
             responder.send(ApplyResponse(outcome));
@@ -264,7 +268,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
-        let mut batch = UnpublishedBatch::default();
+        let mut batch = AppliedEntryBatch::default();
         let mut unyielded_events = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
@@ -302,7 +306,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder {
         let heavy = self.exceeds_size_threshold();
-        self.log_growth = LogGrowth::default();
+        self.log_growth = LogSizeSinceSnapshot::default();
         self.snapshots.overdue.store(false, Ordering::Relaxed);
         let before = || {
             self.snapshots
@@ -341,7 +345,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         self.last = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.log_growth = LogGrowth::default();
+        self.log_growth = LogSizeSinceSnapshot::default();
         self.state = state;
         // The intermediate events are unknown, so every watcher has to list again.
         self.update_view(|events| events.restart(self.state.index()));
@@ -388,7 +392,7 @@ mod tests {
     use crate::store::tests::store;
     use crate::type_config::log_id;
 
-    fn machine(store: &Store) -> StateMachine {
+    fn machine(store: &RaftStoreConfig) -> StateMachine {
         StateMachine::load(store.clone(), BlockingExecutor::Inline, &RaftTiming::default())
             .expect("a machine")
     }
@@ -426,7 +430,7 @@ mod tests {
         let mut again = machine(&store);
         let grown = again.snapshots.bytes().div_ceil(ENTRY_OVERHEAD_BYTES);
         assert_eq!(until_due(&mut again, 101).await, grown, "after a restart");
-        let many = LogGrowth {
+        let many = LogSizeSinceSnapshot {
             entries: MAX_ENTRIES_BETWEEN_SNAPSHOTS,
             bytes: 0,
         };

@@ -1,6 +1,6 @@
 //! A manager's store: the directory that holds the log and the latest snapshot, and its encryption keys.
 //!
-//! A replica runs on top of a store ([`crate::Replica::start`]). If the quorum or all managers are
+//! A replica runs on top of a store ([`crate::RaftReplica::start`]). If the quorum or all managers are
 //! permanently lost, nothing can be committed. Recovery then creates a store with a higher cluster epoch,
 //! which has a given state as its initial snapshot, one voter, and no earlier entries. The caller chooses
 //! that state. All functions block.
@@ -13,9 +13,9 @@ use openraft::EntryPayload;
 
 use crate::log_store::{LogStore, MAX_READ_BYTES, OpenStoreError};
 use crate::state::{FatalApplyError, State};
-pub use crate::store_config::Store;
+pub use crate::store_config::RaftStoreConfig;
 use crate::type_config::SnapshotMeta;
-use crate::{Member, Membership, StoredMembership, log_id};
+use crate::{Membership, RaftMemberInfo, StoredMembership, log_id};
 
 /// The contents of a Raft store, read without a running replica.
 #[derive(Debug, Clone)]
@@ -50,7 +50,7 @@ pub enum OfflineStoreError {
     Occupied(PathBuf),
 }
 
-impl Store {
+impl RaftStoreConfig {
     /// Creates an empty store, unless one exists.
     ///
     /// # Errors
@@ -100,7 +100,7 @@ impl Store {
     ///
     /// # Errors
     /// See [`OfflineStoreError`]. A partially created store may remain, but nothing refers to it.
-    pub fn create_from_state(&self, state: &State, me: Member) -> Result<(), OfflineStoreError> {
+    pub fn create_from_state(&self, state: &State, me: RaftMemberInfo) -> Result<(), OfflineStoreError> {
         let log = LogStore::open(self)?;
         if log.checkpoint().last.is_some() {
             return Err(OfflineStoreError::Occupied(self.directory.clone()));

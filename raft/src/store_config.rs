@@ -14,7 +14,7 @@ use crate::file_system::FileSystem;
 
 /// The location and encryption keys of a Raft store.
 #[derive(Debug, Clone)]
-pub struct Store {
+pub struct RaftStoreConfig {
     /// The file system.
     pub fs: Arc<dyn FileSystem>,
     /// The directory of the log and the snapshot.
@@ -24,10 +24,10 @@ pub struct Store {
     /// Entropy source for nonces and for the seed of election timeouts.
     pub entropy: Arc<dyn Entropy>,
     /// Disk options of the log.
-    pub log: Options,
+    pub log: RaftStoreOptions,
 }
 
-impl Store {
+impl RaftStoreConfig {
     /// Removes a file from the Raft store's directory, if it exists.
     pub(crate) fn unlink(&self, name: &str) -> io::Result<()> {
         match self.fs.unlink(&self.directory.join(name)) {
@@ -47,7 +47,7 @@ impl Store {
 
 /// The disk and memory settings of a Raft store.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct RaftStoreOptions {
     /// Size of a log segment file. Smaller segments need more directory syncs; larger ones preallocate more unused
     /// space.
     pub segment_bytes: u64,
@@ -60,7 +60,7 @@ pub struct Options {
     pub must_exist: bool,
 }
 
-impl Default for Options {
+impl Default for RaftStoreOptions {
     fn default() -> Self {
         Self {
             segment_bytes: 16 << 20,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bulkhead_proto::limits;
 use bulkhead_proto::mutants::{Bug, is_injected};
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 
 /// Raft timeouts, and snapshot and retention thresholds.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct RaftTiming {
 impl Default for RaftTiming {
     fn default() -> Self {
         Self {
-            election_timeout: Timeouts::SHORTEST.election,
+            election_timeout: HeartbeatTimeouts::SHORTEST.election,
             snapshot_every: 5_000,
             snapshot_bytes: 64 << 20,
             retained_entries: 10_000,

@@ -1,9 +1,9 @@
-//! The Raft transport. [`Network`] sends this member's requests over a [`RaftTransport`], which is gRPC
+//! The Raft transport. [`RaftClientFactory`] sends this member's requests over a [`RaftTransport`], which is gRPC
 //! except in simulations, and [`RaftService`] handles the requests of the other members.
 //!
 //! Each message carries its cluster, epoch, sender and receiver. The receiver rejects a message that is
 //! addressed to another member, or whose sender does not match the client's certificate. The terms and
-//! indexes in it must be plausible ([`PlausibilityLimits`]).
+//! indexes in it must be plausible ([`TermAndIndexLimits`]).
 
 mod bounds;
 mod in_flight;
@@ -28,10 +28,10 @@ use tonic::Status;
 use crate::encoding::{from_head, to_head};
 use bounds::LogThrottle;
 
-pub use bounds::{InvalidMessageError, PlausibilityLimits};
-pub(crate) use leader_loss::FollowedLeader;
-pub use network::{DialError, MemberDialer, Network, PendingCall, RaftTransport, Requests};
-pub use rollback_detection::{RollbackDetector, RolledBackError, WatermarkKey};
+pub use bounds::{InvalidMessageError, TermAndIndexLimits};
+pub(crate) use leader_loss::FollowerViewOfLeader;
+pub use network::{DialError, MemberDialer, PendingCall, RaftClientFactory, RaftTransport, Requests};
+pub use rollback_detection::{LogRolledBackError, RollbackDetector, WatermarkHmacKey};
 pub use service::{MemberAuthenticator, RaftService};
 
 /// Time without a response after which a stream of Raft appends is closed. It allows for several disk
@@ -61,13 +61,13 @@ pub struct MemberIdentity {
 
 /// The local end of the Raft transport: this member's identity and what it tracks about the other members.
 #[derive(Debug, Clone)]
-struct LocalPeer {
+struct LocalRaftMember {
     binding: MemberIdentity,
     rollback_detector: RollbackDetector,
     log_throttle: LogThrottle,
 }
 
-impl LocalPeer {
+impl LocalRaftMember {
     fn new(binding: MemberIdentity, detector: RollbackDetector) -> Self {
         Self {
             binding,

@@ -7,19 +7,19 @@ use bulkhead_proto::wire::Outcome;
 use bytes::Bytes;
 use openraft::impls::leader_id_std;
 
-use crate::runtime::Runtime;
+use crate::runtime::DeterministicRuntime;
 
 openraft::declare_raft_types!(
     /// openraft's configuration for this cluster: one leader per term, entries as bytes, and a custom
     /// runtime.
     pub TypeConfig:
-        D = Command,
+        D = RaftCommand,
         R = ApplyResponse,
         NodeId = u64,
-        Node = Member,
+        Node = RaftMemberInfo,
         Term = u64,
         LeaderId = leader_id_std::LeaderId<u64, u64>,
-        AsyncRuntime = Runtime,
+        AsyncRuntime = DeterministicRuntime,
 );
 
 /// A vote: term, member, and whether a quorum granted it.
@@ -29,7 +29,7 @@ pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 /// One entry of the log.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
 /// Voters and learners.
-pub type Membership = openraft::Membership<u64, Member>;
+pub type Membership = openraft::Membership<u64, RaftMemberInfo>;
 /// A membership and the entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 
@@ -40,15 +40,15 @@ pub fn log_id(term: u64, index: u64) -> LogId {
 
 /// An encoded `wire::Transaction`. It may contain encrypted secrets, so only its length is printed.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Command(pub Bytes);
+pub struct RaftCommand(pub Bytes);
 
-impl fmt::Debug for Command {
+impl fmt::Debug for RaftCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Command({} bytes)", self.0.len())
+        write!(f, "RaftCommand({} bytes)", self.0.len())
     }
 }
 
-impl fmt::Display for Command {
+impl fmt::Display for RaftCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -61,7 +61,7 @@ pub struct ApplyResponse(pub Outcome);
 
 /// The node id and address of a Raft member. The member must present that node's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct RaftMemberInfo {
     /// The manager node, as 16 id bytes.
     pub node: bulkhead_proto::NodeId,
     /// The `host:port` on which the member listens.

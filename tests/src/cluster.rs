@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::command_output::CommandOutput;
-use crate::isolation::TestSlot;
+use crate::isolation::TestResourceReservation;
 use crate::leaks::{self, ResourceLeakCheck};
 use crate::wait::eventually;
 
@@ -51,7 +51,7 @@ pub fn bin_dir() -> PathBuf {
 /// A running test cluster. Dropping it stops the cluster and fails the test if anything leaked.
 #[derive(Debug)]
 pub struct TestCluster {
-    slot: TestSlot,
+    slot: TestResourceReservation,
     /// Whether all commands run as a non-root user.
     rootless: bool,
 }
@@ -100,7 +100,7 @@ impl TestCluster {
 
     /// Reserves a directory and a loopback network for a test, but starts no nodes.
     pub fn empty() -> Self {
-        let place = TestSlot::acquire();
+        let place = TestResourceReservation::acquire();
         Self {
             slot: place,
             rootless: false,

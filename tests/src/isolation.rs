@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::wait::within;
 
-/// The time limit for a test to get its own directory and network (a `TestSlot`). The limit is long because
+/// The time limit for a test to get its own directory and network (a `TestResourceReservation`). The limit is long because
 /// other tests may have to finish first.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The limit on concurrent clusters, regardless of the number of CPUs.
@@ -25,7 +25,7 @@ const FIRST_NETWORK: u8 = 140;
 /// A reservation of a directory and a loopback network for one test. No other test uses them at the same
 /// time.
 #[derive(Debug)]
-pub struct TestSlot {
+pub struct TestResourceReservation {
     directory: TempDir,
     network: String,
     /// An abstract Unix socket that acts as a lock on the test's directory and network. The kernel releases
@@ -33,7 +33,7 @@ pub struct TestSlot {
     _lock: UnixListener,
 }
 
-impl TestSlot {
+impl TestResourceReservation {
     /// Waits until a test slot (a directory and a loopback network for one test) is free, and reserves it.
     /// There are two slots per CPU, because a test cluster spends more than half of its time waiting for
     /// timeouts and startups. More concurrent clusters would only slow each other down.

@@ -17,7 +17,7 @@ mod wait;
 pub use bulkhead_harness::scan::{SecretOccurrence, SecretPatterns, search_files, search_memory};
 pub use cluster::{TestCluster, bin_dir, get, text};
 pub use command_output::CommandOutput;
-pub use isolation::{TestSlot, installed, may_run};
+pub use isolation::{TestResourceReservation, installed, may_run};
 pub use output_follower::OutputFollower;
 pub use spawned_manager::SpawnedManager;
 pub use wait::{DEFAULT_TIMEOUT, eventually, within};

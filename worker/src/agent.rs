@@ -14,8 +14,8 @@ pub(crate) mod secrets;
 pub mod start;
 pub(crate) mod task_state;
 
-pub use assignment::{Assignment, Image, Layer};
-pub use assignments::{AssignmentError, Assignments, ClusterPosition};
+pub use assignment::{AssignedImage, AssignedImageLayer, TaskAssignment};
+pub use assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 pub use plan::{AgentAction, AgentPlan, AgentState, plan};
 pub use reporter::TaskStatusReporter;
-pub use run::{Agent, AgentError, AgentInput, AgentOutput, AgentSummary, BlobFetcher};
+pub use run::{AgentError, AgentInput, AgentOutput, AgentSummary, BlobFetcher, WorkerAgent};

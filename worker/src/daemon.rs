@@ -15,13 +15,13 @@ mod proxy_client;
 
 pub use error::{CleanupError, WorkerError};
 
-use crate::daemon::config::Config;
+use crate::daemon::config::WorkerConfig;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::node_description::describe_node;
 use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
-use bulkhead_launcher_client::{Launcher, LauncherClient};
-use bulkhead_launcher_protocol::message::{Event, Request, TaskSignal};
+use bulkhead_launcher_client::{LauncherClient, LauncherConnection};
+use bulkhead_launcher_protocol::message::{LauncherEvent, Request, TaskSignal};
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::{Clock, Entropy};
 use bulkhead_proto::status_error::error_status;
@@ -53,7 +53,7 @@ const PROGRESS_QUEUE_CAPACITY: usize = 16;
 #[derive(Debug)]
 pub(crate) struct NodeContext {
     /// The command line.
-    pub(crate) config: Config,
+    pub(crate) config: WorkerConfig,
     /// The node's description, as reported to the managers.
     pub(crate) description: wire::NodeDescription,
     /// The launcher client.
@@ -72,7 +72,7 @@ pub struct WorkerEnvironment {
     /// The entropy source.
     pub entropy: Arc<dyn Entropy>,
     /// The connection to the launcher.
-    pub launcher: Launcher,
+    pub launcher: LauncherConnection,
 }
 
 /// Runs the worker until `stop` completes, the launcher closes its socket, or the node leaves its cluster.
@@ -80,7 +80,7 @@ pub struct WorkerEnvironment {
 /// because separate processes supervise them.
 pub async fn run(
     machine: WorkerEnvironment,
-    config: Config,
+    config: WorkerConfig,
     stop: impl Future<Output = ()>,
 ) -> Result<(), WorkerError> {
     bulkhead_data_format::ensure_format(&config.data, DATA_FORMAT_VERSION)?;
@@ -133,7 +133,7 @@ pub async fn run(
 
 async fn run_node(
     mut node: NodeContext,
-    events: mpsc::Receiver<Event>,
+    events: mpsc::Receiver<LauncherEvent>,
     phase: &watch::Sender<NodePhase>,
     mut commands: mpsc::Receiver<LocalApiCommand>,
 ) -> Result<(), WorkerError> {
@@ -158,7 +158,10 @@ async fn run_node(
 }
 
 /// Stops the proxy and removes all tasks and records. A node outside a cluster must run nothing.
-async fn clear_previous_membership(config: &Config, runtime: &LauncherClient) -> Result<(), CleanupError> {
+async fn clear_previous_membership(
+    config: &WorkerConfig,
+    runtime: &LauncherClient,
+) -> Result<(), CleanupError> {
     if let Err(error) = runtime.execute(Request::EndProxy).await {
         tracing::debug!(%error, "did not stop the proxy; it may not be running"); // as in simulations
     }

@@ -1,11 +1,11 @@
 //! `bulkhead-worker` runs the tasks that the cluster assigns to this node. `bulkhead-launcher` starts it
 //! without privileges.
 
-use bulkhead_launcher_client::Launcher;
+use bulkhead_launcher_client::LauncherConnection;
 use bulkhead_launcher_client::startup;
 use bulkhead_platform::environment::{SystemClock, SystemEntropy};
 use bulkhead_platform::hardening::DaemonKind;
-use bulkhead_worker::daemon::config::Config;
+use bulkhead_worker::daemon::config::WorkerConfig;
 use bulkhead_worker::daemon::{self, WorkerEnvironment};
 use clap::Parser;
 use std::process::ExitCode;
@@ -21,7 +21,7 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
 fn main() -> ExitCode {
     // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
     let launcher = bulkhead_launcher_protocol::take_channel();
-    let config = Config::parse();
+    let config = WorkerConfig::parse();
     startup::run(DaemonKind::Worker, launcher, async |launcher| {
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -35,7 +35,7 @@ fn main() -> ExitCode {
         let machine = WorkerEnvironment {
             clock: Arc::new(SystemClock::start()),
             entropy: Arc::new(SystemEntropy),
-            launcher: Launcher::connected(launcher)?,
+            launcher: LauncherConnection::connected(launcher)?,
         };
         Box::pin(daemon::run(machine, config, stop)).await
     })

@@ -13,7 +13,7 @@ mod retry;
 
 pub use fetch::ManagerBlobFetcher;
 
-use crate::agent::{AgentInput, AgentOutput, AgentSummary, AssignmentError, ClusterPosition};
+use crate::agent::{AgentInput, AgentOutput, AgentSummary, AssignmentError, EpochAndCommitIndex};
 use budget::LogRateLimiter;
 use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
 use bulkhead_identity::x509::bundle::MAX_ROOTS;
@@ -25,7 +25,7 @@ use bulkhead_platform::error::error_chain;
 use bulkhead_platform::net::dial::DialError;
 use bulkhead_platform::sync::send_if_changed;
 use bulkhead_proto::limits;
-use bulkhead_proto::timeouts::{self, NODE_TIMEOUTS, Timeouts};
+use bulkhead_proto::timeouts::{self, HeartbeatTimeouts, NODE_TIMEOUTS};
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::session_down::Message as Down;
@@ -103,7 +103,7 @@ pub(crate) type StatsReply = tokio::sync::oneshot::Sender<Vec<wire::TrafficStats
 
 /// The session loop and its dependencies.
 #[derive(Debug)]
-pub struct Session {
+pub struct ManagerSession {
     /// The node's identity.
     pub identity: Identity,
     /// The node's description, as reported to the managers.
@@ -129,7 +129,7 @@ pub struct Session {
     pub clock: Arc<dyn Clock>,
 }
 
-impl Session {
+impl ManagerSession {
     /// Maintains a session with a manager until the agent exits. `seed` randomizes the choice of manager and
     /// the retry delays.
     pub async fn run(mut self, seed: u64) {
@@ -137,7 +137,7 @@ impl Session {
         let directory = ManagerDirectory::default();
         // Exec commands survive a reconnect.
         let mut execs = LogAndExecStreams::new();
-        let mut node_timeout = Timeouts::DEFAULT.node;
+        let mut node_timeout = HeartbeatTimeouts::DEFAULT.node;
         loop {
             let Some(TrustedManagers { managers, expect }) = self.trusted_managers(&directory).await else {
                 return;
@@ -320,7 +320,7 @@ impl Session {
             channel: channel.clone(),
         }));
         loop {
-            let silence = Timeouts::session(*node_timeout);
+            let silence = HeartbeatTimeouts::session(*node_timeout);
             // Each branch is cancel-safe: a message is either consumed completely or stays queued.
             tokio::select! {
                 biased;
@@ -454,8 +454,8 @@ fn message(message: Up) -> wire::SessionUp {
     }
 }
 
-fn seen(welcome: &wire::Welcome) -> ClusterPosition {
-    ClusterPosition {
+fn seen(welcome: &wire::Welcome) -> EpochAndCommitIndex {
+    EpochAndCommitIndex {
         epoch: welcome.epoch,
         index: welcome.index,
     }

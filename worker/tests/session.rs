@@ -3,22 +3,23 @@
 
 mod support;
 
-use bulkhead_identity::{Certificate, Credentials, Identity, Key};
-use bulkhead_launcher_client::Launcher;
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_identity::{Certificate, Credentials, Identity, PrivateKey};
+use bulkhead_launcher_client::LauncherConnection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::LayerCompression;
 use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::{KeyId, NodeId, Role, TaskId, wire};
 use bulkhead_worker::agent::{
-    AgentInput, AgentOutput, AgentSummary, Assignments, BlobFetcher, ClusterPosition, Layer,
+    AgentInput, AgentOutput, AgentSummary, AssignedImageLayer, BlobFetcher, EpochAndCommitIndex,
+    NodeAssignments,
 };
 use bulkhead_worker::images::BlobStore;
-use bulkhead_worker::session::{ManagerBlobFetcher, ManagerConnection, Session};
+use bulkhead_worker::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use support::{Cluster, Manager, one_day_validity, random, with_timeout};
+use support::{FakeManager, TestClusterIdentity, one_day_validity, random, with_timeout};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -31,7 +32,7 @@ struct WorkerUnderTest {
     _known: watch::Sender<AgentSummary>,
     inputs: mpsc::Receiver<AgentInput>,
     outputs: mpsc::Sender<AgentOutput>,
-    _launcher: Connection,
+    _launcher: SeqpacketConnection,
     running: JoinHandle<()>,
 }
 
@@ -42,11 +43,15 @@ impl Drop for WorkerUnderTest {
 }
 
 impl WorkerUnderTest {
-    fn start(cluster: &Cluster, managers: &[&Manager], known: AgentSummary) -> WorkerUnderTest {
+    fn start(
+        cluster: &TestClusterIdentity,
+        managers: &[&FakeManager],
+        known: AgentSummary,
+    ) -> WorkerUnderTest {
         WorkerUnderTest::with(cluster, managers.iter().map(|m| address(m)).collect(), known)
     }
 
-    fn start_at(cluster: &Cluster, addresses: Vec<String>) -> WorkerUnderTest {
+    fn start_at(cluster: &TestClusterIdentity, addresses: Vec<String>) -> WorkerUnderTest {
         let addresses = addresses.into_iter().map(|address| wire::ManagerAddress {
             address,
             ..Default::default()
@@ -54,7 +59,11 @@ impl WorkerUnderTest {
         WorkerUnderTest::with(cluster, addresses.collect(), AgentSummary::default())
     }
 
-    fn with(cluster: &Cluster, addresses: Vec<wire::ManagerAddress>, known: AgentSummary) -> WorkerUnderTest {
+    fn with(
+        cluster: &TestClusterIdentity,
+        addresses: Vec<wire::ManagerAddress>,
+        known: AgentSummary,
+    ) -> WorkerUnderTest {
         let identity = cluster.identity(NodeId::from_bytes(random()), Role::Worker, one_day_validity());
         let (managers_sender, managers_receiver) = watch::channel(wire::Managers {
             managers: addresses,
@@ -63,9 +72,9 @@ impl WorkerUnderTest {
         let (connected, connected_seen) = watch::channel(None);
         let (known, known_seen) = watch::channel(known);
         let ((to_agent, inputs), (outputs, from_agent)) = (mpsc::channel(1), mpsc::channel(16));
-        let (near, far) = Connection::pair().unwrap();
-        let runtime = Launcher::connected(near).unwrap().runtime;
-        let session = Session {
+        let (near, far) = SeqpacketConnection::pair().unwrap();
+        let runtime = LauncherConnection::connected(near).unwrap().runtime;
+        let session = ManagerSession {
             identity: identity.clone(),
             description: wire::NodeDescription {
                 hostname: "host".into(),
@@ -94,8 +103,8 @@ impl WorkerUnderTest {
     }
 
     /// Installs a new certificate and returns the ID of its key.
-    fn renew_certificate(&self, cluster: &Cluster) -> KeyId {
-        let key = Key::generate().unwrap();
+    fn renew_certificate(&self, cluster: &TestClusterIdentity) -> KeyId {
+        let key = PrivateKey::generate().unwrap();
         let new = key.key_id();
         let subject = self.identity.subject();
         let certificate = cluster.issue(
@@ -118,7 +127,7 @@ impl WorkerUnderTest {
         with_timeout(self.inputs.recv()).await.expect("the session runs")
     }
 
-    async fn expect_welcome(&mut self) -> ClusterPosition {
+    async fn expect_welcome(&mut self) -> EpochAndCommitIndex {
         match self.input().await {
             AgentInput::Welcome(seen) => seen,
             other => panic!("{other:?}"),
@@ -126,7 +135,7 @@ impl WorkerUnderTest {
     }
 }
 
-fn address(manager: &Manager) -> wire::ManagerAddress {
+fn address(manager: &FakeManager) -> wire::ManagerAddress {
     wire::ManagerAddress {
         address: manager.address.to_string(),
         ..Default::default()
@@ -144,11 +153,11 @@ fn assignments(sequence: u64, index: u64) -> wire::Assignments {
 
 #[tokio::test]
 async fn first_session_message_carries_node_identity_and_state() {
-    let cluster = Cluster::new();
-    let mut manager = Manager::start(&cluster).await;
+    let cluster = TestClusterIdentity::new();
+    let mut manager = FakeManager::start(&cluster).await;
     let task = TaskId::from_bytes([3; 16]);
     let known = AgentSummary {
-        seen: ClusterPosition { epoch: 1, index: 5 },
+        seen: EpochAndCommitIndex { epoch: 1, index: 5 },
         tasks: vec![task],
         ..AgentSummary::default()
     };
@@ -162,7 +171,7 @@ async fn first_session_message_carries_node_identity_and_state() {
     session.welcome(1, 5).await;
     assert_eq!(
         worker.expect_welcome().await,
-        ClusterPosition { epoch: 1, index: 5 }
+        EpochAndCommitIndex { epoch: 1, index: 5 }
     );
     with_timeout(worker.connected.wait_for(Option::is_some))
         .await
@@ -191,11 +200,11 @@ async fn first_session_message_carries_node_identity_and_state() {
 
 #[tokio::test]
 async fn gap_in_assignment_sequence_starts_new_session_with_full_state() {
-    let cluster = Cluster::new();
-    let mut manager = Manager::start(&cluster).await;
+    let cluster = TestClusterIdentity::new();
+    let mut manager = FakeManager::start(&cluster).await;
     let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     // Validate the updates with the agent's own logic.
-    let mut state = Assignments::new(ClusterPosition::default());
+    let mut state = NodeAssignments::new(EpochAndCommitIndex::default());
     let first = manager.session().await;
     first.welcome(1, 1).await;
     state.start_session(worker.expect_welcome().await).unwrap();
@@ -224,10 +233,13 @@ async fn gap_in_assignment_sequence_starts_new_session_with_full_state() {
 
 #[tokio::test]
 async fn worker_rejects_a_manager_with_outdated_state_and_connects_to_another() {
-    let cluster = Cluster::new();
-    let (mut old, mut new) = (Manager::start(&cluster).await, Manager::start(&cluster).await);
+    let cluster = TestClusterIdentity::new();
+    let (mut old, mut new) = (
+        FakeManager::start(&cluster).await,
+        FakeManager::start(&cluster).await,
+    );
     let known = AgentSummary {
-        seen: ClusterPosition { epoch: 2, index: 50 },
+        seen: EpochAndCommitIndex { epoch: 2, index: 50 },
         ..AgentSummary::default()
     };
     let mut worker = WorkerUnderTest::start(&cluster, &[&old, &new], known);
@@ -258,14 +270,14 @@ async fn worker_rejects_a_manager_with_outdated_state_and_connects_to_another() 
     session.welcome(2, 50).await;
     assert_eq!(
         worker.expect_welcome().await,
-        ClusterPosition { epoch: 2, index: 50 }
+        EpochAndCommitIndex { epoch: 2, index: 50 }
     );
 }
 
 #[tokio::test]
 async fn worker_rejects_a_managers_session_greeting_that_is_addressed_to_another_node() {
-    let cluster = Cluster::new();
-    let mut manager = Manager::start(&cluster).await;
+    let cluster = TestClusterIdentity::new();
+    let mut manager = FakeManager::start(&cluster).await;
     let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     let session = manager.session().await;
     session.welcome_as(NodeId::from_bytes([9; 16]), 1, 1).await;
@@ -275,8 +287,11 @@ async fn worker_rejects_a_managers_session_greeting_that_is_addressed_to_another
 
 #[tokio::test]
 async fn worker_sends_no_session_data_to_a_manager_of_another_cluster() {
-    let (cluster, foreign) = (Cluster::new(), Cluster::new());
-    let (mut manager, mut foreign_manager) = (Manager::start(&cluster).await, Manager::start(&foreign).await);
+    let (cluster, foreign) = (TestClusterIdentity::new(), TestClusterIdentity::new());
+    let (mut manager, mut foreign_manager) = (
+        FakeManager::start(&cluster).await,
+        FakeManager::start(&foreign).await,
+    );
     let mut worker = WorkerUnderTest::start(&cluster, &[&foreign_manager, &manager], AgentSummary::default());
     let session = manager.session().await;
     session.welcome(1, 1).await;
@@ -286,8 +301,8 @@ async fn worker_sends_no_session_data_to_a_manager_of_another_cluster() {
 
 #[tokio::test]
 async fn manager_session_without_heartbeats_times_out() {
-    let cluster = Cluster::new();
-    let mut manager = Manager::start(&cluster).await;
+    let cluster = TestClusterIdentity::new();
+    let mut manager = FakeManager::start(&cluster).await;
     let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     let first = manager.session().await;
     first.welcome(1, 1).await;
@@ -301,8 +316,11 @@ async fn manager_session_without_heartbeats_times_out() {
 
 #[tokio::test]
 async fn updated_manager_list_is_used_for_reconnect() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (Manager::start(&cluster).await, Manager::start(&cluster).await);
+    let cluster = TestClusterIdentity::new();
+    let (mut one, mut two) = (
+        FakeManager::start(&cluster).await,
+        FakeManager::start(&cluster).await,
+    );
     let mut worker = WorkerUnderTest::start(&cluster, &[&one], AgentSummary::default());
     let session = one.session().await;
     session.welcome(1, 1).await;
@@ -328,8 +346,8 @@ async fn updated_manager_list_is_used_for_reconnect() {
 
 #[tokio::test]
 async fn worker_starts_a_new_manager_session_after_its_certificate_is_renewed() {
-    let cluster = Cluster::new();
-    let mut manager = Manager::start(&cluster).await;
+    let cluster = TestClusterIdentity::new();
+    let mut manager = FakeManager::start(&cluster).await;
     // Simulates a partitioned manager: it accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dialed = Arc::new(AtomicUsize::new(0));
@@ -364,8 +382,8 @@ async fn worker_starts_a_new_manager_session_after_its_certificate_is_renewed() 
 /// one.
 #[tokio::test]
 async fn certificate_renewal_during_session_setup_starts_a_new_manager_session() {
-    let cluster = Cluster::new();
-    let mut manager = Manager::start(&cluster).await;
+    let cluster = TestClusterIdentity::new();
+    let mut manager = FakeManager::start(&cluster).await;
     let worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     let first = manager.session().await;
     let new = worker.renew_certificate(&cluster);
@@ -377,14 +395,14 @@ async fn certificate_renewal_during_session_setup_starts_a_new_manager_session()
 
 #[tokio::test]
 async fn interrupted_blob_download_resumes() {
-    let cluster = Cluster::new();
-    let mut manager = Manager::start(&cluster).await;
+    let cluster = TestClusterIdentity::new();
+    let mut manager = FakeManager::start(&cluster).await;
     let worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     let directory = tempfile::tempdir().unwrap();
     let blobs = BlobStore::open(directory.path(), 1 << 20).unwrap();
     let bytes: Vec<u8> = (0..300_000u32).map(|n| n.to_le_bytes()[1]).collect();
     let blob = manager.add_blob(&bytes);
-    let layer = Layer {
+    let layer = AssignedImageLayer {
         blob,
         size: bytes.len() as u64,
         compression: LayerCompression::None,
@@ -403,7 +421,7 @@ async fn interrupted_blob_download_resumes() {
 
     // Data beyond the expected size fails immediately, without a retry.
     let ingest = blobs.receive(blob, 10).unwrap();
-    let short = Layer { size: 10, ..layer };
+    let short = AssignedImageLayer { size: 10, ..layer };
     let error = with_timeout(fetch.fetch(short, ingest))
         .await
         .expect_err("too many bytes");

@@ -10,9 +10,9 @@ use anyhow::Context as _;
 use bulkhead_identity::enrollment::reenroll::reenroll;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
+use bulkhead_identity::root_rotation::{AnnouncedRootCertificates, RotationAction, next_action};
 use bulkhead_identity::tls::{self, ExpectedServer};
-use bulkhead_identity::{Bundle, Credentials, Identity};
+use bulkhead_identity::{Credentials, Identity, TrustBundle};
 use bulkhead_platform::environment::{Entropy as _, SystemEntropy};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::control_client::ControlClient;
@@ -104,7 +104,7 @@ impl OperatorCredentials {
     /// # Errors
     /// Fails if no certificate can be issued now, or the key file cannot be written.
     pub async fn refresh_credentials(&self, address: &str, status: &ClusterStatus) -> anyhow::Result<()> {
-        let trust = AnnouncedRoots {
+        let trust = AnnouncedRootCertificates {
             roots: &status.roots,
             previous_root: None,
             issuer: &status.issuer,
@@ -112,7 +112,7 @@ impl OperatorCredentials {
         let _guard = self.refresh_lock.lock().await;
         let mut current = self.identity.current();
         if next_action(&current, &trust) == Some(RotationAction::Trust) {
-            self.store_credentials(current.with_bundle(Bundle::from_ders(status.roots.clone())?))?;
+            self.store_credentials(current.with_bundle(TrustBundle::from_ders(status.roots.clone())?))?;
             current = self.identity.current();
         }
         if next_action(&current, &trust) == Some(RotationAction::Renew) {

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bulkhead_proto::timeouts::{Timeouts, as_millis};
+use bulkhead_proto::timeouts::{HeartbeatTimeouts, as_millis};
 use bulkhead_proto::wire::{
     ClusterStatus, GetClusterStatusRequest, Kind, ListRequest, Node, NodeStatus, Role,
 };
@@ -61,7 +61,7 @@ pub struct TestClusterConfig {
     /// The size of a tmpfs for each manager's data, or `None` for plain directories on disk.
     pub disk: Option<u64>,
     /// The cluster's election and node timeouts.
-    pub timeouts: Timeouts,
+    pub timeouts: HeartbeatTimeouts,
 }
 
 /// The kind of network between the nodes.

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
-use bulkhead_identity::enrollment::reenroll::RenewError;
+use bulkhead_identity::enrollment::reenroll::CertificateRenewalError;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
-use bulkhead_identity::root_rotation::{self, AnnouncedRoots, RotationAction};
+use bulkhead_identity::root_rotation::{self, AnnouncedRootCertificates, RotationAction};
 use bulkhead_identity::tls::{self, ExpectedServer};
-use bulkhead_identity::{Bundle, Identity};
+use bulkhead_identity::{Identity, TrustBundle};
 use bulkhead_platform::environment::{Clock as _, SystemClock, SystemEntropy};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -114,7 +114,7 @@ async fn update_credentials(
     channel: &Channel,
 ) -> anyhow::Result<bool> {
     let current = identity.current();
-    let announced = AnnouncedRoots {
+    let announced = AnnouncedRootCertificates {
         roots: &managers.roots,
         previous_root: None,
         issuer: &managers.issuer,
@@ -122,7 +122,7 @@ async fn update_credentials(
     match root_rotation::next_action(&current, &announced) {
         None => return Ok(false),
         Some(RotationAction::Trust) => {
-            let bundle = Bundle::from_ders(managers.roots.clone())?;
+            let bundle = TrustBundle::from_ders(managers.roots.clone())?;
             identity.replace(Arc::new(current.with_bundle(bundle)))?;
         }
         Some(RotationAction::Renew) => drop(renew(identity, channel).await?),
@@ -140,7 +140,7 @@ pub async fn renew(identity: &Identity, channel: &Channel) -> anyhow::Result<usi
     let renewal = CertificateRenewal::new(&SystemEntropy)?;
     let credentials = loop {
         match renewal.send(channel.clone()).await {
-            Err(RenewError::Rpc(status))
+            Err(CertificateRenewalError::Rpc(status))
                 if status.code() == Code::Unavailable && Instant::now() < deadline =>
             {
                 deferrals += 1;

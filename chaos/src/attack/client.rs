@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::{Credentials, Key};
+use bulkhead_identity::{Credentials, PrivateKey};
 use hyper_util::rt::TokioIo;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -32,7 +32,7 @@ type Connection = BufReader<TlsStream<TcpStream>>;
 pub(super) struct StolenIdentity(CertifiedKey);
 
 impl StolenIdentity {
-    pub(super) fn new(key: Key, certificate: Vec<u8>) -> Self {
+    pub(super) fn new(key: PrivateKey, certificate: Vec<u8>) -> Self {
         Self(CertifiedKey::new(vec![certificate.into()], Arc::new(key)))
     }
 
@@ -145,7 +145,9 @@ impl ServerCertVerifier for AcceptAnyServer {
 #[cfg(test)]
 mod tests {
     use bulkhead_identity::x509::csr::public_key;
-    use bulkhead_identity::{Authority, Bundle, Certificate, Identity, Subject, tls};
+    use bulkhead_identity::{
+        Certificate, CertificateAuthority, CertificateSubject, Identity, TrustBundle, tls,
+    };
     use bulkhead_platform::environment::SystemClock;
     use bulkhead_proto::{ClusterId, NodeId, Role};
     use futures::StreamExt as _;
@@ -158,10 +160,10 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
     const HOUR_MS: i64 = 3_600_000;
 
-    fn manager(root: &Authority) -> Credentials {
-        let key = Key::generate().expect("a key");
+    fn manager(root: &CertificateAuthority) -> Credentials {
+        let key = PrivateKey::generate().expect("a key");
         let public = public_key(&key.csr().expect("a request")).expect("the CSR is valid");
-        let subject = Subject {
+        let subject = CertificateSubject {
             cluster: CLUSTER,
             node: NodeId::from_bytes([1; 16]),
             role: Role::Manager,
@@ -170,7 +172,7 @@ mod tests {
         Credentials {
             certificate: Certificate::from_der(&signed.expect("signed")).expect("the certificate is valid"),
             chain: Vec::new(),
-            bundle: Bundle::from_ders(vec![root.root_der().to_vec()]).expect("a root"),
+            bundle: TrustBundle::from_ders(vec![root.root_der().to_vec()]).expect("a root"),
             key,
         }
     }
@@ -178,8 +180,8 @@ mod tests {
     #[tokio::test]
     async fn attack_client_detects_whether_a_certificate_is_trusted() {
         let (root, other) = (
-            Authority::generate(CLUSTER, now_ms()).expect("a root"),
-            Authority::generate(CLUSTER, now_ms()).expect("a root"),
+            CertificateAuthority::generate(CLUSTER, now_ms()).expect("a root"),
+            CertificateAuthority::generate(CLUSTER, now_ms()).expect("a root"),
         );
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("the listener is bound").to_string();

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use bulkhead_harness::client::{new_id, poll_until};
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::x509::csr::public_key;
-use bulkhead_identity::{Key, Subject};
+use bulkhead_identity::{CertificateSubject, PrivateKey};
 use bulkhead_proto::wire::{
     AppendEntries, EntryId, JoinToken, Kind, ListItem, ListRequest, LogEntry, MemberStatus, Role as WireRole,
     Transaction, Watermark,
@@ -16,7 +16,7 @@ use prost::Message as _;
 use super::client::StolenIdentity;
 use super::denial::AttackRejection;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file, now_ms};
-use super::raft::RogueMember;
+use super::raft::RogueRaftMember;
 use super::{AttackOutcome, AttackResult};
 
 /// One hour in milliseconds, which is the lifetime of a join token.
@@ -26,7 +26,7 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 const UNKNOWN_MEMBER: u64 = 1 << 40;
 
 /// A function that selects the identity that the attacker uses.
-type IdentitySource = fn(&AttackFixture) -> anyhow::Result<RogueMember>;
+type IdentitySource = fn(&AttackFixture) -> anyhow::Result<RogueRaftMember>;
 
 /// Runs an attack in which a demoted manager requests Raft votes with each of its old keys.
 pub(super) async fn former_manager_leads(fixture: &mut AttackFixture) -> AttackResult {
@@ -79,32 +79,32 @@ pub(super) async fn forged_watermarks(
 }
 
 /// Returns a current manager's identity, as stolen by an attacker who is the root user on that manager's host.
-pub(super) fn current_manager(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
-    RogueMember::from_key_file(&key_file(&fixture.cluster.managers[0])?)
+pub(super) fn current_manager(fixture: &AttackFixture) -> anyhow::Result<RogueRaftMember> {
+    RogueRaftMember::from_key_file(&key_file(&fixture.cluster.managers[0])?)
 }
 
 /// Returns a Raft identity for the attacker that uses the last key of a demoted manager.
-pub(super) fn last_key(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
+pub(super) fn last_key(fixture: &AttackFixture) -> anyhow::Result<RogueRaftMember> {
     as_unknown_member(&fixture.stolen_keys.former_manager[0])
 }
 
 /// Returns a Raft identity for the attacker that uses an outdated copy of a manager's key file.
-pub(super) fn old_copy(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
+pub(super) fn old_copy(fixture: &AttackFixture) -> anyhow::Result<RogueRaftMember> {
     as_unknown_member(&fixture.stolen_keys.superseded)
 }
 
 /// Returns the identity of a fictitious manager whose certificate is signed by a retired root CA.
-pub(super) fn forged(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
+pub(super) fn forged(fixture: &AttackFixture) -> anyhow::Result<RogueRaftMember> {
     let root = &fixture.stolen_keys.retired_root;
-    let key = Key::generate()?;
-    let subject = Subject {
+    let key = PrivateKey::generate()?;
+    let subject = CertificateSubject {
         cluster: root.cluster(),
         node: NodeId::try_from(new_id()?.as_slice())?,
         role: Role::Manager,
     };
     let public = public_key(&key.csr()?)?;
     let certificate = root.issue(&subject, &public, now_ms() - HOUR_MS, now_ms() + DAY_MS)?;
-    Ok(RogueMember {
+    Ok(RogueRaftMember {
         identity: StolenIdentity::new(key, certificate),
         ..old_copy(fixture)?
     })
@@ -112,15 +112,18 @@ pub(super) fn forged(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
 
 /// Returns a Raft identity for the attacker that uses the key in `file` and claims a member id that the
 /// cluster does not know.
-fn as_unknown_member(file: &KeyFile) -> anyhow::Result<RogueMember> {
-    Ok(RogueMember {
+fn as_unknown_member(file: &KeyFile) -> anyhow::Result<RogueRaftMember> {
+    Ok(RogueRaftMember {
         member: UNKNOWN_MEMBER,
-        ..RogueMember::from_key_file(file)?
+        ..RogueRaftMember::from_key_file(file)?
     })
 }
 
 /// Returns every Raft member except the one that the attacker impersonates.
-async fn others(fixture: &mut AttackFixture, attacker: &RogueMember) -> anyhow::Result<Vec<MemberStatus>> {
+async fn others(
+    fixture: &mut AttackFixture,
+    attacker: &RogueRaftMember,
+) -> anyhow::Result<Vec<MemberStatus>> {
     let mut members = fixture.status().await?.members;
     members.retain(|member| member.member_id != attacker.member);
     Ok(members)
@@ -178,7 +181,7 @@ pub(super) async fn seize_leadership(
 
 /// Returns the highest Raft term that any member reports to the attacker. If every member rejects the
 /// attacker's request, returns the last rejection.
-async fn newest_term(attacker: &RogueMember, members: &[MemberStatus]) -> Result<u64, AttackRejection> {
+async fn newest_term(attacker: &RogueRaftMember, members: &[MemberStatus]) -> Result<u64, AttackRejection> {
     let mut newest: Result<u64, AttackRejection> = Err(AttackRejection::TimedOut);
     for member in members {
         let response = attacker.probe(member, &[]).await;
@@ -195,7 +198,7 @@ async fn newest_term(attacker: &RogueMember, members: &[MemberStatus]) -> Result
 /// Requests Raft votes for the attacker, and then tells every member to append and commit an entry that
 /// creates a join token. Returns the number of votes received.
 async fn elect_and_commit(
-    attacker: &RogueMember,
+    attacker: &RogueRaftMember,
     term: u64,
     members: &[MemberStatus],
     join_token: &[u8],

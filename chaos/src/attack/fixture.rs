@@ -10,7 +10,7 @@ use bulkhead_harness::client::{
     Control, ManagerClients, create, new_id, poll_until, retry_unavailable, secret,
 };
 use bulkhead_harness::{TestCluster, TestClusterConfig, TestMachine, nodes, status};
-use bulkhead_identity::Authority;
+use bulkhead_identity::CertificateAuthority;
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_proto::wire::{
     ClusterStatus, GetRotationRequest, Kind, ListRequest, Node, NodeChange, NodeRequest, Role,
@@ -53,7 +53,7 @@ pub(super) struct AttackFixture {
 #[derive(Debug)]
 pub(super) struct StolenKeys {
     /// A root CA that the cluster has rotated away from, with its private key.
-    pub(super) retired_root: Authority,
+    pub(super) retired_root: CertificateAuthority,
     /// Two key files of the demoted manager: its last one, and one from before the last rotation.
     pub(super) former_manager: [KeyFile; 2],
     /// A current manager's superseded key file, from before the last rotation.
@@ -70,7 +70,7 @@ impl AttackFixture {
         let mut control = managers.control(0)?;
         let status = retry_unavailable(STEP_TIMEOUT, async || status(&mut control).await).await?;
         let cluster_id = ClusterId::try_from(status.cluster_id.as_slice())?;
-        let retired_root = Authority::generate(cluster_id, now_ms())?;
+        let retired_root = CertificateAuthority::generate(cluster_id, now_ms())?;
         let given = RotateRootRequest {
             root: retired_root.root_der().to_vec(),
             root_key: retired_root.key_pkcs8().to_vec(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_harness::client::{new_id, retry_unavailable, secret};
-use bulkhead_identity::Key;
+use bulkhead_identity::PrivateKey;
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::Method;
 use bulkhead_proto::wire::control_client::ControlClient;
@@ -123,7 +123,7 @@ pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult 
 /// body only after its key has been revoked.
 pub(super) async fn withheld_request(fixture: &mut AttackFixture) -> AttackResult {
     let join_token: JoinToken = fixture.cluster.join_token("operator", 1).await?.parse()?;
-    let key = Key::generate()?;
+    let key = PrivateKey::generate()?;
     let request = EnrollRequest {
         role: Role::Operator.into(),
         ..enrollment(join_token.secret().expose(), &key)?

@@ -14,7 +14,7 @@ use super::denial::AttackRejection;
 
 /// An attacker that claims to be a Raft member.
 #[derive(Clone, Debug)]
-pub(super) struct RogueMember {
+pub(super) struct RogueRaftMember {
     pub(super) identity: StolenIdentity,
     pub(super) cluster: Vec<u8>,
     pub(super) epoch: u64,
@@ -22,7 +22,7 @@ pub(super) struct RogueMember {
     pub(super) member: u64,
 }
 
-impl RogueMember {
+impl RogueRaftMember {
     /// Impersonates the manager that owns the key file.
     pub(super) fn from_key_file(file: &KeyFile) -> anyhow::Result<Self> {
         let part = file

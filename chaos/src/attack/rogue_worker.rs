@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bulkhead_harness::client::{new_id, retry_unavailable};
-use bulkhead_identity::Key;
+use bulkhead_identity::PrivateKey;
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -97,7 +97,7 @@ impl RogueWorkerSession {
         &mut self,
         task_id: Vec<u8>,
         for_application: bool,
-        key: &Key,
+        key: &PrivateKey,
     ) -> Result<(Vec<u8>, Vec<Vec<u8>>), AttackRejection> {
         let task = TaskKey {
             task_id,
@@ -139,7 +139,7 @@ impl RogueWorker {
         description: NodeDescription,
     ) -> anyhow::Result<Result<Self, AttackRejection>> {
         let join_token: JoinToken = fixture.cluster.join_token("worker", 1).await?.parse()?;
-        let key = Key::generate()?;
+        let key = PrivateKey::generate()?;
         let request = EnrollRequest {
             name: name.to_owned(),
             description: Some(description),
@@ -154,7 +154,7 @@ impl RogueWorker {
 }
 
 /// Builds a request to join as a worker with `key`.
-pub(super) fn enrollment(join_token_secret: &[u8], key: &Key) -> anyhow::Result<EnrollRequest> {
+pub(super) fn enrollment(join_token_secret: &[u8], key: &PrivateKey) -> anyhow::Result<EnrollRequest> {
     Ok(EnrollRequest {
         join_token_secret: join_token_secret.to_vec(),
         csr: key.csr()?,

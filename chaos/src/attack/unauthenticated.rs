@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_harness::client::{new_id, poll_until};
 use bulkhead_harness::{descriptors, status};
-use bulkhead_identity::Key;
+use bulkhead_identity::PrivateKey;
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
 use futures::StreamExt as _;
@@ -120,7 +120,7 @@ async fn call(address: &str, path: &str, messages: usize) -> Result<(), AttackRe
 /// address, and must still be able to join.
 pub(super) async fn wrong_join_tokens(fixture: &mut AttackFixture) -> AttackResult {
     const GUESSES: usize = 100;
-    let with = |secret: &[u8]| enrollment(secret, &Key::generate()?);
+    let with = |secret: &[u8]| enrollment(secret, &PrivateKey::generate()?);
     let good: JoinToken = fixture.cluster.join_token("worker", 1).await?.parse()?;
     let mut observed_rejection = None;
     for _ in 0..GUESSES {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_harness::client::{new_id, retry_unavailable};
 use bulkhead_harness::nodes;
-use bulkhead_identity::Key;
-use bulkhead_identity::x509::workload::{self, Svid, TrustedWorkloadIssuers, Workload};
+use bulkhead_identity::PrivateKey;
+use bulkhead_identity::x509::workload::{self, SpiffeCredentials, TrustedWorkloadIssuers, WorkloadIdentity};
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{
@@ -158,7 +158,7 @@ pub(super) async fn foreign_log_lines(fixture: &mut AttackFixture) -> AttackResu
 pub(super) async fn foreign_task(fixture: &mut AttackFixture) -> AttackResult {
     let victim = fixture.vault().await?;
     let (mut session, _) = rogue_worker_with_task(fixture, "impersonator").await?;
-    let certificate = session.certify(victim.id, false, &Key::generate()?).await;
+    let certificate = session.certify(victim.id, false, &PrivateKey::generate()?).await;
     Ok(match certificate {
         Ok((der, _)) if der.is_empty() => AttackOutcome::Blocked(AttackRejection::Ignored),
         Ok(_) => AttackOutcome::Succeeded("a manager issued a certificate for another worker's task".into()),
@@ -169,7 +169,7 @@ pub(super) async fn foreign_task(fixture: &mut AttackFixture) -> AttackResult {
 /// Presents a task's certificate to a manager as a node certificate.
 pub(super) async fn task_is_a_node(fixture: &mut AttackFixture) -> AttackResult {
     let (mut session, own_task) = rogue_worker_with_task(fixture, "escaped").await?;
-    let key = Key::generate()?;
+    let key = PrivateKey::generate()?;
     let certificate = session.certify(own_task.id, false, &key).await;
     let (certificate, _) = certificate.context("could not get a certificate for the attacker's own task")?;
     anyhow::ensure!(
@@ -213,11 +213,11 @@ async fn connect_as(
 ) -> AttackResult {
     const UNPUBLISHED: u16 = 22;
     let victim = TaskId::try_from(&*fixture.vault().await?.id)?;
-    let key = Key::generate()?;
+    let key = PrivateKey::generate()?;
     let issued = session.certify(task, for_application, &key).await;
     let (certificate, issuers) = issued.context("the attacker could not get a certificate for its task")?;
-    let svid = Svid {
-        workload: Workload::from_certificate(&certificate)?,
+    let svid = SpiffeCredentials {
+        workload: WorkloadIdentity::from_certificate(&certificate)?,
         certificate,
         key,
     };

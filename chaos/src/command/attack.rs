@@ -5,7 +5,7 @@ use serde_json::json;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{ClusterDirectories, runtime};
+use super::{ClusterDirectoryArgs, runtime};
 use crate::attack::{self, ATTACKS, AttackCase, AttackOutcome, AttackReport};
 use crate::report::RunVerdict;
 
@@ -24,7 +24,7 @@ pub(super) struct AttackArgs {
     #[arg(long, value_name = "A.B.C", default_value = "127.84.0")]
     subnet: String,
     #[command(flatten)]
-    directories: ClusterDirectories,
+    directories: ClusterDirectoryArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_harness::TestNetworkKind;
 use bulkhead_harness::namespace::NetworkBridge;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 
-use super::{ClusterDirectories, minutes, nodes, runtime};
+use super::{ClusterDirectoryArgs, minutes, nodes, runtime};
 use crate::live::{
-    self, ClusterKind, ClusterSize, FaultInjectionCampaign, RandomFaultPlan, Scenario, validate_targets,
+    self, ChaosScenario, ClusterKind, ClusterSize, FaultInjectionCampaign, RandomFaultPlan, validate_targets,
 };
 use crate::report::RunVerdict;
 
@@ -41,11 +41,11 @@ struct ChaosRunDirectoryArgs {
     #[arg(long, value_name = "DIR", default_value = live::DIRECTORY)]
     state: PathBuf,
     #[command(flatten)]
-    directories: ClusterDirectories,
+    directories: ClusterDirectoryArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct LiveRunArgs {
+pub(super) struct ChaosRunArgs {
     /// Number of managers and workers, e.g. 3+3.
     #[arg(long, value_name = "M+W", default_value = "3+3", value_parser = nodes)]
     nodes: (u8, u8),
@@ -91,7 +91,7 @@ pub(super) struct RunScenarioArgs {
     paths: ChaosRunDirectoryArgs,
 }
 
-impl LiveRunArgs {
+impl ChaosRunArgs {
     pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
         let (directories, (managers, workers)) = (&self.paths.directories, self.nodes);
         let (cluster_kind, cluster_flags) = match self.target {
@@ -135,7 +135,7 @@ impl RandomScenarioArgs {
     ) -> anyhow::Result<RunVerdict> {
         let Self { plan, minutes, seed } = self;
         let seed = seed.unwrap_or_else(|| std::process::id().into()); // differs for each run; the report includes it
-        let mut scenario = Scenario::generate(plan, seed, Duration::from_secs_f64(minutes * 60.0));
+        let mut scenario = ChaosScenario::generate(plan, seed, Duration::from_secs_f64(minutes * 60.0));
         scenario
             .schedule
             .retain(|scheduled| cluster_kind.supports(scheduled.fault));
@@ -150,7 +150,7 @@ impl RunScenarioArgs {
         let path = self.scenario.display().to_string();
         let directories = &self.paths.directories;
         let mut replay = format!("bulkhead-chaos run {path}");
-        let scenario = Scenario::read(&self.scenario)?;
+        let scenario = ChaosScenario::read(&self.scenario)?;
         let cluster_kind = match (self.target, self.compose, self.project) {
             (Some(name), ..) => {
                 replay.push_str(&format!(" --target {name}"));
@@ -190,7 +190,7 @@ impl ChaosRunDirectoryArgs {
     /// Runs a fault injection scenario in the directories that these options name, and prints its progress.
     fn run(
         self,
-        scenario: Scenario,
+        scenario: ChaosScenario,
         cluster_kind: ClusterKind,
         replay: String,
     ) -> anyhow::Result<RunVerdict> {
@@ -217,10 +217,10 @@ impl ChaosRunDirectoryArgs {
 /// Prepares a new cluster in network namespaces. This moves the process into its own network namespace, so it
 /// must be called before any threads start: they would stay in the old namespace.
 fn namespaces(
-    directories: &ClusterDirectories,
+    directories: &ClusterDirectoryArgs,
     nodes: ClusterSize,
     fills_disks: bool,
-    timeouts: Timeouts,
+    timeouts: HeartbeatTimeouts,
 ) -> anyhow::Result<ClusterKind> {
     let mut config =
         directories.cluster_config("cluster.", TestNetworkKind::Namespaces(NetworkBridge::create()?))?;

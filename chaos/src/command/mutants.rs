@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
-use bulkhead_proto::mutants::{Bug, BugSubsystem, VARIABLE, inject};
+use bulkhead_proto::mutants::{Bug, InjectedBugSubsystem, VARIABLE, inject};
 
 use super::jobs;
 use super::sim::shrink_failure;
@@ -24,7 +24,7 @@ pub(super) struct MutantsArgs {
 }
 
 /// The check that must detect a mutant (a deliberately injected bug).
-enum MutantDetector {
+enum MutantKillingCheck {
     Seeds(SimulationLevel),
     /// A `bulkhead-chaos` command that must report a violation.
     Campaign(&'static [&'static str]),
@@ -32,30 +32,34 @@ enum MutantDetector {
     Tests,
 }
 
-/// The label of [`MutantDetector::Tests`] in the output.
+/// The label of [`MutantKillingCheck::Tests`] in the output.
 const TESTS: &str = "the tests of `ca::rotation`";
 /// A scenario in which tasks move between nodes while they receive traffic.
 const SERVICE_TO_SERVICE_SCENARIO: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/service-to-service.yml");
 
-fn detector_for(bug: Bug) -> MutantDetector {
+fn detector_for(bug: Bug) -> MutantKillingCheck {
     match bug {
         Bug::SkipsRaftMembershipCheck => {
-            MutantDetector::Campaign(&["attack", "--only", "forged-manager-takeover"])
+            MutantKillingCheck::Campaign(&["attack", "--only", "forged-manager-takeover"])
         }
-        Bug::ServesCopiedKeys => MutantDetector::Campaign(&["attack", "--only", "cloned-worker"]),
-        Bug::AcceptsForeignLogLines => MutantDetector::Campaign(&["attack", "--only", "log-spoofing"]),
-        Bug::SkipsReportRateLimit => MutantDetector::Campaign(&["attack", "--only", "status-report-flood"]),
-        Bug::SkipsInboundPolicy => MutantDetector::Campaign(&["attack", "--only", "inbound-policy-bypass"]),
+        Bug::ServesCopiedKeys => MutantKillingCheck::Campaign(&["attack", "--only", "cloned-worker"]),
+        Bug::AcceptsForeignLogLines => MutantKillingCheck::Campaign(&["attack", "--only", "log-spoofing"]),
+        Bug::SkipsReportRateLimit => {
+            MutantKillingCheck::Campaign(&["attack", "--only", "status-report-flood"])
+        }
+        Bug::SkipsInboundPolicy => {
+            MutantKillingCheck::Campaign(&["attack", "--only", "inbound-policy-bypass"])
+        }
         Bug::AcceptsWorkloadCertificateAsTask => {
-            MutantDetector::Campaign(&["attack", "--only", "leaked-workload-key"])
+            MutantKillingCheck::Campaign(&["attack", "--only", "leaked-workload-key"])
         }
-        Bug::KeepsStaleEndpoints => MutantDetector::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO]),
+        Bug::KeepsStaleEndpoints => MutantKillingCheck::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO]),
         _ => match bug.part() {
-            BugSubsystem::Rotation => MutantDetector::Tests,
-            BugSubsystem::Tasks => MutantDetector::Seeds(SimulationLevel::Wire),
-            BugSubsystem::Store | BugSubsystem::Defenses | BugSubsystem::Traffic => {
-                MutantDetector::Seeds(SimulationLevel::Core)
+            InjectedBugSubsystem::Rotation => MutantKillingCheck::Tests,
+            InjectedBugSubsystem::Tasks => MutantKillingCheck::Seeds(SimulationLevel::Wire),
+            InjectedBugSubsystem::Store | InjectedBugSubsystem::Defenses | InjectedBugSubsystem::Traffic => {
+                MutantKillingCheck::Seeds(SimulationLevel::Core)
             }
         },
     }
@@ -102,7 +106,7 @@ impl MutantsArgs {
         );
         let needs_tests = bugs
             .iter()
-            .any(|bug| matches!(detector_for(*bug), MutantDetector::Tests));
+            .any(|bug| matches!(detector_for(*bug), MutantKillingCheck::Tests));
         let baseline_passes = !needs_tests || !fails(&mut tests(), None, 101)?;
         anyhow::ensure!(
             baseline_passes,
@@ -115,7 +119,7 @@ impl MutantsArgs {
         for bug in &bugs {
             let mut shown = None;
             let (found, by) = match detector_for(*bug) {
-                MutantDetector::Seeds(level) => match self.first_failing_seed(*bug, level) {
+                MutantKillingCheck::Seeds(level) => match self.first_failing_seed(*bug, level) {
                     Some((seed, rule)) => {
                         seeds_needed.push(seed + 1);
                         shown = Some(plan(level, seed)).filter(|_| bugs.len() == 1);
@@ -123,12 +127,12 @@ impl MutantsArgs {
                     }
                     None => (false, format!("{} seeds", self.seeds)),
                 },
-                MutantDetector::Campaign(line) => {
+                MutantKillingCheck::Campaign(line) => {
                     let mut command = Command::new(std::env::current_exe()?);
                     let code = RunVerdict::Violation.exit_code().into();
                     (fails(command.args(line), Some(*bug), code)?, line.join(" "))
                 }
-                MutantDetector::Tests => (fails(&mut tests(), Some(*bug), 101)?, TESTS.to_owned()),
+                MutantKillingCheck::Tests => (fails(&mut tests(), Some(*bug), 101)?, TESTS.to_owned()),
             };
             missed += usize::from(!found);
             let name = format!("{bug:?}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::jobs;
 use crate::report::{RunVerdict, rank};
 use crate::sim::PartitionTopology;
-use crate::sim::partition::{self, PartitionResult};
+use crate::sim::partition::{self, PartitionTestResult};
 use crate::sim::sweep::sweep;
 
 #[derive(Debug, clap::Args)]
@@ -30,7 +30,7 @@ impl PartitionsArgs {
         )?;
         let mut verdict = RunVerdict::Pass;
         for shape in PartitionTopology::ALL {
-            let mut results: Vec<(u64, PartitionResult)> = Vec::new();
+            let mut results: Vec<(u64, PartitionTestResult)> = Vec::new();
             let run = |seed| (seed, partition::run(*shape, seed));
             sweep(0..seeds, jobs(self.jobs), run, |result| {
                 results.push(result);
@@ -54,7 +54,7 @@ fn row(shape: &str, [p50, p99, max]: [String; 3], changes: impl std::fmt::Displa
 }
 
 /// Formats a percentile of the time from a partition to the first acknowledged write, in milliseconds.
-fn format_percentile(sorted: &[(u64, PartitionResult)], percent: usize) -> String {
+fn format_percentile(sorted: &[(u64, PartitionTestResult)], percent: usize) -> String {
     let result = sorted.get(rank(sorted.len(), percent));
     let time = result.and_then(|(_, result)| result.first_write);
     time.map_or("never".to_owned(), |time| time.as_millis().to_string())
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn percentile_uses_nearest_rank() {
-        let result = |ms| PartitionResult {
+        let result = |ms| PartitionTestResult {
             first_write: ms,
             leader_changes: 0,
             violated: false,

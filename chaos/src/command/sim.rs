@@ -9,7 +9,7 @@ use anyhow::Context as _;
 
 use super::{jobs, nodes};
 use crate::counts::{RunEventCounter, RunEventCounts};
-use crate::report::{EventCoverage, RunDetails, RunVerdict, SeedRangeSummary, SimulationReport};
+use crate::report::{EventCoverage, RunVerdict, SeedRangeSummary, SimulationReport, SimulationRunDetails};
 use crate::rules::InvariantViolation;
 use crate::sim::record::SimRunResult;
 use crate::sim::shrink::shrink;
@@ -129,7 +129,7 @@ impl SimArgs {
         let seeds = SeedRangeSummary::new((seed, 1), &broken, report.elapsed_us, start.elapsed());
         // A replay is for debugging, so it has no coverage requirements.
         let (counts, covered) = (report.counts.clone(), Vec::new());
-        let details = RunDetails::new(plan.clone(), report, replay_command(&plan));
+        let details = SimulationRunDetails::new(plan.clone(), report, replay_command(&plan));
         Ok(SimulationReport::new(seeds, counts, covered, &broken, details)?)
     }
 
@@ -184,7 +184,7 @@ impl SimArgs {
         {
             writeln!(out, "too few {label}: {count}, expected at least {required}")?;
         }
-        let details = RunDetails::new(plan.clone(), report, replay_command(&plan));
+        let details = SimulationRunDetails::new(plan.clone(), report, replay_command(&plan));
         Ok(SimulationReport::new(
             seeds,
             counts,

@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail};
 use bulkhead_harness::capture::PacketCapture;
 use bulkhead_harness::client::ManagerClients;
 use bulkhead_harness::{claims_of, status, system};
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::Kind;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
@@ -21,9 +21,9 @@ use super::cluster::{ClusterKind, LiveCluster};
 use super::driver::LiveFaultInjector;
 use super::fault::validate_targets;
 use super::journal::{FaultUndoJournal, PREFIX, UndoAction};
-use super::judge::LiveRunResult;
-use super::record::{EventKind, LiveRunRecorder};
-use super::scenario::Scenario;
+use super::judge::ChaosRunResult;
+use super::record::{ChaosRunEventKind, ChaosRunRecorder};
+use super::scenario::ChaosScenario;
 use super::workload::{self, CreatedObjects, POLL_INTERVAL};
 use super::{canary, logs, micros, report};
 use crate::client::{REGISTERS, create_registers, register_name};
@@ -37,7 +37,7 @@ const INTERRUPTED: &str = "interrupted; all faults were reverted";
 /// directories that the run uses.
 #[derive(Debug)]
 pub(crate) struct FaultInjectionCampaign {
-    pub(crate) scenario: Scenario,
+    pub(crate) scenario: ChaosScenario,
     pub(crate) target: ClusterKind,
     /// The report directory.
     pub(crate) report: PathBuf,
@@ -130,7 +130,7 @@ impl FaultInjectionCampaign {
         run_dir: &Path,
         journal: &mut FaultUndoJournal,
         stop: &StopFlag,
-    ) -> anyhow::Result<LiveRunResult> {
+    ) -> anyhow::Result<ChaosRunResult> {
         if self.target.is_temporary() {
             println!("starting the cluster");
             let directory = run_dir.to_owned();
@@ -140,7 +140,7 @@ impl FaultInjectionCampaign {
         let timeouts = test_cluster_timeouts(&mut cluster.client()?).await?;
         validate_targets(&self.scenario.schedule, &cluster.names(0..cluster.nodes.len()))?;
         stop.up.set(true);
-        let record = Arc::new(LiveRunRecorder::begin(&cluster.nodes));
+        let record = Arc::new(ChaosRunRecorder::begin(&cluster.nodes));
         let mut created = CreatedObjects::new();
         let result = self
             .run_scenario(&mut cluster, timeouts, &record, journal, stop, &mut created)
@@ -157,12 +157,12 @@ impl FaultInjectionCampaign {
     async fn run_scenario(
         &self,
         cluster: &mut LiveCluster,
-        timeouts: Timeouts,
-        record: &Arc<LiveRunRecorder>,
+        timeouts: HeartbeatTimeouts,
+        record: &Arc<ChaosRunRecorder>,
         journal: &mut FaultUndoJournal,
         stop: &StopFlag,
         created: &mut CreatedObjects,
-    ) -> anyhow::Result<LiveRunResult> {
+    ) -> anyhow::Result<ChaosRunResult> {
         let scenario = &self.scenario;
         // Upload before the capture starts: these frames contain no secret and must not count as coverage.
         workload::store_probe(cluster, created).await?;
@@ -191,19 +191,19 @@ impl FaultInjectionCampaign {
         let injected = driver.run(&scenario.schedule, scenario.length.0, stop).await;
         let healed = driver.heal().await;
         injected.and(healed).and(stop.check())?;
-        record.event(EventKind::FaultsReverted);
+        record.event(ChaosRunEventKind::FaultsReverted);
         println!("all faults are reverted");
         settle(&mut driver, scenario, record).await?;
         clients.shutdown().await;
 
         let secrets = workload::secrets(driver.cluster).await;
-        let mut run = LiveRunResult {
+        let mut run = ChaosRunResult {
             faults: std::mem::take(&mut driver.done),
             nodes: record.nodes.clone(),
             observed: std::mem::take(&mut record.observations()),
             elapsed_us: record.now_us(),
             cgroups: cluster.cgroups(),
-            ..LiveRunResult::default()
+            ..ChaosRunResult::default()
         };
         run.check_invariants(&record.history.lock(), secrets);
         run.check_disruptions(&record.history.lock(), timeouts, &scenario.services);
@@ -228,12 +228,12 @@ impl FaultInjectionCampaign {
 }
 
 /// Returns the cluster's timeouts. Fails unless the cluster was created with `--allow-fault-injection`.
-async fn test_cluster_timeouts(managers: &mut ManagerClients) -> anyhow::Result<Timeouts> {
+async fn test_cluster_timeouts(managers: &mut ManagerClients) -> anyhow::Result<HeartbeatTimeouts> {
     let mut last = None;
     for at in 0..managers.count() {
         match status(&mut managers.control(at)?).await {
             Ok(status) if status.allow_fault_injection => {
-                return Ok(Timeouts {
+                return Ok(HeartbeatTimeouts {
                     election: Duration::from_millis(status.election_timeout_ms),
                     node: Duration::from_millis(status.node_timeout_ms),
                 });
@@ -252,8 +252,8 @@ async fn test_cluster_timeouts(managers: &mut ManagerClients) -> anyhow::Result<
 /// condition that is not met in time.
 async fn settle(
     driver: &mut LiveFaultInjector<'_>,
-    scenario: &Scenario,
-    record: &LiveRunRecorder,
+    scenario: &ChaosScenario,
+    record: &ChaosRunRecorder,
 ) -> anyhow::Result<()> {
     let start = Instant::now();
     let healed = record.now_us();

@@ -12,7 +12,7 @@ use data_encoding::HEXLOWER;
 use nix::errno::Errno;
 
 use super::cluster::LiveCluster;
-use super::scenario::Service;
+use super::scenario::ScenarioService;
 
 /// A random secret value that is given to one service. The fault injection run searches for the value to
 /// detect leaks.
@@ -27,13 +27,13 @@ pub(super) struct CanarySecret {
 }
 
 /// The name of a service's secret, if it has one.
-pub(super) fn secret_name(service: &Service) -> Option<String> {
+pub(super) fn secret_name(service: &ScenarioService) -> Option<String> {
     let name = format!("bulkhead-chaos-canary-{}", service.name);
     service.canary.then_some(name)
 }
 
 /// Generates a canary, a random secret value that reveals leaks, for each service that asks for one.
-pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<CanarySecret>> {
+pub(super) fn canaries(services: &[ScenarioService]) -> anyhow::Result<Vec<CanarySecret>> {
     let mut canaries = Vec::new();
     for service in services {
         let Some(name) = secret_name(service) else {

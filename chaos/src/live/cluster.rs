@@ -22,7 +22,7 @@ use super::scenario::ClusterSize;
 
 /// A node of the target cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct LiveNode {
+pub(super) struct TargetClusterNode {
     /// The node name.
     pub(super) name: String,
     /// True for a manager, false for a worker.
@@ -101,7 +101,7 @@ const FILLER: &str = "filler";
 #[derive(Debug)]
 pub(super) struct LiveCluster {
     /// All nodes, with the managers first.
-    pub(super) nodes: Vec<LiveNode>,
+    pub(super) nodes: Vec<TargetClusterNode>,
     pub(super) operator: OperatorCredentials,
     /// The command line that runs `bulkhead` as the operator.
     pub(super) cli_command: Vec<String>,
@@ -147,7 +147,7 @@ impl LiveCluster {
     ) -> anyhow::Result<Self> {
         config.parent_dir = run_dir.to_owned();
         let (test_cluster, _) = TestCluster::up(&config, nodes.managers, nodes.workers).await?;
-        let nodes = test_cluster.machines().map(|machine| LiveNode {
+        let nodes = test_cluster.machines().map(|machine| TargetClusterNode {
             name: machine.name.clone(),
             manager: machine.role == Role::Manager,
             address: machine.ip,

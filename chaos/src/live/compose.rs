@@ -11,7 +11,7 @@ use bulkhead_harness::client::{OperatorCredentials, poll_until};
 use bulkhead_harness::tool;
 use serde_json::Value;
 
-use super::cluster::{ClusterBackend, LiveCluster, LiveNode};
+use super::cluster::{ClusterBackend, LiveCluster, TargetClusterNode};
 use super::journal::{FaultUndoJournal, UndoAction};
 
 /// The time allowed for the first start of all containers on a busy machine.
@@ -133,7 +133,7 @@ pub(super) async fn open(
         .clone();
     let mut nodes = Vec::new();
     for container in &containers {
-        nodes.push(LiveNode {
+        nodes.push(TargetClusterNode {
             name: container.name.clone(),
             manager: container.manager,
             address: container.address(&network, "IPAddress")?,

@@ -13,7 +13,7 @@ use bulkhead_harness::{nodes, system, tool};
 use bulkhead_proto::wire::{self, Role};
 use serde_json::Value;
 
-use super::cluster::{ClusterBackend, LiveCluster, LiveNode};
+use super::cluster::{ClusterBackend, LiveCluster, TargetClusterNode};
 use super::journal::UndoAction;
 use crate::settled::is_machine;
 
@@ -50,7 +50,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     all.sort_by_key(|node| (node.role() != Role::Manager, node.name.clone()));
     let managers = all.iter().filter(|node| node.role() == Role::Manager);
     let endpoints = managers.map(|node| node.address.clone()).collect();
-    let nodes: Vec<LiveNode> = all.iter().map(node).collect::<anyhow::Result<_>>()?;
+    let nodes: Vec<TargetClusterNode> = all.iter().map(node).collect::<anyhow::Result<_>>()?;
     let arguments = vec![
         cli_binary.display().to_string(),
         "--context".into(),
@@ -59,7 +59,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     // The cluster is local if `bulkhead dev` runs the same managers at the same addresses.
     let local = tool::output(&arguments, &["--format", "json", "dev", "status"]).await;
     let local: Vec<Value> = serde_json::from_str(&local.unwrap_or_default()).unwrap_or_default();
-    let is_local = |node: &LiveNode| {
+    let is_local = |node: &TargetClusterNode| {
         let local_node = local.iter().find(|entry| entry["name"] == node.name.as_str());
         let address = local_node.and_then(|entry| entry["address"].as_str());
         address.is_some_and(|at| at.starts_with(&node.address.to_string()))
@@ -80,7 +80,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     })
 }
 
-fn node(node: &wire::Node) -> anyhow::Result<LiveNode> {
+fn node(node: &wire::Node) -> anyhow::Result<TargetClusterNode> {
     let manager = node.role() == Role::Manager;
     let published = node
         .description
@@ -93,7 +93,7 @@ fn node(node: &wire::Node) -> anyhow::Result<LiveNode> {
             .rsplit_once(':')
             .map_or(&*node.address, |parts| parts.0),
     };
-    Ok(LiveNode {
+    Ok(TargetClusterNode {
         name: node.name.clone(),
         manager,
         address: match host.parse() {

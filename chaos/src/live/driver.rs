@@ -16,12 +16,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::campaign::StopFlag;
 use super::cluster::{ClusterBackend, LiveCluster};
-use super::fault::{FaultAction, FaultScope, LiveFault, ScheduledFault, Target};
+use super::fault::{FaultAction, FaultScope, FaultTarget, LiveFault, ScheduledFault};
 use super::journal::{FaultUndoJournal, ProcessStateBeforeFault, UndoAction};
 use super::judge::FaultRecord;
 use super::latency;
 use super::links::{self, FaultTopology, Links, NetworkFault, RelayRedirectRule};
-use super::record::{EventKind, LiveRunRecorder};
+use super::record::{ChaosRunEventKind, ChaosRunRecorder};
 use super::relay::{self, TrafficImpairment};
 use super::watch::sample;
 use crate::client::{ControlApiClient, RPC_TIMEOUT, rotate_root_request, update_node_request};
@@ -62,7 +62,7 @@ struct ActiveFault {
 pub(super) struct LiveFaultInjector<'a> {
     pub(super) cluster: &'a mut LiveCluster,
     journal: &'a mut FaultUndoJournal,
-    record: &'a LiveRunRecorder,
+    record: &'a ChaosRunRecorder,
     client: ControlApiClient,
     links: Links,
     /// The nftables script currently applied to each node.
@@ -84,10 +84,10 @@ impl<'a> LiveFaultInjector<'a> {
     pub(super) fn new(
         cluster: &'a mut LiveCluster,
         journal: &'a mut FaultUndoJournal,
-        record: &'a LiveRunRecorder,
+        record: &'a ChaosRunRecorder,
         seed: u64,
     ) -> anyhow::Result<Self> {
-        (0..cluster.nodes.len()).for_each(|node| record.event(EventKind::Started { node }));
+        (0..cluster.nodes.len()).for_each(|node| record.event(ChaosRunEventKind::Started { node }));
         // Container networks outlive the harness, so journal the removal of the rules up front.
         if let ClusterBackend::Compose(compose) = &cluster.backend {
             compose
@@ -159,7 +159,7 @@ impl<'a> LiveFaultInjector<'a> {
         set?;
         for node in 0..self.cluster.nodes.len() {
             if let Some(reason) = self.cluster.poll_exit(node)? {
-                self.record.event(EventKind::Exited { node, reason });
+                self.record.event(ChaosRunEventKind::Exited { node, reason });
                 if !self.down.contains(&node) {
                     self.restarts.insert(node, now + RESTART_DELAY);
                 }
@@ -192,7 +192,7 @@ impl<'a> LiveFaultInjector<'a> {
 
     async fn start(&mut self, at: usize) -> anyhow::Result<()> {
         self.cluster.start(at).await?;
-        self.record.event(EventKind::Started { node: at });
+        self.record.event(ChaosRunEventKind::Started { node: at });
         self.record.observations().addresses[at] = self.cluster.nodes[at].address;
         if self.cluster.is_containerized() {
             self.applied[at] = links::no_rules(); // a restarted container has a new network namespace
@@ -202,24 +202,24 @@ impl<'a> LiveFaultInjector<'a> {
     }
 
     /// Returns the nodes that currently match the fault's `target`. The result may be empty.
-    fn resolve(&self, fault: LiveFault, target: &Target) -> Vec<usize> {
+    fn resolve(&self, fault: LiveFault, target: &FaultTarget) -> Vec<usize> {
         let (nodes, leader) = (
             &self.cluster.nodes,
             self.record.observations().leader.map(|(at, _)| at),
         );
         let is_target = |at: &usize| match target {
             _ if fault.scope == FaultScope::All => false,
-            Target::Leader => Some(*at) == leader,
-            Target::Follower => nodes[*at].manager && Some(*at) != leader,
-            Target::Manager | Target::AllManagers => nodes[*at].manager,
-            Target::Worker => !nodes[*at].manager,
-            Target::Node(name) => nodes[*at].name == *name,
+            FaultTarget::Leader => Some(*at) == leader,
+            FaultTarget::Follower => nodes[*at].manager && Some(*at) != leader,
+            FaultTarget::Manager | FaultTarget::AllManagers => nodes[*at].manager,
+            FaultTarget::Worker => !nodes[*at].manager,
+            FaultTarget::Node(name) => nodes[*at].name == *name,
         };
         let is_free =
             |at: &usize| !self.down.contains(at) && !self.active.iter().any(|other| other.nodes.contains(at));
         let free: Vec<usize> = (0..nodes.len()).filter(is_target).filter(is_free).collect();
         match target {
-            Target::AllManagers => free,
+            FaultTarget::AllManagers => free,
             _ => self.client.rng.pick(&free).into_iter().collect(),
         }
     }
@@ -397,7 +397,7 @@ impl<'a> LiveFaultInjector<'a> {
             _ => self.cluster.kill(node).await.map(|()| "killed")?,
         };
         let reason = reason.to_owned();
-        self.record.event(EventKind::Exited { node, reason });
+        self.record.event(ChaosRunEventKind::Exited { node, reason });
         Ok(())
     }
 

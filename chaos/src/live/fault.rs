@@ -63,7 +63,7 @@ pub(super) enum FaultAction {
 
 /// The worst effect that a fault may have on the nodes that it affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NodeEffect {
+pub(super) enum FaultImpactOnNode {
     /// The node keeps working, although it may be slower.
     Tolerated,
     /// The node keeps running, but other nodes may not reach it.
@@ -73,22 +73,24 @@ pub(super) enum NodeEffect {
 }
 
 impl FaultAction {
-    pub(super) fn effect(self) -> NodeEffect {
+    pub(super) fn effect(self) -> FaultImpactOnNode {
         match self {
-            Self::AddLatency | Self::SaturateCpus | Self::Starve | Self::RotateRoot => NodeEffect::Tolerated,
+            Self::AddLatency | Self::SaturateCpus | Self::Starve | Self::RotateRoot => {
+                FaultImpactOnNode::Tolerated
+            }
             // A node with a skewed clock may reject the certificates of other nodes.
             Self::KillAgent
             | Self::Pause
             | Self::Disconnect
             | Self::Partition(_)
             | Self::Impair(_)
-            | Self::SkewClock(_) => NodeEffect::Silence,
+            | Self::SkewClock(_) => FaultImpactOnNode::Silence,
             Self::Kill
             | Self::Stop
             | Self::LoseStore
             | Self::FillDisk
             | Self::ExhaustDescriptors
-            | Self::Drain => NodeEffect::Crash,
+            | Self::Drain => FaultImpactOnNode::Crash,
         }
     }
 
@@ -268,7 +270,7 @@ impl<'de> Deserialize<'de> for LiveFault {
 /// injected.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Target {
+pub(crate) enum FaultTarget {
     /// The current leader.
     #[default]
     Leader,
@@ -296,7 +298,7 @@ pub(crate) fn validate_targets(schedule: &[ScheduledFault], nodes: &[String]) ->
     let unknown: BTreeSet<&str> = schedule
         .iter()
         .filter_map(|scheduled| match &scheduled.target {
-            Target::Node(name) if !nodes.contains(name) => Some(name.as_str()),
+            FaultTarget::Node(name) if !nodes.contains(name) => Some(name.as_str()),
             _ => None,
         })
         .collect();
@@ -309,7 +311,7 @@ pub(crate) fn validate_targets(schedule: &[ScheduledFault], nodes: &[String]) ->
     Ok(())
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for FaultTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f) // the same spelling as in scenario files
     }
@@ -322,7 +324,7 @@ pub(crate) struct ScheduledFault {
     #[serde(serialize_with = "millis")]
     pub(crate) at: Duration,
     pub(crate) fault: LiveFault,
-    pub(crate) target: Target,
+    pub(crate) target: FaultTarget,
     /// The duration of the fault.
     #[serde(rename = "for", serialize_with = "millis")]
     pub(crate) lasts: Duration,
@@ -345,11 +347,15 @@ mod tests {
             lasts: std::time::Duration::ZERO,
         };
         let nodes = ["manager-1", "worker-1"].map(str::to_owned);
-        for target in [Target::Leader, Target::Worker, Target::Node("worker-1".into())] {
+        for target in [
+            FaultTarget::Leader,
+            FaultTarget::Worker,
+            FaultTarget::Node("worker-1".into()),
+        ] {
             validate_targets(&[scheduled(target)], &nodes).expect("the target is valid");
         }
-        let error =
-            validate_targets(&[scheduled(Target::Node("boss".into()))], &nodes).expect_err("no such node");
+        let error = validate_targets(&[scheduled(FaultTarget::Node("boss".into()))], &nodes)
+            .expect_err("no such node");
         let text = error.to_string();
         for part in ["unknown target boss", "leader, follower", "manager-1, worker-1"] {
             assert!(text.contains(part), "{text}");
@@ -371,10 +377,10 @@ mod tests {
     #[test]
     fn fault_target_parses_as_a_role_or_a_node_name() {
         let parse =
-            |text: &str| serde_json::from_str::<Target>(&format!("\"{text}\"")).expect("a valid target");
-        assert_eq!(parse("leader"), Target::Leader);
-        assert_eq!(parse("all-managers"), Target::AllManagers);
-        assert_eq!(parse("worker-2"), Target::Node("worker-2".into()));
+            |text: &str| serde_json::from_str::<FaultTarget>(&format!("\"{text}\"")).expect("a valid target");
+        assert_eq!(parse("leader"), FaultTarget::Leader);
+        assert_eq!(parse("all-managers"), FaultTarget::AllManagers);
+        assert_eq!(parse("worker-2"), FaultTarget::Node("worker-2".into()));
         for text in ["leader", "follower", "worker-2"] {
             assert_eq!(parse(text).to_string(), text);
         }

@@ -149,7 +149,7 @@ fn remove(directory: &Path) -> anyhow::Result<()> {
 /// One JSON line of a journal, the undo log of a fault injection run.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum JournalLine {
+enum UndoJournalEntry {
     /// The process that writes this journal, and its start time.
     Driver { pid: u32, started: u64 },
     /// The harness is about to change the system, and `undo` reverts that change.
@@ -191,11 +191,11 @@ impl FaultUndoJournal {
             file,
             open: Vec::new(),
         };
-        journal.write(&JournalLine::Driver { pid, started })?;
+        journal.write(&UndoJournalEntry::Driver { pid, started })?;
         Ok(journal)
     }
 
-    fn write(&mut self, line: &JournalLine) -> anyhow::Result<()> {
+    fn write(&mut self, line: &UndoJournalEntry) -> anyhow::Result<()> {
         let text = serde_json::to_string(line)? + "\n";
         let written = self
             .file
@@ -207,7 +207,7 @@ impl FaultUndoJournal {
     /// Records how to revert a change that is about to be made. Returns the entry's number.
     pub(super) fn record(&mut self, undo: UndoAction) -> anyhow::Result<usize> {
         let number = self.open.len();
-        self.write(&JournalLine::Before {
+        self.write(&UndoJournalEntry::Before {
             number,
             undo: undo.clone(),
         })?;
@@ -227,7 +227,7 @@ impl FaultUndoJournal {
     /// Records that a change has been reverted.
     pub(super) fn mark_reverted(&mut self, number: usize) -> anyhow::Result<()> {
         if self.open.get_mut(number).and_then(Option::take).is_some() {
-            self.write(&JournalLine::Undone { number })?;
+            self.write(&UndoJournalEntry::Undone { number })?;
         }
         Ok(())
     }
@@ -318,9 +318,9 @@ fn parse_journal(text: &str) -> (Option<(u32, u64)>, Vec<UndoAction>) {
     let mut open = BTreeMap::new();
     for line in text.lines().filter_map(|line| serde_json::from_str(line).ok()) {
         match line {
-            JournalLine::Driver { pid, started } => driver = Some((pid, started)),
-            JournalLine::Before { number, undo } => drop(open.insert(number, undo)),
-            JournalLine::Undone { number } => drop(open.remove(&number)),
+            UndoJournalEntry::Driver { pid, started } => driver = Some((pid, started)),
+            UndoJournalEntry::Before { number, undo } => drop(open.insert(number, undo)),
+            UndoJournalEntry::Undone { number } => drop(open.remove(&number)),
         }
     }
     (driver, open.into_values().collect())

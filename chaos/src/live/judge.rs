@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use bulkhead_harness::capture::PacketCaptureSummary;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use serde::Serialize;
 
-use super::cluster::LiveNode;
-use super::fault::{FaultAction, LiveFault, Target};
+use super::cluster::TargetClusterNode;
+use super::fault::{FaultAction, FaultTarget, LiveFault};
 use super::micros;
-use super::record::{ClusterObservations, EventKind};
-use super::scenario::{Expect, Service};
-use super::tolerance::RequiredDisruptions;
+use super::record::{ChaosRunEventKind, ClusterObservations};
+use super::scenario::{ScenarioExpectations, ScenarioService};
+use super::tolerance::ExpectedFaultEffects;
 use crate::counts::{RunEventCounter, RunEventCounts};
 use crate::history::ClientHistoryData;
 use crate::rules::{InvariantRule, InvariantViolation};
@@ -32,7 +32,7 @@ pub(super) struct FaultRecord {
     pub(super) number: usize,
     pub(super) fault: LiveFault,
     /// The requested target.
-    pub(super) target: Target,
+    pub(super) target: FaultTarget,
     /// The names of the nodes that the target resolved to. Empty for a cluster-wide fault.
     pub(super) nodes: Vec<String>,
     /// The nodes on the target's side of a partition.
@@ -66,8 +66,8 @@ impl FaultRecord {
 
 /// A finished run: its faults, observations and violations.
 #[derive(Debug, Default)]
-pub(super) struct LiveRunResult {
-    pub(super) nodes: Vec<LiveNode>,
+pub(super) struct ChaosRunResult {
+    pub(super) nodes: Vec<TargetClusterNode>,
     pub(super) elapsed_us: u64,
     pub(super) faults: Vec<FaultRecord>,
     pub(super) observed: ClusterObservations,
@@ -81,7 +81,7 @@ pub(super) struct LiveRunResult {
     pub(super) untested: BTreeSet<InvariantRule>,
 }
 
-impl LiveRunResult {
+impl ChaosRunResult {
     /// Returns the faults that were not skipped.
     pub(super) fn injected(&self) -> impl Iterator<Item = &FaultRecord> {
         self.faults.iter().filter(|fault| fault.skipped.is_none())
@@ -176,12 +176,12 @@ impl LiveRunResult {
     pub(super) fn check_disruptions(
         &mut self,
         history: &ClientHistoryData,
-        timeouts: Timeouts,
-        services: &[Service],
+        timeouts: HeartbeatTimeouts,
+        services: &[ScenarioService],
     ) {
-        let is_shortened =
-            timeouts.election < Timeouts::DEFAULT.election || timeouts.node < Timeouts::DEFAULT.node;
-        let required = RequiredDisruptions::of(self, timeouts);
+        let is_shortened = timeouts.election < HeartbeatTimeouts::DEFAULT.election
+            || timeouts.node < HeartbeatTimeouts::DEFAULT.node;
+        let required = ExpectedFaultEffects::of(self, timeouts);
         let mut found = required.needless_task_stops();
         if !is_shortened {
             found.extend(required.needless_elections());
@@ -198,8 +198,11 @@ impl LiveRunResult {
     }
 
     /// Checks the run against its scenario's expectations.
-    pub(super) fn check_expectations(&mut self, expect: &Expect) {
-        self.untested_if(*expect == Expect::default(), &[InvariantRule::ExpectationsMet]);
+    pub(super) fn check_expectations(&mut self, expect: &ScenarioExpectations) {
+        self.untested_if(
+            *expect == ScenarioExpectations::default(),
+            &[InvariantRule::ExpectationsMet],
+        );
         if let Some(expected) = expect.success_rate {
             let all = self.counts[RunEventCounter::Requests];
             let answered = all - self.counts[RunEventCounter::FailedRequests];
@@ -238,7 +241,7 @@ impl LiveRunResult {
     fn unexpected_exits(&self) -> Vec<InvariantViolation> {
         let mut found = Vec::new();
         for event in &self.observed.events {
-            let EventKind::Exited { node, reason } = &event.what else {
+            let ChaosRunEventKind::Exited { node, reason } = &event.what else {
                 continue;
             };
             let name = &self.nodes[*node].name;
@@ -284,7 +287,7 @@ fn longest_write_gap(ack_times: &[u64], start_us: u64, injected_us: u64) -> Opti
 mod tests {
     use super::*;
     use crate::check::{OperationOutcome, RegisterAction};
-    use crate::live::record::LiveRunEvent;
+    use crate::live::record::ChaosRunEvent;
     use crate::live::scenario::ScenarioDuration;
 
     impl FaultRecord {
@@ -293,7 +296,7 @@ mod tests {
             Self {
                 number: 1,
                 fault: LiveFault::named(fault).expect("the fault exists"),
-                target: Target::Leader,
+                target: FaultTarget::Leader,
                 nodes: Vec::new(),
                 same_side: Vec::new(),
                 affected: affected.iter().map(|name| (*name).to_owned()).collect(),
@@ -309,7 +312,7 @@ mod tests {
 
     /// Checks the run and returns the violated invariants.
     fn rules(
-        run: &mut LiveRunResult,
+        run: &mut ChaosRunResult,
         history: &ClientHistoryData,
         done: &[FaultRecord],
     ) -> Vec<InvariantRule> {
@@ -320,16 +323,19 @@ mod tests {
 
     #[test]
     fn elections_are_judged_only_if_the_timeouts_are_not_shortened() {
-        for (timeouts, is_judged) in [(Timeouts::DEFAULT, true), (Timeouts::SHORTEST, false)] {
-            let mut run = LiveRunResult::default();
-            run.nodes.push(LiveNode {
+        for (timeouts, is_judged) in [
+            (HeartbeatTimeouts::DEFAULT, true),
+            (HeartbeatTimeouts::SHORTEST, false),
+        ] {
+            let mut run = ChaosRunResult::default();
+            run.nodes.push(TargetClusterNode {
                 name: "manager-1".into(),
                 manager: true,
                 address: std::net::Ipv4Addr::LOCALHOST,
             });
             for term in [1, 2] {
-                let what = EventKind::BecameLeader { node: 0, term };
-                run.observed.events.push(LiveRunEvent { at_us: term, what });
+                let what = ChaosRunEventKind::BecameLeader { node: 0, term };
+                run.observed.events.push(ChaosRunEvent { at_us: term, what });
             }
             run.check_disruptions(&ClientHistoryData::default(), timeouts, &[]);
             assert_eq!(run.violations.len(), usize::from(is_judged));
@@ -342,7 +348,7 @@ mod tests {
 
     #[test]
     fn chaos_run_fails_if_the_cluster_is_unreachable() {
-        let mut run = LiveRunResult::default();
+        let mut run = ChaosRunResult::default();
         run.check_invariants(&ClientHistoryData::default(), Err(anyhow::anyhow!("no response")));
         assert_eq!(run.violations[0].rule, InvariantRule::WritesResume);
         assert!(run.untested.contains(&InvariantRule::NoLostWrites));
@@ -350,20 +356,20 @@ mod tests {
 
     #[test]
     fn chaos_run_fails_if_a_daemon_exits_unless_a_fault_blocked_its_writes() {
-        let (mut run, history) = (LiveRunResult::default(), ClientHistoryData::default());
+        let (mut run, history) = (ChaosRunResult::default(), ClientHistoryData::default());
         for (at_us, reason) in [
             (10, "killed"),
             (20, "exit status: 0"),
             (30, "exit status: 74"),
             (31, "exit status: 101"),
         ] {
-            let what = EventKind::Exited {
+            let what = ChaosRunEventKind::Exited {
                 node: 0,
                 reason: reason.into(),
             };
-            run.observed.events.push(LiveRunEvent { at_us, what });
+            run.observed.events.push(ChaosRunEvent { at_us, what });
         }
-        run.nodes.push(LiveNode {
+        run.nodes.push(TargetClusterNode {
             name: "manager-1".into(),
             manager: true,
             address: std::net::Ipv4Addr::LOCALHOST,
@@ -385,7 +391,7 @@ mod tests {
 
     #[test]
     fn chaos_run_detects_split_brain_diverged_replicas_and_stale_reads() {
-        let mut run = LiveRunResult::default();
+        let mut run = ChaosRunResult::default();
         run.observed.leaders.insert(3, BTreeSet::from([1, 2]));
         run.observed.leaders.insert(4, BTreeSet::from([2]));
         run.observed.audit.insert(9, BTreeSet::from([vec![1], vec![2]]));
@@ -410,7 +416,7 @@ mod tests {
 
     #[test]
     fn chaos_run_checks_observed_behavior_against_the_expectations_in_the_scenario() {
-        let mut run = LiveRunResult::default();
+        let mut run = ChaosRunResult::default();
         run.counts.count(RunEventCounter::Requests, 1_000);
         run.counts.count(RunEventCounter::FailedRequests, 11);
         run.faults.push(FaultRecord::for_test("kill", &[], 10, 20));
@@ -419,17 +425,17 @@ mod tests {
             run.check_expectations(&expect);
             std::mem::take(&mut run.violations).len()
         };
-        let answered = |text: &str| Expect {
+        let answered = |text: &str| ScenarioExpectations {
             success_rate: serde_json::from_str(text).ok(),
-            ..Expect::default()
+            ..ScenarioExpectations::default()
         };
-        let recovery = |seconds| Expect {
+        let recovery = |seconds| ScenarioExpectations {
             recovery: Some(ScenarioDuration(std::time::Duration::from_secs(seconds))),
-            ..Expect::default()
+            ..ScenarioExpectations::default()
         };
         assert_eq!((broken(answered("\"98%\"")), broken(answered("\"99%\""))), (0, 1));
         assert_eq!((broken(recovery(3)), broken(recovery(2))), (0, 1));
-        let mut no_requests = LiveRunResult::default();
+        let mut no_requests = ChaosRunResult::default();
         no_requests.check_expectations(&answered("\"1%\""));
         assert_eq!(
             no_requests.violations.len(),

@@ -8,8 +8,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::record::{LiveRunRecorder, ServiceRequestRecord};
-use super::scenario::Service;
+use super::record::{ChaosRunRecorder, ServiceRequestRecord};
+use super::scenario::ScenarioService;
 use crate::client::RPC_TIMEOUT;
 use crate::counts::RunEventCounter;
 
@@ -19,10 +19,10 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// Sends HTTP requests to a service until the future is dropped. The requests go round-robin to the nodes on
 /// which the service was last seen running.
 pub(super) async fn send_requests(
-    service: Service,
+    service: ScenarioService,
     port: u16,
     min_timeout: Duration,
-    record: Arc<LiveRunRecorder>,
+    record: Arc<ChaosRunRecorder>,
 ) {
     let time_limit = RPC_TIMEOUT.max(min_timeout);
     for turn in 0.. {

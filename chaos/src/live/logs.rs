@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::cluster::{LiveCluster, LiveNode};
+use super::cluster::{LiveCluster, TargetClusterNode};
 use super::micros;
-use super::record::{EventKind, LiveRunEvent};
+use super::record::{ChaosRunEvent, ChaosRunEventKind};
 
 /// Only this many bytes at the end of a log are saved.
 const MAX_LOG_BYTES: usize = 16 << 20;
@@ -19,13 +19,13 @@ const MAX_ERROR_BYTES: usize = 1 << 20;
 /// relative to `began`.
 pub(super) async fn save(
     cluster: &LiveCluster,
-    nodes: &[LiveNode],
+    nodes: &[TargetClusterNode],
     directory: &Path,
     began: jiff::Timestamp,
-) -> anyhow::Result<Vec<LiveRunEvent>> {
+) -> anyhow::Result<Vec<ChaosRunEvent>> {
     fs::create_dir_all(directory).with_context(|| format!("could not create {}", directory.display()))?;
     let mut events = Vec::new();
-    for (node, LiveNode { name, .. }) in nodes.iter().enumerate() {
+    for (node, TargetClusterNode { name, .. }) in nodes.iter().enumerate() {
         // Logs of remote nodes are not available.
         let Ok(log) = cluster.log(node).await else {
             continue;
@@ -40,8 +40,8 @@ pub(super) async fn save(
             if let Some(other) = nodes.iter().find(|peer| peer.address.to_string() == address) {
                 let at_us = micros(Duration::try_from(at.duration_since(began)).unwrap_or_default());
                 let with = other.name.clone();
-                let what = EventKind::HandshakeFailed { node, with };
-                events.push(LiveRunEvent { at_us, what });
+                let what = ChaosRunEventKind::HandshakeFailed { node, with };
+                events.push(ChaosRunEvent { at_us, what });
             }
         }
     }

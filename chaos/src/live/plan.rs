@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 
-use super::fault::{LiveFault, ScheduledFault, Target};
+use super::fault::{FaultTarget, LiveFault, ScheduledFault};
 use super::scenario::TimeoutPreset;
 
 /// The kinds of faults that a randomly generated campaign injects.
@@ -47,7 +47,7 @@ const QUIET_PERIOD: Duration = Duration::from_secs(4);
 /// The settings for generating random faults in one part of the cluster. They list the possible faults, and
 /// the ranges (in milliseconds) of the time between faults and of each fault's duration.
 struct FaultSchedule {
-    choices: Vec<(LiveFault, Target)>,
+    choices: Vec<(LiveFault, FaultTarget)>,
     gap: (u64, u64),
     lasts: (u64, u64),
 }
@@ -55,7 +55,7 @@ struct FaultSchedule {
 impl FaultSchedule {
     /// Creates the settings of a fault schedule. Each entry of `choices` has fault names, separated by
     /// spaces, and the targets that those faults may have.
-    fn new(choices: &[(&str, &[Target])], gap: (u64, u64), lasts: (u64, u64)) -> Self {
+    fn new(choices: &[(&str, &[FaultTarget])], gap: (u64, u64), lasts: (u64, u64)) -> Self {
         let named = |name| LiveFault::named(name).expect("the name is in FAULTS");
         let each = choices.iter().flat_map(|(names, targets)| {
             let faults = names.split(' ').map(named);
@@ -69,11 +69,11 @@ impl FaultSchedule {
     }
 }
 
-const ALL_MANAGERS: Target = Target::AllManagers;
-const MANAGER: Target = Target::Manager;
-const WORKER: Target = Target::Worker;
-const LEADER: Target = Target::Leader;
-const FOLLOWER: Target = Target::Follower;
+const ALL_MANAGERS: FaultTarget = FaultTarget::AllManagers;
+const MANAGER: FaultTarget = FaultTarget::Manager;
+const WORKER: FaultTarget = FaultTarget::Worker;
+const LEADER: FaultTarget = FaultTarget::Leader;
+const FOLLOWER: FaultTarget = FaultTarget::Follower;
 
 impl RandomFaultPlan {
     /// Returns the timeouts of a cluster that is created for this plan.
@@ -95,7 +95,7 @@ impl RandomFaultPlan {
         const NETWORK_FAULTS: &str = "isolate drop-inbound drop-outbound split bridge reset delay corrupt";
         // One at a time.
         let managers =
-            |choices: &[(&str, &[Target])]| FaultSchedule::new(choices, (2_000, 4_000), (1_000, 6_000));
+            |choices: &[(&str, &[FaultTarget])]| FaultSchedule::new(choices, (2_000, 4_000), (1_000, 6_000));
         let workers = |faults| FaultSchedule::new(&[(faults, &[WORKER])], (4_000, 9_000), (1_000, 8_000));
         let root = |gap| FaultSchedule::new(&[("rotate-root", &[LEADER])], gap, (0, 1));
         match self {
@@ -168,7 +168,7 @@ impl RandomFaultPlan {
         for part in self.fault_schedules() {
             let mut at = QUIET_PERIOD;
             // Use every candidate once before repeating any.
-            let mut left: Vec<(LiveFault, Target)> = Vec::new();
+            let mut left: Vec<(LiveFault, FaultTarget)> = Vec::new();
             loop {
                 at += Duration::from_millis(random.random_range(part.gap.0..part.gap.1));
                 let lasts = Duration::from_millis(random.random_range(part.lasts.0..part.lasts.1));
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn fault_schedule_never_overlaps_two_manager_faults() {
         let of_managers = |scheduled: &&ScheduledFault| {
-            scheduled.target != Target::Worker && scheduled.fault.to_string() != "rotate-root"
+            scheduled.target != FaultTarget::Worker && scheduled.fault.to_string() != "rotate-root"
         };
         for seed in 0..50 {
             let schedule = RandomFaultPlan::Mixed.schedule(seed, Duration::from_secs(300));

@@ -8,7 +8,7 @@ use bulkhead_platform::environment::SystemClock;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::cluster::LiveNode;
+use super::cluster::TargetClusterNode;
 use crate::history::SharedClientHistory;
 
 /// A request that a test client sent to a deployed service.
@@ -23,7 +23,7 @@ pub(super) struct ServiceRequestRecord {
 
 /// A task of one of the run's services, and when it was last seen running.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct TaskRun {
+pub(super) struct ObservedTask {
     pub(super) service: String,
     /// The name of the task's node.
     pub(super) node: String,
@@ -38,7 +38,7 @@ pub(super) struct TaskRun {
 /// A kind of event on the timeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
-pub(super) enum EventKind {
+pub(super) enum ChaosRunEventKind {
     /// A node's daemon started.
     Started { node: usize },
     /// A node's daemon exited or was killed.
@@ -58,10 +58,10 @@ pub(super) enum EventKind {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct LiveRunEvent {
+pub(super) struct ChaosRunEvent {
     pub(super) at_us: u64,
     #[serde(flatten)]
-    pub(super) what: EventKind,
+    pub(super) what: ChaosRunEventKind,
 }
 
 /// A sample of a node's resource usage.
@@ -78,10 +78,10 @@ pub(super) struct ResourceUsageSample {
 pub(super) struct ClusterObservations {
     pub(super) requests: Vec<ServiceRequestRecord>,
     /// Tasks, by ID.
-    pub(super) runs: BTreeMap<Vec<u8>, TaskRun>,
+    pub(super) runs: BTreeMap<Vec<u8>, ObservedTask>,
     /// When the latest successful request for the list of tasks was sent.
     pub(super) tasks_requested_us: u64,
-    pub(super) events: Vec<LiveRunEvent>,
+    pub(super) events: Vec<ChaosRunEvent>,
     /// The members that were reported as leader, by term.
     pub(super) leaders: BTreeMap<u64, BTreeSet<u64>>,
     /// The hashes that managers reported, by audit log sequence number.
@@ -100,18 +100,18 @@ pub(super) struct ClusterObservations {
 
 /// The record of a run, shared by all its clients and watchers.
 #[derive(Debug)]
-pub(super) struct LiveRunRecorder {
+pub(super) struct ChaosRunRecorder {
     /// When the run began.
     pub(super) start: Instant,
     /// The nodes at the start of the run.
-    pub(super) nodes: Vec<LiveNode>,
+    pub(super) nodes: Vec<TargetClusterNode>,
     /// The operations of the control API clients.
     pub(super) history: SharedClientHistory,
     observed: Mutex<ClusterObservations>,
 }
 
-impl LiveRunRecorder {
-    pub(super) fn begin(nodes: &[LiveNode]) -> Self {
+impl ChaosRunRecorder {
+    pub(super) fn begin(nodes: &[TargetClusterNode]) -> Self {
         let seen = ClusterObservations {
             addresses: nodes.iter().map(|node| node.address).collect(),
             ..ClusterObservations::default()
@@ -133,8 +133,8 @@ impl LiveRunRecorder {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn event(&self, what: EventKind) {
+    pub(super) fn event(&self, what: ChaosRunEventKind) {
         let at_us = self.now_us();
-        self.observations().events.push(LiveRunEvent { at_us, what });
+        self.observations().events.push(ChaosRunEvent { at_us, what });
     }
 }

@@ -7,16 +7,17 @@ use bulkhead_harness::capture::PacketCaptureSummary;
 use serde::Serialize;
 
 use super::campaign::FaultInjectionCampaign;
-use super::cluster::{ClusterKind, LiveNode};
+use super::cluster::{ClusterKind, TargetClusterNode};
 use super::fault::ScheduledFault;
-use super::judge::{FaultRecord, LiveRunResult};
-use super::record::{EventKind, LiveRunEvent, ResourceUsageSample, ServiceRequestRecord};
-use super::scenario::Expect;
+use super::judge::{ChaosRunResult, FaultRecord};
+use super::record::{ChaosRunEvent, ChaosRunEventKind, ResourceUsageSample, ServiceRequestRecord};
+use super::scenario::ScenarioExpectations;
 use crate::counts::{RunEventCounter, RunEventCounts};
 use crate::report::markdown::{self, millis, table};
 use crate::report::picture::Color;
 use crate::report::timeline::{
-    BROKEN, FAULT, FAULT_EDGE, FaultShading, HEALED, LEADS, RUNS, TimelineBar, TimelineChart, TimelineRow,
+    BROKEN, FAULT, FAULT_EDGE, HEALED, LEADS, RUNS, TimelineBar, TimelineChart, TimelineFaultHighlight,
+    TimelineRow,
 };
 use crate::report::{self, EventCoverage, ReportHeader, RuleResult, RunVerdict, rank};
 use crate::rules::{InvariantRule, LIVE};
@@ -73,12 +74,12 @@ struct RecoveryTimes {
 
 /// The contents of `report.json`.
 #[derive(Debug, Serialize)]
-struct LiveRunReport<'a> {
+struct ChaosRunReport<'a> {
     #[serde(flatten)]
     head: ReportHeader,
     name: &'a str,
     seed: u64,
-    topology: &'a [LiveNode],
+    topology: &'a [TargetClusterNode],
     elapsed_us: u64,
     rules: Vec<RuleResult>,
     operations: RunEventCounts,
@@ -88,15 +89,15 @@ struct LiveRunReport<'a> {
     coverage: Vec<EventCoverage>,
     /// The result of the packet capture that searched for secrets, if there was one.
     captured: Option<&'a PacketCaptureSummary>,
-    expect: Expect,
+    expect: ScenarioExpectations,
     resources: Vec<ResourceUsage>,
-    events: &'a [LiveRunEvent],
+    events: &'a [ChaosRunEvent],
     planned: &'a [ScheduledFault],
     replay: &'a str,
 }
 
 /// Writes the report, prints its summary and returns its verdict.
-pub(super) fn write(campaign: &FaultInjectionCampaign, run: &LiveRunResult) -> io::Result<RunVerdict> {
+pub(super) fn write(campaign: &FaultInjectionCampaign, run: &ChaosRunResult) -> io::Result<RunVerdict> {
     let scenario = &campaign.scenario;
     let level = match campaign.target {
         ClusterKind::Namespaces { .. } => "live, network namespaces",
@@ -127,7 +128,7 @@ pub(super) fn write(campaign: &FaultInjectionCampaign, run: &LiveRunResult) -> i
     if let Some(PacketCaptureSummary { frames, .. }) = run.captured {
         coverage.push(covered("captured frames between nodes", frames, 1_000));
     }
-    let document = LiveRunReport {
+    let document = ChaosRunReport {
         head: ReportHeader::new(level, !run.violations.is_empty(), &coverage)?,
         name: &scenario.name,
         seed: scenario.seed,
@@ -151,7 +152,7 @@ pub(super) fn write(campaign: &FaultInjectionCampaign, run: &LiveRunResult) -> i
     Ok(document.head.verdict)
 }
 
-impl LiveRunReport<'_> {
+impl ChaosRunReport<'_> {
     /// Prints the summary of the run.
     fn print_summary(&self, injected: usize) {
         let counts = &self.operations;
@@ -260,7 +261,7 @@ impl LiveRunReport<'_> {
     }
 }
 
-fn gaps(run: &LiveRunResult) -> Vec<RecoveryTimes> {
+fn gaps(run: &ChaosRunResult) -> Vec<RecoveryTimes> {
     let mut by_fault: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (one, gap) in run.injected().filter_map(|record| Some((record, record.gap_us?))) {
         let fault = if one.nodes.is_empty() {
@@ -284,7 +285,7 @@ fn gaps(run: &LiveRunResult) -> Vec<RecoveryTimes> {
     by_fault.into_iter().map(summarize).collect()
 }
 
-fn resource_usage(run: &LiveRunResult, node: usize) -> ResourceUsage {
+fn resource_usage(run: &ChaosRunResult, node: usize) -> ResourceUsage {
     let samples = run.observed.samples.get(&node).map_or(&[][..], Vec::as_slice);
     let most = |of: fn(&ResourceUsageSample) -> u64| samples.iter().map(of).max().unwrap_or_default();
     let every = samples.len().div_ceil(MAX_SAMPLES).max(1);
@@ -317,7 +318,7 @@ fn slope(samples: &[ResourceUsageSample]) -> Option<f64> {
 }
 
 /// Builds a timeline chart with one row for each node and one for the root CA that issues certificates.
-fn timeline(run: &LiveRunResult) -> TimelineChart {
+fn timeline(run: &ChaosRunResult) -> TimelineChart {
     let mut lanes: Vec<TimelineRow> = run
         .nodes
         .iter()
@@ -326,18 +327,20 @@ fn timeline(run: &LiveRunResult) -> TimelineChart {
     let mut root = TimelineRow::named("root");
     let mut lines = Vec::new();
     let running_color = |node: usize| if run.nodes[node].manager { RUNS } else { TASKS };
-    for &LiveRunEvent { at_us, ref what } in &run.observed.events {
+    for &ChaosRunEvent { at_us, ref what } in &run.observed.events {
         match *what {
-            EventKind::Started { node } => lanes[node].begin(at_us, running_color(node)),
-            EventKind::BecameLeader { node, .. } => lanes[node].begin(at_us, LEADS),
-            EventKind::LostLeadership { node } => lanes[node].recolor(at_us, running_color(node)),
-            EventKind::Exited { node, .. } => lanes[node].end(at_us),
-            EventKind::TaskCountChanged { node, count } => {
+            ChaosRunEventKind::Started { node } => lanes[node].begin(at_us, running_color(node)),
+            ChaosRunEventKind::BecameLeader { node, .. } => lanes[node].begin(at_us, LEADS),
+            ChaosRunEventKind::LostLeadership { node } => lanes[node].recolor(at_us, running_color(node)),
+            ChaosRunEventKind::Exited { node, .. } => lanes[node].end(at_us),
+            ChaosRunEventKind::TaskCountChanged { node, count } => {
                 lanes[node].labels.push((at_us, count.to_string()))
             }
-            EventKind::HandshakeFailed { node, .. } => lanes[node].marks.push((at_us, HANDSHAKE)),
-            EventKind::IssuerChanged { .. } => root.begin(at_us, ROOTS[root.bars.len() % ROOTS.len()]),
-            EventKind::FaultsReverted => lines.push((at_us, HEALED)),
+            ChaosRunEventKind::HandshakeFailed { node, .. } => lanes[node].marks.push((at_us, HANDSHAKE)),
+            ChaosRunEventKind::IssuerChanged { .. } => {
+                root.begin(at_us, ROOTS[root.bars.len() % ROOTS.len()])
+            }
+            ChaosRunEventKind::FaultsReverted => lines.push((at_us, HEALED)),
         }
     }
     for (node, lane) in lanes.iter_mut().enumerate() {
@@ -346,7 +349,7 @@ fn timeline(run: &LiveRunResult) -> TimelineChart {
     lanes.push(root);
     lines.extend(run.violations.iter().map(|violation| (violation.at_us, BROKEN)));
     let lane_of = |name: &String| run.nodes.iter().position(|node| node.name == *name);
-    let shade = |fault: &FaultRecord| FaultShading {
+    let shade = |fault: &FaultRecord| TimelineFaultHighlight {
         number: u32::try_from(fault.number).unwrap_or(u32::MAX),
         lanes: fault.nodes.iter().filter_map(lane_of).collect(),
         from_us: fault.start_us,
@@ -395,23 +398,23 @@ fn unanswered(node: usize, requests: &[ServiceRequestRecord]) -> Vec<TimelineBar
 mod tests {
     use super::*;
 
-    fn event(at_us: u64, what: EventKind) -> LiveRunEvent {
-        LiveRunEvent { at_us, what }
+    fn event(at_us: u64, what: ChaosRunEventKind) -> ChaosRunEvent {
+        ChaosRunEvent { at_us, what }
     }
 
     #[test]
     fn chaos_report_timeline_shows_uptime_task_count_and_failed_requests() {
-        let mut run = LiveRunResult::default();
+        let mut run = ChaosRunResult::default();
         for name in ["worker-1", "worker-2"] {
-            run.nodes.push(LiveNode {
+            run.nodes.push(TargetClusterNode {
                 name: name.into(),
                 manager: false,
                 address: std::net::Ipv4Addr::LOCALHOST,
             });
         }
         run.observed.events = vec![
-            event(0, EventKind::Started { node: 1 }),
-            event(6, EventKind::TaskCountChanged { node: 1, count: 2 }),
+            event(0, ChaosRunEventKind::Started { node: 1 }),
+            event(6, ChaosRunEventKind::TaskCountChanged { node: 1, count: 2 }),
         ];
         let lanes = timeline(&run).lanes;
         let bars: Vec<_> = lanes[1].bars.iter().map(|bar| (bar.from_us, bar.color)).collect();

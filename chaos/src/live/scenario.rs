@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::RandomFaultPlan;
-use super::fault::{FaultAction, FaultScope, LiveFault, ScheduledFault, TARGETS, Target};
+use super::fault::{FaultAction, FaultScope, FaultTarget, LiveFault, ScheduledFault, TARGETS};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_LENGTH: Duration = Duration::from_secs(24 * 60 * 60);
@@ -114,7 +114,7 @@ impl<'de> Deserialize<'de> for Port {
 /// The services, faults and expectations of a run, read from a file or generated from a plan.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Scenario {
+pub struct ChaosScenario {
     pub(super) name: String,
     /// The size of the cluster, if a new one is created.
     #[serde(default)]
@@ -127,15 +127,15 @@ pub struct Scenario {
     pub(super) seed: u64,
     pub(super) length: ScenarioDuration,
     #[serde(default)]
-    pub(super) services: Vec<Service>,
+    pub(super) services: Vec<ScenarioService>,
     /// The fault entries from the file, from which `schedule` is computed.
     #[serde(default)]
-    faults: Vec<FaultEntry>,
+    faults: Vec<ScenarioFaultEntry>,
     /// The fault schedule, sorted by time.
     #[serde(skip)]
     pub(crate) schedule: Vec<ScheduledFault>,
     #[serde(default)]
-    pub(super) expect: Expect,
+    pub(super) expect: ScenarioExpectations,
 }
 
 /// The election and node timeouts of a new cluster.
@@ -150,10 +150,10 @@ pub(crate) enum TimeoutPreset {
 }
 
 impl TimeoutPreset {
-    pub(crate) fn values(self) -> Timeouts {
+    pub(crate) fn values(self) -> HeartbeatTimeouts {
         match self {
-            Self::Shortest => Timeouts::SHORTEST,
-            Self::Production => Timeouts::DEFAULT,
+            Self::Shortest => HeartbeatTimeouts::SHORTEST,
+            Self::Production => HeartbeatTimeouts::DEFAULT,
         }
     }
 }
@@ -178,7 +178,7 @@ impl Default for ClusterSize {
 /// A service in a scenario.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Service {
+pub(crate) struct ScenarioService {
     pub(crate) name: String,
     pub(super) image: ServiceImageSource,
     #[serde(default = "default_replicas")]
@@ -223,7 +223,7 @@ fn default_port() -> Port {
     Port(80)
 }
 
-impl Service {
+impl ScenarioService {
     /// Returns a service that runs the built-in test web server. The service gets a random secret, which the
     /// run searches for to detect leaks.
     pub(super) fn probe(name: &str) -> Self {
@@ -246,7 +246,7 @@ impl Service {
 
 /// The source of a service's image.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "ImageSyntax")]
+#[serde(try_from = "ImageNameOrSource")]
 pub(super) enum ServiceImageSource {
     /// The image of `bulkhead-probe`, the built-in test web server.
     Probe,
@@ -261,22 +261,22 @@ pub(super) enum ServiceImageSource {
 /// The YAML forms of an image: a name, or a map with one source.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
-enum ImageSyntax {
+enum ImageNameOrSource {
     Name(String),
     From(BTreeMap<String, String>),
 }
 
-impl TryFrom<ImageSyntax> for ServiceImageSource {
+impl TryFrom<ImageNameOrSource> for ServiceImageSource {
     type Error = String;
 
-    fn try_from(syntax: ImageSyntax) -> Result<Self, Self::Error> {
+    fn try_from(syntax: ImageNameOrSource) -> Result<Self, Self::Error> {
         const FORMS: &str = "use {stored: NAME} for an image in the cluster, {archive: FILE} for an OCI layout, or {binary: FILE} for a static binary";
         match syntax {
-            ImageSyntax::Name(name) if name == "probe" => Ok(Self::Probe),
-            ImageSyntax::Name(name) => {
+            ImageNameOrSource::Name(name) if name == "probe" => Ok(Self::Probe),
+            ImageNameOrSource::Name(name) => {
                 Err(format!("the only built-in image is probe, not '{name}': {FORMS}"))
             }
-            ImageSyntax::From(from) => match from.into_iter().collect::<Vec<_>>().as_slice() {
+            ImageNameOrSource::From(from) => match from.into_iter().collect::<Vec<_>>().as_slice() {
                 [(kind, what)] if kind == "stored" => Ok(Self::Stored(what.clone())),
                 [(kind, what)] if kind == "archive" => Ok(Self::Archive(what.into())),
                 [(kind, what)] if kind == "binary" => Ok(Self::Binary(what.into())),
@@ -291,9 +291,9 @@ impl TryFrom<ImageSyntax> for ServiceImageSource {
 /// One entry of a scenario file's `faults` list.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct FaultEntry {
+struct ScenarioFaultEntry {
     fault: LiveFault,
-    target: Option<Target>,
+    target: Option<FaultTarget>,
     at: Option<ScenarioDuration>,
     every: Option<ScenarioDuration>,
     from: Option<ScenarioDuration>,
@@ -306,7 +306,7 @@ struct FaultEntry {
 /// checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Expect {
+pub(crate) struct ScenarioExpectations {
     /// The minimum share of successful requests to the services.
     pub(super) success_rate: Option<Percent>,
     /// The maximum time for which a fault may block writes.
@@ -315,18 +315,18 @@ pub(crate) struct Expect {
     pub(super) restarts: Option<u64>,
 }
 
-impl Scenario {
+impl ChaosScenario {
     /// Generates a random scenario with the faults of `plan`. The scenario deploys a web server with a
     /// published port, and a service whose secret only the first worker may hold.
     pub(crate) fn generate(plan: RandomFaultPlan, seed: u64, length: Duration) -> Self {
-        let mut vault = Service::probe("vault");
+        let mut vault = ScenarioService::probe("vault");
         (vault.replicas, vault.publish, vault.pinned) = (1, None, true);
         Self {
             name: plan.to_string(),
             timeouts: plan.timeouts(),
             seed,
             length: ScenarioDuration(length),
-            services: vec![Service::probe("web"), vault],
+            services: vec![ScenarioService::probe("web"), vault],
             schedule: plan.schedule(seed, length),
             ..Self::default()
         }
@@ -355,7 +355,7 @@ impl Scenario {
             MAX_FILE_BYTES
         );
         let scenario = Self::parse(&std::fs::read_to_string(path).with_context(unreadable)?, path)?;
-        let missing = |service: &Service| match &service.image {
+        let missing = |service: &ScenarioService| match &service.image {
             ServiceImageSource::Archive(image) | ServiceImageSource::Binary(image) if !image.exists() => {
                 let name = &service.name;
                 let image = image.display();
@@ -390,7 +390,7 @@ impl Scenario {
     }
 }
 
-fn validate(file: &Scenario) -> Vec<String> {
+fn validate(file: &ChaosScenario) -> Vec<String> {
     let mut all = Vec::new();
     let length = file.length.0;
     if length < Duration::from_secs(1) || length > MAX_LENGTH {
@@ -426,7 +426,7 @@ fn validate(file: &Scenario) -> Vec<String> {
     all
 }
 
-fn validate_services(services: &[Service]) -> Vec<String> {
+fn validate_services(services: &[ScenarioService]) -> Vec<String> {
     let mut all = Vec::new();
     let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
     for service in services {
@@ -456,7 +456,7 @@ fn validate_services(services: &[Service]) -> Vec<String> {
     all
 }
 
-fn validate_fault(entry: &FaultEntry, length: Duration) -> Vec<String> {
+fn validate_fault(entry: &ScenarioFaultEntry, length: Duration) -> Vec<String> {
     let mut all = Vec::new();
     let mut wrong = |what: &str| all.push(what.to_owned());
     match (entry.at, entry.every) {
@@ -484,13 +484,13 @@ fn validate_fault(entry: &FaultEntry, length: Duration) -> Vec<String> {
         (Some(_), FaultScope::All) => wrong("affects the whole cluster and takes no target"),
         (None, FaultScope::All) => {}
         (None, _) => wrong(&format!("requires a target: {TARGETS}")),
-        (Some(Target::Worker), FaultScope::Manager) => wrong("applies only to managers"),
-        (Some(Target::Node(_) | Target::Worker), _) => {}
+        (Some(FaultTarget::Worker), FaultScope::Manager) => wrong("applies only to managers"),
+        (Some(FaultTarget::Node(_) | FaultTarget::Worker), _) => {}
         (Some(_), FaultScope::Worker) => wrong("applies only to workers"),
-        (Some(Target::AllManagers), _) if entry.fault.is_network_fault() => {
+        (Some(FaultTarget::AllManagers), _) if entry.fault.is_network_fault() => {
             wrong("a network fault must target a single node");
         }
-        (Some(Target::AllManagers), _) if matches!(entry.fault.action, FaultAction::LoseStore) => {
+        (Some(FaultTarget::AllManagers), _) if matches!(entry.fault.action, FaultAction::LoseStore) => {
             wrong("must target a single manager: no cluster recovers from the loss of every store");
         }
         (Some(_), _) => {}
@@ -505,7 +505,7 @@ fn validate_fault(entry: &FaultEntry, length: Duration) -> Vec<String> {
     all
 }
 
-fn build_schedule(file: &Scenario) -> Vec<ScheduledFault> {
+fn build_schedule(file: &ChaosScenario) -> Vec<ScheduledFault> {
     let mut random = SmallRng::seed_from_u64(file.seed);
     let length = file.length.0;
     let mut all = Vec::new();
@@ -539,8 +539,8 @@ mod tests {
 
     use super::*;
 
-    fn parse(text: &str) -> anyhow::Result<Scenario> {
-        Scenario::parse(text, Path::new("directory/scenario.yml"))
+    fn parse(text: &str) -> anyhow::Result<ChaosScenario> {
+        ChaosScenario::parse(text, Path::new("directory/scenario.yml"))
     }
 
     const COMPLETE_SCENARIO: &str = "
@@ -563,7 +563,7 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
     fn scenario_file_with_all_sections_is_parsed() {
         let scenario = parse(COMPLETE_SCENARIO).expect("the scenario is valid");
         assert_eq!((scenario.cluster.managers, scenario.cluster.workers), (5, 3));
-        assert_eq!(scenario.timeouts.values(), Timeouts::DEFAULT);
+        assert_eq!(scenario.timeouts.values(), HeartbeatTimeouts::DEFAULT);
         assert_eq!(scenario.length.0, Duration::from_secs(60));
         assert_eq!(
             scenario.services[1].image,
@@ -590,7 +590,7 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
     fn example_scenarios_are_valid() {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
         for entry in std::fs::read_dir(directory).expect("list the scenarios") {
-            Scenario::read(&entry.expect("read the entry").path()).expect("the scenario is valid");
+            ChaosScenario::read(&entry.expect("read the entry").path()).expect("the scenario is valid");
         }
     }
 

@@ -4,13 +4,13 @@
 //! cluster's timeouts tolerate. Latency, CPU load and short pauses require nothing.
 
 use bulkhead_proto::limits;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 
-use super::fault::NodeEffect;
-use super::judge::LiveRunResult;
+use super::fault::FaultImpactOnNode;
+use super::judge::ChaosRunResult;
 use super::micros;
-use super::record::{EventKind, ServiceRequestRecord, TaskRun};
-use super::scenario::Service;
+use super::record::{ChaosRunEventKind, ObservedTask, ServiceRequestRecord};
+use super::scenario::ScenarioService;
 use crate::history::FailedApiRequest;
 use crate::rules::{InvariantRule, InvariantViolation};
 
@@ -52,25 +52,25 @@ struct ObservedLeader {
 }
 
 /// The disruptions that the faults of a finished run require.
-pub(super) struct RequiredDisruptions<'a> {
-    run: &'a LiveRunResult,
-    timeouts: Timeouts,
+pub(super) struct ExpectedFaultEffects<'a> {
+    run: &'a ChaosRunResult,
+    timeouts: HeartbeatTimeouts,
     /// All outages, except for silences of managers that are too short to matter to Raft.
     outages: Vec<NodeOutage>,
     /// The leaders, in the order of their terms.
     leaders: Vec<ObservedLeader>,
 }
 
-impl<'a> RequiredDisruptions<'a> {
-    pub(super) fn of(run: &'a LiveRunResult, timeouts: Timeouts) -> Self {
+impl<'a> ExpectedFaultEffects<'a> {
+    pub(super) fn of(run: &'a ChaosRunResult, timeouts: HeartbeatTimeouts) -> Self {
         // An election can start before the full timeout, and TCP's backoff prolongs a silence.
         let tolerated_silence_us = micros(timeouts.election / 3);
         let mut outages = Vec::new();
         for fault in run.injected() {
             let crashed = match fault.fault.action.effect() {
-                NodeEffect::Tolerated => continue,
-                NodeEffect::Silence => false,
-                NodeEffect::Crash => true,
+                FaultImpactOnNode::Tolerated => continue,
+                FaultImpactOnNode::Silence => false,
+                FaultImpactOnNode::Crash => true,
             };
             let is_short = !crashed && fault.end_us - fault.start_us < tolerated_silence_us;
             for (node, about) in run.nodes.iter().enumerate() {
@@ -86,7 +86,7 @@ impl<'a> RequiredDisruptions<'a> {
         }
         let mut leaders: Vec<ObservedLeader> = Vec::new();
         for event in &run.observed.events {
-            if let EventKind::BecameLeader { node, term } = event.what
+            if let ChaosRunEventKind::BecameLeader { node, term } = event.what
                 && leaders.last().is_none_or(|last| last.term < term)
             {
                 let since_us = event.at_us;
@@ -103,7 +103,7 @@ impl<'a> RequiredDisruptions<'a> {
 
     /// Returns a violation for each task that stopped although no fault required it.
     pub(super) fn needless_task_stops(&self) -> Vec<InvariantViolation> {
-        let violation = |task: &TaskRun| {
+        let violation = |task: &ObservedTask| {
             let gone_us = task
                 .gone_us
                 .filter(|gone_us| !self.requires_stop(task, *gone_us))?;
@@ -140,7 +140,7 @@ impl<'a> RequiredDisruptions<'a> {
     pub(super) fn needless_failures(
         &self,
         api_requests: &[FailedApiRequest],
-        services: &[Service],
+        services: &[ScenarioService],
     ) -> Vec<InvariantViolation> {
         let name = |node: usize| &self.run.nodes[node].name;
         let to_managers = api_requests
@@ -170,7 +170,7 @@ impl<'a> RequiredDisruptions<'a> {
 
     /// A crash stops the tasks that the worker had at that time. A silence stops them only once it has lasted
     /// for the node timeout.
-    fn requires_stop(&self, task: &TaskRun, gone_us: u64) -> bool {
+    fn requires_stop(&self, task: &ObservedTask, gone_us: u64) -> bool {
         let Some(node) = self.run.nodes.iter().position(|node| node.name == task.node) else {
             return false;
         };
@@ -227,7 +227,7 @@ impl<'a> RequiredDisruptions<'a> {
 
     /// A request to a service may fail during an outage of the worker that receives it. During an outage of
     /// another worker, it may fail until traffic avoids that worker, or if no other worker has a replica.
-    fn requires_service_failure(&self, request: &ServiceRequestRecord, services: &[Service]) -> bool {
+    fn requires_service_failure(&self, request: &ServiceRequestRecord, services: &[ScenarioService]) -> bool {
         let mut outages = self.outages.iter().filter(|outage| {
             !self.run.nodes[outage.node].manager && outage.overlaps(request.at_us, request.done_us)
         });
@@ -241,8 +241,8 @@ impl<'a> RequiredDisruptions<'a> {
     }
 
     /// Returns whether a service that receives requests had all its tasks on the worker of an outage.
-    fn loses_all_replicas(&self, service: &Service, outage: &NodeOutage) -> bool {
-        let was_running = |task: &&TaskRun| {
+    fn loses_all_replicas(&self, service: &ScenarioService, outage: &NodeOutage) -> bool {
+        let was_running = |task: &&ObservedTask| {
             task.service == service.name
                 && task.absent_us <= outage.start_us
                 && task.gone_us.is_none_or(|gone_us| gone_us > outage.start_us)

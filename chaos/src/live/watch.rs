@@ -11,7 +11,8 @@ use data_encoding::HEXLOWER;
 use tokio::time::sleep;
 
 use super::record::{
-    ClusterObservations, EventKind, LiveRunEvent, LiveRunRecorder, ResourceUsageSample, TaskRun,
+    ChaosRunEvent, ChaosRunEventKind, ChaosRunRecorder, ClusterObservations, ObservedTask,
+    ResourceUsageSample,
 };
 use crate::settled::{is_running, tasks_of};
 
@@ -23,7 +24,7 @@ const REENROLL_AFTER_US: u64 = 2_000_000;
 
 /// Polls a manager's status until the future is dropped. Also keeps the operator's credentials up to date
 /// across root CA rotations.
-pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc<LiveRunRecorder>) {
+pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc<ChaosRunRecorder>) {
     let mut previous_term = None;
     let (operator, endpoint) = (managers.operator().clone(), managers.endpoint(at).to_owned());
     while let Ok(mut control) = managers.control(at) {
@@ -42,8 +43,8 @@ pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc
         }
         if leader_term != previous_term {
             record.event(match leader_term {
-                Some(term) => EventKind::BecameLeader { node: at, term },
-                None => EventKind::LostLeadership { node: at },
+                Some(term) => ChaosRunEventKind::BecameLeader { node: at, term },
+                None => ChaosRunEventKind::LostLeadership { node: at },
             });
             let leader = &mut record.observations().leader;
             match leader_term {
@@ -58,7 +59,7 @@ pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc
 }
 
 /// Records a manager's status. Returns its term if it is the leader.
-fn record_status(status: &ClusterStatus, at: usize, record: &LiveRunRecorder) -> Option<u64> {
+fn record_status(status: &ClusterStatus, at: usize, record: &ChaosRunRecorder) -> Option<u64> {
     let mut observed = record.observations();
     let at_us = record.now_us();
     observed.last_response_us = at_us;
@@ -74,10 +75,10 @@ fn record_status(status: &ClusterStatus, at: usize, record: &LiveRunRecorder) ->
         return None;
     }
     let root = HEXLOWER.encode(&status.issuer[..status.issuer.len().min(6)]);
-    let what = EventKind::IssuerChanged { root };
+    let what = ChaosRunEventKind::IssuerChanged { root };
     // Record each root only once: a manager that was offline may briefly report the previous root.
     if !status.issuer.is_empty() && observed.events.iter().all(|event| event.what != what) {
-        observed.events.push(LiveRunEvent { at_us, what });
+        observed.events.push(ChaosRunEvent { at_us, what });
     }
     let own_member = status
         .members
@@ -87,7 +88,11 @@ fn record_status(status: &ClusterStatus, at: usize, record: &LiveRunRecorder) ->
 }
 
 /// Polls the list of tasks until the future is dropped, asking each manager in turn.
-pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, record: Arc<LiveRunRecorder>) {
+pub(super) async fn tasks(
+    mut managers: ManagerClients,
+    services: Vec<String>,
+    record: Arc<ChaosRunRecorder>,
+) {
     let node_of = |task: &ListItem| record.nodes.iter().position(|node| node.name == task.node_name);
     let mut counts = vec![0; record.nodes.len()];
     for turn in 0.. {
@@ -107,7 +112,7 @@ pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, r
             for (node, before) in counts.iter_mut().enumerate() {
                 let count = tasks.iter().filter(|task| node_of(task) == Some(node)).count();
                 if std::mem::replace(before, count) != count {
-                    record.event(EventKind::TaskCountChanged { node, count });
+                    record.event(ChaosRunEventKind::TaskCountChanged { node, count });
                 }
             }
         }
@@ -121,7 +126,7 @@ fn record_running(observed: &mut ClusterObservations, tasks: &[ListItem], reques
     let absent_us = std::mem::replace(&mut observed.tasks_requested_us, requested_us);
     for (listed, task) in tasks.iter().filter_map(|item| Some((item, item.of::<Task>()?))) {
         let known = observed.runs.get(&task.id);
-        let run = TaskRun {
+        let run = ObservedTask {
             service: listed.service_name.clone(),
             node: listed.node_name.clone(),
             absent_us: known.map_or(absent_us, |run| run.absent_us),

@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::campaign::StopFlag;
 use super::canary::{CanarySecret, secret_name};
 use super::cluster::LiveCluster;
-use super::record::LiveRunRecorder;
-use super::scenario::{Scenario, Service, ServiceImageSource};
+use super::record::ChaosRunRecorder;
+use super::scenario::{ChaosScenario, ScenarioService, ServiceImageSource};
 use super::{load, watch};
 use crate::client::{ControlApiClient, IMAGE, create_service_request, remove_request};
 use crate::settled::{is_running, tasks_of};
@@ -51,7 +51,7 @@ pub(super) async fn store_probe(cluster: &LiveCluster, created: &mut CreatedObje
 /// Creates the scenario's services, their secrets, and any images that the cluster does not have yet.
 pub(super) async fn deploy(
     cluster: &LiveCluster,
-    services: &[Service],
+    services: &[ScenarioService],
     canaries: &[CanarySecret],
     objects: &mut CreatedObjects,
 ) -> anyhow::Result<()> {
@@ -82,7 +82,7 @@ pub(super) async fn deploy(
 /// Stores a service's image if necessary, and returns its name.
 async fn image(
     cluster: &LiveCluster,
-    service: &Service,
+    service: &ScenarioService,
     created: &mut CreatedObjects,
 ) -> anyhow::Result<String> {
     let (subcommand, path) = match &service.image {
@@ -99,7 +99,7 @@ async fn image(
     Ok(tag)
 }
 
-fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> ServiceSpec {
+fn spec(service: &ScenarioService, image_name: String, first_worker: Option<NodeId>) -> ServiceSpec {
     let secret = secret_name(service).map(|name| SecretReference {
         name,
         ..SecretReference::default()
@@ -142,7 +142,7 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
 /// Waits until all tasks of the scenario run.
 pub(super) async fn wait_until_running(
     cluster: &LiveCluster,
-    scenario: &Scenario,
+    scenario: &ChaosScenario,
     stop: &StopFlag,
 ) -> anyhow::Result<()> {
     let names = scenario.service_names();
@@ -179,8 +179,8 @@ pub(super) async fn wait_until_running(
 /// run until the returned set is dropped.
 pub(super) fn clients(
     cluster: &LiveCluster,
-    scenario: &Scenario,
-    record: &Arc<LiveRunRecorder>,
+    scenario: &ChaosScenario,
+    record: &Arc<ChaosRunRecorder>,
 ) -> anyhow::Result<JoinSet<()>> {
     let mut clients = JoinSet::new();
     let has_latency = scenario

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::sim::fault::{FaultDuration, SimFault};
-use crate::sim::record::{EventKind, SimEvent};
+use crate::sim::record::{SimEvent, SimEventKind};
 
 /// The time span of one fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -25,7 +25,7 @@ pub(super) struct FaultTimeSpan {
 pub(super) fn spans(events: &[SimEvent], elapsed_us: u64) -> Vec<FaultTimeSpan> {
     let mut spans = Vec::new();
     for (at, event) in events.iter().enumerate() {
-        let EventKind::FaultInjected {
+        let SimEventKind::FaultInjected {
             number,
             fault,
             member,
@@ -57,23 +57,23 @@ pub(super) fn spans(events: &[SimEvent], elapsed_us: u64) -> Vec<FaultTimeSpan> 
 }
 
 /// Returns a description of `event` if it ends the fault.
-fn ends(lasts: FaultDuration, member: Option<u64>, event: &EventKind) -> Option<&'static str> {
+fn ends(lasts: FaultDuration, member: Option<u64>, event: &SimEventKind) -> Option<&'static str> {
     let ends_on_restart = lasts == FaultDuration::UntilRestart;
     match event {
-        EventKind::Started { member: again } if ends_on_restart && Some(*again) == member => {
+        SimEventKind::Started { member: again } if ends_on_restart && Some(*again) == member => {
             Some("a restart")
         }
-        EventKind::FaultsReverted if !ends_on_restart => Some("the final heal"),
-        EventKind::FaultInjected {
+        SimEventKind::FaultsReverted if !ends_on_restart => Some("the final heal"),
+        SimEventKind::FaultInjected {
             fault: SimFault::Heal,
             ..
         } if !ends_on_restart => Some("a heal"),
-        EventKind::FaultInjected { fault: next, .. }
+        SimEventKind::FaultInjected { fault: next, .. }
             if lasts == FaultDuration::UntilNextPartition && next.kind().duration == lasts =>
         {
             Some("the next partition")
         }
-        EventKind::Exited { member: ended }
+        SimEventKind::Exited { member: ended }
             if lasts == FaultDuration::UntilExit && Some(*ended) == member =>
         {
             Some("its end")
@@ -90,7 +90,7 @@ mod tests {
     fn fault_time_span_ends_at_the_event_that_reverts_the_fault() {
         let strike = |at_us, number, fault, member| SimEvent {
             at_us,
-            what: EventKind::FaultInjected {
+            what: SimEventKind::FaultInjected {
                 number,
                 fault,
                 member,
@@ -103,12 +103,12 @@ mod tests {
             strike(4, 4, SimFault::OneWay, Some(1)),
             SimEvent {
                 at_us: 5,
-                what: EventKind::Started { member: 2 },
+                what: SimEventKind::Started { member: 2 },
             },
             strike(6, 5, SimFault::Heal, None),
             SimEvent {
                 at_us: 7,
-                what: EventKind::Started { member: 3 },
+                what: SimEventKind::Started { member: 3 },
             },
             strike(8, 6, SimFault::KillLeader, Some(1)),
             strike(9, 7, SimFault::TransferLeadership, Some(2)),

@@ -1,10 +1,10 @@
 //! The timeline of a run: one lane per node that shows uptime and leadership, with faults in the background
 //! and violations on top.
 
-use super::RunDetails;
+use super::SimulationRunDetails;
 use super::picture::{ChartCanvas, Color, GLYPH_SIZE};
 use super::spans::FaultTimeSpan;
-use crate::sim::record::EventKind;
+use crate::sim::record::SimEventKind;
 
 const WIDTH: u32 = 1_200;
 const RIGHT_MARGIN: u32 = 10;
@@ -90,7 +90,7 @@ impl TimelineRow {
 /// The background shading that marks a fault in the timeline chart. If `lanes` is empty, the shading covers
 /// all rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FaultShading {
+pub(crate) struct TimelineFaultHighlight {
     pub(crate) number: u32,
     pub(crate) lanes: Vec<usize>,
     pub(crate) from_us: u64,
@@ -102,7 +102,7 @@ pub(crate) struct FaultShading {
 pub(crate) struct TimelineChart {
     pub(crate) length_us: u64,
     pub(crate) lanes: Vec<TimelineRow>,
-    pub(crate) shades: Vec<FaultShading>,
+    pub(crate) shades: Vec<TimelineFaultHighlight>,
     /// Vertical lines across all lanes.
     pub(crate) lines: Vec<(u64, Color)>,
     /// The meaning of each color.
@@ -202,15 +202,19 @@ fn width(text: &str) -> u32 {
 }
 
 /// Builds the timeline of a simulated run.
-pub(super) fn of_simulation(run: &RunDetails) -> TimelineChart {
+pub(super) fn of_simulation(run: &SimulationRunDetails) -> TimelineChart {
     let lane = |member| {
         let mut lane = TimelineRow::named(format!("m{member}"));
         for event in &run.events {
             match event.what {
-                EventKind::Started { member: id } if id == member => lane.begin(event.at_us, RUNS),
-                EventKind::LostLeadership { member: id } if id == member => lane.recolor(event.at_us, RUNS),
-                EventKind::BecameLeader { member: id, .. } if id == member => lane.begin(event.at_us, LEADS),
-                EventKind::Exited { member: id } if id == member => lane.end(event.at_us),
+                SimEventKind::Started { member: id } if id == member => lane.begin(event.at_us, RUNS),
+                SimEventKind::LostLeadership { member: id } if id == member => {
+                    lane.recolor(event.at_us, RUNS)
+                }
+                SimEventKind::BecameLeader { member: id, .. } if id == member => {
+                    lane.begin(event.at_us, LEADS)
+                }
+                SimEventKind::Exited { member: id } if id == member => lane.end(event.at_us),
                 _ => {}
             }
         }
@@ -218,7 +222,7 @@ pub(super) fn of_simulation(run: &RunDetails) -> TimelineChart {
     };
     // A fault on one member shades only that member's lane.
     let of = |member: u64| usize::try_from(member - 1).ok();
-    let shade = |span: &FaultTimeSpan| FaultShading {
+    let shade = |span: &FaultTimeSpan| TimelineFaultHighlight {
         number: span.number,
         lanes: span.member.and_then(of).into_iter().collect(),
         from_us: span.start_us,
@@ -227,7 +231,7 @@ pub(super) fn of_simulation(run: &RunDetails) -> TimelineChart {
     let healed = run
         .events
         .iter()
-        .filter(|event| event.what == EventKind::FaultsReverted);
+        .filter(|event| event.what == SimEventKind::FaultsReverted);
     let healed = healed.map(|event| (event.at_us, HEALED));
     let broken = run.violations.iter().map(|violation| (violation.at_us, BROKEN));
     TimelineChart {

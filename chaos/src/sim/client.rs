@@ -203,7 +203,7 @@ impl SimClient {
         // up.
         let other = self.rng.pick(&self.cluster.processes());
         let at = other.filter(|_| self.rng.percent(50)).unwrap_or(at);
-        // Like `Replica::wait_applied`, but polling: several waiters on one watch wake in a nondeterministic
+        // Like `RaftReplica::wait_applied`, but polling: several waiters on one watch wake in a nondeterministic
         // order.
         let applied = timeout(Duration::from_secs(2), async {
             while !at.replica.has_applied(index) {

@@ -12,10 +12,12 @@ use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::{ClusterId, Method, NodeId};
 use bulkhead_raft::encryption::{DataKeys, FrameCipher};
 use bulkhead_raft::file_system::SimFileSystem;
-use bulkhead_raft::runtime::{BlockingExecutor, PauseGate};
-use bulkhead_raft::store::Store;
-use bulkhead_raft::transport::{MemberIdentity, Network, RaftService, RollbackDetector};
-use bulkhead_raft::{FatalReplicaError, Member, RaftTiming, ReconcileProgress, Replica, ReplicaConfig};
+use bulkhead_raft::runtime::{BlockingExecutor, TaskPauseSwitch};
+use bulkhead_raft::store::RaftStoreConfig;
+use bulkhead_raft::transport::{MemberIdentity, RaftClientFactory, RaftService, RollbackDetector};
+use bulkhead_raft::{
+    FatalReplicaError, RaftMemberInfo, RaftReplica, RaftTiming, ReconcileProgress, ReplicaConfig,
+};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -24,7 +26,7 @@ use tonic::{Extensions, Status};
 use super::SimulationPlan;
 use super::fault::StopMode;
 use super::network::{AcceptAnyPeer, NetworkLinkFaults, SimTransport};
-use super::record::{EventKind, LastObservedReplicaState, SimRecorder, SimRunResult};
+use super::record::{LastObservedReplicaState, SimEventKind, SimRecorder, SimRunResult};
 use super::rng::SimRng;
 use super::world::SimClock;
 use crate::counts::RunEventCounter;
@@ -47,10 +49,10 @@ pub(super) struct ProcessIncarnation {
 /// The simulated process of one Raft member. It is either running or paused.
 pub(super) struct SimProcess {
     pub(super) incarnation: ProcessIncarnation,
-    pub(super) replica: Replica,
+    pub(super) replica: RaftReplica,
     pub(super) service: RaftService,
     /// A gate that is closed while the process is paused. Incoming messages wait until it opens.
-    pub(super) gate: PauseGate,
+    pub(super) gate: TaskPauseSwitch,
 }
 
 impl SimProcess {
@@ -73,7 +75,7 @@ impl SimProcess {
 pub(super) struct SimRaftMachine {
     pub(super) disk: SimFileSystem,
     /// A gate that stalls the disk: while it is closed, no flush completes.
-    pub(super) stall: PauseGate,
+    pub(super) stall: TaskPauseSwitch,
     incarnations: u64,
     pub(super) process: Option<Arc<SimProcess>>,
 }
@@ -92,8 +94,8 @@ pub(super) struct SimRaftCluster {
     connections: Mutex<BTreeMap<(u64, u64), CancellationToken>>,
 }
 
-fn member(id: u64) -> Member {
-    Member {
+fn member(id: u64) -> RaftMemberInfo {
+    RaftMemberInfo {
         node: NodeId::from_bytes(u128::from(id).to_be_bytes()),
         address: format!("m{id}"),
     }
@@ -121,7 +123,7 @@ impl SimRaftCluster {
         cluster
     }
 
-    async fn make_voters(&self, first: &Replica) -> Result<(), String> {
+    async fn make_voters(&self, first: &RaftReplica) -> Result<(), String> {
         let initialized = first.initialize(member(1)).await;
         initialized.map_err(|error| format!("could not initialize the cluster: {error}"))?;
         let desired = BTreeSet::from_iter(self.ids());
@@ -230,10 +232,10 @@ impl SimRaftCluster {
             cluster,
             me: incarnation,
         };
-        let network = Network::new(transport, binding, rollback_detector.clone());
-        let gate = PauseGate::default();
+        let network = RaftClientFactory::new(transport, binding, rollback_detector.clone());
+        let gate = TaskPauseSwitch::default();
         let parts = ReplicaConfig {
-            store: Store {
+            store: RaftStoreConfig {
                 fs: Arc::new(machine.disk.mounted()),
                 directory: DIRECTORY.into(),
                 sealing: FrameCipher {
@@ -255,7 +257,7 @@ impl SimRaftCluster {
             rollback_detector,
         };
         // If a simulated power loss removed the directory, it is created again. Acknowledged data was synced.
-        let replica = match gate.clone().hold(Replica::start(parts)).await {
+        let replica = match gate.clone().hold(RaftReplica::start(parts)).await {
             Ok(replica) => replica,
             Err(error) => {
                 let why = format!("m{id} failed to start: {}", error_chain(&error));
@@ -270,7 +272,7 @@ impl SimRaftCluster {
         });
         self.machines().entry(id).or_default().process = Some(process.clone());
         self.record.note(format_args!("m{id} started"));
-        self.record.event(EventKind::Started { member: id });
+        self.record.event(SimEventKind::Started { member: id });
         tokio::spawn(self.clone().observe(process));
     }
 
@@ -327,7 +329,7 @@ impl SimRaftCluster {
         }
         machine.stall.open();
         if let Some(process) = machine.process {
-            self.record.event(EventKind::Exited { member: id });
+            self.record.event(SimEventKind::Exited { member: id });
             // Unpause the process so that its remaining tasks fail on their dead files and network.
             process.gate.open();
             process.replica.shutdown().await;
@@ -366,7 +368,7 @@ impl SimRaftCluster {
     }
 
     /// Returns whether the leader sees exactly the current machines as voters.
-    fn all_vote(&self, leader: &Replica) -> bool {
+    fn all_vote(&self, leader: &RaftReplica) -> bool {
         let members = leader.members();
         let wanted = self.ids();
         let caught_up = |id: &u64| members.matched.get(id).is_some_and(Option::is_some);

@@ -5,7 +5,7 @@ use std::iter::repeat_n;
 
 use serde::Serialize;
 
-use super::record::{EventKind, SimRecorder};
+use super::record::{SimEventKind, SimRecorder};
 use super::rng::SimRng;
 use super::{PartitionTopology, SimulationLevel};
 
@@ -372,7 +372,7 @@ impl InjectedFault {
         record.note(format_args!("fault {number}: {fault:?} {target:?}"));
         // The timeline has lanes only for managers.
         if fault.kind().scope != FaultScope::Worker {
-            record.event(EventKind::FaultInjected {
+            record.event(SimEventKind::FaultInjected {
                 number,
                 fault,
                 member: target,

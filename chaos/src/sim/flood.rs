@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bulkhead_proto::wire::{Sealed, Secret};
 use bulkhead_raft::RaftTiming;
-use bulkhead_raft::log_store::Options;
+use bulkhead_raft::log_store::RaftStoreOptions;
 use bulkhead_raft::state::{create, replace};
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::runtime::Builder;
@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a flood test, which puts a cluster under sustained write load.
 #[derive(Clone, Debug)]
-pub(crate) struct FloodResult {
+pub(crate) struct WriteFloodTestResult {
     /// The duration of the write load.
     pub(crate) took: Duration,
     /// The latency of each acknowledged write, in microseconds, sorted.
@@ -55,7 +55,7 @@ pub(crate) struct FloodResult {
 ///
 /// # Panics
 /// Panics if the runtime cannot start its threads.
-pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool) -> FloodResult {
+pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool) -> WriteFloodTestResult {
     let plan = SimulationPlan {
         members: 3,
         faults: false,
@@ -63,7 +63,7 @@ pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool)
         keep: RaftTiming::default().retained_entries,
         events: RaftTiming::default().events,
         flush_micros: 500,
-        segment_bytes: Options::default().segment_bytes,
+        segment_bytes: RaftStoreOptions::default().segment_bytes,
         ..SimulationPlan::for_core(0)
     };
     let runtime = Builder::new_multi_thread().enable_time().build();
@@ -71,7 +71,10 @@ pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool)
     runtime.block_on(async { flood(SimRaftCluster::bootstrap(plan).await, enough).await })
 }
 
-async fn flood(cluster: Arc<SimRaftCluster>, enough: impl Fn(Duration, usize) -> bool) -> FloodResult {
+async fn flood(
+    cluster: Arc<SimRaftCluster>,
+    enough: impl Fn(Duration, usize) -> bool,
+) -> WriteFloodTestResult {
     let record = &cluster.record;
     let stop = Arc::new(AtomicBool::new(false));
     let start = Instant::now();
@@ -116,7 +119,7 @@ async fn flood(cluster: Arc<SimRaftCluster>, enough: impl Fn(Duration, usize) ->
     let sent: u64 = writers.iter().map(|writer| u64::from(writer.sent)).sum();
     let mut latencies: Vec<u32> = writers.into_iter().flat_map(|writer| writer.latencies).collect();
     latencies.sort_unstable();
-    FloodResult {
+    WriteFloodTestResult {
         took,
         failed: sent - latencies.len() as u64,
         latencies,

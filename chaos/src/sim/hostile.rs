@@ -13,7 +13,7 @@ use bulkhead_proto::Method;
 use bulkhead_proto::wire::{
     AppendEntries, AppendEntriesResult, EntryId, LeaderVote, RaftMessage, VoteMessage,
 };
-use bulkhead_raft::transport::PlausibilityLimits;
+use bulkhead_raft::transport::TermAndIndexLimits;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
@@ -32,12 +32,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A malicious Raft member in the simulation, which generates forged messages. Clones share one RNG.
 #[derive(Clone, Debug)]
-pub(super) struct HostileMember {
+pub(super) struct MaliciousRaftMember {
     pub(super) member: u64,
     pub(super) rng: SimRng,
 }
 
-impl HostileMember {
+impl MaliciousRaftMember {
     /// Returns a number within 50 of one of `numbers`.
     fn near_one_of(&self, numbers: &[u64]) -> u64 {
         let number = self.rng.pick(numbers).unwrap_or(0);
@@ -50,7 +50,7 @@ impl HostileMember {
     }
 
     fn term(&self) -> u64 {
-        self.near_one_of(&[0, 0, PlausibilityLimits::now().term, u64::MAX])
+        self.near_one_of(&[0, 0, TermAndIndexLimits::now().term, u64::MAX])
     }
 
     /// Returns the ID of a Raft log entry that does not exist. Its term is usually at most `in_term`.
@@ -58,7 +58,7 @@ impl HostileMember {
         let index = self.near_one_of(&[
             2 * UNREACHED_INDEX,
             2 * UNREACHED_INDEX,
-            PlausibilityLimits::now().index,
+            TermAndIndexLimits::now().index,
             u64::MAX,
         ]);
         let latest = if self.rng.percent(90) { in_term } else { u64::MAX };

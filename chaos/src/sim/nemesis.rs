@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_raft::file_system::Fault as DiskFault;
-use bulkhead_raft::runtime::PauseGate;
+use bulkhead_raft::file_system::DiskFault;
+use bulkhead_raft::runtime::TaskPauseSwitch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::cluster::SimRaftCluster;
 use super::fault::{InjectedFault, SimFault, StopMode};
-use super::hostile::HostileMember;
+use super::hostile::MaliciousRaftMember;
 use super::network::NetworkLinkFaults;
 use super::rng::SimRng;
 use super::shape::{PartitionTopology, pairs, split};
@@ -98,7 +98,7 @@ impl FaultInjector {
                 let hostile = cluster
                     .links()
                     .hostile
-                    .insert(HostileMember { member, rng })
+                    .insert(MaliciousRaftMember { member, rng })
                     .clone();
                 self.ongoing.spawn(hostile.run(cluster.clone()));
             }
@@ -124,7 +124,7 @@ impl FaultInjector {
         }
     }
 
-    fn close_gate_for(&mut self, gate: PauseGate, length: Duration) {
+    fn close_gate_for(&mut self, gate: TaskPauseSwitch, length: Duration) {
         gate.close();
         self.ongoing.spawn(async move {
             sleep(length).await;

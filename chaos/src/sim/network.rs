@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bulkhead_proto::Method;
 use bulkhead_proto::wire::RaftMessage;
-use bulkhead_raft::Member;
+use bulkhead_raft::RaftMemberInfo;
 use bulkhead_raft::transport::{
     InvalidMessageError, MemberAuthenticator, Messages, PendingCall, RaftTransport, Requests,
 };
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Extensions, Status};
 
 use super::cluster::{ProcessIncarnation, SimRaftCluster};
-use super::hostile::HostileMember;
+use super::hostile::MaliciousRaftMember;
 use super::rng::SimRng;
 use crate::counts::RunEventCounter;
 use crate::rules::InvariantRule;
@@ -52,7 +52,7 @@ pub(super) struct NetworkLinkFaults {
     /// The `(client, server)` pairs whose new connections a firewall refuses.
     pub(super) rejected: Vec<(u64, u64)>,
     /// The hostile member, if any.
-    pub(super) hostile: Option<HostileMember>,
+    pub(super) hostile: Option<MaliciousRaftMember>,
 }
 
 impl NetworkLinkFaults {
@@ -178,7 +178,7 @@ impl SimTransport {
         }
     }
 
-    fn hostile_member(&self, member: u64) -> Option<HostileMember> {
+    fn hostile_member(&self, member: u64) -> Option<MaliciousRaftMember> {
         self.cluster
             .links()
             .hostile
@@ -206,7 +206,7 @@ fn connection_refused() -> Status {
 }
 
 impl RaftTransport for SimTransport {
-    fn call(&self, to: u64, _member: &Member, method: Method, requests: Requests) -> PendingCall {
+    fn call(&self, to: u64, _member: &RaftMemberInfo, method: Method, requests: Requests) -> PendingCall {
         let sender = self.clone();
         let transport = self.clone();
         Box::pin(async move {

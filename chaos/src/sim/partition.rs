@@ -27,7 +27,7 @@ pub(crate) const MAX_LEADER_CHANGES: usize = 2;
 
 /// The result of one simulation run with a network partition.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PartitionResult {
+pub(crate) struct PartitionTestResult {
     /// The time from the fault to the first acknowledgment of a write sent after it.
     pub(crate) first_write: Option<Duration>,
     /// The number of leaders elected after the fault.
@@ -36,7 +36,7 @@ pub(crate) struct PartitionResult {
     pub(crate) violated: bool,
 }
 
-impl PartitionResult {
+impl PartitionTestResult {
     /// Returns whether the cluster recovered quickly enough, with few enough leader changes and no invariant
     /// violation.
     pub(crate) fn is_acceptable(&self) -> bool {
@@ -46,7 +46,7 @@ impl PartitionResult {
 }
 
 /// Partitions a five-member cluster into `shape`.
-pub(crate) fn run(shape: PartitionTopology, seed: u64) -> PartitionResult {
+pub(crate) fn run(shape: PartitionTopology, seed: u64) -> PartitionTestResult {
     let plan = SimulationPlan {
         members: 5,
         faults: false,
@@ -55,7 +55,7 @@ pub(crate) fn run(shape: PartitionTopology, seed: u64) -> PartitionResult {
     super::run_single_threaded(plan, async |cluster| simulate(shape, cluster).await)
 }
 
-async fn simulate(shape: PartitionTopology, cluster: Arc<SimRaftCluster>) -> PartitionResult {
+async fn simulate(shape: PartitionTopology, cluster: Arc<SimRaftCluster>) -> PartitionTestResult {
     let history = &cluster.record.history;
     let rng = SimRng::new(cluster.record.plan.seed, 50);
     let mut clients = JoinSet::from_iter(cluster.ids().into_iter().map(|id| write(cluster.clone(), id)));
@@ -76,7 +76,7 @@ async fn simulate(shape: PartitionTopology, cluster: Arc<SimRaftCluster>) -> Par
     let report = cluster.finish().await;
     let data = history.lock();
     let later = data.acks.iter().filter(|ack| ack.sent_us >= fault_us);
-    PartitionResult {
+    PartitionTestResult {
         first_write: later
             .map(|ack| Duration::from_micros(ack.done_us - fault_us))
             .min(),

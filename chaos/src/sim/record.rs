@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bulkhead_platform::environment::Clock;
-use bulkhead_raft::Replica;
+use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::State;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
@@ -45,13 +45,13 @@ pub(crate) struct SimEvent {
     /// Microseconds since the run began.
     pub(crate) at_us: u64,
     #[serde(flatten)]
-    pub(crate) what: EventKind,
+    pub(crate) what: SimEventKind,
 }
 
 /// A kind of event on the timeline of a simulation. Each `member` field is the Raft member ID of a manager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-pub(crate) enum EventKind {
+pub(crate) enum SimEventKind {
     /// A member's process started.
     Started { member: u64 },
     /// A member's process stopped.
@@ -77,7 +77,7 @@ impl SimRunResult {
     pub(super) fn leaders_after(&self, time_us: u64) -> usize {
         let later = self.events.iter().filter(|event| event.at_us > time_us);
         later
-            .filter(|event| matches!(event.what, EventKind::BecameLeader { .. }))
+            .filter(|event| matches!(event.what, SimEventKind::BecameLeader { .. }))
             .count()
     }
 
@@ -171,7 +171,7 @@ impl SimRecorder {
     }
 
     /// Records a timeline event.
-    pub(crate) fn event(&self, what: EventKind) {
+    pub(crate) fn event(&self, what: SimEventKind) {
         let at_us = self.history.now_us();
         self.inner().events.push(SimEvent { at_us, what });
     }
@@ -198,14 +198,14 @@ impl SimRecorder {
     /// Records that all faults were reverted.
     pub(crate) fn record_healed(&self) {
         self.note("all faults are reverted");
-        self.event(EventKind::FaultsReverted);
+        self.event(SimEventKind::FaultsReverted);
     }
 
     /// Checks the invariants on whatever has changed in a Raft replica since the last call. Returns the term if the
     /// replica has just become the leader.
     pub(crate) fn observe(
         &self,
-        replica: &Replica,
+        replica: &RaftReplica,
         member: u64,
         seen: &mut LastObservedReplicaState,
     ) -> Option<u64> {
@@ -219,7 +219,7 @@ impl SimRecorder {
         }
         match leading {
             Some(term) => self.record_leader(member, term),
-            None => self.event(EventKind::LostLeadership { member }),
+            None => self.event(SimEventKind::LostLeadership { member }),
         }
         leading
     }
@@ -228,7 +228,11 @@ impl SimRecorder {
     ///
     /// # Errors
     /// Returns the replicas' progress unless there are `count` replicas that have all applied the last entry.
-    pub(crate) fn check_converged(&self, replicas: &[(u64, Replica)], count: usize) -> Result<(), String> {
+    pub(crate) fn check_converged(
+        &self,
+        replicas: &[(u64, RaftReplica)],
+        count: usize,
+    ) -> Result<(), String> {
         let last = replicas
             .iter()
             .filter_map(|(_, replica)| replica.members().last_log)
@@ -281,7 +285,7 @@ impl SimRecorder {
     /// Records that a member leads a term, and checks that no other member does.
     fn record_leader(&self, member: u64, term: u64) {
         self.note(format_args!("m{member} leads term {term}"));
-        self.event(EventKind::BecameLeader { member, term });
+        self.event(SimEventKind::BecameLeader { member, term });
         let first = self.inner().leaders.insert(term, member);
         match first {
             None => self.count(RunEventCounter::Terms),

@@ -31,7 +31,7 @@ const MAX_SILENT_FAILOVER: Duration = Duration::from_secs(2);
 
 /// A fault that requires no election.
 #[derive(Clone, Copy, Debug)]
-enum ToleratedFault {
+enum FaultWithoutElection {
     /// Every link has a round-trip time of 300 ms and loses 1% of the packets.
     LongDistance,
     PauseLeader,
@@ -74,7 +74,7 @@ pub(super) async fn inject_faults(cluster: &Arc<SimRaftCluster>) {
     let Some(leader) = cluster.leader() else {
         return record.violation(InvariantRule::NoNeedlessElection, "the new cluster has no leader");
     };
-    let mut run = ToleratedRun {
+    let mut run = FaultToleranceTest {
         cluster,
         client: SimClient::new(999, cluster),
         term: highest_term(cluster),
@@ -101,7 +101,7 @@ pub(super) async fn inject_faults(cluster: &Arc<SimRaftCluster>) {
     }
 }
 
-struct ToleratedRun<'a> {
+struct FaultToleranceTest<'a> {
     cluster: &'a Arc<SimRaftCluster>,
     client: SimClient,
     /// The first leader, which no tolerated fault may depose.
@@ -109,10 +109,10 @@ struct ToleratedRun<'a> {
     term: u64,
 }
 
-impl ToleratedRun<'_> {
+impl FaultToleranceTest<'_> {
     /// Injects a random tolerated fault, and reverts it.
     async fn tolerate(&mut self, number: u32, rng: &SimRng) {
-        use ToleratedFault::{
+        use FaultWithoutElection::{
             CutFollower, LongDistance, PauseFollower, PauseLeader, RejectFollower, ResetConnections,
         };
         let cluster = self.cluster;

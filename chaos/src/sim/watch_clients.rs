@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bulkhead_proto::wire::{Kind, Secret};
-use bulkhead_raft::Replica;
-use bulkhead_raft::state::{Event, ObjectChange, State, StateObject as _};
+use bulkhead_raft::RaftReplica;
+use bulkhead_raft::state::{ObjectChange, ObjectEvent, State, StateObject as _};
 use tokio::time::sleep;
 
 use super::cluster::SimRaftCluster;
@@ -50,7 +50,7 @@ pub(super) async fn watch(cluster: Arc<SimRaftCluster>, rng: SimRng) {
 /// Checks that applying a Raft replica's watch events to `before` produces `state`. Skips the check if the
 /// events have been compacted.
 fn check_events(
-    replica: &Replica,
+    replica: &RaftReplica,
     before: &State,
     state: &State,
     record: &SimRecorder,
@@ -95,7 +95,7 @@ fn versions(state: &State) -> BTreeMap<Id, u64> {
 }
 
 /// Returns the index, object ID and version of an event, if it is for a secret.
-fn changed(event: &Event) -> Option<(u64, Id, u64)> {
+fn changed(event: &ObjectEvent) -> Option<(u64, Id, u64)> {
     let version = match &event.change {
         ObjectChange::Put(_, object) => Secret::of(object)?.version(),
         ObjectChange::Deleted(key) => (key.kind() == Kind::Secret).then_some(DELETED_VERSION)?,

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bulkhead_platform::environment::{Clock, Entropy as _};
-use bulkhead_platform::simulated::{self, Io, ListeningSocket, SimulatedOs, SimulatedOsGuard};
+use bulkhead_platform::simulated::{self, AsyncByteStream, ListeningSocket, SimulatedOs, SimulatedOsGuard};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -37,7 +37,7 @@ struct SimEnvironment {
     entropy: SimRng,
     /// The number of keys handed out.
     keys: Cell<usize>,
-    local: RefCell<BTreeMap<PathBuf, mpsc::Sender<Box<dyn Io>>>>,
+    local: RefCell<BTreeMap<PathBuf, mpsc::Sender<Box<dyn AsyncByteStream>>>>,
 }
 
 /// Installs a new simulated environment for this thread, until the guard is dropped.
@@ -58,17 +58,17 @@ impl SimulatedOs for SimEnvironment {
         })
     }
 
-    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        Box::pin(async move { Ok(Box::new(TcpStream::connect(to).await?) as Box<dyn Io>) })
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn AsyncByteStream>>> {
+        Box::pin(async move { Ok(Box::new(TcpStream::connect(to).await?) as Box<dyn AsyncByteStream>) })
     }
 
-    fn listen_local(&self, path: &Path) -> io::Result<mpsc::Receiver<Box<dyn Io>>> {
+    fn listen_local(&self, path: &Path) -> io::Result<mpsc::Receiver<Box<dyn AsyncByteStream>>> {
         let (connections, waiting) = mpsc::channel(BACKLOG);
         self.local.borrow_mut().insert(path.to_owned(), connections);
         Ok(waiting)
     }
 
-    fn connect_local(&self, path: &Path) -> io::Result<Box<dyn Io>> {
+    fn connect_local(&self, path: &Path) -> io::Result<Box<dyn AsyncByteStream>> {
         let local = self.local.borrow();
         let listener = local.get(path).ok_or(io::ErrorKind::NotFound)?;
         let (near, far) = tokio::io::duplex(LOCAL_BYTES);
@@ -102,10 +102,10 @@ impl fmt::Debug for SimListener {
 }
 
 impl ListeningSocket for SimListener {
-    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Io>, SocketAddr)>> {
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn AsyncByteStream>, SocketAddr)>> {
         Box::pin(async {
             let (stream, from) = self.0.accept().await?;
-            Ok((Box::new(stream) as Box<dyn Io>, from))
+            Ok((Box::new(stream) as Box<dyn AsyncByteStream>, from))
         })
     }
 }

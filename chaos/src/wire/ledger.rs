@@ -6,7 +6,7 @@ use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{
     Availability, Constraint, DesiredState, Kind, Node, Service, ServiceSpec, Task, TaskState,
 };
-use bulkhead_raft::state::{Key, State, StateObject as _};
+use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
 
 use crate::counts::RunEventCounter;
 use crate::rules::InvariantRule;
@@ -17,7 +17,8 @@ pub(super) fn check(older: &State, state: &State, record: &SimRecorder) {
     for change in state.since(older) {
         if let Some((old, Some(task))) = change.of::<Task>()
             && old.is_none_or(|old| old.node_id.is_empty())
-            && let Some(node) = Key::parse(Kind::Node, &task.node_id).and_then(|key| state.one::<Node>(key))
+            && let Some(node) =
+                ObjectKey::parse(Kind::Node, &task.node_id).and_then(|key| state.one::<Node>(key))
         {
             record.count(RunEventCounter::AssignedTasks);
             // If the node has changed since, its state at assignment time is unknown.
@@ -73,7 +74,7 @@ fn is_told_to_run(task: &Task) -> bool {
 /// Returns another task of the same slot that has a node and has not terminated. No service in a run starts a
 /// replacement before it stops the old task.
 fn other_task_in_slot<'a>(state: &'a State, task: &Task) -> Option<&'a Task> {
-    let mut tasks = state.users::<Task>(Key::parse(Kind::Service, &task.service_id)?);
+    let mut tasks = state.users::<Task>(ObjectKey::parse(Kind::Service, &task.service_id)?);
     tasks.find(|other| {
         other.slot == task.slot
             && other.attempt < task.attempt
@@ -109,7 +110,7 @@ fn ineligibility_reason(state: &State, task: &Task, node: &Node) -> Option<Strin
 }
 
 fn spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSpec> {
-    let service = state.one::<Service>(Key::parse(Kind::Service, &task.service_id)?)?;
+    let service = state.one::<Service>(ObjectKey::parse(Kind::Service, &task.service_id)?)?;
     let mut versions = service.versions.iter();
     versions
         .find(|version| version.number == task.spec_version)?

@@ -6,23 +6,23 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_launcher_client::Launcher;
-use bulkhead_manager::daemon::{self as manager, Config as ManagerConfig, ReplicaObserver, UnattendedJoin};
+use bulkhead_launcher_client::LauncherConnection;
+use bulkhead_manager::daemon::{self as manager, ManagerConfig, ReplicaObserver, UnattendedJoinOptions};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinRequest, Role};
-use bulkhead_raft::Replica;
+use bulkhead_raft::RaftReplica;
 use bulkhead_raft::file_system::{FileSystem as _, SimFileSystem};
-use bulkhead_raft::runtime::{BlockingExecutor, PauseGate};
+use bulkhead_raft::runtime::{BlockingExecutor, TaskPauseSwitch};
 use bulkhead_worker::daemon as worker;
-use bulkhead_worker::daemon::config::Config as WorkerConfig;
+use bulkhead_worker::daemon::config::WorkerConfig;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::PORT;
 use super::sandbox::SimTaskLauncher;
 use crate::sim::SimulationPlan;
-use crate::sim::record::{EventKind, LastObservedReplicaState, SimRecorder};
+use crate::sim::record::{LastObservedReplicaState, SimEventKind, SimRecorder};
 use crate::sim::rng::SimRng;
 use crate::sim::world::SimClock;
 
@@ -57,7 +57,7 @@ pub(super) struct SimDaemonMachine {
     /// Whether the disk has failed since the daemon started.
     pub(super) failing: Cell<bool>,
     /// The running daemon's Raft replica. The replica holds the store open, so it is dropped when the daemon stops.
-    pub(super) replica: watch::Sender<Option<Replica>>,
+    pub(super) replica: watch::Sender<Option<RaftReplica>>,
     pub(super) seen: RefCell<LastObservedReplicaState>,
     /// The reason why the daemon exited on its own. It is cleared once the simulation has handled the exit.
     pub(super) exit_reason: Cell<Option<String>>,
@@ -86,7 +86,7 @@ impl SimDaemonMachine {
         self.directory.join("manager.sock")
     }
 
-    pub(super) fn replica(&self) -> Option<Replica> {
+    pub(super) fn replica(&self) -> Option<RaftReplica> {
         self.replica.borrow().clone()
     }
 
@@ -101,7 +101,7 @@ impl SimDaemonMachine {
         record.note(format_args!("{} started", self.name));
         let ended = match self.role {
             Role::Manager => {
-                record.event(EventKind::Started { member: self.id });
+                record.event(SimEventKind::Started { member: self.id });
                 Box::pin(self.run_manager(&record.plan, seed, &managers)).await
             }
             _ => Box::pin(self.run_worker(seed, &managers)).await,
@@ -116,7 +116,7 @@ impl SimDaemonMachine {
         let config = ManagerConfig {
             data: self.directory.clone(),
             socket: self.socket(),
-            join: (self.id > 1).then(|| UnattendedJoin {
+            join: (self.id > 1).then(|| UnattendedJoinOptions {
                 token_file: self.directory.join(JOIN_TOKEN),
                 request: JoinRequest {
                     addresses: managers[..1].to_vec(),
@@ -137,7 +137,7 @@ impl SimDaemonMachine {
             entropy: Arc::new(SimRng::new(seed, 3)),
             fs: Arc::new(self.disk.mounted()),
             blocking: BlockingExecutor::Inline,
-            log: plan.log_options(seed, PauseGate::default()),
+            log: plan.log_options(seed, TaskPauseSwitch::default()),
             timing: plan.timing(),
             consensus: manager::ConsensusRuntime::default(),
             observer: Some(ReplicaObserver(Arc::new(move |replica| {
@@ -153,7 +153,7 @@ impl SimDaemonMachine {
         let machine = worker::WorkerEnvironment {
             clock: Arc::new(SimClock::Turmoil),
             entropy: Arc::new(SimRng::new(seed, 7)),
-            launcher: Launcher::in_process(move |calls, events| sandbox.serve(calls, events)),
+            launcher: LauncherConnection::in_process(move |calls, events| sandbox.serve(calls, events)),
         };
         let config = WorkerConfig {
             data: self.directory.clone(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bulkhead_launcher_protocol::message::ExitCause;
-use bulkhead_raft::file_system::Fault as DiskFault;
+use bulkhead_raft::file_system::DiskFault;
 
 use super::machines::{ProcessState, SimDaemonMachine};
 use super::{DaemonSimulation, MAX_LATENCY};

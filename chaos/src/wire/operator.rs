@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_harness::client::{Control, ManagerClients, OperatorCredentials, new_id};
 use bulkhead_harness::{nodes, status};
-use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
+use bulkhead_identity::{Certificate, Credentials, Identity, PrivateKey, TrustBundle};
 use bulkhead_platform::unix_socket;
-use bulkhead_proto::timeouts::{Timeouts, as_millis};
+use bulkhead_proto::timeouts::{HeartbeatTimeouts, as_millis};
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::push_blob_request::Message as Part;
 use bulkhead_proto::wire::{
@@ -44,8 +44,8 @@ const MEMORY: u64 = 4 << 30;
 const GUEST: &str = "guest";
 /// Maximum time for which a manager that is cut off from the cluster may still accept a revoked key. It
 /// includes a margin for requests in flight.
-const REVOCATION_GRACE: Duration =
-    Timeouts::freshness(Timeouts::SHORTEST.election).saturating_add(Duration::from_millis(100));
+const REVOCATION_GRACE: Duration = HeartbeatTimeouts::freshness(HeartbeatTimeouts::SHORTEST.election)
+    .saturating_add(Duration::from_millis(100));
 /// The time allowed for the cluster to start, without faults.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of consecutive failed requests after which the operator re-enrolls with its key.
@@ -161,7 +161,7 @@ async fn bootstrap_cluster(
         .machines
         .split_first()
         .context("the simulated cluster has no managers")?;
-    let key = Key::generate()?;
+    let key = PrivateKey::generate()?;
     let request = InitRequest {
         listen: format!("0.0.0.0:{PORT}"),
         advertise: context.addresses[0].clone(),
@@ -216,7 +216,7 @@ async fn bootstrap_cluster(
         tasks.iter().filter(|task| is_running(task)).count() > replicas
     })
     .await;
-    let key = Key::generate()?;
+    let key = PrivateKey::generate()?;
     let enrollment = control
         .issue_operator(issue_operator_request(GUEST, &key)?)
         .await?
@@ -224,17 +224,17 @@ async fn bootstrap_cluster(
     Ok((admin, operator(key, enrollment)?))
 }
 
-fn operator(key: Key, enrollment: EnrollResponse) -> anyhow::Result<OperatorCredentials> {
+fn operator(key: PrivateKey, enrollment: EnrollResponse) -> anyhow::Result<OperatorCredentials> {
     Ok(OperatorCredentials::new(Identity::new(Credentials {
         key,
         certificate: Certificate::from_der(&enrollment.certificate)?,
         chain: enrollment.chain,
-        bundle: Bundle::from_ders(enrollment.roots)?,
+        bundle: TrustBundle::from_ders(enrollment.roots)?,
     })?))
 }
 
 /// Builds a request for another operator's certificate.
-fn issue_operator_request(name: &str, key: &Key) -> anyhow::Result<IssueOperatorRequest> {
+fn issue_operator_request(name: &str, key: &PrivateKey) -> anyhow::Result<IssueOperatorRequest> {
     Ok(IssueOperatorRequest {
         request_id: new_id()?,
         node_id: new_id()?,
@@ -552,7 +552,7 @@ async fn check_desired_state(
 /// Checks that a manager can decrypt the issuing root's key, by requesting a certificate.
 async fn check_can_sign(client: &mut ControlApiClient, at: usize) -> anyhow::Result<()> {
     let name = format!("operator-{}", client.history.now_us());
-    let request = issue_operator_request(&name, &Key::generate()?)?;
+    let request = issue_operator_request(&name, &PrivateKey::generate()?)?;
     client.managers.control(at)?.issue_operator(request).await?;
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::TaskId;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{NodeStatus, Service, Task};
 
 use super::operator::PINNED;
@@ -49,8 +49,8 @@ impl WorkerOutage {
     /// Returns the node timeout of the run's cluster.
     pub(super) fn node_timeout(self) -> Duration {
         match self {
-            Self::Short => Timeouts::DEFAULT.node,
-            Self::Long => Timeouts::SHORTEST.node,
+            Self::Short => HeartbeatTimeouts::DEFAULT.node,
+            Self::Long => HeartbeatTimeouts::SHORTEST.node,
         }
     }
 }

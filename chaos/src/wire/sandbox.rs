@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bulkhead_launcher_client::{LauncherCall, LauncherResponse};
 use bulkhead_launcher_protocol::message::{
-    DiffId, Event, ExitCause, ExitRecord, HostInfo, LauncherError, LauncherErrorCode, LayerRecord, Reply,
-    Request, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
+    DiffId, ExitCause, ExitRecord, HostInfo, LauncherError, LauncherErrorCode, LauncherEvent, LauncherReply,
+    LayerRecord, Request, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
 };
 use bulkhead_platform::environment::Clock;
 use tokio::io::AsyncReadExt as _;
@@ -29,7 +29,7 @@ struct SimTaskLauncherState {
     tasks: BTreeMap<TaskId, SimTask>,
     layers: BTreeMap<DiffId, LayerRecord>,
     /// The channel to the currently running worker daemon.
-    events: Option<Sender<Event>>,
+    events: Option<Sender<LauncherEvent>>,
     pids: u32,
 }
 
@@ -48,7 +48,7 @@ impl SimTaskLauncher {
     pub(super) async fn serve(
         self,
         mut calls: Receiver<LauncherCall>,
-        events: Sender<Event>,
+        events: Sender<LauncherEvent>,
     ) -> io::Result<()> {
         self.inner().events = Some(events);
         while let Some(call) = calls.recv().await {
@@ -64,13 +64,13 @@ impl SimTaskLauncher {
         descriptors: Vec<OwnedFd>,
     ) -> Result<LauncherResponse, LauncherError> {
         let reply = match request {
-            Request::Probe => Reply::Node(host_info()),
-            Request::UnpackLayer(layer) => Reply::Layer(self.inner().unpack(layer.diff_id)),
+            Request::Probe => LauncherReply::Node(host_info()),
+            Request::UnpackLayer(layer) => LauncherReply::Layer(self.inner().unpack(layer.diff_id)),
             Request::RemoveLayer { diff_id } => {
                 self.inner().layers.remove(&diff_id);
-                Reply::Done
+                LauncherReply::Done
             }
-            Request::Layers { after: _ } => Reply::Layers {
+            Request::Layers { after: _ } => LauncherReply::Layers {
                 layers: self.inner().layers.values().cloned().collect(),
                 more: false,
             },
@@ -79,7 +79,7 @@ impl SimTaskLauncher {
                     Some(descriptor) => read(descriptor).await.map_err(internal_error)?,
                     None => Vec::new(),
                 };
-                Reply::Started(self.inner().start(&spec, &values)?)
+                LauncherReply::Started(self.inner().start(&spec, &values)?)
             }
             Request::Signal { task, signal } => {
                 let number = match signal {
@@ -87,9 +87,9 @@ impl SimTaskLauncher {
                     TaskSignal::Kill => 9,
                 };
                 self.end(&task, ExitCause::Signal(number));
-                Reply::Done
+                LauncherReply::Done
             }
-            Request::List { after: _ } => Reply::Tasks {
+            Request::List { after: _ } => LauncherReply::Tasks {
                 tasks: self
                     .inner()
                     .tasks
@@ -100,9 +100,11 @@ impl SimTaskLauncher {
             },
             Request::Remove { task } => {
                 self.inner().tasks.remove(&task);
-                Reply::Done
+                LauncherReply::Done
             }
-            Request::RemoveVolume { .. } | Request::EndProxy | Request::ShutdownReported => Reply::Done,
+            Request::RemoveVolume { .. } | Request::EndProxy | Request::ShutdownReported => {
+                LauncherReply::Done
+            }
             Request::CopyVolume { .. }
             | Request::Exec(_)
             | Request::ConnectWorkerAndProxy
@@ -142,7 +144,7 @@ impl SimTaskLauncher {
         if let Some(events) = &inner.events {
             let task = task.clone();
             // If the channel is full or closed, the worker sees the exit in its next listing.
-            let _ignored = events.try_send(Event::Exited { task, epoch, exit });
+            let _ignored = events.try_send(LauncherEvent::Exited { task, epoch, exit });
         }
     }
 

@@ -11,12 +11,12 @@ use zeroize::Zeroizing;
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 
 /// The content that was read from a file or stdin, and the name of that source.
-pub(crate) struct InputContent {
+pub(crate) struct FileOrStdinContent {
     pub(crate) source: String,
     pub(crate) bytes: Zeroizing<Vec<u8>>,
 }
 
-impl InputContent {
+impl FileOrStdinContent {
     /// Returns the content as text, or an empty string if it is not UTF-8.
     pub(crate) fn text(&self) -> &str {
         std::str::from_utf8(&self.bytes).unwrap_or_default()
@@ -41,13 +41,13 @@ fn source_name(path: &Path) -> String {
 
 /// Reads input that may be secret. Reads at most `limit` + 1 bytes, so that the caller can detect oversized input.
 /// `help` is the hint for a read error.
-pub(crate) fn read(path: &Path, limit: usize, help: &str) -> Result<InputContent, CliError> {
+pub(crate) fn read(path: &Path, limit: usize, help: &str) -> Result<FileOrStdinContent, CliError> {
     // Allocate once: a growing buffer would leave unwiped copies behind.
     let mut bytes = Zeroizing::new(Vec::with_capacity(limit + 1));
     let read = open(path).and_then(|from| from.take(limit as u64 + 1).read_to_end(&mut bytes));
     let subject = source_name(path);
     read.or_cli_error(Code::Unreadable, &subject, help)?;
-    Ok(InputContent {
+    Ok(FileOrStdinContent {
         source: subject,
         bytes,
     })

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bulkhead_platform::backoff::BackoffPolicy;
-use bulkhead_proto::object::{IntoObject as _, KindInfo, OPERATOR, StateObject, kind_info, plural};
+use bulkhead_proto::object::{IntoObject as _, OPERATOR, ObjectKindInfo, StateObject, kind_info, plural};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
@@ -204,7 +204,11 @@ impl ApiConnection {
     }
 
     /// Fetches the object of the given kind whose name or ID is `selector`.
-    pub(crate) async fn one(&mut self, kind_info: KindInfo, selector: &str) -> Result<ListItem, CliError> {
+    pub(crate) async fn one(
+        &mut self,
+        kind_info: ObjectKindInfo,
+        selector: &str,
+    ) -> Result<ListItem, CliError> {
         let request = ListRequest {
             selector: selector.to_owned(),
             ..listing_of(kind_info)
@@ -539,7 +543,7 @@ pub(crate) async fn call_once<T>(
 pub(crate) const READ_LOG_HINT: &str = "see the manager's log; 'bulkhead health --socket' shows its state";
 
 /// Returns the request that lists all objects of a kind.
-pub(crate) fn listing_of(kind_info: KindInfo) -> ListRequest {
+pub(crate) fn listing_of(kind_info: ObjectKindInfo) -> ListRequest {
     ListRequest {
         operators: kind_info == OPERATOR,
         ..ListRequest::of(kind_info.kind)

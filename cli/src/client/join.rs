@@ -14,7 +14,7 @@ pub(crate) async fn join_with_progress(
 ) -> Result<String, CliError> {
     let to_error = |status| from_status(&status, "cluster join");
     let mut stream = daemon.local().join(request).await.map_err(to_error)?.into_inner();
-    let mut checklist = JoinChecklist::default();
+    let mut checklist = JoinProgressState::default();
     loop {
         let step = tokio::select! {
             biased;
@@ -33,13 +33,13 @@ pub(crate) async fn join_with_progress(
 
 /// The state of a join, accumulated from its progress updates.
 #[derive(Debug, Default)]
-pub(crate) struct JoinChecklist {
+pub(crate) struct JoinProgressState {
     failed: Option<JoinProgress>,
     is_waiting: bool,
     node: Vec<u8>,
 }
 
-impl JoinChecklist {
+impl JoinProgressState {
     /// Records one step of a join, and passes the step's progress line to `show`.
     pub(crate) fn record(&mut self, step: &JoinProgress, show: &mut impl FnMut(&JoinProgress, &str)) {
         let detail = match step.detail.as_str() {
@@ -111,7 +111,7 @@ mod tests {
     fn joined(steps: &[JoinProgress]) -> (String, Result<String, Code>) {
         let mut out = Vec::new();
         let mut progress = ProgressDisplay::new(ProgressKind::Plain, false, &mut out);
-        let mut checklist = JoinChecklist::default();
+        let mut checklist = JoinProgressState::default();
         for step in steps {
             checklist.record(step, &mut |step: &JoinProgress, line: &str| {
                 progress.set(&step.step, line)

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
 use bulkhead_identity::enrollment::join_token::JoinTokenError;
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
+use bulkhead_identity::{Certificate, Credentials, Identity, PrivateKey, TrustBundle};
 use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::{EnrollResponse, JoinProgress, ManagerAddress};
 use bulkhead_proto::{ClusterId, Role};
 use tokio::sync::mpsc;
 
 use crate::client::context::{CliContext, unwritable};
-use crate::client::join::JoinChecklist;
+use crate::client::join::JoinProgressState;
 use crate::error::{CliError, Code};
 use crate::output::{ProgressDisplay, text};
 
@@ -47,7 +47,11 @@ impl CliContext {
     }
 
     /// Stores the operator's private key together with the certificate that the cluster issued for that key.
-    pub(crate) fn save_credentials(&self, key: Key, response: &EnrollResponse) -> Result<(), CliError> {
+    pub(crate) fn save_credentials(
+        &self,
+        key: PrivateKey,
+        response: &EnrollResponse,
+    ) -> Result<(), CliError> {
         self.save_managers(&save(&self.key_file(), key, response)?)
     }
 
@@ -114,7 +118,7 @@ impl CliContext {
             name,
         };
         let (sender, mut steps) = mpsc::channel(STEP_QUEUE_LEN);
-        let mut checklist = JoinChecklist::default();
+        let mut checklist = JoinProgressState::default();
         let shown = async {
             while let Some(step) = steps.recv().await {
                 checklist.record(&step, &mut |step: &JoinProgress, line: &str| {
@@ -138,14 +142,15 @@ impl CliContext {
 }
 
 /// Writes the operator's private key and its certificate to a key file. Returns the managers' addresses.
-pub(crate) fn save(path: &Path, key: Key, response: &EnrollResponse) -> Result<Vec<String>, CliError> {
+pub(crate) fn save(path: &Path, key: PrivateKey, response: &EnrollResponse) -> Result<Vec<String>, CliError> {
     let invalid_response = |reason: String| {
         let help = "see the manager's log; check that the CLI and the manager have the same version";
         CliError::new(Code::WrongPeer, "certificate", reason, help)
     };
     let certificate =
         Certificate::from_der(&response.certificate).map_err(|e| invalid_response(e.to_string()))?;
-    let bundle = Bundle::from_ders(response.roots.clone()).map_err(|e| invalid_response(e.to_string()))?;
+    let bundle =
+        TrustBundle::from_ders(response.roots.clone()).map_err(|e| invalid_response(e.to_string()))?;
     let credentials = Credentials {
         key,
         certificate,

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use bulkhead_identity::Bundle;
+use bulkhead_identity::TrustBundle;
 use bulkhead_identity::enrollment::reenroll::reenroll;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
-use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
+use bulkhead_identity::root_rotation::{AnnouncedRootCertificates, RotationAction, next_action};
 use bulkhead_identity::tls::ExpectedServer;
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::ClusterStatus;
@@ -33,13 +33,13 @@ pub(crate) async fn refresh_credentials(
 async fn try_refresh(context: &CliContext, channel: Channel, status: &ClusterStatus) -> anyhow::Result<bool> {
     let mut changed = false;
     let mut current = context.identity()?.current();
-    let trust = AnnouncedRoots {
+    let trust = AnnouncedRootCertificates {
         roots: &status.roots,
         previous_root: None,
         issuer: &status.issuer,
     };
     if next_action(&current, &trust) == Some(RotationAction::Trust) {
-        let bundle = Bundle::from_ders(status.roots.clone())?;
+        let bundle = TrustBundle::from_ders(status.roots.clone())?;
         current = context.replace(current.with_bundle(bundle))?;
         changed = true;
     }

@@ -13,7 +13,7 @@ use crate::app::CliInvocation;
 use crate::args::quantity::{PointInTime, since};
 use crate::error::CliError;
 use crate::output::text::hex;
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 
 /// Flags of `audit`.
 #[derive(Debug, Args)]
@@ -57,7 +57,7 @@ pub(crate) async fn run(audit: AuditOptions, app: &mut CliInvocation<'_>) -> Res
                 .is_none_or(|actor| matches_actor(record, actor))
             && audit.object.as_ref().is_none_or(|object| object.matches(record))
     };
-    let listing = ObjectListing {
+    let listing = OutputTable {
         headers: &["TIME", "ACTION", "OBJECT", "BY", "DETAIL"],
         keys: &["action", "actor", "actor_name", "address", "index", "sequence"],
         rows: log.records.iter().filter(is_selected).map(row).collect(),
@@ -166,9 +166,9 @@ fn detail(record: &AuditRecord) -> String {
     text::joined(&[role, &record.detail, &related, &key, &until, &count], "; ")
 }
 
-fn row(record: &AuditRecord) -> ListingRow {
+fn row(record: &AuditRecord) -> OutputTableRow {
     let object = record.object.as_ref();
-    ListingRow {
+    OutputTableRow {
         id: record.sequence.to_string(),
         cells: vec![
             text::date(record.at),

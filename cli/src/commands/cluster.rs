@@ -15,9 +15,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bulkhead_identity::Key;
+use bulkhead_identity::PrivateKey;
 use bulkhead_proto::limits;
-use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, NODE_TIMEOUTS, Timeouts, as_millis};
+use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, HeartbeatTimeouts, NODE_TIMEOUTS, as_millis};
 use bulkhead_proto::wire::{EnrollResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase};
 use clap::{Args, Subcommand};
 
@@ -157,7 +157,7 @@ pub(crate) async fn run(command: ClusterCommand, app: &mut CliInvocation<'_>) ->
 
 impl InitArgs {
     /// Returns the options for a development cluster on this machine.
-    pub(crate) fn local(address: String, name: String, timeouts: Timeouts) -> Self {
+    pub(crate) fn local(address: String, name: String, timeouts: HeartbeatTimeouts) -> Self {
         let listen = Some(address);
         let advertise = None;
         Self {
@@ -288,8 +288,8 @@ fn print_context_notice(app: &mut CliInvocation<'_>) {
 }
 
 /// Generates a key and its certificate signing request.
-pub(crate) fn new_key() -> Result<(Key, Vec<u8>), CliError> {
-    let key = Key::generate().or_cli_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
+pub(crate) fn new_key() -> Result<(PrivateKey, Vec<u8>), CliError> {
+    let key = PrivateKey::generate().or_cli_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
     let csr = key.csr().or_cli_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
     Ok((key, csr))
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::app::CliInvocation;
 use crate::client::context::{self, CliContext};
 use crate::error::CliError;
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 
 /// Subcommands of `context`.
 #[derive(Debug, Subcommand)]
@@ -58,7 +58,7 @@ pub(crate) fn run(command: ContextCommand, app: &mut CliInvocation<'_>) -> Resul
                 let context = contexts.find(Some(&name))?;
                 rows.push(row(&context, current.as_deref() == Some(&name)));
             }
-            let listing = ObjectListing {
+            let listing = OutputTable {
                 headers: &["NAME", "CURRENT", "CLUSTER", "MANAGERS", "CERTIFICATE EXPIRES"],
                 keys: &["id", "name", "current", "cluster_id"],
                 rows,
@@ -95,13 +95,13 @@ pub(crate) fn run(command: ContextCommand, app: &mut CliInvocation<'_>) -> Resul
 }
 
 /// Builds the row of a context. A context with an unreadable key is still listed, so that it can be removed.
-fn row(context: &CliContext, current: bool) -> ListingRow {
+fn row(context: &CliContext, current: bool) -> OutputTableRow {
     let managers = context.managers().unwrap_or_default();
     let subject = context
         .subject()
         .map(|(cluster, expires_at)| (cluster.to_string(), expires_at));
     let (cluster, expires_at) = subject.unwrap_or_default();
-    ListingRow {
+    OutputTableRow {
         id: context.name.clone(),
         cells: vec![
             context.name.clone(),

@@ -13,7 +13,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_docker_api::response::{DistributionInspect, SystemInfo};
-use bulkhead_docker_api::view::NoWorkloadAddresses;
+use bulkhead_docker_api::view::EmptyWorkloadAddresses;
 use bulkhead_docker_api::{
     ApiError, Body, ClusterReader, DockerObject, QueryParameters, find_by_selector, handle_get, json_body,
     kind_for_segment, path_segments, serve, url_decode, view,
@@ -73,7 +73,7 @@ pub(crate) async fn run(command: ApiCommand, app: &mut CliInvocation<'_>) -> Res
             Some(()) = clients.next() => {}
             client = listener.accept(), if clients.len() < MAX_CLIENTS => match client {
                 Ok((client, _)) => match app.connect() {
-                    Ok(connection) => clients.push(serve_client(client, OperatorBackend {
+                    Ok(connection) => clients.push(serve_client(client, DockerClientSession {
                         connection: Mutex::new(connection),
                         allow_changes,
                     })),
@@ -117,12 +117,12 @@ fn is_socket(path: &Path) -> bool {
 }
 
 /// The state of one Docker client's connection. Its requests use the operator's credentials.
-struct OperatorBackend {
+struct DockerClientSession {
     connection: Mutex<ApiConnection>,
     allow_changes: bool,
 }
 
-async fn serve_client(client: UnixStream, operator: OperatorBackend) {
+async fn serve_client(client: UnixStream, operator: DockerClientSession) {
     serve(client, |request| handle_request(&operator, request)).await;
 }
 
@@ -142,7 +142,7 @@ impl From<CliError> for ApiError {
     }
 }
 
-impl ClusterReader for OperatorBackend {
+impl ClusterReader for DockerClientSession {
     async fn list(&self, kind: Kind) -> Result<Vec<DockerObject>, ApiError> {
         let mut connection = self.connection.lock().await;
         let status = match kind {
@@ -156,7 +156,7 @@ impl ClusterReader for OperatorBackend {
         let items = connection.list(request).await?;
         let objects = items
             .iter()
-            .filter_map(|item| view::object(item, &status, &NoWorkloadAddresses));
+            .filter_map(|item| view::object(item, &status, &EmptyWorkloadAddresses));
         Ok(objects.collect())
     }
 
@@ -179,7 +179,7 @@ fn streaming_body<T: Send + 'static>(
 }
 
 async fn handle_request(
-    operator: &OperatorBackend,
+    operator: &DockerClientSession,
     request: Request<Incoming>,
 ) -> Result<(StatusCode, Body), ApiError> {
     let path = request.uri().path().to_owned();
@@ -213,7 +213,7 @@ async fn handle_request(
 }
 
 /// Resolves an image name to its digest. The Docker CLI requests this before it creates a service.
-async fn distribution(operator: &OperatorBackend, path: &str) -> Result<DistributionInspect, ApiError> {
+async fn distribution(operator: &DockerClientSession, path: &str) -> Result<DistributionInspect, ApiError> {
     let (_, rest) = path.split_once("/distribution/").unwrap_or_default();
     let name = url_decode(rest.strip_suffix("/json").unwrap_or_default());
     let name = name.trim_start_matches("docker.io/");

@@ -1,6 +1,6 @@
 //! `events`: streams changes to the cluster.
 
-use bulkhead_proto::object::{KINDS, KindInfo, kind_info};
+use bulkhead_proto::object::{KINDS, ObjectKindInfo, kind_info};
 use bulkhead_proto::wire::{Event, Kind, WatchRequest, event, object::Object as Any};
 use clap::Args;
 use serde_json::json;
@@ -16,7 +16,7 @@ use crate::view::task;
 pub(crate) struct EventsArgs {
     /// Show only events of these kinds: node, join token, secret, image, service, task, cluster
     #[arg(long, value_name = "KIND", value_parser = kind)]
-    kind: Vec<KindInfo>,
+    kind: Vec<ObjectKindInfo>,
     /// Also show retained events after this commit index
     #[arg(long, value_name = "INDEX", default_value_t = 0)]
     after: u64,
@@ -25,7 +25,7 @@ pub(crate) struct EventsArgs {
     no_follow: bool,
 }
 
-pub(crate) fn kind(text: &str) -> Result<KindInfo, String> {
+pub(crate) fn kind(text: &str) -> Result<ObjectKindInfo, String> {
     let names: Vec<&str> = KINDS.iter().map(|about| about.noun).collect();
     let found = KINDS.iter().copied().find(|about| about.noun == text);
     found.ok_or_else(|| format!("expected one of {}", names.join(", ")))

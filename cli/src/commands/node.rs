@@ -27,7 +27,7 @@ use crate::commands::host::ssh;
 use crate::commands::secret;
 use crate::commands::task;
 use crate::error::{CliError, Code};
-use crate::output::{FilterArgs, ListingRow, ObjectListing, OutputFormat, text};
+use crate::output::{FilterArgs, OutputFormat, OutputTable, OutputTableRow, text};
 use crate::resource::{self, SelectorArgs};
 
 /// The feature name that a worker reports for each sandbox feature that is unavailable on its machine.
@@ -418,7 +418,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
     let nodes: Vec<Node> = connection.all().await?;
     let join_tokens: Vec<JoinToken> = connection.all().await?;
     let now = text::now_ms();
-    let mut rows: Vec<ListingRow> = ClusterHost::group(&nodes)
+    let mut rows: Vec<OutputTableRow> = ClusterHost::group(&nodes)
         .iter()
         .map(|machine| row(app, machine, &status))
         .collect();
@@ -430,7 +430,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
             .clone()
             .map(|(join_token, who)| pending_join_row(app, join_token, who)),
     );
-    let listing = ObjectListing {
+    let listing = OutputTable {
         headers: &HEADERS,
         keys: &[
             "id",
@@ -473,7 +473,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
     Ok(())
 }
 
-fn row(app: &CliInvocation<'_>, machine: &ClusterHost, status: &ClusterStatus) -> ListingRow {
+fn row(app: &CliInvocation<'_>, machine: &ClusterHost, status: &ClusterStatus) -> OutputTableRow {
     let node = &machine.node;
     let id = text::id(&node.id);
     let json = machine.json(status);
@@ -491,7 +491,7 @@ fn row(app: &CliInvocation<'_>, machine: &ClusterHost, status: &ClusterStatus) -
         text::from_now(not_after(node)),
         machine.versions().join(","),
     ];
-    ListingRow { id, cells, json }
+    OutputTableRow { id, cells, json }
 }
 
 /// Returns the sandbox features that a node's worker reports as unavailable.
@@ -532,7 +532,7 @@ fn pending_join_row(
     app: &CliInvocation<'_>,
     join_token: &JoinToken,
     pending: &wire::PendingJoin,
-) -> ListingRow {
+) -> OutputTableRow {
     let id = text::id(&pending.node_id);
     let json = json!({
         "id": id,
@@ -563,7 +563,7 @@ fn pending_join_row(
         text::from_now(join_token.expires_at),
         version.unwrap_or_default(),
     ];
-    ListingRow { id, cells, json }
+    OutputTableRow { id, cells, json }
 }
 
 fn or_unknown(address: &str) -> &str {

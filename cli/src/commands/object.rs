@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use bulkhead_proto::object::KindInfo;
+use bulkhead_proto::object::ObjectKindInfo;
 use bulkhead_proto::wire::{self, ListItem, ListRequest};
 use clap::{Args, Subcommand};
 use prost::Message as _;
@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::app::CliInvocation;
 use crate::commands::events::kind;
 use crate::error::CliError;
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::resource::{self, RemovalOutput};
 
 /// Subcommands of `object`.
@@ -23,7 +23,7 @@ pub(crate) enum ObjectCommand {
     Ls {
         /// The kind, like network
         #[arg(value_parser = kind)]
-        kind: KindInfo,
+        kind: ObjectKindInfo,
         #[command(flatten)]
         filters: FilterArgs,
     },
@@ -39,7 +39,7 @@ pub(crate) enum ObjectCommand {
 pub(crate) struct ObjectSelectorArgs {
     /// The kind, like network
     #[arg(value_parser = kind)]
-    kind: KindInfo,
+    kind: ObjectKindInfo,
     /// Names or IDs; the first 12 characters of an ID are enough
     #[arg(required = true)]
     objects: Vec<String>,
@@ -49,7 +49,7 @@ pub(crate) async fn run(command: ObjectCommand, app: &mut CliInvocation<'_>) -> 
     match command {
         ObjectCommand::Ls { kind, filters } => {
             let all = app.connect()?.list(ListRequest::of(kind.kind)).await?;
-            let listing = ObjectListing {
+            let listing = OutputTable {
                 headers: &["ID", "NAME", "CHANGED"],
                 keys: &["id", "name"],
                 rows: all.iter().filter_map(|item| row(app, item)).collect(),
@@ -68,12 +68,12 @@ pub(crate) async fn run(command: ObjectCommand, app: &mut CliInvocation<'_>) -> 
     }
 }
 
-fn row(app: &CliInvocation<'_>, listed: &ListItem) -> Option<ListingRow> {
+fn row(app: &CliInvocation<'_>, listed: &ListItem) -> Option<OutputTableRow> {
     let whole = listed.object.as_ref()?;
     let object = whole.object.as_ref()?;
     let id = text::id(object.id());
     let changed = object.meta().map_or(0, |meta| meta.updated_at);
-    Some(ListingRow {
+    Some(OutputTableRow {
         cells: vec![
             app.id_cell(&id),
             text::or_dash(object.name().unwrap_or_default()),

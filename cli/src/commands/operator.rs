@@ -20,7 +20,7 @@ use crate::client::key;
 use crate::commands::cluster::{JoinTokenArgs, new_key, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::{create_private, discard};
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::resource::{self, RemovalOutput};
 
 /// Subcommands of `operator`.
@@ -133,7 +133,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
     let row = |node: &Node| {
         let id = text::id(&node.id);
         let expires_at = node.keys.last().map_or(0, |key| key.not_after);
-        ListingRow {
+        OutputTableRow {
             cells: vec![app.id_cell(&id), node.name.clone(), text::from_now(expires_at)],
             json: json!({
                 "id": id, "name": node.name, "certificate_not_after": text::time(expires_at),
@@ -142,7 +142,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
             id,
         }
     };
-    let listing = ObjectListing {
+    let listing = OutputTable {
         headers: &["ID", "NAME", "CERTIFICATE EXPIRES"],
         keys: &["id", "name"],
         rows: operators.iter().filter_map(ListItem::of).map(row).collect(),

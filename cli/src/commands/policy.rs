@@ -16,7 +16,7 @@ use crate::app::CliInvocation;
 use crate::args::input;
 use crate::commands::{service, traffic};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::view::policy_file::PolicyFileEntry;
 
 /// Subcommands of `policy`.
@@ -342,13 +342,13 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
         let callers: Vec<&str> = callers.into_iter().map(String::as_str).collect();
         let callers = callers.join(" ");
         let permissions = policy.permissions.len();
-        Some(ListingRow {
+        Some(OutputTableRow {
             id: text::id(&service.id),
             json: json!({ "service": spec.name, "mode": mode, "permissions": permissions, "clients": callers }),
             cells: vec![spec.name.clone(), mode.into(), permissions.to_string(), callers],
         })
     };
-    let listing = ObjectListing {
+    let listing = OutputTable {
         headers: &["SERVICE", "MODE", "PERMISSIONS", "CLIENTS"],
         keys: &["service", "mode"],
         rows: services.iter().filter_map(row).collect(),

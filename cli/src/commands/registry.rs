@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::app::CliInvocation;
-use crate::args::input::{self, InputContent};
+use crate::args::input::{self, FileOrStdinContent};
 use crate::client::connection::{Control, RequestTimeouts};
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 use crate::output::{FilterArgs, text};
@@ -112,7 +112,7 @@ fn password(file: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
 }
 
 fn certificate(path: &Path) -> Result<Vec<u8>, CliError> {
-    let InputContent {
+    let FileOrStdinContent {
         source: subject,
         bytes,
     } = input::read(path, limits::MAX_PEM_BYTES, CHECK_PATH_HINT)?;

@@ -13,12 +13,12 @@ use zeroize::Zeroizing;
 
 use crate::app::CliInvocation;
 use crate::args::field;
-use crate::args::input::{self, InputContent};
+use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::file_name;
 use crate::client::connection::{ApiConnection, Control};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
 
 /// Subcommands of `secret`.
@@ -167,7 +167,7 @@ pub(crate) fn value_cells(
 async fn trace(app: &mut CliInvocation<'_>, secret: &str, filters: &FilterArgs) -> Result<(), CliError> {
     let exposed = exposure(&mut app.connect()?, secret, secret.to_owned()).await?;
     let now = text::now_ms();
-    let row = |exposure: &ExposedSecret| ListingRow {
+    let row = |exposure: &ExposedSecret| OutputTableRow {
         cells: vec![
             exposure.node_name.clone(),
             text::relative_time(exposure.since, now),
@@ -180,7 +180,7 @@ async fn trace(app: &mut CliInvocation<'_>, secret: &str, filters: &FilterArgs) 
         id: text::id(&exposure.node_id),
         json: exposed_json(exposure),
     };
-    let listing = ObjectListing {
+    let listing = OutputTable {
         headers: &["NODE", "SINCE", "NOW", "RULE"],
         keys: &["node", "service", "now"],
         rows: exposed.secrets.iter().map(row).collect(),
@@ -226,7 +226,7 @@ pub(crate) fn read_bounded(
     limit: usize,
     help: &str,
 ) -> Result<Zeroizing<Vec<u8>>, CliError> {
-    let InputContent {
+    let FileOrStdinContent {
         source: subject,
         bytes,
     } = input::read(file, limit, CHECK_PATH_HINT)?;

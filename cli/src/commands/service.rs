@@ -25,7 +25,7 @@ use crate::client::connection::{ApiConnection, Control, removal};
 use crate::client::wait;
 use crate::commands::{explain, image, task};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::resource::{self, PrintableObject};
 use crate::view::differences;
 use crate::view::spec::spec_json;
@@ -399,7 +399,7 @@ async fn history(app: &mut CliInvocation<'_>, selector: &str, filters: &FilterAr
     let now = text::now_ms();
     let row = |version: &ServiceVersion| {
         let spec = version.spec.clone().unwrap_or_default();
-        ListingRow {
+        OutputTableRow {
             id: version.number.to_string(),
             cells: vec![
                 version.number.to_string(),
@@ -410,7 +410,7 @@ async fn history(app: &mut CliInvocation<'_>, selector: &str, filters: &FilterAr
             json: json!({ "number": version.number, "created_at": text::time(version.created_at), "image": spec.image_name, "spec": spec_json(&spec) }),
         }
     };
-    let listing = ObjectListing {
+    let listing = OutputTable {
         headers: &["NUMBER", "CREATED", "IMAGE", "DIGEST"],
         keys: &["number", "image"],
         rows: service.versions.iter().rev().map(row).collect(),

@@ -28,7 +28,7 @@ use crate::client::connection::{ApiConnection, Control};
 use crate::commands::service::{self, WaitOptions};
 use crate::commands::{config, image, secret};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::resource;
 use crate::view::differences;
 
@@ -571,13 +571,13 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
         let running: u32 = services.iter().map(|item| item.running).sum();
         let desired: u32 = services.iter().map(|item| item.desired).sum();
         let tasks = format!("{running}/{desired}");
-        ListingRow {
+        OutputTableRow {
             cells: vec![stack.clone(), services.len().to_string(), tasks],
             json: json!({ "name": stack, "services": services.len(), "running": running, "desired": desired }),
             id: stack,
         }
     };
-    let listing = ObjectListing {
+    let listing = OutputTable {
         headers: &["NAME", "SERVICES", "TASKS"],
         keys: &["name"],
         rows: stacks.into_iter().map(row).collect(),

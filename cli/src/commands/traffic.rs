@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, Exit};
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::view::spec::format_service_port;
 
 /// Poll interval for `--live`.
@@ -75,7 +75,7 @@ pub(crate) async fn run(options: TrafficOptions, app: &mut CliInvocation<'_>) ->
             response.stats = new.collect();
         }
         if !options.live || !response.stats.is_empty() {
-            let listing = ObjectListing {
+            let listing = OutputTable {
                 headers: &[
                     "FROM",
                     "TO",
@@ -184,13 +184,13 @@ fn destination_label(stats: &TrafficStats) -> String {
     format_service_port(&stats.destination, stats.port)
 }
 
-fn row(stats: &TrafficStats) -> ListingRow {
+fn row(stats: &TrafficStats) -> OutputTableRow {
     let denied = match (stats.denied, stats.unlisted) {
         (denied, 0) => denied.to_string(),
         (denied, unlisted) => format!("{denied} ({unlisted} if enforced)"),
     };
     let duration = mean_duration_ms(stats).map_or_else(|| "-".into(), |millis| format!("{millis} ms"));
-    ListingRow {
+    OutputTableRow {
         id: format!("{} {}", source_label(stats), destination_label(stats)),
         cells: vec![
             source_label(stats).to_owned(),

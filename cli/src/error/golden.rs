@@ -22,21 +22,21 @@ const NO_CODE_HEADING: &str = "code chosen at run time";
 
 /// A Rust token, or a group of tokens in brackets.
 #[derive(Debug)]
-enum Token {
+enum RustSourceToken {
     /// An identifier or a punctuation character.
     Word(String),
     Literal(String),
-    Parentheses(Vec<Token>),
-    Braces(Vec<Token>),
-    Brackets(Vec<Token>),
+    Parentheses(Vec<RustSourceToken>),
+    Braces(Vec<RustSourceToken>),
+    Brackets(Vec<RustSourceToken>),
 }
 
-impl Token {
+impl RustSourceToken {
     fn word(&self) -> &str {
         if let Self::Word(word) = self { word } else { "" }
     }
 
-    fn children(&self) -> &[Token] {
+    fn children(&self) -> &[RustSourceToken] {
         match self {
             Self::Parentheses(tokens) | Self::Braces(tokens) | Self::Brackets(tokens) => tokens,
             Self::Word(_) | Self::Literal(_) => &[],
@@ -49,25 +49,25 @@ impl Token {
 }
 
 /// Converts a token stream, and drops doc comments and `#[cfg(test)]` items.
-fn production_tokens(stream: TokenStream) -> Vec<Token> {
+fn production_tokens(stream: TokenStream) -> Vec<RustSourceToken> {
     let mut tokens = Vec::new();
     let mut is_test_item = false;
     for tree in stream {
         let token = match tree {
             TokenTree::Group(group) => match group.delimiter() {
-                Delimiter::Brace => Token::Braces(production_tokens(group.stream())),
-                Delimiter::Bracket => Token::Brackets(production_tokens(group.stream())),
+                Delimiter::Brace => RustSourceToken::Braces(production_tokens(group.stream())),
+                Delimiter::Bracket => RustSourceToken::Brackets(production_tokens(group.stream())),
                 Delimiter::Parenthesis | Delimiter::None => {
-                    Token::Parentheses(production_tokens(group.stream()))
+                    RustSourceToken::Parentheses(production_tokens(group.stream()))
                 }
             },
-            TokenTree::Literal(literal) => Token::Literal(literal.to_string()),
-            word => Token::Word(word.to_string()),
+            TokenTree::Literal(literal) => RustSourceToken::Literal(literal.to_string()),
+            word => RustSourceToken::Word(word.to_string()),
         };
         match token.children() {
             _ if is_test_item => is_test_item = !token.ends_item(),
             [name, equals, _] if name.word() == "doc" && equals.word() == "=" => {}
-            [name, Token::Parentheses(condition)]
+            [name, RustSourceToken::Parentheses(condition)]
                 if name.word() == "cfg" && starts_with(condition, &["test"]) =>
             {
                 is_test_item = true;
@@ -79,7 +79,7 @@ fn production_tokens(stream: TokenStream) -> Vec<Token> {
 }
 
 /// Reads all source files below `path`, except test modules.
-fn read_sources(path: &Path) -> Vec<Vec<Token>> {
+fn read_sources(path: &Path) -> Vec<Vec<RustSourceToken>> {
     let stem = path.file_stem().and_then(|stem| stem.to_str());
     if matches!(stem, Some("tests" | "testing" | "golden")) {
         Vec::new()
@@ -98,16 +98,16 @@ fn read_sources(path: &Path) -> Vec<Vec<Token>> {
     }
 }
 
-fn starts_with(tokens: &[Token], words: &[&str]) -> bool {
+fn starts_with(tokens: &[RustSourceToken], words: &[&str]) -> bool {
     tokens
         .iter()
         .take(words.len())
-        .map(Token::word)
+        .map(RustSourceToken::word)
         .eq(words.iter().copied())
 }
 
 /// Returns, for each token at any depth and in source order, that token and the rest of its group.
-fn positions(tokens: &[Token]) -> Vec<&[Token]> {
+fn positions(tokens: &[RustSourceToken]) -> Vec<&[RustSourceToken]> {
     let mut all = Vec::new();
     for (index, token) in tokens.iter().enumerate() {
         all.push(&tokens[index..]);
@@ -117,7 +117,7 @@ fn positions(tokens: &[Token]) -> Vec<&[Token]> {
 }
 
 /// Returns the heading for the `Code::Variant` path that `tokens` starts with.
-fn code_heading(tokens: &[Token]) -> Option<String> {
+fn code_heading(tokens: &[RustSourceToken]) -> Option<String> {
     let name = tokens
         .get(3)
         .filter(|_| starts_with(tokens, &["Code", ":", ":"]))?
@@ -134,14 +134,14 @@ fn only_heading(headings: impl Iterator<Item = String>) -> String {
 }
 
 /// Returns the names and the value of the variable or constant that `tokens` starts with.
-fn binding(tokens: &[Token]) -> Option<(&[Token], &[Token])> {
+fn binding(tokens: &[RustSourceToken]) -> Option<(&[RustSourceToken], &[RustSourceToken])> {
     let (_, rest) = tokens
         .split_first()
         .filter(|(keyword, _)| matches!(keyword.word(), "let" | "const"))?;
     let end = rest.iter().position(|token| token.word() == ";")?;
     let equals = rest[..end].iter().position(|token| token.word() == "=")?;
     let pattern = match rest.first()? {
-        Token::Parentheses(names) => names,
+        RustSourceToken::Parentheses(names) => names,
         name if name.word() != "fn" && matches!(rest.get(1)?.word(), "=" | ":") => &rest[..1],
         _ => return None,
     };
@@ -149,25 +149,25 @@ fn binding(tokens: &[Token]) -> Option<(&[Token], &[Token])> {
 }
 
 /// Returns the name and the body of the function or closure that `tokens` starts with, if it builds an error or a hint.
-fn error_helper(tokens: &[Token]) -> Option<(&str, &[Token])> {
+fn error_helper(tokens: &[RustSourceToken]) -> Option<(&str, &[RustSourceToken])> {
     if let Some(([name], value)) = binding(tokens) {
         let has_code = || positions(value).into_iter().any(|at| code_heading(at).is_some());
         return (starts_with(value, &["|"]) && has_code()).then_some((name.word(), value));
     }
     let name = tokens.get(1).filter(|_| tokens[0].word() == "fn")?.word();
-    let end = tokens.iter().position(Token::ends_item)?;
+    let end = tokens.iter().position(RustSourceToken::ends_item)?;
     let is_hint = |word: &str| word == "help" || word.ends_with("hint");
     let returns_error = matches!(tokens[end - 1].word(), "CliError" | "Status" | "ApiError");
     let takes_hint = tokens[..end]
         .iter()
-        .flat_map(Token::children)
+        .flat_map(RustSourceToken::children)
         .any(|token| is_hint(token.word()));
     let is_helper = returns_error || takes_hint || is_hint(name);
     (is_helper && name != "new").then_some((name, tokens[end].children()))
 }
 
 /// Returns the heading of each error helper that `files` define.
-fn helper_headings<'a>(files: impl Iterator<Item = &'a [Token]>) -> BTreeMap<&'a str, String> {
+fn helper_headings<'a>(files: impl Iterator<Item = &'a [RustSourceToken]>) -> BTreeMap<&'a str, String> {
     let mut headings: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (name, body) in files.flat_map(positions).filter_map(error_helper) {
         let codes = positions(body).into_iter().filter_map(code_heading);
@@ -181,9 +181,9 @@ fn helper_headings<'a>(files: impl Iterator<Item = &'a [Token]>) -> BTreeMap<&'a
 
 /// Returns the string literals in `tokens` that contain more than one word. Each is formatted as a single
 /// line.
-fn sentences(tokens: &[Token]) -> impl Iterator<Item = String> {
+fn sentences(tokens: &[RustSourceToken]) -> impl Iterator<Item = String> {
     positions(tokens).into_iter().filter_map(|at| match &at[0] {
-        Token::Literal(text)
+        RustSourceToken::Literal(text)
             if text.contains(' ') && text.replace("\\n", "").contains(char::is_alphabetic) =>
         {
             let lines = text.lines().map(|line| line.trim_start().trim_end_matches('\\'));
@@ -194,9 +194,9 @@ fn sentences(tokens: &[Token]) -> impl Iterator<Item = String> {
 }
 
 /// Returns the error texts of one source file, each with its heading.
-fn error_texts(file: &[Token], crate_helpers: &BTreeMap<&str, String>) -> Vec<(String, String)> {
+fn error_texts(file: &[RustSourceToken], crate_helpers: &BTreeMap<&str, String>) -> Vec<(String, String)> {
     let file_helpers = helper_headings([file].into_iter());
-    let mut variables: BTreeMap<&str, &[Token]> = BTreeMap::new();
+    let mut variables: BTreeMap<&str, &[RustSourceToken]> = BTreeMap::new();
     let mut texts = Vec::new();
     for at in positions(file) {
         if at[0].word() == "fn" {
@@ -206,7 +206,7 @@ fn error_texts(file: &[Token], crate_helpers: &BTreeMap<&str, String>) -> Vec<(S
         if let Some((names, value)) = binding(at) {
             let names = names
                 .iter()
-                .map(Token::word)
+                .map(RustSourceToken::word)
                 .filter(|name| name.starts_with(char::is_alphabetic));
             variables.extend(names.map(|name| (name, value)));
         }
@@ -215,7 +215,7 @@ fn error_texts(file: &[Token], crate_helpers: &BTreeMap<&str, String>) -> Vec<(S
             ([_, _, _, _, _, method, arguments, ..], _) if method.word() == "to_status" => {
                 (code_heading(at), arguments.children())
             }
-            ([name, Token::Parentheses(arguments), ..], _) if !name.word().is_empty() => {
+            ([name, RustSourceToken::Parentheses(arguments), ..], _) if !name.word().is_empty() => {
                 let name = name.word();
                 let helper = file_helpers
                     .get(name)

@@ -3,7 +3,7 @@
 use bulkhead_proto::text::{printable, printable_json};
 use serde_json::Value;
 
-use super::{ListingRow, json_line, table};
+use super::{OutputTableRow, json_line, table};
 use crate::error::{CliError, Code};
 
 /// Prefix of a template that is printed as an aligned table with headers.
@@ -12,13 +12,13 @@ const TABLE_PREFIX: &str = "table ";
 const JSON: &str = "json .";
 
 /// Renders the template for each row.
-pub(super) fn rows(template: &str, headers: &[&str], rows: &[ListingRow]) -> Result<String, CliError> {
+pub(super) fn rows(template: &str, headers: &[&str], rows: &[OutputTableRow]) -> Result<String, CliError> {
     let template = unescaped(template);
-    let filled = |template: &str, row: &ListingRow| line(template, &row.json, headers, &row.cells);
+    let filled = |template: &str, row: &OutputTableRow| line(template, &row.json, headers, &row.cells);
     let Some(columns) = template.strip_prefix(TABLE_PREFIX) else {
         return rows.iter().map(|row| filled(&template, row)).collect();
     };
-    let cells = |row: &ListingRow| -> Result<Vec<String>, CliError> {
+    let cells = |row: &OutputTableRow| -> Result<Vec<String>, CliError> {
         let cell = |column| Ok(filled(column, row)?.trim_end().to_owned());
         columns.split('\t').map(cell).collect()
     };
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn format_template_resolves_table_columns_and_json_fields() {
-        let row = ListingRow {
+        let row = OutputTableRow {
             id: "a".into(),
             cells: vec!["web".into(), "2/3".into()],
             json: json!({ "name": "web", "created_at": "today", "spec": { "user": "me" } }),

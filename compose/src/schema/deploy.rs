@@ -1,6 +1,6 @@
 //! The keys under a service's `deploy`: replicas, placement, resources, and how tasks are replaced.
 
-use bulkhead_proto::constraint::{self, Constraint};
+use bulkhead_proto::constraint::{self, PlacementConstraint};
 use bulkhead_proto::wire::{GenericResource, Resources, RestartPolicy, ServiceSpec, UpdatePolicy};
 use serde_json::{Value, json};
 
@@ -208,7 +208,7 @@ fn constraints(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Servi
     let mut all = Vec::new();
     for (location, text) in reader.texts(node) {
         let first = text.find("==").into_iter().chain(text.find("!=")).min();
-        let text = match (first, text.parse::<Constraint>()) {
+        let text = match (first, text.parse::<PlacementConstraint>()) {
             (Some(at), _) => [text[..at].trim(), &text[at..at + 2], text[at + 2..].trim()].concat(),
             (None, Ok(constraint)) => constraint.to_string(),
             (None, Err(error)) => {

@@ -40,11 +40,11 @@ pub(crate) struct SchemaKey<T: 'static> {
     pub(crate) support: SchemaKeySupport,
     /// An explanation, used in findings and in the documentation.
     pub(crate) note: &'static str,
-    handler: KeyHandler<T>,
+    handler: ComposeKeyHandler<T>,
     export: Option<fn(&mut T) -> Json>,
 }
 
-enum KeyHandler<T: 'static> {
+enum ComposeKeyHandler<T: 'static> {
     Unread,
     Custom(ReadValueFn<T>),
     Field(SchemaField<T>),
@@ -54,7 +54,7 @@ enum KeyHandler<T: 'static> {
 }
 
 impl<T> SchemaKey<T> {
-    const fn new(names: &'static str, how: KeyHandler<T>) -> Self {
+    const fn new(names: &'static str, how: ComposeKeyHandler<T>) -> Self {
         Self {
             names,
             support: SchemaKeySupport::Supported,
@@ -67,23 +67,23 @@ impl<T> SchemaKey<T> {
     /// Defines a stack file key whose value is stored directly in one field. Such a key needs no other code
     /// for parsing, `stack config` or `stack export`.
     pub(crate) const fn field(name: &'static str, field: SchemaField<T>) -> Self {
-        Self::new(name, KeyHandler::Field(field))
+        Self::new(name, ComposeKeyHandler::Field(field))
     }
 
     /// Defines a stack file key that the function `read` parses and records for the output of `stack config`.
     pub(crate) const fn custom(names: &'static str, read: ReadValueFn<T>) -> Self {
-        Self::new(names, KeyHandler::Custom(read))
+        Self::new(names, ComposeKeyHandler::Custom(read))
     }
 
     /// Defines a stack file key that is accepted but has no parser of its own. The key is either parsed
     /// elsewhere or ignored.
     pub(crate) const fn unread(names: &'static str) -> Self {
-        Self::new(names, KeyHandler::Unread)
+        Self::new(names, ComposeKeyHandler::Unread)
     }
 
     /// Defines an alias. The note must be "as " followed by the path of the target key.
     pub(crate) const fn alias(name: &'static str, note: &'static str) -> Self {
-        Self::new(name, KeyHandler::Alias).note(note)
+        Self::new(name, ComposeKeyHandler::Alias).note(note)
     }
 
     /// Sets the function that `stack export` uses for the key. Null and empty values are omitted.
@@ -129,7 +129,7 @@ impl<T> SchemaKey<T> {
 pub(crate) fn exported<T>(keys: &[SchemaKey<T>], of: &mut T) -> Json {
     let entry = |key: &SchemaKey<T>| match (key.export, &key.handler) {
         (Some(write), _) => (key.names, write(of)),
-        (None, KeyHandler::Field(field)) => (key.names, field.export(of)),
+        (None, ComposeKeyHandler::Field(field)) => (key.names, field.export(of)),
         (None, _) => (key.names, Json::Null),
     };
     without_empty(keys.iter().map(entry).collect())
@@ -162,13 +162,13 @@ impl StackFileReader<'_> {
             let key = &keys[at];
             self.report_support(key, name, &value.location);
             match &key.handler {
-                KeyHandler::Unread => {}
-                KeyHandler::Custom(read) => read(self, value, into),
-                KeyHandler::Field(field) => {
+                ComposeKeyHandler::Unread => {}
+                ComposeKeyHandler::Custom(read) => read(self, value, into),
+                ComposeKeyHandler::Field(field) => {
                     let shown = field.read(self, value, into);
                     self.show(&field.display_key(name), shown);
                 }
-                KeyHandler::Alias => {
+                ComposeKeyHandler::Alias => {
                     let path: Vec<&str> = key.note.trim_start_matches("as ").split('.').collect();
                     self.fields(&value.nested_under(&path), keys, into);
                 }

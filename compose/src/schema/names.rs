@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bulkhead_proto::dns;
-use bulkhead_proto::egress::{Egress, Host, OWN_HOST};
+use bulkhead_proto::egress::{EgressDestination, EgressHost, OWN_HOST};
 use bulkhead_proto::wire::{Dependency, DependencyState, ExtraHost, ServiceSpec, Upstream};
 use serde_json::json;
 
@@ -119,14 +119,17 @@ pub(super) fn finish(
 
 /// Returns a note if the service cannot connect to an entry of `extra_hosts`.
 fn unreachable_host_note(spec: &ServiceSpec, ExtraHost { name, address }: &ExtraHost) -> Option<String> {
-    let rules = spec.egress.iter().filter_map(|rule| Egress::try_from(rule).ok());
+    let rules = spec
+        .egress
+        .iter()
+        .filter_map(|rule| EgressDestination::try_from(rule).ok());
     let mut allowed = rules.map(|rule| rule.host);
     match address.parse::<IpAddr>() {
         Ok(ip) if ip.is_loopback() || ip.is_unspecified() => None,
         Ok(IpAddr::V6(_)) => Some(format!("{name} in 'extra_hosts' is unreachable at {address}: tasks reach IPv6 hosts only by their DNS names")),
         Ok(ip) => (!allowed.any(|host| dns::allows_address(&host, ip)))
             .then(|| format!("{name} in 'extra_hosts' is blocked; to reach it, add {address}:PORT to x-egress")),
-        Err(_) => (name != OWN_HOST || !allowed.any(|host| host == Host::Name(OWN_HOST.to_owned()))).then(|| {
+        Err(_) => (name != OWN_HOST || !allowed.any(|host| host == EgressHost::Name(OWN_HOST.to_owned()))).then(|| {
             format!(
                 "{name} in 'extra_hosts' does not resolve; to reach a port of the node's host, connect to {OWN_HOST}, add \
                  {OWN_HOST}:PORT to x-egress, and run 'bulkhead grant create host-port PORT --stack STACK'"

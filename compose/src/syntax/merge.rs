@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use crate::syntax::yaml::{Map, MergeMode, YamlNode, YamlValue};
+use crate::syntax::yaml::{Map, YamlMergeMode, YamlNode, YamlValue};
 
 /// Keys that are replaced as a whole, because concatenating two commands makes no sense.
 const REPLACED_LISTS: &[&str] = &["command", "entrypoint", "test"];
@@ -27,7 +27,7 @@ pub(crate) fn merge(base: &YamlNode, over: &YamlNode) -> YamlNode {
     let name = over.location.name();
     let is_list = |node: &YamlNode| matches!(node.value, YamlValue::List(_));
     let is_map = |node: &YamlNode| matches!(node.value, YamlValue::Map(_));
-    if over.merge != MergeMode::Add || (REPLACED_LISTS.contains(&name) && !is_map(base)) {
+    if over.merge != YamlMergeMode::Add || (REPLACED_LISTS.contains(&name) && !is_map(base)) {
         return over.clone();
     }
     // Here a name without a value replaces the earlier value: it stands for the shell's variable, or for the
@@ -102,7 +102,7 @@ fn merge_maps(base: &YamlNode, over: &YamlNode, combine: fn(&YamlNode, &YamlNode
 
 /// Drops the values that are marked as removed. Until then, a mark also removes the value from the files below.
 pub(crate) fn without_removed(node: &YamlNode) -> YamlNode {
-    let is_kept = |node: &YamlNode| node.merge != MergeMode::Remove;
+    let is_kept = |node: &YamlNode| node.merge != YamlMergeMode::Remove;
     let value = match &node.value {
         YamlValue::Map(map) => {
             let kept = map.iter().filter(|(_, node)| is_kept(node));

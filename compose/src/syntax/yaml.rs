@@ -23,7 +23,7 @@ const BYTES_PER_VALUE: usize = 256;
 pub(crate) struct YamlNode {
     pub(crate) location: SourceLocation,
     pub(crate) value: YamlValue,
-    pub(crate) merge: MergeMode,
+    pub(crate) merge: YamlMergeMode,
 }
 
 /// A YAML value. All scalars are strings.
@@ -40,7 +40,7 @@ pub(crate) type Map = Vec<(Rc<str>, YamlNode)>;
 
 /// The rule for merging a value with the same key in an earlier file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum MergeMode {
+pub(crate) enum YamlMergeMode {
     /// Both values are merged.
     #[default]
     Add,
@@ -56,7 +56,7 @@ impl YamlNode {
         Self {
             location,
             value: YamlValue::Null,
-            merge: MergeMode::Add,
+            merge: YamlMergeMode::Add,
         }
     }
 
@@ -337,11 +337,11 @@ impl<'a> YamlLoader<'a> {
 }
 
 /// Returns the merge mode that a tag selects. As in Compose, other tags have no effect.
-fn merge_mode(tag: Option<&Tag>) -> MergeMode {
+fn merge_mode(tag: Option<&Tag>) -> YamlMergeMode {
     match tag.map(ToString::to_string).as_deref() {
-        Some("!reset") => MergeMode::Remove,
-        Some("!override") => MergeMode::Replace,
-        _ => MergeMode::Add,
+        Some("!reset") => YamlMergeMode::Remove,
+        Some("!override") => YamlMergeMode::Replace,
+        _ => YamlMergeMode::Add,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use bulkhead_proto::egress::{Egress, EgressError};
+use bulkhead_proto::egress::{EgressDestination, EgressError};
 use bulkhead_proto::wire::{
     self, Constraint, Label, RestartCondition, RestartPolicy, ServiceSpec, UpdatePolicy,
 };
@@ -41,7 +41,7 @@ pub fn labels(texts: &BTreeMap<String, String>) -> Vec<Label> {
 
 /// Parses a placement constraint such as `node.labels.zone==eu`.
 pub fn constraint(text: &str) -> Result<Constraint, ComposeError> {
-    match text.parse::<bulkhead_proto::constraint::Constraint>() {
+    match text.parse::<bulkhead_proto::constraint::PlacementConstraint>() {
         Ok(constraint) => Ok((&constraint).into()),
         Err(error) => Err(ComposeError::InvalidConstraint {
             reason: error.to_string(),
@@ -102,12 +102,13 @@ pub fn capability_name(text: &str) -> String {
 /// Parses an egress destination, like `api.example.com:443`.
 pub fn egress(text: &str) -> Result<wire::Egress, String> {
     let wrong = |error: EgressError| format!("{error}; {}", error.hint());
-    Ok(text.parse::<Egress>().map_err(wrong)?.into())
+    Ok(text.parse::<EgressDestination>().map_err(wrong)?.into())
 }
 
 /// Formats an egress destination in the syntax that [`egress`] parses.
 pub fn egress_text(destination: &wire::Egress) -> String {
-    Egress::try_from(destination).map_or_else(|_| destination.host.clone(), |parsed| parsed.to_string())
+    EgressDestination::try_from(destination)
+        .map_or_else(|_| destination.host.clone(), |parsed| parsed.to_string())
 }
 
 /// Parses an entry of `/etc/hosts` in Docker's syntax: `NAME:ADDRESS` or `NAME=ADDRESS`.

@@ -112,7 +112,7 @@ pub(crate) struct ContainerSpec {
     #[serde(deserialize_with = "lenient::objects")]
     pub(crate) ulimits: Vec<Ulimit>,
     #[serde(deserialize_with = "lenient::object")]
-    pub(crate) privileges: Privileges,
+    pub(crate) privileges: ContainerPrivileges,
     #[serde(deserialize_with = "lenient::or_default")]
     pub(crate) healthcheck: JsonObject,
     #[serde(deserialize_with = "lenient::objects")]
@@ -145,7 +145,7 @@ pub(crate) struct Ulimit {
 /// The security options of a container.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct Privileges {
+pub(crate) struct ContainerPrivileges {
     #[serde(deserialize_with = "lenient::object")]
     pub(crate) seccomp: SecurityProfile,
     #[serde(deserialize_with = "lenient::object")]
@@ -216,7 +216,7 @@ pub(crate) struct TmpfsOptions {
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct SecretReference {
     #[serde(deserialize_with = "lenient::object")]
-    pub(crate) file: FileTarget,
+    pub(crate) file: SecretOrConfigFile,
     #[serde(rename = "SecretID", deserialize_with = "lenient::or_default")]
     pub(crate) secret_id: String,
     #[serde(deserialize_with = "lenient::or_default")]
@@ -228,7 +228,7 @@ pub(crate) struct SecretReference {
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct ConfigReference {
     #[serde(deserialize_with = "lenient::object")]
-    pub(crate) file: FileTarget,
+    pub(crate) file: SecretOrConfigFile,
     #[serde(rename = "ConfigID", deserialize_with = "lenient::or_default")]
     pub(crate) config_id: String,
     #[serde(deserialize_with = "lenient::or_default")]
@@ -238,7 +238,7 @@ pub(crate) struct ConfigReference {
 /// The path, owner and permissions of a mounted secret or config.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct FileTarget {
+pub(crate) struct SecretOrConfigFile {
     pub(crate) name: Value,
     #[serde(rename = "UID")]
     pub(crate) uid: Value,
@@ -253,15 +253,15 @@ pub(crate) struct FileTarget {
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct ResourceRequirements {
     #[serde(deserialize_with = "lenient::object")]
-    pub(crate) limits: Resources,
+    pub(crate) limits: ResourceAmounts,
     #[serde(deserialize_with = "lenient::object")]
-    pub(crate) reservations: Resources,
+    pub(crate) reservations: ResourceAmounts,
 }
 
 /// Amounts of CPU, memory and other resources.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct Resources {
+pub(crate) struct ResourceAmounts {
     #[serde(rename = "NanoCPUs", deserialize_with = "lenient::or_default")]
     pub(crate) nano_cpus: f64,
     pub(crate) memory_bytes: Value,
@@ -293,13 +293,13 @@ pub(crate) struct Placement {
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct PlacementPreference {
     #[serde(deserialize_with = "lenient::object")]
-    pub(crate) spread: SpreadOver,
+    pub(crate) spread: SpreadPreference,
 }
 
 /// A placement preference that distributes tasks evenly across the values of a node label.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct SpreadOver {
+pub(crate) struct SpreadPreference {
     pub(crate) spread_descriptor: Value,
 }
 

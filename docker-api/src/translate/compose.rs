@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use super::TranslateError;
 use crate::object::{DockerObject, find_by_selector};
 use crate::request::service::{
-    EndpointPortConfig, FileTarget, ModeOptions, Mount, Privileges, Resources, ServiceSpec,
+    ContainerPrivileges, EndpointPortConfig, ModeOptions, Mount, ResourceAmounts, SecretOrConfigFile,
+    ServiceSpec,
 };
 use crate::request::{self, JsonObject};
 
@@ -165,7 +166,7 @@ fn deploy(spec: &ServiceSpec) -> Value {
     }))
 }
 
-fn resources(resources: &Resources) -> Value {
+fn resources(resources: &ResourceAmounts) -> Value {
     let generic: Value = resources.generic_resources.iter()
         .map(|resource| json!({ "discrete_resource_spec": to_compose_syntax(&resource.discrete_resource_spec) })).collect();
     without_empty(json!({
@@ -199,7 +200,7 @@ fn id_or_name<'a>(id: &'a str, name: &'a str) -> &'a str {
 }
 
 /// Translates a reference to the secret or config `source`, and adds `source` to `declared`.
-fn file_mount(source: &str, file: &FileTarget, declared: &mut JsonObject) -> Value {
+fn file_mount(source: &str, file: &SecretOrConfigFile, declared: &mut JsonObject) -> Value {
     declare_external(source, declared);
     without_empty(json!({
         "source": source,
@@ -241,7 +242,7 @@ fn port(port: &EndpointPortConfig) -> Value {
 }
 
 /// Returns the `security_opt` entries for the sandbox features that `privileges` disables.
-fn security_options(privileges: &Privileges) -> Vec<&'static str> {
+fn security_options(privileges: &ContainerPrivileges) -> Vec<&'static str> {
     let options = [
         (privileges.seccomp.mode == "unconfined").then_some("seccomp=unconfined"),
         (privileges.app_armor.mode == "disabled").then_some("apparmor=unconfined"),

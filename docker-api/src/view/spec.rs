@@ -7,10 +7,10 @@ use bulkhead_proto::{constraint, wire};
 
 use super::{NANOS_PER_MILLI, generic_resources, id, labels};
 use crate::response::{
-    ConfigReference, ContainerSpec, DnsConfig, EmptyJsonObject, EndpointPortConfig, EndpointSpec, FileTarget,
+    ConfigReference, ContainerSpec, DnsConfig, EmptyJsonObject, EndpointPortConfig, EndpointSpec,
     HealthConfig, Mount, NetworkAttachmentConfig, Placement, PlacementPreference, ReplicatedService,
-    ResourceRequirements, Resources, RestartPolicy, SecretReference, ServiceMode, ServiceSpec, SpreadOver,
-    TaskSpec, TmpfsOptions, Ulimit, UpdateConfig,
+    ResourceAmounts, ResourceRequirements, RestartPolicy, SecretOrConfigFile, SecretReference, ServiceMode,
+    ServiceSpec, SpreadOver, TaskSpec, TmpfsOptions, Ulimit, UpdateConfig,
 };
 
 /// The permissions that are reported for a secret or config without an explicit owner.
@@ -250,13 +250,13 @@ fn config_reference(config: &wire::ConfigReference) -> ConfigReference {
     }
 }
 
-fn file_target(path: &str, name: &str, owner: Option<wire::FileOwner>) -> FileTarget {
+fn file_target(path: &str, name: &str, owner: Option<wire::FileOwner>) -> SecretOrConfigFile {
     let wire::FileOwner { uid, gid, mode } = owner.unwrap_or(wire::FileOwner {
         uid: 0,
         gid: 0,
         mode: DEFAULT_FILE_MODE,
     });
-    FileTarget {
+    SecretOrConfigFile {
         name: if path.is_empty() { name } else { path }.to_owned(),
         uid: uid.to_string(),
         gid: gid.to_string(),
@@ -288,13 +288,13 @@ fn health_config(check: &wire::HealthCheck) -> HealthConfig {
     }
 }
 
-fn task_resources(resources: wire::Resources, generic: Option<&[wire::GenericResource]>) -> Resources {
+fn task_resources(resources: wire::Resources, generic: Option<&[wire::GenericResource]>) -> ResourceAmounts {
     let wire::Resources {
         cpu_millis,
         memory_bytes,
         pids,
     } = resources;
-    Resources {
+    ResourceAmounts {
         nano_cpus: cpu_millis * NANOS_PER_MILLI,
         memory_bytes,
         pids: Some(pids),

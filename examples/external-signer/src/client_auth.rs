@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bulkhead_identity::{Bundle, Certificate};
+use bulkhead_identity::{Certificate, TrustBundle};
 use bulkhead_proto::NodeId;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
@@ -16,7 +16,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
 /// Builds the server's TLS configuration: TLS 1.3 only, with a manager's client certificate required.
 pub(crate) fn config(
-    bundle: Bundle,
+    bundle: TrustBundle,
     denied: Vec<NodeId>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -39,7 +39,7 @@ pub(crate) fn config(
 /// within the last 30 days, because a cluster that was offline for that long needs this signer to recover.
 #[derive(Debug)]
 struct ManagerCertificateVerifier {
-    bundle: Bundle,
+    bundle: TrustBundle,
     denied: Vec<NodeId>,
     provider: Arc<CryptoProvider>,
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::x509::pem;
-use bulkhead_identity::{Authority, Bundle, Certificate};
+use bulkhead_identity::{Certificate, CertificateAuthority, TrustBundle};
 use bulkhead_proto::{NodeId, Role, limits};
 use bytes::Bytes;
 use clap::Parser;
@@ -86,7 +86,7 @@ struct SignerArgs {
 
 /// The signing key and policy.
 struct CertificateSigner {
-    authority: Authority,
+    authority: CertificateAuthority,
     policy: SigningPolicy,
 }
 
@@ -114,13 +114,14 @@ fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
 async fn serve(options: SignerArgs) -> anyhow::Result<()> {
     let root = pem::certificate(&read(&options.root)?).context("--root")?;
     let key = pem::private_key(&read(&options.root_key)?).context("--root-key")?;
-    let authority = Authority::from_parts(&root, &key).context("invalid root certificate or key")?;
+    let authority =
+        CertificateAuthority::from_parts(&root, &key).context("invalid root certificate or key")?;
     let mut roots = vec![root];
     for path in &options.trust {
         let more = certificates(path)?.into_iter().map(|der| der.to_vec());
         roots.extend(more.filter(|der| *der != roots[0]).collect::<Vec<_>>());
     }
-    let bundle = Bundle::from_ders(roots).context("invalid trusted roots")?;
+    let bundle = TrustBundle::from_ders(roots).context("invalid trusted roots")?;
     let server_key = PrivateKeyDer::from_pem_slice(&read(&options.server_key)?).context("--server-key")?;
     let config = client_auth::config(
         bundle,

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use bulkhead_identity::Authority;
-use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::CertificateAuthority;
+use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::x509::template::{CertificateKind, CertificateTemplate};
 use bulkhead_proto::Role;
 
@@ -25,12 +25,12 @@ impl SigningPolicy {
     /// Checks whether `template` may be signed with the key whose ID is `root`.
     pub(crate) fn authorize(
         &self,
-        authority: &Authority,
+        authority: &CertificateAuthority,
         root: &str,
         template: &CertificateTemplate,
         now_ms: i64,
     ) -> Result<(), &'static str> {
-        let signer_root = Root::from_der(authority.root_der())
+        let signer_root = RootCertificate::from_der(authority.root_der())
             .map_err(|_| "the signer's own root certificate is invalid")?;
         if root != signer_root.key_id().to_string() {
             return Err("the signer holds the key of another root CA than the request names");
@@ -81,7 +81,7 @@ pub(crate) fn now_ms() -> anyhow::Result<i64> {
 #[cfg(test)]
 mod tests {
     use bulkhead_identity::x509::csr::{self, PublicKey};
-    use bulkhead_identity::{Key, Subject};
+    use bulkhead_identity::{CertificateSubject, PrivateKey};
     use bulkhead_proto::{ClusterId, NodeId};
 
     use super::*;
@@ -89,18 +89,18 @@ mod tests {
     const NOW: i64 = 1_780_000_000_000;
     const DAY: i64 = 86_400_000;
 
-    fn root(cluster: u8) -> Authority {
-        Authority::generate(ClusterId::from_bytes([cluster; 16]), NOW - DAY).expect("a root")
+    fn root(cluster: u8) -> CertificateAuthority {
+        CertificateAuthority::generate(ClusterId::from_bytes([cluster; 16]), NOW - DAY).expect("a root")
     }
 
-    fn root_of(authority: &Authority) -> Root {
-        Root::from_der(authority.root_der()).expect("a root")
+    fn root_of(authority: &CertificateAuthority) -> RootCertificate {
+        RootCertificate::from_der(authority.root_der()).expect("a root")
     }
 
     fn leaf(cluster: u8, role: Role, from: i64, to: i64) -> CertificateTemplate {
-        let csr = Key::generate().expect("a key").csr().expect("a request");
+        let csr = PrivateKey::generate().expect("a key").csr().expect("a request");
         let key: PublicKey = csr::public_key(&csr).expect("our own");
-        let subject = Subject {
+        let subject = CertificateSubject {
             cluster: ClusterId::from_bytes([cluster; 16]),
             node: NodeId::from_bytes([1; 16]),
             role,

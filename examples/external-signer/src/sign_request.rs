@@ -1,8 +1,8 @@
 //! Parses a manager's JSON request into a certificate template.
 
 use anyhow::{Context as _, ensure};
-use bulkhead_identity::Subject;
-use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::CertificateSubject;
+use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::x509::template::{CertificateKind, CertificateTemplate};
 use bulkhead_proto::ClusterId;
@@ -18,12 +18,12 @@ struct SignRequest {
     not_before: i64,
     not_after: i64,
     #[serde(flatten)]
-    kind: Kind,
+    kind: RequestedCertificateKind,
 }
 
 #[derive(Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
-enum Kind {
+enum RequestedCertificateKind {
     Leaf {
         node: String,
         role: String,
@@ -40,20 +40,20 @@ pub(crate) fn parse(body: &[u8]) -> anyhow::Result<(String, CertificateTemplate)
     ensure!(request.version == 1, "this signer supports only version 1");
     let cluster: ClusterId = request.cluster.parse().context("'cluster'")?;
     let what = match request.kind {
-        Kind::Leaf {
+        RequestedCertificateKind::Leaf {
             node,
             role,
             public_key,
         } => CertificateKind::Leaf {
-            subject: Subject {
+            subject: CertificateSubject {
                 cluster,
                 node: node.parse().context("'node'")?,
                 role: role.parse().context("'role'")?,
             },
             key: PublicKey::from_spki(&BASE64.decode(public_key.as_bytes())?).context("'public_key'")?,
         },
-        Kind::Cross { next_root } => CertificateKind::Cross(
-            Root::from_der(&BASE64.decode(next_root.as_bytes())?).context("'next_root'")?,
+        RequestedCertificateKind::Cross { next_root } => CertificateKind::Cross(
+            RootCertificate::from_der(&BASE64.decode(next_root.as_bytes())?).context("'next_root'")?,
         ),
     };
     let serial = HEXLOWER.decode(request.serial.as_bytes())?;

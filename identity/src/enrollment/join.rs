@@ -28,7 +28,7 @@ use tonic::Status;
 use x509_parser::time::ASN1Time;
 
 use crate::enrollment::join_token::JoinToken;
-use crate::{Bundle, Credentials, UnlockKey, tls};
+use crate::{Credentials, TrustBundle, UnlockKey, tls};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::net::dial::{self, DialError};
 
@@ -196,10 +196,10 @@ pub async fn enroll(
 }
 
 /// A manager's response and the root CAs that the manager was verified against.
-struct VerifiedResponse {
+struct VerifiedJoinResponse {
     address: String,
     response: EnrollResponse,
-    bundle: Bundle,
+    bundle: TrustBundle,
 }
 
 struct JoinClient<'a> {
@@ -210,7 +210,7 @@ struct JoinClient<'a> {
 
 impl JoinClient<'_> {
     /// Sends the join request to each manager in turn, until one succeeds or fails permanently.
-    async fn try_managers(&self, steps: &ProgressReporter) -> Result<VerifiedResponse, JoinError> {
+    async fn try_managers(&self, steps: &ProgressReporter) -> Result<VerifiedJoinResponse, JoinError> {
         let (last, others) = self
             .request
             .addresses
@@ -230,7 +230,7 @@ impl JoinClient<'_> {
         &self,
         first: &EnrollResponse,
         steps: &ProgressReporter,
-    ) -> Result<VerifiedResponse, JoinError> {
+    ) -> Result<VerifiedJoinResponse, JoinError> {
         const STEP: &str = "approval";
         // Show the command that an operator must run, and the key that identifies this node.
         let name = quoted(&first.name);
@@ -259,7 +259,7 @@ impl JoinClient<'_> {
         &self,
         address: &str,
         steps: &ProgressReporter,
-    ) -> Result<VerifiedResponse, JoinError> {
+    ) -> Result<VerifiedJoinResponse, JoinError> {
         let found = steps.run("name", address, dial::resolve(address)).await?;
         let stream = steps.run("tcp", address, dial::connect(address, &found)).await?;
         let sent_at_ms = self.clock.now_ms();
@@ -271,7 +271,7 @@ impl JoinClient<'_> {
         let compared = compare_clocks(sent_at_ms.midpoint(self.clock.now_ms()), theirs);
         steps.run("clock", address, async { compared }).await?;
         let answer = Box::pin(self.send_enroll_request(address, &bundle));
-        Ok(VerifiedResponse {
+        Ok(VerifiedJoinResponse {
             response: steps.run("token", address, answer).await?,
             address: address.to_owned(),
             bundle,
@@ -280,7 +280,11 @@ impl JoinClient<'_> {
 
     /// Sends the enrollment request to a manager whose certificate chains to the join token's root CA. No
     /// other function sends the token's secret.
-    async fn send_enroll_request(&self, address: &str, bundle: &Bundle) -> Result<EnrollResponse, JoinError> {
+    async fn send_enroll_request(
+        &self,
+        address: &str,
+        bundle: &TrustBundle,
+    ) -> Result<EnrollResponse, JoinError> {
         let config = std::sync::Arc::new(tls::client_config(None, bundle, tls::ExpectedServer::AnyManager));
         let stream = tls::open(address, config, bundle.cluster()).await?;
         let channel = tls::channel_over(address, stream).await?;
@@ -311,7 +315,7 @@ impl JoinClient<'_> {
     ///
     /// The roots need not include the one that the token names, because a rotation can end during the request.
     /// They came from a manager that was authenticated with that root.
-    fn accept(&self, verified: VerifiedResponse) -> Result<JoinOutcome, JoinError> {
+    fn accept(&self, verified: VerifiedJoinResponse) -> Result<JoinOutcome, JoinError> {
         let address = verified.address;
         let response = verified.response;
         let unusable = |what: &str| {
@@ -320,7 +324,7 @@ impl JoinClient<'_> {
              token was used";
             JoinError::Final(failure(Code::JoinFailed, message, hint))
         };
-        let bundle = Bundle::from_ders(response.roots).map_err(|error| unusable(&error.to_string()))?;
+        let bundle = TrustBundle::from_ders(response.roots).map_err(|error| unusable(&error.to_string()))?;
         if bundle.cluster() != verified.bundle.cluster() {
             return Err(unusable("the root CAs in the response belong to another cluster"));
         }

@@ -4,7 +4,7 @@
 //! that it cannot verify yet and compares it with the digest. Only then does it send the secret, over a
 //! verified connection, so an impostor never receives it.
 //!
-//! The [`JoinHints`] are not authenticated. A forged address cannot present the root, and the managers check the role.
+//! The [`JoinTokenMetadata`] are not authenticated. A forged address cannot present the root, and the managers check the role.
 
 mod file;
 mod hints;
@@ -19,7 +19,7 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 pub use self::file::TokenFile;
-pub use self::hints::JoinHints;
+pub use self::hints::JoinTokenMetadata;
 
 /// Size of a join token's secret: 128 random bits, which cannot be guessed even without rate limiting.
 pub const JOIN_TOKEN_SECRET_BYTES: usize = 16;
@@ -72,7 +72,7 @@ impl fmt::Debug for JoinTokenSecret {
 pub struct JoinToken {
     root_digest: [u8; 32],
     secret: JoinTokenSecret,
-    hints: Option<JoinHints>,
+    hints: Option<JoinTokenMetadata>,
 }
 
 impl JoinToken {
@@ -88,13 +88,13 @@ impl JoinToken {
     /// Adds the cluster id, role and manager addresses to the token, so that a machine can join without further
     /// arguments.
     #[must_use]
-    pub fn with_hints(self, hints: JoinHints) -> Self {
+    pub fn with_hints(self, hints: JoinTokenMetadata) -> Self {
         let hints = Some(hints);
         Self { hints, ..self }
     }
 
     /// Returns the cluster, the role and the managers' addresses, if the token carries them.
-    pub fn hints(&self) -> Option<&JoinHints> {
+    pub fn hints(&self) -> Option<&JoinTokenMetadata> {
         self.hints.as_ref()
     }
 
@@ -179,7 +179,7 @@ impl FromStr for JoinToken {
             root_digest: digest.try_into().map_err(|_| JoinTokenError::Digest)?,
             secret,
             hints: hints
-                .map(|hints| JoinHints::decode(hints).ok_or(JoinTokenError::Hints))
+                .map(|hints| JoinTokenMetadata::decode(hints).ok_or(JoinTokenError::Hints))
                 .transpose()?,
         })
     }
@@ -249,7 +249,7 @@ mod tests {
     fn join_token_with_many_long_addresses_stays_within_size_limit() {
         let addresses = (0..40).map(|number| format!("{}{number}:7443", "m".repeat(200)));
         let cluster = bulkhead_proto::ClusterId::from_bytes([7; 16]);
-        let hints = JoinHints::new(cluster, bulkhead_proto::Role::Manager, addresses);
+        let hints = JoinTokenMetadata::new(cluster, bulkhead_proto::Role::Manager, addresses);
         let parsed: JoinToken = join_token()
             .with_hints(hints.clone())
             .to_text()

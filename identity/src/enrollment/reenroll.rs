@@ -20,7 +20,10 @@ use tonic::transport::Channel;
 
 use crate::enrollment::renewal::CertificateRenewal;
 use crate::x509::certificate::parse;
-use crate::{BundleError, Certificate, Credentials, CredentialsError, KeyError, ProfileError, Subject, tls};
+use crate::{
+    Certificate, CertificateProfileError, CertificateSubject, Credentials, CredentialsError, KeyError,
+    TrustBundleError, tls,
+};
 use bulkhead_platform::environment::{Entropy, EntropyError, millis, random};
 use bulkhead_platform::net::dial::DialError;
 
@@ -84,7 +87,7 @@ impl SignaturePurpose<'_> {
             SignaturePurpose::Reenroll(csr) => (b"bulkhead return 1\0".as_slice(), csr),
             SignaturePurpose::Discovery => (b"bulkhead introduce 1\0".as_slice(), b"".as_slice()),
         };
-        let Subject { cluster, node, .. } = certificate.subject();
+        let CertificateSubject { cluster, node, .. } = certificate.subject();
         let challenge = Sha256::digest(challenge);
         let csr = Sha256::digest(csr);
         [purpose, cluster.as_bytes(), node.as_bytes(), &challenge, &csr].concat()
@@ -110,7 +113,7 @@ pub(crate) async fn fetch_challenge(
     current: &Credentials,
     address: &str,
     expect: tls::ExpectedServer,
-) -> Result<(EnrollmentClient<Channel>, Vec<u8>), RenewError> {
+) -> Result<(EnrollmentClient<Channel>, Vec<u8>), CertificateRenewalError> {
     let channel = tls::bundle_channel(&current.bundle, address, expect)?;
     let mut client = EnrollmentClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let root = client.get_root(GetRootRequest {}).await.map_err(Box::new)?;
@@ -119,7 +122,7 @@ pub(crate) async fn fetch_challenge(
 
 /// An error from re-enrolling or renewing a certificate.
 #[derive(Debug, thiserror::Error)]
-pub enum RenewError {
+pub enum CertificateRenewalError {
     /// The address is invalid.
     #[error(transparent)]
     Dial(#[from] DialError),
@@ -137,16 +140,16 @@ pub enum RenewError {
     Entropy(#[from] EntropyError),
     /// The returned certificate is invalid.
     #[error("the certificate that the manager returned is not a valid node certificate")]
-    Profile(#[from] ProfileError),
+    Profile(#[from] CertificateProfileError),
     /// The returned root CAs are invalid.
     #[error("the root certificates in the manager's response are not valid")]
-    Roots(#[from] BundleError),
+    Roots(#[from] TrustBundleError),
     /// The returned certificate is for another node or key.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
 }
 
-impl RenewError {
+impl CertificateRenewalError {
     /// Returns whether the request failed without being rejected: the manager was unreachable or could not
     /// process it.
     pub fn is_undecided(&self) -> bool {
@@ -167,13 +170,13 @@ impl RenewError {
 /// accepted.
 ///
 /// # Errors
-/// [`RenewError`].
+/// [`CertificateRenewalError`].
 pub async fn reenroll(
     current: &Credentials,
     address: &str,
     expect: tls::ExpectedServer,
     entropy: &dyn Entropy,
-) -> Result<Credentials, RenewError> {
+) -> Result<Credentials, CertificateRenewalError> {
     let subject = current.certificate.subject();
     let exchange = async {
         let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
@@ -203,7 +206,7 @@ pub async fn reenroll(
     };
     timeout(REENROLL_TIMEOUT, exchange)
         .await
-        .map_err(|_| RenewError::Timeout)?
+        .map_err(|_| CertificateRenewalError::Timeout)?
 }
 
 #[cfg(test)]

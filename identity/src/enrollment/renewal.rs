@@ -5,15 +5,15 @@ use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{RenewRequest, RenewResponse, Role};
 use tonic::transport::Channel;
 
-use crate::enrollment::reenroll::RenewError;
-use crate::{Bundle, Certificate, Credentials, CredentialsError, Key};
+use crate::enrollment::reenroll::CertificateRenewalError;
+use crate::{Certificate, Credentials, CredentialsError, PrivateKey, TrustBundle};
 use bulkhead_platform::environment::{Entropy, random};
 
 /// A request to renew a node's certificate with a new key. Every retry uses the same new key. A retry after a
 /// lost response therefore gets the same certificate, unless the node object has changed in the meantime.
 #[derive(Debug)]
 pub struct CertificateRenewal {
-    key: Key,
+    key: PrivateKey,
     pub(crate) request: RenewRequest,
 }
 
@@ -21,9 +21,9 @@ impl CertificateRenewal {
     /// Starts a certificate renewal by generating the node's new private key.
     ///
     /// # Errors
-    /// [`RenewError::Key`], [`RenewError::Entropy`].
-    pub fn new(entropy: &dyn Entropy) -> Result<Self, RenewError> {
-        let key = Key::generate()?;
+    /// [`CertificateRenewalError::Key`], [`CertificateRenewalError::Entropy`].
+    pub fn new(entropy: &dyn Entropy) -> Result<Self, CertificateRenewalError> {
+        let key = PrivateKey::generate()?;
         let request = RenewRequest {
             csr: key.csr()?,
             request_id: random::<16>(entropy)?.to_vec(),
@@ -43,8 +43,8 @@ impl CertificateRenewal {
     /// The caller must store the new credentials.
     ///
     /// # Errors
-    /// [`RenewError`].
-    pub async fn send(&self, channel: Channel) -> Result<Credentials, RenewError> {
+    /// [`CertificateRenewalError`].
+    pub async fn send(&self, channel: Channel) -> Result<Credentials, CertificateRenewalError> {
         Ok(self.send_with_response(channel).await?.0)
     }
 
@@ -52,11 +52,11 @@ impl CertificateRenewal {
     /// that becomes a manager.
     ///
     /// # Errors
-    /// [`RenewError`].
+    /// [`CertificateRenewalError`].
     pub async fn send_with_response(
         &self,
         channel: Channel,
-    ) -> Result<(Credentials, RenewResponse), RenewError> {
+    ) -> Result<(Credentials, RenewResponse), CertificateRenewalError> {
         let mut client = DispatcherClient::new(channel).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
         let response = client.renew(self.request.clone()).await.map_err(Box::new)?;
         let response = response.into_inner();
@@ -74,7 +74,7 @@ impl CertificateRenewal {
         certificate: &[u8],
         chain: Vec<Vec<u8>>,
         roots: Vec<Vec<u8>>,
-    ) -> Result<Credentials, RenewError> {
+    ) -> Result<Credentials, CertificateRenewalError> {
         let certificate = Certificate::from_der(certificate)?;
         if certificate.key_id() != self.key.key_id() {
             return Err(CredentialsError::Key.into());
@@ -83,7 +83,7 @@ impl CertificateRenewal {
             key: self.key.clone(),
             certificate,
             chain,
-            bundle: Bundle::from_ders(roots)?,
+            bundle: TrustBundle::from_ders(roots)?,
         })
     }
 }

@@ -61,7 +61,7 @@ fn locked_key_file_has_no_plaintext_key_and_needs_unlock_key() {
             assert!(!contains(&bytes, secret), "{}", file.display());
         }
     }
-    let Err(StoreError::Locked(locked)) = KeyFile::load(&path) else {
+    let Err(KeyFileError::Locked(locked)) = KeyFile::load(&path) else {
         panic!("it is locked");
     };
     assert_eq!((locked.name.as_str(), locked.generation), ("m1", 2));
@@ -70,7 +70,7 @@ fn locked_key_file_has_no_plaintext_key_and_needs_unlock_key() {
         let opened = KeyFile::open(&path, Some(&wrong));
         assert!(matches!(
             opened,
-            Err(StoreError::WrongUnlockKey { generation: 2, .. })
+            Err(KeyFileError::WrongUnlockKey { generation: 2, .. })
         ));
     }
     let opened = KeyFile::open(&path, Some(&unlock_key(9, 2))).expect("its own key");
@@ -80,7 +80,7 @@ fn locked_key_file_has_no_plaintext_key_and_needs_unlock_key() {
     assert_eq!(opened.credentials.key.pkcs8(), pkcs8.as_slice());
     opened.save(&path).expect("saved");
     assert!(
-        matches!(KeyFile::load(&path), Err(StoreError::Locked(_))),
+        matches!(KeyFile::load(&path), Err(KeyFileError::Locked(_))),
         "it stays locked"
     );
     let unlocked = KeyFile { lock: None, ..opened };
@@ -105,11 +105,11 @@ fn tampering_with_the_unencrypted_part_of_a_locked_key_file_is_detected() {
     fs::write(&path, assemble(generation, record, sealed).as_slice()).expect("written");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("chmod");
     let opened = KeyFile::open(&path, Some(&unlock_key(9, 1)));
-    assert!(matches!(opened, Err(StoreError::WrongUnlockKey { .. })));
+    assert!(matches!(opened, Err(KeyFileError::WrongUnlockKey { .. })));
 }
 
 /// Parses a key file from memory.
-fn decode(bytes: &[u8]) -> Result<KeyFile, StoreError> {
+fn decode(bytes: &[u8]) -> Result<KeyFile, KeyFileError> {
     KeyFile::parse(bytes, Path::new("node.keys"), None)
 }
 
@@ -117,7 +117,7 @@ fn decode(bytes: &[u8]) -> Result<KeyFile, StoreError> {
 fn key_file_round_trips_and_is_accessible_only_to_its_owner() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("node.keys");
-    assert!(matches!(KeyFile::load(&path), Err(StoreError::Missing(_))));
+    assert!(matches!(KeyFile::load(&path), Err(KeyFileError::Missing(_))));
     let file = key_file();
     let anothers = directory.path().join("node.new");
     fs::write(&anothers, "not ours").expect("a file");
@@ -173,15 +173,15 @@ fn key_file_that_is_symlink_or_accessible_to_others_is_rejected() {
     key_file().save(&path).expect("saved");
     for mode in [0o640, 0o604, 0o620, 0o601, 0o777] {
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("chmod");
-        assert!(matches!(KeyFile::load(&path), Err(StoreError::Exposed { mode: got, .. }) if got == mode));
+        assert!(matches!(KeyFile::load(&path), Err(KeyFileError::Exposed { mode: got, .. }) if got == mode));
     }
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("chmod");
     let link = directory.path().join("link");
     symlink(&path, &link).expect("a link");
-    assert!(matches!(KeyFile::load(&link), Err(StoreError::Io { .. })));
+    assert!(matches!(KeyFile::load(&link), Err(KeyFileError::Io { .. })));
     assert!(matches!(
         KeyFile::load(directory.path()),
-        Err(StoreError::Owner(_))
+        Err(KeyFileError::Owner(_))
     ));
 }
 

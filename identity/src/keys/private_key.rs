@@ -16,7 +16,7 @@ const MAX_PKCS8_BYTES: usize = 512;
 
 /// A private key that is never printed. Clones share the same key.
 #[derive(Clone)]
-pub struct Key {
+pub struct PrivateKey {
     private: Arc<LockedMemory<PrivateKeyMaterial>>,
     key_id: KeyId,
 }
@@ -41,7 +41,7 @@ pub enum KeyError {
     Sign,
 }
 
-impl Key {
+impl PrivateKey {
     /// Generates a new key.
     ///
     /// # Errors
@@ -120,13 +120,13 @@ impl Key {
     }
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for PrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Key({:?}, …)", self.key_id)
+        write!(f, "PrivateKey({:?}, …)", self.key_id)
     }
 }
 
-impl rcgen::PublicKeyData for Key {
+impl rcgen::PublicKeyData for PrivateKey {
     fn der_bytes(&self) -> &[u8] {
         self.private.pair.public_key().as_ref()
     }
@@ -136,13 +136,13 @@ impl rcgen::PublicKeyData for Key {
     }
 }
 
-impl rcgen::SigningKey for Key {
+impl rcgen::SigningKey for PrivateKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        Key::sign(self, message).map_err(|_| rcgen::Error::RingUnspecified)
+        PrivateKey::sign(self, message).map_err(|_| rcgen::Error::RingUnspecified)
     }
 }
 
-impl SigningKey for Key {
+impl SigningKey for PrivateKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         offered
             .contains(&self.scheme())
@@ -154,9 +154,9 @@ impl SigningKey for Key {
     }
 }
 
-impl Signer for Key {
+impl Signer for PrivateKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
-        Key::sign(self, message).map_err(|error| rustls::Error::General(error.to_string()))
+        PrivateKey::sign(self, message).map_err(|error| rustls::Error::General(error.to_string()))
     }
 
     fn scheme(&self) -> SignatureScheme {
@@ -194,17 +194,17 @@ mod tests {
 
     #[test]
     fn private_key_round_trips_with_same_key_id() {
-        let key = Key::generate().expect("a key");
-        let again = Key::from_pkcs8(key.pkcs8()).expect("our own key");
+        let key = PrivateKey::generate().expect("a key");
+        let again = PrivateKey::from_pkcs8(key.pkcs8()).expect("our own key");
         assert_eq!(key.key_id(), again.key_id());
         assert_eq!(key.key_id(), KeyId::of_spki(&key.subject_public_key_info()));
         assert!(is_p256_spki(&key.subject_public_key_info()));
-        assert_ne!(key.key_id(), Key::generate().expect("a key").key_id());
+        assert_ne!(key.key_id(), PrivateKey::generate().expect("a key").key_id());
     }
 
     #[test]
     fn invalid_or_non_p256_key_is_rejected() {
-        let key = Key::generate().expect("a key");
+        let key = PrivateKey::generate().expect("a key");
         let p384 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("a key");
         let ed25519 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key");
         let mut torn = key.pkcs8().to_vec();
@@ -219,13 +219,16 @@ mod tests {
             ed25519.serialized_der(),
             &[0; 4096],
         ] {
-            assert_eq!(Key::from_pkcs8(bytes).expect_err("must fail"), KeyError::Pkcs8);
+            assert_eq!(
+                PrivateKey::from_pkcs8(bytes).expect_err("must fail"),
+                KeyError::Pkcs8
+            );
         }
     }
 
     #[test]
     fn private_key_debug_output_shows_only_key_id() {
-        let key = Key::generate().expect("a key");
-        assert_eq!(format!("{key:?}"), format!("Key({:?}, …)", key.key_id()));
+        let key = PrivateKey::generate().expect("a key");
+        assert_eq!(format!("{key:?}"), format!("PrivateKey({:?}, …)", key.key_id()));
     }
 }

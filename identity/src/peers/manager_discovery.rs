@@ -14,7 +14,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use crate::enrollment::reenroll::{RenewError, SignaturePurpose, fetch_challenge};
+use crate::enrollment::reenroll::{CertificateRenewalError, SignaturePurpose, fetch_challenge};
 use crate::{Credentials, PinnedKeys, tls};
 
 /// Timeout of the query to one manager.
@@ -209,15 +209,17 @@ pub async fn query_managers(
         };
         queries.push(async move {
             let answer = timeout(QUERY_TIMEOUT, query_manager(current, node, address, known)).await;
-            answer.unwrap_or(Err(RenewError::Timeout)).inspect_err(|error| {
-                let manager = address;
-                let error = error as &dyn std::error::Error;
-                tracing::debug!(
-                    manager,
-                    error,
-                    "failed to query a manager for the list of managers"
-                );
-            })
+            answer
+                .unwrap_or(Err(CertificateRenewalError::Timeout))
+                .inspect_err(|error| {
+                    let manager = address;
+                    let error = error as &dyn std::error::Error;
+                    tracing::debug!(
+                        manager,
+                        error,
+                        "failed to query a manager for the list of managers"
+                    );
+                })
         });
     }
     let mut responses = DiscoveryResponses::default();
@@ -237,10 +239,10 @@ pub async fn query_managers(
 }
 
 impl DiscoveryResponses {
-    fn add(&mut self, answer: Result<ManagerList, RenewError>) {
+    fn add(&mut self, answer: Result<ManagerList, CertificateRenewalError>) {
         match answer {
             Ok(answer) => self.lists.push(answer),
-            Err(RenewError::Rpc(status)) => match status.code() {
+            Err(CertificateRenewalError::Rpc(status)) => match status.code() {
                 tonic::Code::PermissionDenied => self.denial = Some(status.message().to_owned()),
                 tonic::Code::FailedPrecondition => self.uninitialized += 1, // it has no cluster state yet
                 _ => {}
@@ -255,7 +257,7 @@ async fn query_manager(
     node: NodeId,
     address: &str,
     known: &PinnedKeys,
-) -> Result<ManagerList, RenewError> {
+) -> Result<ManagerList, CertificateRenewalError> {
     let expect = tls::ExpectedServer::Manager(node, known.clone());
     let GetManagersResponse { managers, fresh } = request_managers(current, address, expect, "").await?;
     Ok(ManagerList {
@@ -272,7 +274,7 @@ pub(super) async fn request_managers(
     address: &str,
     expect: tls::ExpectedServer,
     advertise: &str,
-) -> Result<GetManagersResponse, RenewError> {
+) -> Result<GetManagersResponse, CertificateRenewalError> {
     let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
     let message = SignaturePurpose::Discovery.message(&current.certificate, &challenge);
     let request = GetManagersRequest {

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::manager_discovery::{ManagerList, QUERY_TIMEOUT, request_managers};
-use crate::enrollment::reenroll::RenewError;
+use crate::enrollment::reenroll::CertificateRenewalError;
 use crate::tls::ExpectedServer;
 use crate::{Credentials, PinnedKeys};
 
@@ -130,7 +130,7 @@ pub async fn request_current_list(
 }
 
 /// An address, and the response of the manager there.
-type QueryResult = (String, Result<ManagerList, RenewError>);
+type QueryResult = (String, Result<ManagerList, CertificateRenewalError>);
 
 fn select_current_list(results: Vec<QueryResult>) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
     let (mut has_stale_response, mut denial, mut errors) = (false, None, Vec::new());
@@ -143,10 +143,12 @@ fn select_current_list(results: Vec<QueryResult>) -> Result<Vec<ManagerAddress>,
                 return Ok(list.managers);
             }
             Ok(_) => has_stale_response = true,
-            Err(RenewError::Rpc(status)) if status.code() == tonic::Code::PermissionDenied => {
+            Err(CertificateRenewalError::Rpc(status)) if status.code() == tonic::Code::PermissionDenied => {
                 denial = Some(status.message().to_owned());
             }
-            Err(RenewError::Rpc(status)) => errors.push(format!("{address}: {}", status.message())),
+            Err(CertificateRenewalError::Rpc(status)) => {
+                errors.push(format!("{address}: {}", status.message()))
+            }
             Err(error) => errors.push(format!("{address}: {}", error_chain(&error))),
         }
     }
@@ -167,7 +169,10 @@ async fn query_all(
     for address in addresses.iter().take(MAX_ADDRESSES) {
         queries.push(async move {
             let response = timeout(QUERY_TIMEOUT, query(current, address, pinned, advertise)).await;
-            (address.clone(), response.unwrap_or(Err(RenewError::Timeout)))
+            (
+                address.clone(),
+                response.unwrap_or(Err(CertificateRenewalError::Timeout)),
+            )
         });
     }
     join_all(queries).await
@@ -179,7 +184,7 @@ async fn query(
     address: &str,
     pinned: &PinnedKeys,
     advertise: &str,
-) -> Result<ManagerList, RenewError> {
+) -> Result<ManagerList, CertificateRenewalError> {
     let responder = Arc::new(OnceLock::new());
     let (seen, pinned) = (responder.clone(), pinned.clone());
     // If the channel reconnects, it must reach the same manager.
@@ -215,7 +220,7 @@ mod tests {
     #[test]
     fn list_of_managers_is_accepted_only_with_keys_and_from_a_manager_with_a_quorum() {
         let key = || vec![vec![1; 32]];
-        let silent = || ("10.0.0.2:7443".to_owned(), Err(RenewError::Timeout));
+        let silent = || ("10.0.0.2:7443".to_owned(), Err(CertificateRenewalError::Timeout));
         let list = select_current_list(vec![silent(), response(false, key()), response(true, key())]);
         assert_eq!(
             list.expect("one manager has a quorum")[0].address,

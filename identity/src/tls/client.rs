@@ -18,11 +18,11 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::server::as_tls;
 use super::{ALPN_ENROLL, ALPN_H2, ALPN_PINNED, finish_client, presented};
-use crate::x509::bundle::{MAX_ROOTS, VerifyError};
+use crate::x509::bundle::{MAX_ROOTS, VerifyCertificateError};
 use crate::x509::certificate::{MAX_CERTIFICATE_BYTES, manager_name};
 use crate::x509::key_rollover::key_lineage;
 use crate::x509::verifier::verifying_servers;
-use crate::{Bundle, Credentials, Identity, PinnedKeys};
+use crate::{Credentials, Identity, PinnedKeys, TrustBundle};
 use bulkhead_platform::net::Stream;
 use bulkhead_platform::net::dial::{self, DialError};
 
@@ -34,7 +34,7 @@ pub enum ExpectedServer {
     /// The server must be a manager whose public key this node has pinned.
     Pinned(PinnedKeys),
     /// The server must be this manager, and must have one of the pinned keys. Managers use this to connect to
-    /// each other. A recently expired certificate is accepted ([`Bundle::verify_member`]).
+    /// each other. A recently expired certificate is accepted ([`TrustBundle::verify_member`]).
     Manager(NodeId, PinnedKeys),
 }
 
@@ -60,7 +60,11 @@ pub fn channel(identity: &Identity, address: &str, expect: ExpectedServer) -> Re
 ///
 /// # Errors
 /// Fails if the address is not `host:port`.
-pub fn bundle_channel(bundle: &Bundle, address: &str, expect: ExpectedServer) -> Result<Channel, DialError> {
+pub fn bundle_channel(
+    bundle: &TrustBundle,
+    address: &str,
+    expect: ExpectedServer,
+) -> Result<Channel, DialError> {
     let config = Arc::new(client_config(None, bundle, expect));
     lazy_channel(address, bundle.cluster(), move || config.clone())
 }
@@ -148,14 +152,14 @@ pub(crate) async fn fetch_roots(
     address: &str,
     stream: Stream,
     matches_token: impl Fn(&[u8]) -> bool,
-) -> Result<(Bundle, i64), DialError> {
+) -> Result<(TrustBundle, i64), DialError> {
     let response = get_root_unverified(address, stream).await?;
     let address = address.to_owned();
     let is_named = |root: &&Vec<u8>| matches_token(root);
     match response.roots.iter().take(MAX_ROOTS).find(is_named) {
         // The token's creator chose this root, so if it is invalid, the token is at fault rather than the
         // response.
-        Some(named) => match Bundle::from_ders(vec![named.clone()]) {
+        Some(named) => match TrustBundle::from_ders(vec![named.clone()]) {
             Ok(bundle) => Ok((bundle, response.now)),
             Err(_) => Err(DialError::WrongRoot { address }),
         },
@@ -216,7 +220,7 @@ const _: () = assert!(MAX_ROOTS_RESPONSE_BYTES < MAX_MESSAGE_BYTES);
 /// node.
 pub(crate) fn client_config(
     own: Option<&Credentials>,
-    bundle: &Bundle,
+    bundle: &TrustBundle,
     expect: ExpectedServer,
 ) -> ClientConfig {
     let protocol = match (&expect, own) {
@@ -237,11 +241,11 @@ impl ExpectedServer {
     /// Verifies that the server's certificate chain identifies the expected manager.
     fn verify(
         &self,
-        bundle: &Bundle,
+        bundle: &TrustBundle,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<(), VerifyError> {
+    ) -> Result<(), VerifyCertificateError> {
         let (certificate, known) = match self {
             ExpectedServer::AnyManager => return bundle.verify_manager(leaf, intermediates, now).map(drop),
             ExpectedServer::Pinned(known) => (bundle.verify_manager(leaf, intermediates, now)?, known),
@@ -251,13 +255,13 @@ impl ExpectedServer {
         let key = certificate.key_id();
         match *self {
             ExpectedServer::Manager(wanted, _) if wanted != got => {
-                Err(VerifyError::WrongManager { wanted, got })
+                Err(VerifyCertificateError::WrongManager { wanted, got })
             }
             // The rollover notes are parsed only if the key itself is not pinned, which is rare.
             _ if known.is_pinned(got, &[key]) || known.is_pinned(got, &key_lineage(key, intermediates)) => {
                 Ok(())
             }
-            _ => Err(VerifyError::UnknownManager(got)),
+            _ => Err(VerifyCertificateError::UnknownManager(got)),
         }
     }
 }

@@ -8,13 +8,13 @@ use tokio::sync::watch;
 use crate::x509::bundle::MAX_INTERMEDIATES;
 use crate::x509::certificate::MAX_CERTIFICATE_BYTES;
 use crate::x509::key_rollover::{MAX_ROLLOVER_NOTES, is_note, sign_note};
-use crate::{Bundle, Certificate, Key, KeyError, Subject, tls};
+use crate::{Certificate, CertificateSubject, KeyError, PrivateKey, TrustBundle, tls};
 
 /// A node's private key, certificate and trust bundle, which are always replaced together.
 #[derive(Debug, Clone)]
 pub struct Credentials {
     /// The private key.
-    pub key: Key,
+    pub key: PrivateKey,
     /// The certificate for the private key.
     pub certificate: Certificate,
     /// The cross-certificates (DER) that link this node's certificate to older root CAs. For a manager, the
@@ -22,7 +22,7 @@ pub struct Credentials {
     /// ([`Credentials::with_rollover_from`]).
     pub chain: Vec<Vec<u8>>,
     /// The root CAs of the cluster.
-    pub bundle: Bundle,
+    pub bundle: TrustBundle,
 }
 
 impl Credentials {
@@ -59,7 +59,7 @@ impl Credentials {
     }
 
     /// Returns the same key and certificate with another trust bundle.
-    pub fn with_bundle(&self, bundle: Bundle) -> Self {
+    pub fn with_bundle(&self, bundle: TrustBundle) -> Self {
         Self {
             bundle,
             ..self.clone()
@@ -153,7 +153,7 @@ impl Identity {
     }
 
     /// Returns the subject, which never changes.
-    pub fn subject(&self) -> Subject {
+    pub fn subject(&self) -> CertificateSubject {
         self.live.borrow().credentials.certificate.subject()
     }
 

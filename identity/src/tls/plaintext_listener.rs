@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bulkhead_platform::environment::Clock;
-use bulkhead_platform::net::{ConnectionHandle, Listener, Stream, TrackedStream};
+use bulkhead_platform::net::{ConnectionHandle, NetworkListener, Stream, TrackedStream};
 use tokio::time::sleep;
 
 use super::connection_limit::{ConnectionPool, TrackedConnection};
@@ -13,14 +13,14 @@ use super::server::{ACCEPT_RETRY_DELAY, is_per_connection_error};
 /// connection of the client that has the most. The caller must give each connection a deadline.
 #[derive(Debug)]
 pub struct PlaintextListener {
-    listener: Listener,
+    listener: NetworkListener,
     connections: ConnectionPool,
     clock: Arc<dyn Clock>,
 }
 
 impl PlaintextListener {
     /// Limits `listener` to `max_connections` open connections.
-    pub fn new(listener: Listener, max_connections: usize, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(listener: NetworkListener, max_connections: usize, clock: Arc<dyn Clock>) -> Self {
         Self {
             listener,
             connections: ConnectionPool::new(max_connections),

@@ -18,13 +18,13 @@ use tokio_rustls::server::TlsStream;
 use super::connection_limit::{ConnectionLimiter, ConnectionLimits, TrackedConnection};
 use super::{ALPN_ENROLL, ALPN_H2, ALPN_PINNED, finish_server, presented};
 use crate::peer::Connection;
-use crate::x509::bundle::VerifyError;
+use crate::x509::bundle::VerifyCertificateError;
 use crate::x509::key_rollover::key_lineage;
 use crate::x509::verifier::PeerCertVerifier;
-use crate::{Certificate, ConnectInfo, Credentials, Identity, Peer};
+use crate::{Certificate, ConnectInfo, Credentials, Identity, PeerIdentity};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::hardening;
-use bulkhead_platform::net::{ConnectionHandle, Listener, Stream, TrackedStream};
+use bulkhead_platform::net::{ConnectionHandle, NetworkListener, Stream, TrackedStream};
 
 /// A connection whose handshake is done.
 pub type TlsConnection = Connection<TlsStream<Stream>>;
@@ -41,7 +41,7 @@ pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// `connection_limit` module).
 /// The stream yields no errors and never ends.
 pub fn incoming(
-    listener: impl Into<Listener>,
+    listener: impl Into<NetworkListener>,
     identity: Identity,
     clock: Arc<dyn Clock>,
     listed: impl Fn(&Certificate) -> bool + Send + Sync + 'static,
@@ -57,7 +57,7 @@ type KeyLookup = Box<dyn Fn(&Certificate) -> bool + Send + Sync>;
 
 pub(super) fn incoming_with_limits(
     budgets: ConnectionLimits,
-    listener: Listener,
+    listener: NetworkListener,
     identity: Identity,
     clock: Arc<dyn Clock>,
     listed: KeyLookup,
@@ -80,7 +80,7 @@ pub(super) fn incoming_with_limits(
 }
 
 struct TlsConnectionAcceptor {
-    listener: Listener,
+    listener: NetworkListener,
     identity: Identity,
     clock: Arc<dyn Clock>,
     listed: KeyLookup,
@@ -145,8 +145,8 @@ impl TlsConnectionAcceptor {
 
     fn admit(&mut self, connection: &TlsConnection, handle: &Arc<ConnectionHandle>) {
         let certificate = match &connection.info.peer {
-            Peer::Node(certificate) => Some(certificate.clone()),
-            Peer::Anonymous | Peer::Local { .. } => None,
+            PeerIdentity::Node(certificate) => Some(certificate.clone()),
+            PeerIdentity::Anonymous | PeerIdentity::Local { .. } => None,
         };
         let now = self.clock.monotonic();
         let evicted = self.limiter.admit(handle, certificate, &self.listed, now);
@@ -186,12 +186,12 @@ async fn accept(
         return Err(io::Error::other("the client did not offer HTTP/2"));
     }
     let (peer, keys) = match session.peer_certificates().unwrap_or_default() {
-        [] => (Peer::Anonymous, Vec::new()),
+        [] => (PeerIdentity::Anonymous, Vec::new()),
         [leaf, rest @ ..] => {
             // The verifier has already checked it; this only parses it again.
             let certificate = Certificate::from_der(leaf).map_err(io::Error::other)?;
             let keys = key_lineage(certificate.key_id(), rest);
-            (Peer::Node(Arc::new(certificate)), keys)
+            (PeerIdentity::Node(Arc::new(certificate)), keys)
         }
     };
     let info = ConnectInfo {
@@ -243,9 +243,9 @@ impl ResolvesServerCert for AlpnCertResolver {
 
 /// Converts a verification error for rustls. The peer gets a generic alert; the reason stays in the local
 /// log.
-pub(super) fn as_tls(error: VerifyError) -> rustls::Error {
+pub(super) fn as_tls(error: VerifyCertificateError) -> rustls::Error {
     match error {
-        VerifyError::Chain(error) => error,
+        VerifyCertificateError::Chain(error) => error,
         other => CertificateError::Other(OtherError(Arc::new(other))).into(),
     }
 }

@@ -13,14 +13,16 @@ use super::connection_limit::ConnectionLimits;
 use super::*;
 use crate::enrollment::join_token::{JoinToken, JoinTokenSecret};
 use crate::testing::{CLUSTER, HOUR_MS, authority, bundle, credentials, issue, subject};
-use crate::{Authority, Certificate, ConnectInfo, Credentials, Identity, Key, Peer};
+use crate::{
+    Certificate, CertificateAuthority, ConnectInfo, Credentials, Identity, PeerIdentity, PrivateKey,
+};
 use bulkhead_platform::net::dial::DialError;
 
 /// A server that responds to `GetRoot`, and records its peers and every secret that it receives.
 #[derive(Clone, Default)]
 struct RecordingServer {
     roots: Vec<Vec<u8>>,
-    peers: Arc<Mutex<Vec<Peer>>>,
+    peers: Arc<Mutex<Vec<PeerIdentity>>>,
     secrets: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
@@ -72,7 +74,7 @@ struct TestServer {
     _server: AbortOnDropHandle<()>,
 }
 
-async fn serve(authority: &Authority, credentials: Credentials) -> TestServer {
+async fn serve(authority: &CertificateAuthority, credentials: Credentials) -> TestServer {
     serve_with_limits(ConnectionLimits::of(4_096), authority, credentials).await
 }
 
@@ -93,7 +95,7 @@ impl bulkhead_platform::environment::Clock for FrozenClock {
 /// Starts a server that treats every certificate as registered, except that of node 9.
 async fn serve_with_limits(
     budgets: ConnectionLimits,
-    authority: &Authority,
+    authority: &CertificateAuthority,
     credentials: Credentials,
 ) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -153,7 +155,7 @@ async fn tls_server_sees_node_role_from_client_certificate() {
                 .await
                 .expect("an answer");
             let peer = server.recorder.peers.lock().expect("peers").pop();
-            let Some(Peer::Node(certificate)) = peer else {
+            let Some(PeerIdentity::Node(certificate)) = peer else {
                 panic!("{peer:?}")
             };
             assert_eq!(certificate.subject(), subject(role, 2));
@@ -172,15 +174,15 @@ async fn client_without_certificate_is_anonymous() {
     .await
     .expect("an answer");
     let peer = server.recorder.peers.lock().expect("peers").pop();
-    assert!(matches!(peer, Some(Peer::Anonymous)), "{peer:?}");
+    assert!(matches!(peer, Some(PeerIdentity::Anonymous)), "{peer:?}");
 }
 
 #[tokio::test]
 async fn tls_client_rejects_server_with_unexpected_identity() {
     let (ours, foreign) = (authority(), authority());
     let client = Identity::new(credentials(&ours, Role::Worker, 2)).expect("credentials");
-    let expired = |authority: &Authority| {
-        let key = Key::generate().expect("a key");
+    let expired = |authority: &CertificateAuthority| {
+        let key = PrivateKey::generate().expect("a key");
         let der = issue(authority, &key, subject(Role::Manager, 1), -HOUR_MS, -60_000);
         Credentials {
             key,
@@ -189,8 +191,8 @@ async fn tls_client_rejects_server_with_unexpected_identity() {
             bundle: bundle(authority),
         }
     };
-    let future = |authority: &Authority| {
-        let key = Key::generate().expect("a key");
+    let future = |authority: &CertificateAuthority| {
+        let key = PrivateKey::generate().expect("a key");
         let der = issue(authority, &key, subject(Role::Manager, 1), 60_000, HOUR_MS);
         Credentials {
             key,
@@ -243,8 +245,8 @@ async fn tls_client_rejects_server_with_unexpected_identity() {
 async fn tls_server_rejects_invalid_client_certificates() {
     let (ours, foreign) = (authority(), authority());
     let server = serve(&ours, credentials(&ours, Role::Manager, 1)).await;
-    let forged = |authority: &Authority, from_ms, to_ms| {
-        let key = Key::generate().expect("a key");
+    let forged = |authority: &CertificateAuthority, from_ms, to_ms| {
+        let key = PrivateKey::generate().expect("a key");
         let der = issue(authority, &key, subject(Role::Worker, 2), from_ms, to_ms);
         let certificate = Certificate::from_der(&der).expect("ours");
         Identity::new(Credentials {
@@ -299,7 +301,7 @@ async fn replaced_credentials_apply_only_to_new_connections() {
     let keys: Vec<_> = peers
         .iter()
         .map(|peer| match peer {
-            Peer::Node(certificate) => certificate.key_id(),
+            PeerIdentity::Node(certificate) => certificate.key_id(),
             other => panic!("{other:?}"),
         })
         .collect();
@@ -312,8 +314,9 @@ async fn replaced_credentials_apply_only_to_new_connections() {
 async fn joining_node_trusts_only_root_ca_that_matches_join_token() {
     let (ours, other) = (authority(), authority());
     let server = serve(&ours, credentials(&ours, Role::Manager, 1)).await;
-    let join_token =
-        |root: &Authority| JoinToken::new(root.root_der(), JoinTokenSecret::new(Zeroizing::new([9; 16])));
+    let join_token = |root: &CertificateAuthority| {
+        JoinToken::new(root.root_der(), JoinTokenSecret::new(Zeroizing::new([9; 16])))
+    };
     let fetch = async |join_token: JoinToken| {
         let stream = bulkhead_platform::net::dial::connect_tcp(&server.address).await?;
         fetch_roots(&server.address, stream, |root| join_token.matches_root(root)).await
@@ -502,15 +505,15 @@ enum RotationStage {
 
 /// The old and new CA of a root rotation.
 struct RotationFixture {
-    old: Authority,
-    new: Authority,
+    old: CertificateAuthority,
+    new: CertificateAuthority,
     cross: Vec<u8>,
 }
 
 impl RotationFixture {
     fn new() -> Self {
         let (old, new) = (authority(), authority());
-        let next = crate::x509::bundle::Root::from_der(new.root_der()).expect("a root");
+        let next = crate::x509::bundle::RootCertificate::from_der(new.root_der()).expect("a root");
         let cross = old
             .cross_sign(&next, crate::testing::now_ms() - HOUR_MS)
             .expect("certified");
@@ -520,7 +523,7 @@ impl RotationFixture {
     /// Returns the credentials of a node at the given stage.
     fn credentials_at(&self, stand: RotationStage, role: Role, node: u8) -> Credentials {
         use RotationStage::{After, Away, Renewed, TrustsBoth};
-        let roots: &[&Authority] = match stand {
+        let roots: &[&CertificateAuthority] = match stand {
             Away => &[&self.old],
             TrustsBoth | Renewed => &[&self.old, &self.new],
             After => &[&self.new],
@@ -532,7 +535,7 @@ impl RotationFixture {
         let roots = roots.iter().map(|root| root.root_der().to_vec()).collect();
         let credentials = Credentials {
             chain,
-            bundle: crate::Bundle::from_ders(roots).expect("roots"),
+            bundle: crate::TrustBundle::from_ders(roots).expect("roots"),
             ..credentials(issuer, role, node)
         };
         let issued = credentials.bundle.issuer_of(&credentials.certificate);
@@ -636,8 +639,8 @@ async fn previous_root_ca_is_accepted_only_between_managers() {
             .await
             .is_err()
     );
-    let next = crate::x509::bundle::Root::from_der(rotating.new.root_der()).expect("a root");
-    let foreign = Authority::generate(
+    let next = crate::x509::bundle::RootCertificate::from_der(rotating.new.root_der()).expect("a root");
+    let foreign = CertificateAuthority::generate(
         bulkhead_proto::ClusterId::from_bytes([8; 16]),
         crate::testing::now_ms(),
     )
@@ -655,7 +658,7 @@ async fn recently_expired_certificates_are_accepted_only_between_managers() {
     const DAY_MS: i64 = 24 * HOUR_MS;
     let authority = authority();
     let ended = |role, node, days: i64| {
-        let key = Key::generate().expect("a key");
+        let key = PrivateKey::generate().expect("a key");
         let der = issue(
             &authority,
             &key,

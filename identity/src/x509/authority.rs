@@ -10,23 +10,23 @@ use rcgen::{
 };
 use rustls_pki_types::CertificateDer;
 
-use crate::x509::bundle::{CROSS_PATH_LENGTH, Root, RootError, root_name};
+use crate::x509::bundle::{CROSS_PATH_LENGTH, RootCertificate, RootCertificateError, root_name};
 use crate::x509::certificate::{SERIAL_BYTES, manager_name};
 use crate::x509::csr::PublicKey;
 use crate::x509::template::{CertificateKind, CertificateTemplate, TemplateMismatchError};
-use crate::{Key, Subject};
+use crate::{CertificateSubject, PrivateKey};
 use bulkhead_platform::environment::{SystemEntropy, millis, random};
 
 /// A certificate authority: a root certificate and its private key.
 #[derive(Debug)] // rcgen prints no key
-pub struct Authority {
-    root: Root,
-    issuer: Issuer<'static, Key>,
+pub struct CertificateAuthority {
+    root: RootCertificate,
+    issuer: Issuer<'static, PrivateKey>,
 }
 
 /// An error from issuing a certificate.
 #[derive(Debug, thiserror::Error)]
-pub enum IssueError {
+pub enum IssueCertificateError {
     /// No key or serial number could be generated.
     #[error("the system's random number generator failed")]
     Entropy,
@@ -38,7 +38,7 @@ pub enum IssueError {
     Cluster(ClusterId),
     /// The root certificate is invalid.
     #[error("the root CA certificate does not meet the cluster's requirements for a root CA")]
-    Root(#[from] RootError),
+    Root(#[from] RootCertificateError),
     /// The private key is invalid or does not belong to the root CA.
     #[error("the private key does not match the root certificate")]
     Key,
@@ -51,13 +51,13 @@ pub enum IssueError {
     TemplateMismatch(#[from] TemplateMismatchError),
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Generates a root CA for a cluster, valid from `now_ms` for [`ROOT_VALIDITY`].
     ///
     /// # Errors
     /// Fails if the random number generator fails or `now_ms` is out of range.
-    pub fn generate(cluster: ClusterId, now_ms: i64) -> Result<Self, IssueError> {
-        let key = Key::generate().map_err(|_| IssueError::Entropy)?;
+    pub fn generate(cluster: ClusterId, now_ms: i64) -> Result<Self, IssueCertificateError> {
+        let key = PrivateKey::generate().map_err(|_| IssueCertificateError::Entropy)?;
         let validity = base_params(
             generate_serial()?,
             now_ms,
@@ -75,11 +75,11 @@ impl Authority {
     ///
     /// # Errors
     /// Fails if the certificate does not match the profile or the key does not belong to it.
-    pub fn from_parts(root_der: &[u8], pkcs8: &[u8]) -> Result<Self, IssueError> {
-        let root = Root::from_der(root_der)?;
-        let key = Key::from_pkcs8(pkcs8).map_err(|_| IssueError::Key)?;
+    pub fn from_parts(root_der: &[u8], pkcs8: &[u8]) -> Result<Self, IssueCertificateError> {
+        let root = RootCertificate::from_der(root_der)?;
+        let key = PrivateKey::from_pkcs8(pkcs8).map_err(|_| IssueCertificateError::Key)?;
         if key.key_id() != root.key_id() {
-            return Err(IssueError::Key);
+            return Err(IssueCertificateError::Key);
         }
         let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(root_der), key)?;
         Ok(Self { root, issuer })
@@ -105,7 +105,7 @@ impl Authority {
     ///
     /// # Errors
     /// Fails if `next` belongs to another cluster or either root has expired.
-    pub fn cross_sign(&self, next: &Root, now_ms: i64) -> Result<Vec<u8>, IssueError> {
+    pub fn cross_sign(&self, next: &RootCertificate, now_ms: i64) -> Result<Vec<u8>, IssueCertificateError> {
         self.sign(&CertificateTemplate::cross(&self.root, next, now_ms)?)
     }
 
@@ -115,11 +115,11 @@ impl Authority {
     /// Fails if the subject belongs to another cluster or the times are out of range.
     pub fn issue(
         &self,
-        subject: &Subject,
+        subject: &CertificateSubject,
         key: &PublicKey,
         not_before_ms: i64,
         not_after_ms: i64,
-    ) -> Result<Vec<u8>, IssueError> {
+    ) -> Result<Vec<u8>, IssueCertificateError> {
         self.sign(&CertificateTemplate::leaf(
             *subject,
             key,
@@ -133,7 +133,7 @@ impl Authority {
     /// # Errors
     /// Fails if the template is for another cluster, its times are out of range, or the result does not match
     /// it.
-    pub fn sign(&self, template: &CertificateTemplate) -> Result<Vec<u8>, IssueError> {
+    pub fn sign(&self, template: &CertificateTemplate) -> Result<Vec<u8>, IssueCertificateError> {
         let params = base_params(
             template.serial(),
             template.not_before_ms(),
@@ -147,15 +147,19 @@ impl Authority {
                 self.sign_cross_certificate(params, next)?
             }
             CertificateKind::Leaf { .. } | CertificateKind::Cross(_) => {
-                return Err(IssueError::Cluster(self.cluster()));
+                return Err(IssueCertificateError::Cluster(self.cluster()));
             }
         };
         template.check(&self.root, &der)?;
         Ok(der)
     }
 
-    fn sign_cross_certificate(&self, params: CertificateParams, next: &Root) -> Result<Vec<u8>, IssueError> {
-        let x509 = crate::x509::certificate::parse(next.der()).map_err(RootError::from)?;
+    fn sign_cross_certificate(
+        &self,
+        params: CertificateParams,
+        next: &RootCertificate,
+    ) -> Result<Vec<u8>, IssueCertificateError> {
+        let x509 = crate::x509::certificate::parse(next.der()).map_err(RootCertificateError::from)?;
         // An imported root can have any name.
         let [cluster, name] = root_name(&x509)?;
         let mut params = authority_params(params, cluster, name, CROSS_PATH_LENGTH);
@@ -166,7 +170,10 @@ impl Authority {
 }
 
 /// Adds a node's subject and SANs, and for a manager the `serverAuth` usage.
-fn node_params(mut params: CertificateParams, subject: &Subject) -> Result<CertificateParams, IssueError> {
+fn node_params(
+    mut params: CertificateParams,
+    subject: &CertificateSubject,
+) -> Result<CertificateParams, IssueCertificateError> {
     let name = &mut params.distinguished_name;
     name.push(DnType::OrganizationName, subject.cluster.to_string());
     name.push(DnType::OrganizationalUnitName, subject.role.as_str());
@@ -199,7 +206,7 @@ pub(crate) fn sign_leaf(
     mut params: CertificateParams,
     key: &PublicKey,
     issuer: &Issuer<'_, impl rcgen::SigningKey>,
-) -> Result<Vec<u8>, IssueError> {
+) -> Result<Vec<u8>, IssueCertificateError> {
     let usages = &mut params.extended_key_usages;
     usages.insert(0, ExtendedKeyUsagePurpose::ClientAuth);
     params.is_ca = IsCa::ExplicitNoCa;
@@ -210,8 +217,8 @@ pub(crate) fn sign_leaf(
 }
 
 /// Generates a random serial number that is positive and always has the full length.
-pub(crate) fn generate_serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
-    let mut serial = random(&SystemEntropy).map_err(|_| IssueError::Entropy)?;
+pub(crate) fn generate_serial() -> Result<[u8; SERIAL_BYTES], IssueCertificateError> {
+    let mut serial = random(&SystemEntropy).map_err(|_| IssueCertificateError::Entropy)?;
     serial[0] = serial[0] & 0x7f | 0x40;
     Ok(serial)
 }
@@ -221,23 +228,23 @@ pub(crate) fn base_params(
     serial: [u8; SERIAL_BYTES],
     not_before_ms: i64,
     not_after_ms: i64,
-) -> Result<CertificateParams, IssueError> {
+) -> Result<CertificateParams, IssueCertificateError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.not_before = date_time_ymd(1970, 1, 1) + since_1970(not_before_ms)?;
     params.not_after = date_time_ymd(1970, 1, 1) + since_1970(not_after_ms)?;
     if params.not_before >= params.not_after {
-        return Err(IssueError::Validity);
+        return Err(IssueCertificateError::Validity);
     }
     Ok(params)
 }
 
 /// Converts a timestamp to whole seconds, the resolution of X.509. X.509 cannot represent times after the year 9999.
-fn since_1970(millis: i64) -> Result<Duration, IssueError> {
+fn since_1970(millis: i64) -> Result<Duration, IssueCertificateError> {
     const YEAR_10000: u64 = 253_402_300_800;
     match u64::try_from(millis).map(|millis| millis / 1000) {
         Ok(seconds @ ..YEAR_10000) => Ok(Duration::from_secs(seconds)),
-        _ => Err(IssueError::Validity),
+        _ => Err(IssueCertificateError::Validity),
     }
 }

@@ -14,7 +14,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::oid_registry::{OID_X509_COMMON_NAME, OID_X509_ORGANIZATION_NAME};
 
-use crate::x509::certificate::{self, Certificate, ProfileError, manager_name};
+use crate::x509::certificate::{self, Certificate, CertificateProfileError, manager_name};
 use crate::x509::key_rollover::{MAX_ROLLOVER_NOTES, is_note};
 use bulkhead_platform::tls::provider;
 
@@ -32,7 +32,7 @@ const _: () = assert!(CROSS_PATH_LENGTH as usize + 1 == MAX_INTERMEDIATES);
 /// A root certificate that matches the cluster's certificate profile: self-signed, for one cluster, and only for
 /// signing certificates.
 #[derive(Debug, Clone)]
-pub struct Root {
+pub struct RootCertificate {
     der: CertificateDer<'static>,
     cluster: ClusterId,
     key_id: KeyId,
@@ -44,10 +44,10 @@ pub struct Root {
 
 /// An invalid root certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RootError {
+pub enum RootCertificateError {
     /// The certificate violates the rules that apply to all certificates.
     #[error(transparent)]
-    Profile(#[from] ProfileError),
+    Profile(#[from] CertificateProfileError),
     /// The subject or issuer has the wrong form.
     #[error("a root CA certificate's subject and issuer must both be O=<cluster id>, CN=<name>")]
     Name,
@@ -68,23 +68,24 @@ pub enum RootError {
     Signature,
 }
 
-impl Root {
+impl RootCertificate {
     /// Parses and validates a root certificate.
     ///
     /// # Errors
     /// Returns the first violation found.
-    pub fn from_der(der: &[u8]) -> Result<Self, RootError> {
+    pub fn from_der(der: &[u8]) -> Result<Self, RootCertificateError> {
         let x509 = certificate::parse(der)?;
         let [cluster, _] = root_name(&x509)?;
-        let cluster = cluster.parse().map_err(|_| RootError::Name)?;
+        let cluster = cluster.parse().map_err(|_| RootCertificateError::Name)?;
         if x509.subject().as_raw() != x509.issuer().as_raw() {
-            return Err(RootError::Name);
+            return Err(RootCertificateError::Name);
         }
         let (not_before_ms, not_after_ms) = certificate::validity(&x509)?;
         if check_authority(&x509)? == Some(0) {
-            return Err(RootError::PathLength);
+            return Err(RootCertificateError::PathLength);
         }
-        x509.verify_signature(None).map_err(|_| RootError::Signature)?;
+        x509.verify_signature(None)
+            .map_err(|_| RootCertificateError::Signature)?;
         Ok(Self {
             der: CertificateDer::from(der.to_vec()),
             cluster,
@@ -116,7 +117,7 @@ impl Root {
     }
 
     /// Returns whether `other` has the same subject, which would make the issuer of a certificate ambiguous.
-    pub fn has_same_subject(&self, other: &Root) -> bool {
+    pub fn has_same_subject(&self, other: &RootCertificate) -> bool {
         self.name == other.name
     }
 
@@ -135,28 +136,32 @@ impl Root {
 const KEY_CERT_SIGN: u16 = 1 << 5;
 
 /// Returns the `O=` and `CN=` of a root CA's subject, which must have no other attributes.
-pub(crate) fn root_name<'a>(x509: &'a X509Certificate<'_>) -> Result<[&'a str; 2], RootError> {
+pub(crate) fn root_name<'a>(x509: &'a X509Certificate<'_>) -> Result<[&'a str; 2], RootCertificateError> {
     let oids = [OID_X509_ORGANIZATION_NAME, OID_X509_COMMON_NAME];
-    certificate::attributes(x509.subject(), oids).ok_or(RootError::Name)
+    certificate::attributes(x509.subject(), oids).ok_or(RootCertificateError::Name)
 }
 
 /// Checks that the certificate is a CA that may only sign certificates, and returns its path length.
-pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>, RootError> {
+pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>, RootCertificateError> {
     let (mut basic, mut usage) = (0, 0);
     let mut levels = None;
     for extension in x509.extensions() {
         let (count, fits, otherwise) = match extension.parsed_extension() {
             ParsedExtension::BasicConstraints(constraints) => {
                 levels = constraints.path_len_constraint;
-                (&mut basic, constraints.ca, RootError::Authority)
+                (&mut basic, constraints.ca, RootCertificateError::Authority)
             }
-            ParsedExtension::KeyUsage(bits) => (&mut usage, bits.flags == KEY_CERT_SIGN, RootError::KeyUsage),
+            ParsedExtension::KeyUsage(bits) => (
+                &mut usage,
+                bits.flags == KEY_CERT_SIGN,
+                RootCertificateError::KeyUsage,
+            ),
             ParsedExtension::SubjectKeyIdentifier(_) | ParsedExtension::AuthorityKeyIdentifier(_)
                 if !extension.critical =>
             {
                 continue;
             }
-            _ => return Err(ProfileError::Extension.into()),
+            _ => return Err(CertificateProfileError::Extension.into()),
         };
         *count += 1;
         if !fits || !extension.critical {
@@ -165,23 +170,23 @@ pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>,
     }
     match (basic, usage) {
         (1, 1) => Ok(levels),
-        (1, _) => Err(RootError::KeyUsage),
-        _ => Err(RootError::Authority),
+        (1, _) => Err(RootCertificateError::KeyUsage),
+        _ => Err(RootCertificateError::Authority),
     }
 }
 
 /// A trust bundle: the root CAs of one cluster, oldest first. It is cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Bundle {
-    roots: Arc<[Root]>,
+pub struct TrustBundle {
+    roots: Arc<[RootCertificate]>,
     verifiers: CertificateChainVerifiers,
-    previous: Option<Arc<PreviousRoot>>,
+    previous: Option<Arc<PreviousRootCertificate>>,
 }
 
 /// A recently retired root CA, accepted only for connections between managers.
 #[derive(Debug)]
-struct PreviousRoot {
-    root: Root,
+struct PreviousRootCertificate {
+    root: RootCertificate,
     /// Certificate verifiers that trust the previous root CA as well as the current root CAs.
     verifiers: CertificateChainVerifiers,
 }
@@ -194,10 +199,12 @@ struct CertificateChainVerifiers {
 }
 
 impl CertificateChainVerifiers {
-    fn of<'a>(roots: impl Iterator<Item = &'a Root>) -> Result<Self, RootError> {
+    fn of<'a>(roots: impl Iterator<Item = &'a RootCertificate>) -> Result<Self, RootCertificateError> {
         let mut store = RootCertStore::empty();
         for root in roots {
-            store.add(root.der.clone()).map_err(|_| ProfileError::Encoding)?;
+            store
+                .add(root.der.clone())
+                .map_err(|_| CertificateProfileError::Encoding)?;
         }
         let store = Arc::new(store);
         let servers = WebPkiServerVerifier::builder_with_provider(store.clone(), provider()).build();
@@ -214,9 +221,9 @@ impl CertificateChainVerifiers {
         leaf: Certificate,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<Certificate, VerifyError> {
+    ) -> Result<Certificate, VerifyCertificateError> {
         if !leaf.subject.role.serves_api() {
-            return Err(VerifyError::NotManager(leaf.subject.role));
+            return Err(VerifyCertificateError::NotManager(leaf.subject.role));
         }
         let name = manager_name(leaf.subject.cluster);
         let name = ServerName::try_from(name).expect("a cluster id is a DNS label");
@@ -228,31 +235,31 @@ impl CertificateChainVerifiers {
 
 /// An invalid trust bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum BundleError {
+pub enum TrustBundleError {
     /// The bundle has no root CAs, or too many.
     #[error("a trust bundle must have 1 to {MAX_ROOTS} root CA certificates")]
     Count,
     /// One of the root CAs is invalid.
     #[error(transparent)]
-    Root(#[from] RootError),
+    Root(#[from] RootCertificateError),
     /// The root CAs belong to different clusters.
     #[error("all root CA certificates in a trust bundle must belong to the same cluster")]
     Clusters,
 }
 
-impl Bundle {
+impl TrustBundle {
     /// Parses the root CAs of one cluster.
     ///
     /// # Errors
     /// Fails if there are no roots or too many, if one is invalid, or if they belong to different clusters.
-    pub fn from_ders(ders: Vec<Vec<u8>>) -> Result<Self, BundleError> {
+    pub fn from_ders(ders: Vec<Vec<u8>>) -> Result<Self, TrustBundleError> {
         if ders.is_empty() || ders.len() > MAX_ROOTS {
-            return Err(BundleError::Count);
+            return Err(TrustBundleError::Count);
         }
-        let roots = ders.iter().map(|der| Root::from_der(der));
-        let roots: Arc<[Root]> = roots.collect::<Result<_, _>>()?;
+        let roots = ders.iter().map(|der| RootCertificate::from_der(der));
+        let roots: Arc<[RootCertificate]> = roots.collect::<Result<_, _>>()?;
         if roots.iter().any(|root| root.cluster != roots[0].cluster) {
-            return Err(BundleError::Clusters);
+            return Err(TrustBundleError::Clusters);
         }
         Ok(Self {
             verifiers: CertificateChainVerifiers::of(roots.iter())?,
@@ -267,19 +274,19 @@ impl Bundle {
     ///
     /// # Errors
     /// Fails if `der` is not a root of this cluster.
-    pub fn with_previous_root(self, der: Option<&[u8]>) -> Result<Self, BundleError> {
+    pub fn with_previous_root(self, der: Option<&[u8]>) -> Result<Self, TrustBundleError> {
         let Some(der) = der else {
             return Ok(Self {
                 previous: None,
                 ..self
             });
         };
-        let root = Root::from_der(der)?;
+        let root = RootCertificate::from_der(der)?;
         if root.cluster != self.cluster() {
-            return Err(BundleError::Clusters);
+            return Err(TrustBundleError::Clusters);
         }
         let verifiers = CertificateChainVerifiers::of(self.roots.iter().chain([&root]))?;
-        let previous = Some(Arc::new(PreviousRoot { root, verifiers }));
+        let previous = Some(Arc::new(PreviousRootCertificate { root, verifiers }));
         Ok(Self { previous, ..self })
     }
 
@@ -294,7 +301,7 @@ impl Bundle {
     }
 
     /// Returns the root CAs.
-    pub fn roots(&self) -> &[Root] {
+    pub fn roots(&self) -> &[RootCertificate] {
         &self.roots
     }
 
@@ -309,7 +316,7 @@ impl Bundle {
     }
 
     /// Returns the root CA that the certificate names as its issuer, if it is in this bundle.
-    pub fn issuer_of(&self, certificate: &Certificate) -> Option<&Root> {
+    pub fn issuer_of(&self, certificate: &Certificate) -> Option<&RootCertificate> {
         self.roots.iter().find(|root| root.is_issuer_of(certificate))
     }
 
@@ -329,22 +336,22 @@ impl Bundle {
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<Certificate, VerifyError> {
+    ) -> Result<Certificate, VerifyCertificateError> {
         let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
         self.verifiers.verify_manager(certificate, &intermediates, now)
     }
 
-    /// Like [`Bundle::verify_manager`], but accepts a recently expired certificate or the previous root CA, as
-    /// described at [`Bundle::verify_client`].
+    /// Like [`TrustBundle::verify_manager`], but accepts a recently expired certificate or the previous root CA, as
+    /// described at [`TrustBundle::verify_client`].
     ///
     /// # Errors
-    /// See [`Bundle::verify_manager`].
+    /// See [`TrustBundle::verify_manager`].
     pub fn verify_member(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<Certificate, VerifyError> {
+    ) -> Result<Certificate, VerifyCertificateError> {
         let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
         let (verifiers, at) = self.lenient_verifiers(&certificate, now);
         verifiers.verify_manager(certificate, &intermediates, at)
@@ -354,7 +361,7 @@ impl Bundle {
     /// profile, and belong to this cluster.
     ///
     /// A manager's certificate may have expired up to [`bulkhead_proto::limits::REENROLL_GRACE`] ago, or come from the
-    /// [previous root](Bundle::with_previous_root), because managers that were offline must count toward the
+    /// [previous root](TrustBundle::with_previous_root), because managers that were offline must count toward the
     /// quorum before they can re-enroll. The server must check expiry and root itself, and does so for all
     /// methods except Raft and enrollment.
     ///
@@ -365,7 +372,7 @@ impl Bundle {
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<Certificate, VerifyError> {
+    ) -> Result<Certificate, VerifyCertificateError> {
         let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
         let (verifiers, at) = self.lenient_verifiers(&certificate, now);
         verifiers.clients.verify_client_cert(leaf, &intermediates, at)?;
@@ -382,7 +389,7 @@ impl Bundle {
         certificate: &[u8],
         chain: &[Vec<u8>],
         at_ms: i64,
-    ) -> Result<Certificate, VerifyError> {
+    ) -> Result<Certificate, VerifyCertificateError> {
         let chain: Vec<CertificateDer<'_>> = chain.iter().map(|der| der.as_slice().into()).collect();
         let at = Duration::from_millis(u64::try_from(at_ms).unwrap_or(0));
         self.verify_client(&certificate.into(), &chain, UnixTime::since_unix_epoch(at))
@@ -417,18 +424,20 @@ impl Bundle {
         &self,
         leaf: &CertificateDer<'_>,
         presented: &[CertificateDer<'a>],
-    ) -> Result<(Certificate, Vec<CertificateDer<'a>>), VerifyError> {
+    ) -> Result<(Certificate, Vec<CertificateDer<'a>>), VerifyCertificateError> {
         if presented.len() > MAX_INTERMEDIATES + MAX_ROLLOVER_NOTES {
-            return Err(VerifyError::Intermediates);
+            return Err(VerifyCertificateError::Intermediates);
         }
         let intermediates = presented.iter().filter(|der| !is_note(der));
         let intermediates: Vec<CertificateDer<'a>> = intermediates.cloned().collect();
         if intermediates.len() > MAX_INTERMEDIATES {
-            return Err(VerifyError::Intermediates);
+            return Err(VerifyCertificateError::Intermediates);
         }
         let certificate = Certificate::from_der(leaf)?;
         if certificate.subject.cluster != self.cluster() {
-            return Err(VerifyError::ForeignCluster(certificate.subject.cluster));
+            return Err(VerifyCertificateError::ForeignCluster(
+                certificate.subject.cluster,
+            ));
         }
         Ok((certificate, intermediates))
     }
@@ -436,10 +445,10 @@ impl Bundle {
 
 /// An error from verifying a peer's certificate.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub enum VerifyError {
+pub enum VerifyCertificateError {
     /// The certificate does not match the cluster's certificate profile.
     #[error(transparent)]
-    Profile(#[from] ProfileError),
+    Profile(#[from] CertificateProfileError),
     /// The certificate belongs to another cluster.
     #[error("the certificate belongs to cluster {0}, not to this one")]
     ForeignCluster(ClusterId),

@@ -24,7 +24,7 @@ const SERIAL_BYTES_MAX: usize = 20;
 
 /// The identity in a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Subject {
+pub struct CertificateSubject {
     /// The cluster id, used as `O=` and as the SPIFFE trust domain.
     pub cluster: ClusterId,
     /// The node id, used as `CN=` and in the SPIFFE path.
@@ -33,7 +33,7 @@ pub struct Subject {
     pub role: Role,
 }
 
-impl Subject {
+impl CertificateSubject {
     /// Returns the SPIFFE id, `spiffe://<cluster id>/node/<node id>`.
     pub fn uri(&self) -> String {
         format!("spiffe://{}/node/{}", self.cluster, self.node)
@@ -46,11 +46,11 @@ pub fn manager_name(cluster: ClusterId) -> String {
 }
 
 /// A leaf certificate that matches the cluster's certificate profile (required names, key type and extensions).
-/// [`crate::Bundle`] verifies its signature.
+/// [`crate::TrustBundle`] verifies its signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
     der: Vec<u8>,
-    pub(crate) subject: Subject,
+    pub(crate) subject: CertificateSubject,
     key_id: KeyId,
     /// DER of the issuer's name. Roots of one cluster have different names.
     pub(crate) issuer: Vec<u8>,
@@ -61,7 +61,7 @@ pub struct Certificate {
 
 /// A violation of the certificate profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ProfileError {
+pub enum CertificateProfileError {
     /// The certificate exceeds the size limit.
     #[error("certificate too large (the limit is {MAX_CERTIFICATE_BYTES} bytes)")]
     TooLarge,
@@ -105,7 +105,7 @@ impl Certificate {
     ///
     /// # Errors
     /// Returns the first violation found.
-    pub fn from_der(der: &[u8]) -> Result<Self, ProfileError> {
+    pub fn from_der(der: &[u8]) -> Result<Self, CertificateProfileError> {
         let x509 = parse(der)?;
         let subject = subject(x509.subject())?;
         check_extensions(&x509, &subject)?;
@@ -115,7 +115,10 @@ impl Certificate {
             subject,
             key_id: KeyId::of_spki(x509.public_key().raw),
             issuer: x509.issuer().as_raw().to_vec(),
-            serial: x509.raw_serial().try_into().map_err(|_| ProfileError::Serial)?,
+            serial: x509
+                .raw_serial()
+                .try_into()
+                .map_err(|_| CertificateProfileError::Serial)?,
             not_before_ms,
             not_after_ms,
         })
@@ -127,7 +130,7 @@ impl Certificate {
     }
 
     /// Returns the identity in the certificate.
-    pub fn subject(&self) -> Subject {
+    pub fn subject(&self) -> CertificateSubject {
         self.subject
     }
 
@@ -154,35 +157,35 @@ impl Certificate {
 
 /// Parses a certificate and applies the checks common to leaves and root CAs: size, encoding, algorithm, key and serial
 /// number.
-pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ProfileError> {
+pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateProfileError> {
     if der.len() > MAX_CERTIFICATE_BYTES {
-        return Err(ProfileError::TooLarge);
+        return Err(CertificateProfileError::TooLarge);
     }
-    let (rest, x509) = X509Certificate::from_der(der).map_err(|_| ProfileError::Encoding)?;
+    let (rest, x509) = X509Certificate::from_der(der).map_err(|_| CertificateProfileError::Encoding)?;
     if !rest.is_empty() || x509.version() != X509Version::V3 {
-        return Err(ProfileError::Encoding);
+        return Err(CertificateProfileError::Encoding);
     }
     if x509.signature_algorithm.algorithm != OID_SIG_ECDSA_WITH_SHA256
         || x509.tbs_certificate.signature.algorithm != OID_SIG_ECDSA_WITH_SHA256
     {
-        return Err(ProfileError::Signature);
+        return Err(CertificateProfileError::Signature);
     }
     if !is_p256_spki(x509.public_key().raw) {
-        return Err(ProfileError::Key);
+        return Err(CertificateProfileError::Key);
     }
     let serial = x509.raw_serial();
     if serial.is_empty() || serial.len() > SERIAL_BYTES_MAX || serial[0] & 0x80 != 0 {
-        return Err(ProfileError::Serial);
+        return Err(CertificateProfileError::Serial);
     }
     Ok(x509)
 }
 
 /// Returns the start and end of validity, in milliseconds since 1970.
-pub(crate) fn validity(x509: &X509Certificate<'_>) -> Result<(i64, i64), ProfileError> {
+pub(crate) fn validity(x509: &X509Certificate<'_>) -> Result<(i64, i64), CertificateProfileError> {
     let validity = x509.validity();
     match [validity.not_before, validity.not_after].map(|time| time.timestamp().checked_mul(1000)) {
         [Some(start), Some(end)] if start < end => Ok((start, end)),
-        _ => Err(ProfileError::Validity),
+        _ => Err(CertificateProfileError::Validity),
     }
 }
 
@@ -204,30 +207,33 @@ pub(crate) fn attributes<'a, const N: usize>(
     levels.next().is_none().then_some(values)
 }
 
-fn subject(name: &X509Name<'_>) -> Result<Subject, ProfileError> {
+fn subject(name: &X509Name<'_>) -> Result<CertificateSubject, CertificateProfileError> {
     let oids = [
         OID_X509_ORGANIZATION_NAME,
         OID_X509_ORGANIZATIONAL_UNIT,
         OID_X509_COMMON_NAME,
     ];
-    let [cluster, role, node] = attributes(name, oids).ok_or(ProfileError::Subject)?;
-    Ok(Subject {
-        cluster: cluster.parse().map_err(|_| ProfileError::Subject)?,
-        node: node.parse().map_err(|_| ProfileError::Subject)?,
-        role: role.parse().map_err(|_| ProfileError::Subject)?,
+    let [cluster, role, node] = attributes(name, oids).ok_or(CertificateProfileError::Subject)?;
+    Ok(CertificateSubject {
+        cluster: cluster.parse().map_err(|_| CertificateProfileError::Subject)?,
+        node: node.parse().map_err(|_| CertificateProfileError::Subject)?,
+        role: role.parse().map_err(|_| CertificateProfileError::Subject)?,
     })
 }
 
 /// The `digitalSignature` key usage (RFC 5280 §4.2.1.3), in x509-parser's bit order.
 const DIGITAL_SIGNATURE: u16 = 1;
 
-fn check_extensions(x509: &X509Certificate<'_>, subject: &Subject) -> Result<(), ProfileError> {
+fn check_extensions(
+    x509: &X509Certificate<'_>,
+    subject: &CertificateSubject,
+) -> Result<(), CertificateProfileError> {
     // The error for each of the four required extensions, if it is missing or invalid.
     let wrong = [
-        ProfileError::Authority,
-        ProfileError::KeyUsage,
-        ProfileError::KeyUsage,
-        ProfileError::AlternativeNames,
+        CertificateProfileError::Authority,
+        CertificateProfileError::KeyUsage,
+        CertificateProfileError::KeyUsage,
+        CertificateProfileError::AlternativeNames,
     ];
     let mut seen = [false; 4];
     for extension in x509.extensions() {
@@ -244,13 +250,13 @@ fn check_extensions(x509: &X509Certificate<'_>, subject: &Subject) -> Result<(),
             {
                 continue;
             }
-            _ => return Err(ProfileError::Extension),
+            _ => return Err(CertificateProfileError::Extension),
         };
         if !fits {
             return Err(wrong[at]);
         }
         if std::mem::replace(&mut seen[at], true) {
-            return Err(ProfileError::Extension);
+            return Err(CertificateProfileError::Extension);
         }
     }
     match seen.iter().position(|seen| !seen) {
@@ -270,7 +276,7 @@ fn usage_matches_role(usage: &ExtendedKeyUsage<'_>, role: Role) -> bool {
     !others && usage.client_auth && usage.server_auth == role.serves_api()
 }
 
-fn sans_match_subject(names: &SubjectAlternativeName<'_>, subject: &Subject) -> bool {
+fn sans_match_subject(names: &SubjectAlternativeName<'_>, subject: &CertificateSubject) -> bool {
     let uri = subject.uri();
     let dns = manager_name(subject.cluster);
     match (subject.role, names.general_names.as_slice()) {

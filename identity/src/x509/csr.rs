@@ -95,7 +95,7 @@ mod tests {
     use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
 
     use super::*;
-    use crate::Key;
+    use crate::PrivateKey;
     use crate::testing::rsa_request;
 
     fn empty() -> CertificateParams {
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn public_key_is_extracted_from_valid_csr() {
-        let key = Key::generate().expect("a key");
+        let key = PrivateKey::generate().expect("a key");
         let csr = key.csr().expect("a request");
         assert!(csr.len() < MAX_CSR_BYTES / 8);
         assert_eq!(public_key(&csr).expect("our own request").key_id(), key.key_id());
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn csr_with_subject_or_extensions_is_rejected() {
-        let key = Key::generate().expect("a key");
+        let key = PrivateKey::generate().expect("a key");
         let mut named = empty();
         named.distinguished_name.push(DnType::CommonName, "root");
         let mut alternative = empty();
@@ -148,8 +148,8 @@ mod tests {
 
     #[test]
     fn malformed_or_forged_csr_is_rejected() {
-        let csr = Key::generate().expect("a key").csr().expect("a request");
-        let other = Key::generate().expect("a key").csr().expect("a request");
+        let csr = PrivateKey::generate().expect("a key").csr().expect("a request");
+        let other = PrivateKey::generate().expect("a key").csr().expect("a request");
         let mut flipped = csr.clone();
         let middle = csr.len() - 20;
         flipped[middle] ^= 1;

@@ -14,7 +14,7 @@ use rustls_pki_types::CertificateDer;
 use x509_parser::oid_registry::OID_X509_COMMON_NAME;
 
 use crate::x509::certificate::{attributes, parse};
-use crate::{Key, KeyError};
+use crate::{KeyError, PrivateKey};
 
 /// Number of earlier keys for which a manager keeps a certificate in which that key signs its successor. A
 /// node that knows only even older keys of the manager must join again. With the default 90-day certificates,
@@ -22,7 +22,7 @@ use crate::{Key, KeyError};
 pub(crate) const MAX_ROLLOVER_NOTES: usize = 16;
 
 /// Creates a key rollover note: a certificate in which the key `old` names `next` as its successor.
-pub(crate) fn sign_note(old: &Key, next: KeyId) -> Result<Vec<u8>, KeyError> {
+pub(crate) fn sign_note(old: &PrivateKey, next: KeyId) -> Result<Vec<u8>, KeyError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params
@@ -80,19 +80,20 @@ fn parse_note(der: &[u8]) -> Option<KeyRolloverCertificate<'_>> {
 mod tests {
     use super::*;
 
-    fn keys<const N: usize>() -> [Key; N] {
-        std::array::from_fn(|_| Key::generate().expect("random"))
+    fn keys<const N: usize>() -> [PrivateKey; N] {
+        std::array::from_fn(|_| PrivateKey::generate().expect("random"))
     }
 
-    fn signed_notes(notes: &[(&Key, &Key)]) -> Vec<CertificateDer<'static>> {
-        let note = |(old, next): &(&Key, &Key)| sign_note(old, next.key_id()).expect("signed").into();
+    fn signed_notes(notes: &[(&PrivateKey, &PrivateKey)]) -> Vec<CertificateDer<'static>> {
+        let note =
+            |(old, next): &(&PrivateKey, &PrivateKey)| sign_note(old, next.key_id()).expect("signed").into();
         notes.iter().map(note).collect()
     }
 
     #[test]
     fn peers_new_key_is_trusted_through_a_chain_of_signatures_by_its_earlier_keys() {
         let [first, second, third, other] = keys();
-        let ids = |keys: &[&Key]| keys.iter().map(|key| key.key_id()).collect::<Vec<_>>();
+        let ids = |keys: &[&PrivateKey]| keys.iter().map(|key| key.key_id()).collect::<Vec<_>>();
         let all = signed_notes(&[(&first, &second), (&second, &third)]);
         assert_eq!(key_lineage(third.key_id(), &all), ids(&[&third, &second, &first]));
         assert_eq!(key_lineage(second.key_id(), &all), ids(&[&second, &first]));

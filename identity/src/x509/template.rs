@@ -1,15 +1,15 @@
 //! Certificate templates, and verification of a signed certificate against its template.
 //!
 //! A template fixes the entire content of a certificate. The holder of the root key, a local
-//! [`Authority`](crate::Authority) or an external signer, only decides whether to sign.
+//! [`CertificateAuthority`](crate::CertificateAuthority) or an external signer, only decides whether to sign.
 
 use bulkhead_proto::{ClusterId, KeyId, Role};
 use x509_parser::certificate::X509Certificate;
 
-use crate::Subject;
-use crate::x509::authority::{self, IssueError};
-use crate::x509::bundle::{self, Root, RootError};
-use crate::x509::certificate::{self, Certificate, ProfileError, SERIAL_BYTES};
+use crate::CertificateSubject;
+use crate::x509::authority::{self, IssueCertificateError};
+use crate::x509::bundle::{self, RootCertificate, RootCertificateError};
+use crate::x509::certificate::{self, Certificate, CertificateProfileError, SERIAL_BYTES};
 use crate::x509::csr::PublicKey;
 
 /// The kind of certificate, with its subject and key.
@@ -18,12 +18,12 @@ pub enum CertificateKind {
     /// A node's certificate.
     Leaf {
         /// The node's identity.
-        subject: Subject,
+        subject: CertificateSubject,
         /// The node's public key.
         key: PublicKey,
     },
     /// A cross-certificate with the name and key of the next root CA.
-    Cross(Root),
+    Cross(RootCertificate),
 }
 
 /// The content of a certificate that is to be signed.
@@ -40,12 +40,12 @@ pub struct CertificateTemplate {
 pub enum TemplateMismatchError {
     /// The leaf does not match the profile, for example because it is a CA.
     #[error("the certificate does not match the cluster's certificate profile")]
-    Profile(#[from] ProfileError),
+    Profile(#[from] CertificateProfileError),
     /// The cross-certificate does not match its profile.
     #[error(
         "the certificate does not meet the cluster's requirements for a cross-signed root CA certificate"
     )]
-    Cross(#[source] RootError),
+    Cross(#[source] RootCertificateError),
     /// The certificate is for a different key.
     #[error("the certificate's public key differs from the key in the signing request")]
     Key,
@@ -95,11 +95,11 @@ impl CertificateTemplate {
     /// # Errors
     /// Fails if the random number generator fails.
     pub fn leaf(
-        subject: Subject,
+        subject: CertificateSubject,
         key: &PublicKey,
         not_before_ms: i64,
         not_after_ms: i64,
-    ) -> Result<Self, IssueError> {
+    ) -> Result<Self, IssueCertificateError> {
         let serial = authority::generate_serial()?;
         let key = key.clone();
         let kind = CertificateKind::Leaf { subject, key };
@@ -111,9 +111,13 @@ impl CertificateTemplate {
     ///
     /// # Errors
     /// Fails if the roots belong to different clusters, or the random number generator fails.
-    pub fn cross(root: &Root, next: &Root, now_ms: i64) -> Result<Self, IssueError> {
+    pub fn cross(
+        root: &RootCertificate,
+        next: &RootCertificate,
+        now_ms: i64,
+    ) -> Result<Self, IssueCertificateError> {
         if next.cluster() != root.cluster() {
-            return Err(IssueError::Cluster(root.cluster()));
+            return Err(IssueCertificateError::Cluster(root.cluster()));
         }
         let end = next.not_after_ms().min(root.not_after_ms());
         let kind = CertificateKind::Cross(next.clone());
@@ -165,7 +169,7 @@ impl CertificateTemplate {
     ///
     /// # Errors
     /// Returns the first mismatch found.
-    pub fn check(&self, root: &Root, der: &[u8]) -> Result<(), TemplateMismatchError> {
+    pub fn check(&self, root: &RootCertificate, der: &[u8]) -> Result<(), TemplateMismatchError> {
         let x509 = match &self.kind {
             CertificateKind::Leaf { subject, key } => {
                 let leaf = Certificate::from_der(der)?;
@@ -180,7 +184,9 @@ impl CertificateTemplate {
                     certificate::parse(der).map_err(|error| TemplateMismatchError::Cross(error.into()))?;
                 let levels = bundle::check_authority(&x509).map_err(TemplateMismatchError::Cross)?;
                 if levels != Some(bundle::CROSS_PATH_LENGTH.into()) {
-                    return Err(TemplateMismatchError::Cross(RootError::CrossPathLength));
+                    return Err(TemplateMismatchError::Cross(
+                        RootCertificateError::CrossPathLength,
+                    ));
                 }
                 if x509.subject().as_raw() != next.name {
                     return Err(TemplateMismatchError::Subject);
@@ -197,7 +203,7 @@ impl CertificateTemplate {
     /// Checks the fields common to leaves and cross-certificates.
     fn check_common_fields(
         &self,
-        root: &Root,
+        root: &RootCertificate,
         x509: &X509Certificate<'_>,
     ) -> Result<(), TemplateMismatchError> {
         let (not_before_ms, not_after_ms) = certificate::validity(x509)?;
@@ -220,7 +226,7 @@ impl CertificateTemplate {
     }
 }
 
-fn check_subject(wanted: Subject, got: Subject) -> Result<(), TemplateMismatchError> {
+fn check_subject(wanted: CertificateSubject, got: CertificateSubject) -> Result<(), TemplateMismatchError> {
     if got.cluster != wanted.cluster {
         return Err(TemplateMismatchError::Cluster(got.cluster));
     }

@@ -19,7 +19,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::Key;
+use crate::PrivateKey;
 use crate::x509::certificate::MAX_CERTIFICATE_BYTES;
 use crate::x509::verifier::verifying_servers;
 use bulkhead_platform::environment::{Clock as _, SystemClock};
@@ -32,16 +32,16 @@ pub const MAX_ISSUERS: usize = 16;
 
 /// The SPIFFE identity of a client or server in the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Workload {
+pub struct WorkloadIdentity {
     /// The trust domain.
     pub cluster: ClusterId,
     /// The identity within the trust domain.
-    pub path: WorkloadPath,
+    pub path: SpiffeIdPath,
 }
 
 /// The path of a workload's SPIFFE id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WorkloadPath {
+pub enum SpiffeIdPath {
     /// `spiffe://<cluster>/service/<service>/task/<task>`
     Task {
         /// The service's name.
@@ -63,7 +63,7 @@ pub enum WorkloadPath {
 
 /// An error from parsing or verifying a workload identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum WorkloadError {
+pub enum WorkloadIdentityError {
     /// The URI is not a workload's SPIFFE id.
     #[error(
         "invalid workload identity: expected spiffe://<cluster>/service/<name>/task/<id>, /service/<name> \
@@ -84,73 +84,73 @@ pub enum WorkloadError {
     Issuers,
 }
 
-impl fmt::Display for Workload {
+impl fmt::Display for WorkloadIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cluster = self.cluster;
         match &self.path {
-            WorkloadPath::Task { service, task } => {
+            SpiffeIdPath::Task { service, task } => {
                 write!(f, "spiffe://{cluster}/service/{service}/task/{task}")
             }
-            WorkloadPath::Application { service } => write!(f, "spiffe://{cluster}/service/{service}"),
-            WorkloadPath::Ingress(node) => write!(f, "spiffe://{cluster}/ingress/{node}"),
+            SpiffeIdPath::Application { service } => write!(f, "spiffe://{cluster}/service/{service}"),
+            SpiffeIdPath::Ingress(node) => write!(f, "spiffe://{cluster}/ingress/{node}"),
         }
     }
 }
 
-impl FromStr for Workload {
-    type Err = WorkloadError;
+impl FromStr for WorkloadIdentity {
+    type Err = WorkloadIdentityError;
 
-    fn from_str(text: &str) -> Result<Self, WorkloadError> {
+    fn from_str(text: &str) -> Result<Self, WorkloadIdentityError> {
         // Accept only the canonical form, so that each task has exactly one name.
         let read = parse(text).filter(|read| read.to_string() == text);
-        read.ok_or(WorkloadError::Uri)
+        read.ok_or(WorkloadIdentityError::Uri)
     }
 }
 
-fn parse(text: &str) -> Option<Workload> {
+fn parse(text: &str) -> Option<WorkloadIdentity> {
     let (cluster, path) = text.strip_prefix("spiffe://")?.split_once('/')?;
     let workload_path = match path.splitn(5, '/').collect::<Vec<_>>()[..] {
         ["service", "", ..] => return None,
-        ["service", service, "task", task] => WorkloadPath::Task {
+        ["service", service, "task", task] => SpiffeIdPath::Task {
             service: service.to_owned(),
             task: task.parse().ok()?,
         },
-        ["service", service] => WorkloadPath::Application {
+        ["service", service] => SpiffeIdPath::Application {
             service: service.to_owned(),
         },
-        ["ingress", node] => WorkloadPath::Ingress(node.parse().ok()?),
+        ["ingress", node] => SpiffeIdPath::Ingress(node.parse().ok()?),
         _ => return None,
     };
     let cluster = cluster.parse().ok()?;
-    Some(Workload {
+    Some(WorkloadIdentity {
         cluster,
         path: workload_path,
     })
 }
 
-impl Workload {
+impl WorkloadIdentity {
     /// Returns the identity in a certificate. [`TrustedWorkloadIssuers`] verifies the signature.
     ///
     /// # Errors
     /// Fails if the certificate has no valid workload identity.
-    pub fn from_certificate(der: &[u8]) -> Result<Self, WorkloadError> {
+    pub fn from_certificate(der: &[u8]) -> Result<Self, WorkloadIdentityError> {
         if der.len() > MAX_CERTIFICATE_BYTES {
-            return Err(WorkloadError::Certificate);
+            return Err(WorkloadIdentityError::Certificate);
         }
-        let (rest, x509) = X509Certificate::from_der(der).map_err(|_| WorkloadError::Certificate)?;
+        let (rest, x509) = X509Certificate::from_der(der).map_err(|_| WorkloadIdentityError::Certificate)?;
         // A duplicate extension is an error here.
         let names = x509.subject_alternative_name().ok().flatten();
         match (rest, names.map(|extension| &extension.value.general_names[..])) {
             ([], Some([GeneralName::URI(only)])) => only.parse(),
-            _ => Err(WorkloadError::Certificate),
+            _ => Err(WorkloadIdentityError::Certificate),
         }
     }
 
     /// Returns the task id, if this is a task's identity.
     fn task(&self) -> Option<TaskId> {
         match &self.path {
-            WorkloadPath::Task { task, .. } => Some(*task),
-            WorkloadPath::Application { .. } | WorkloadPath::Ingress(_) => None,
+            SpiffeIdPath::Task { task, .. } => Some(*task),
+            SpiffeIdPath::Application { .. } | SpiffeIdPath::Ingress(_) => None,
         }
     }
 }
@@ -165,16 +165,16 @@ pub fn remaining_validity(der: &[u8]) -> Option<Duration> {
 
 /// The private key and SPIFFE certificate of a task, or of a worker that forwards external traffic.
 #[derive(Debug, Clone)]
-pub struct Svid {
+pub struct SpiffeCredentials {
     /// The SPIFFE identity in the certificate.
-    pub workload: Workload,
+    pub workload: WorkloadIdentity,
     /// The certificate in DER.
     pub certificate: Vec<u8>,
     /// The certificate's private key.
-    pub key: Key,
+    pub key: PrivateKey,
 }
 
-impl Svid {
+impl SpiffeCredentials {
     fn certified(&self) -> Arc<CertifiedKey> {
         let certificate = CertificateDer::from(self.certificate.clone());
         Arc::new(CertifiedKey::new(vec![certificate], Arc::new(self.key.clone())))
@@ -189,18 +189,18 @@ impl TrustedWorkloadIssuers {
     /// Parses the issuers' DER certificates.
     ///
     /// # Errors
-    /// [`WorkloadError::Issuers`].
-    pub fn from_ders<'a>(ders: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, WorkloadError> {
+    /// [`WorkloadIdentityError::Issuers`].
+    pub fn from_ders<'a>(ders: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, WorkloadIdentityError> {
         let mut store = RootCertStore::empty();
         for der in ders {
             let added = store.add(CertificateDer::from(der.to_vec()));
-            added.map_err(|_| WorkloadError::Issuers)?;
+            added.map_err(|_| WorkloadIdentityError::Issuers)?;
         }
         if store.len() > MAX_ISSUERS {
-            return Err(WorkloadError::Issuers);
+            return Err(WorkloadIdentityError::Issuers);
         }
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider()).build();
-        clients.map(Self).map_err(|_| WorkloadError::Issuers)
+        clients.map(Self).map_err(|_| WorkloadIdentityError::Issuers)
     }
 
     /// Verifies a certificate and returns its identity. Tasks are both clients and servers, so one check
@@ -210,15 +210,19 @@ impl TrustedWorkloadIssuers {
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<Workload, WorkloadError> {
+    ) -> Result<WorkloadIdentity, WorkloadIdentityError> {
         let verified = self.0.verify_client_cert(leaf, intermediates, now);
-        verified.map_err(|_| WorkloadError::Untrusted)?;
-        Workload::from_certificate(leaf)
+        verified.map_err(|_| WorkloadIdentityError::Untrusted)?;
+        WorkloadIdentity::from_certificate(leaf)
     }
 }
 
 /// Returns the TLS configuration with which `client` connects to exactly the task `upstream`.
-pub fn client_config(client: &Svid, issuers: &TrustedWorkloadIssuers, upstream: TaskId) -> Arc<ClientConfig> {
+pub fn client_config(
+    client: &SpiffeCredentials,
+    issuers: &TrustedWorkloadIssuers,
+    upstream: TaskId,
+) -> Arc<ClientConfig> {
     let issuers = issuers.clone();
     let cluster = client.workload.cluster;
     let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {
@@ -248,7 +252,7 @@ pub struct TaskCertResolver(Arc<RwLock<BTreeMap<TaskId, Arc<CertifiedKey>>>>);
 
 impl TaskCertResolver {
     /// Replaces all certificates.
-    pub fn set<'a>(&self, svids: impl Iterator<Item = &'a Svid>) {
+    pub fn set<'a>(&self, svids: impl Iterator<Item = &'a SpiffeCredentials>) {
         let tasks = svids.filter_map(|svid| Some((svid.workload.task()?, svid.certified())));
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = tasks.collect();
     }
@@ -274,7 +278,7 @@ mod authority {
     use zeroize::Zeroizing;
 
     use super::*;
-    use crate::IssueError;
+    use crate::IssueCertificateError;
     use crate::x509::authority::{authority_params, base_params, generate_serial, sign_leaf};
     use crate::x509::csr::PublicKey;
     use bulkhead_platform::environment::millis;
@@ -303,7 +307,11 @@ mod authority {
         ///
         /// # Errors
         /// Fails if the certificate cannot be created.
-        pub fn derive(cluster: ClusterId, epoch: u32, secret: &[u8; 32]) -> Result<Self, IssueError> {
+        pub fn derive(
+            cluster: ClusterId,
+            epoch: u32,
+            secret: &[u8; 32],
+        ) -> Result<Self, IssueCertificateError> {
             let mut pkcs8 = Zeroizing::new([0; PKCS8_PREFIX.len() + 32]);
             pkcs8[..PKCS8_PREFIX.len()].copy_from_slice(&PKCS8_PREFIX);
             let salt = Salt::new(HKDF_SHA256, b"bulkhead issuer of tasks 1");
@@ -311,7 +319,7 @@ mod authority {
             let extracted = salt.extract(secret);
             let expanded = extracted.expand(&info, HKDF_SHA256);
             let filled = expanded.and_then(|key| key.fill(&mut pkcs8[PKCS8_PREFIX.len()..]));
-            filled.map_err(|_| IssueError::Key)?;
+            filled.map_err(|_| IssueCertificateError::Key)?;
             let key = PrivatePkcs8KeyDer::from(pkcs8.as_slice());
             let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ED25519)?;
             // The certificate is identical on every manager: its times are fixed, and Ed25519 signatures are
@@ -336,22 +344,22 @@ mod authority {
         /// Fails if the time is out of range or the workload belongs to another cluster.
         pub fn issue(
             &self,
-            workload: &Workload,
+            workload: &WorkloadIdentity,
             key: &PublicKey,
             now_ms: i64,
             validity: Duration,
-        ) -> Result<Vec<u8>, IssueError> {
+        ) -> Result<Vec<u8>, IssueCertificateError> {
             if workload.cluster != self.cluster {
-                return Err(IssueError::Cluster(self.cluster));
+                return Err(IssueCertificateError::Cluster(self.cluster));
             }
             let from = now_ms.saturating_sub(BACKDATE_MS).max(0);
             let mut leaf = base_params(generate_serial()?, from, now_ms.saturating_add(millis(validity)))?;
             let name = &mut leaf.distinguished_name;
             name.push(DnType::OrganizationName, workload.cluster.to_string());
             let id = match &workload.path {
-                WorkloadPath::Task { task, .. } => task.to_string(),
-                WorkloadPath::Application { service } => service.clone(),
-                WorkloadPath::Ingress(node) => node.to_string(),
+                SpiffeIdPath::Task { task, .. } => task.to_string(),
+                SpiffeIdPath::Application { service } => service.clone(),
+                SpiffeIdPath::Ingress(node) => node.to_string(),
             };
             name.push(DnType::CommonName, id);
             leaf.subject_alt_names = vec![SanType::URI(workload.to_string().try_into()?)];
@@ -370,21 +378,21 @@ mod tests {
     use crate::testing::{self, CLUSTER, HOUR_MS, now_ms};
     use crate::x509::csr::PublicKey;
 
-    fn workload(service: &str, task: u8) -> Workload {
-        let party = WorkloadPath::Task {
+    fn workload(service: &str, task: u8) -> WorkloadIdentity {
+        let party = SpiffeIdPath::Task {
             service: service.into(),
             task: TaskId::from_bytes([task; 16]),
         };
-        Workload {
+        WorkloadIdentity {
             cluster: CLUSTER,
             path: party,
         }
     }
 
-    fn svid(issuer: &WorkloadCertIssuer, workload: Workload, at_ms: i64) -> Svid {
-        let key = Key::generate().expect("a key");
+    fn svid(issuer: &WorkloadCertIssuer, workload: WorkloadIdentity, at_ms: i64) -> SpiffeCredentials {
+        let key = PrivateKey::generate().expect("a key");
         let public = PublicKey::from_spki(&key.public()).expect("P-256");
-        Svid {
+        SpiffeCredentials {
             certificate: issuer
                 .issue(&workload, &public, at_ms, Duration::from_secs(3_600))
                 .expect("issued"),
@@ -399,11 +407,11 @@ mod tests {
 
     /// Returns the client identity that the server sees, if the handshake succeeds on both sides.
     async fn handshake(
-        client: &Svid,
-        server: &Svid,
+        client: &SpiffeCredentials,
+        server: &SpiffeCredentials,
         expected: u8,
         trusted: &WorkloadCertIssuer,
-    ) -> Option<Workload> {
+    ) -> Option<WorkloadIdentity> {
         let issuers = TrustedWorkloadIssuers::from_ders([trusted.der()]).expect("issuers");
         let expected = TaskId::from_bytes([expected; 16]);
         let tasks = TaskCertResolver::default();
@@ -417,7 +425,7 @@ mod tests {
         );
         let (_near, far) = (near.ok()?, far.ok()?);
         let presented = far.get_ref().1.peer_certificates()?;
-        Workload::from_certificate(presented.first()?).ok()
+        WorkloadIdentity::from_certificate(presented.first()?).ok()
     }
 
     #[test]
@@ -425,14 +433,16 @@ mod tests {
         let name = workload("shop.web", 2);
         let text = name.to_string();
         assert_eq!(text.parse(), Ok(name));
-        let entrance = Workload {
+        let entrance = WorkloadIdentity {
             cluster: CLUSTER,
-            path: WorkloadPath::Ingress(NodeId::from_bytes([3; 16])),
+            path: SpiffeIdPath::Ingress(NodeId::from_bytes([3; 16])),
         };
         assert_eq!(entrance.to_string().parse(), Ok(entrance));
         let service_uri = text.split("/task/").next().expect("a service");
         assert_eq!(
-            service_uri.parse::<Workload>().map(|parsed| parsed.to_string()),
+            service_uri
+                .parse::<WorkloadIdentity>()
+                .map(|parsed| parsed.to_string()),
             Ok(service_uri.to_owned())
         );
         for bad in [
@@ -443,7 +453,11 @@ mod tests {
             format!("{text}/"),
             text.to_uppercase(),
         ] {
-            assert_eq!(bad.parse::<Workload>(), Err(WorkloadError::Uri), "{bad}");
+            assert_eq!(
+                bad.parse::<WorkloadIdentity>(),
+                Err(WorkloadIdentityError::Uri),
+                "{bad}"
+            );
         }
     }
 
@@ -470,7 +484,7 @@ mod tests {
             None,
             "another task of the service"
         );
-        let forged = Svid {
+        let forged = SpiffeCredentials {
             workload: another.clone(),
             ..api.clone()
         };
@@ -479,9 +493,9 @@ mod tests {
             None,
             "a task that shows another's certificate"
         );
-        let outside = Workload {
+        let outside = WorkloadIdentity {
             cluster: CLUSTER,
-            path: WorkloadPath::Ingress(NodeId::from_bytes([2; 16])),
+            path: SpiffeIdPath::Ingress(NodeId::from_bytes([2; 16])),
         };
         let outside = svid(&one, outside, now);
         assert_eq!(
@@ -489,7 +503,7 @@ mod tests {
             Some(outside.workload.clone()),
             "a published port"
         );
-        let posing = Svid {
+        let posing = SpiffeCredentials {
             workload: api.workload.clone(),
             ..outside
         };
@@ -518,7 +532,7 @@ mod tests {
         let api = svid(&one, workload("api", 2), now);
         let authority = testing::authority();
         let node = testing::credentials(&authority, Role::Worker, 1);
-        let posing = Svid {
+        let posing = SpiffeCredentials {
             workload: workload("web", 1),
             certificate: node.certificate.der().to_vec(),
             key: node.key.clone(),

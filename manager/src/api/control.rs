@@ -55,7 +55,7 @@ use bulkhead_platform::environment::blocking;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::control_server::{Control as Service, ControlServer};
 use bulkhead_proto::wire::{self, AuditAction, ChangeResponse, Cluster, Kind, WatchResponse};
-use bulkhead_raft::Members;
+use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
 use futures::FutureExt as _;
 use futures::stream::BoxStream;
@@ -64,12 +64,12 @@ use zeroize::Zeroizing;
 
 use self::change::{MAX_PLAN_ATTEMPTS, cluster, conflict_error, plan_if_retry, request_id};
 use crate::auth::authz::Principal;
-use crate::ca::{self, Ca};
-use crate::context::Context;
+use crate::ca::{self, ClusterCa};
+use crate::context::ManagerContext;
 use crate::controllers::{key_ring_renewal, raft_membership};
-use crate::images::Registry;
+use crate::images::ImageRegistry;
 use crate::keys::autolock::{self, AutolockError};
-use crate::replication::peers::Peers;
+use crate::replication::peers::PeerManagers;
 use crate::status_error::internal;
 use crate::workers::execs::ExecOutputStream;
 
@@ -77,20 +77,20 @@ pub(crate) use health::health;
 
 /// The control service. Clones share the same state.
 #[derive(Debug, Clone)]
-pub(crate) struct Control {
-    pub(crate) context: Arc<Context>,
+pub(crate) struct ControlService {
+    pub(crate) context: Arc<ManagerContext>,
     /// The store of image blobs.
-    pub(crate) registry: Registry,
+    pub(crate) registry: ImageRegistry,
     /// Signs certificates.
-    pub(crate) ca: Ca,
+    pub(crate) ca: ClusterCa,
     /// The other managers, for reaching the workers connected to them.
-    pub(crate) peers: Peers,
+    pub(crate) peers: PeerManagers,
 }
 
-impl Control {
+impl ControlService {
     /// Returns the Raft membership for a request about the node `selector`. For the forced removal of a manager,
     /// the result also says which members are alive.
-    async fn raft_members(&self, selector: &str, is_forced_removal: bool) -> Result<Members, Status> {
+    async fn raft_members(&self, selector: &str, is_forced_removal: bool) -> Result<RaftMembership, Status> {
         match is_forced_removal
             .then(|| nodes::affected_member(&self.state(), selector))
             .flatten()
@@ -136,7 +136,7 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 #[tonic::async_trait]
-impl Service for Control {
+impl Service for ControlService {
     async fn create_object(&self, request: Request<wire::CreateRequest>) -> ControlResult<ChangeResponse> {
         let (actor, request) = split(request)?;
         let object = request

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bulkhead_proto::wire::peer_server::{Peer, PeerServer};
 use bulkhead_proto::wire::{self, Availability, KeyRingEpoch, Node, Transaction};
 use bulkhead_proto::{Code, MemberId, NodeId, TaskId, limits};
-use bulkhead_raft::Member;
+use bulkhead_raft::RaftMemberInfo;
 use bulkhead_raft::state::{FEATURE_VERSION, State};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -19,12 +19,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::control::exec;
 use crate::auth::authz::{Principal, stale_replica_error};
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::controllers::raft_membership;
 use crate::enrollment::request_id;
-use crate::images::Registry;
+use crate::images::ImageRegistry;
 use crate::keys::key_ring::KeyRing;
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 use crate::queries;
 use crate::replication::freshness::is_skewed;
 use crate::replication::membership;
@@ -40,15 +40,15 @@ const RETRY_HINT: &str = "the caller retries automatically";
 /// The `Peer` gRPC service, which the other managers call.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerService {
-    context: Arc<Context>,
-    registry: Registry,
+    context: Arc<ManagerContext>,
+    registry: ImageRegistry,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
 impl PeerService {
     /// Creates the server for the other managers.
-    pub(crate) fn server(context: Arc<Context>, registry: Registry) -> PeerServer<Self> {
+    pub(crate) fn server(context: Arc<ManagerContext>, registry: ImageRegistry) -> PeerServer<Self> {
         PeerServer::new(Self { context, registry })
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
@@ -179,7 +179,7 @@ impl Peer for PeerService {
         let added = self
             .context
             .replica
-            .add_learner(member_id, Member { node, address });
+            .add_learner(member_id, RaftMemberInfo { node, address });
         added
             .await
             .map_err(|error| no_quorum(error.to_string(), RETRY_HINT))?;
@@ -329,7 +329,7 @@ fn plan_envelopes(
     ring: &KeyRing,
     node: NodeId,
     public: &[u8],
-) -> Result<Option<Step>, Status> {
+) -> Result<Option<AtomicChangeSet>, Status> {
     let (Some(record), Some(cluster)) = (state.node(node), state.cluster()) else {
         return Err(stale_replica_error());
     };
@@ -360,7 +360,7 @@ fn plan_envelopes(
     let mut new_cluster = cluster.clone();
     let key_ring = ring.with_envelopes_for(cluster, node, public);
     new_cluster.key_ring = key_ring.map_err(|error| internal("cannot decrypt the key ring", &error))?;
-    let mut step = Step::replacing(cluster, new_cluster);
+    let mut step = AtomicChangeSet::replacing(cluster, new_cluster);
     step.unless_changed(record);
     step.replace(Node {
         envelope_key: public.to_vec(),

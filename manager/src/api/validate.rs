@@ -13,8 +13,8 @@ use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use bulkhead_proto::constraint::{Constraint, NodeAttribute};
-use bulkhead_proto::egress::Egress;
+use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint};
+use bulkhead_proto::egress::EgressDestination;
 use bulkhead_proto::grant::{is_device, is_valid_device_target};
 use bulkhead_proto::selector::{self, NameError};
 use bulkhead_proto::text::{is_alphanumeric_or, is_printable, printable, variable_name};
@@ -543,7 +543,7 @@ impl FieldValidator {
             let has_same_name = |upstream: &wire::Upstream| {
                 upstream.service == destination.host || upstream.alias == destination.host
             };
-            if let Err(error) = Egress::try_from(destination) {
+            if let Err(error) = EgressDestination::try_from(destination) {
                 self.add(&field, error.to_string(), error.hint());
             } else if spec.egress[..number].contains(destination) || spec.upstreams.iter().any(has_same_name)
             {
@@ -560,7 +560,7 @@ impl FieldValidator {
 
     fn check_constraints(&mut self, spec: &ServiceSpec) {
         for (field, constraint) in self.checked_entries("constraints", &spec.constraints, MAX_LIST_ENTRIES) {
-            match Constraint::try_from(constraint) {
+            match PlacementConstraint::try_from(constraint) {
                 Ok(parsed) if parsed.attribute == NodeAttribute::Hostname && !spec.secrets.is_empty() => {
                     let problem = "a node reports its own hostname, so a hostname constraint cannot place a service with secrets";
                     self.add(&field, problem, "use node.id or node.labels.<key>");

@@ -13,13 +13,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_platform::environment::Clock;
-use bulkhead_platform::rate_limit::{Rate, TokenBucket};
+use bulkhead_platform::rate_limit::{RateLimit, TokenBucket};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{AuditAction, AuditNote, Change, change::Change as Step};
 use tokio_util::sync::CancellationToken;
 
-use crate::ca::clone_detection::{CloneAlarms, CloneReport};
-use crate::replication::proposer::Proposer;
+use crate::ca::clone_detection::{ClonedNodeReport, ClonedNodeReportQueue};
+use crate::replication::proposer::RaftProposer;
 use crate::ticker::Ticker;
 
 /// Interval at which buffered denials of requests are written to the audit log. Identical denials within an
@@ -34,7 +34,7 @@ const MAX_DISTINCT_NOTES: usize = 64;
 /// Rate limit on the denials that one manager writes to the audit log. Authenticated and unauthenticated
 /// clients are limited separately, to 288 records a day each. Unauthenticated clients that attack three
 /// managers therefore need more than a week to fill the audit log.
-const RATE_LIMIT: Rate = Rate::events(32, REFILL_INTERVAL);
+const RATE_LIMIT: RateLimit = RateLimit::events(32, REFILL_INTERVAL);
 const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 /// The actor recorded for unauthenticated clients.
 const ANONYMOUS_ACTOR: &str = "anonymous";
@@ -170,7 +170,7 @@ impl AuditEventTable {
 #[derive(Debug, Clone, Default)]
 pub struct AuditBuffer {
     pending: Arc<Mutex<PendingAuditEvents>>,
-    pub(crate) clones: CloneAlarms,
+    pub(crate) clones: ClonedNodeReportQueue,
 }
 
 impl AuditBuffer {
@@ -188,7 +188,7 @@ impl AuditBuffer {
 
     /// Reports that a node may have been cloned, because a client used a key that the node has already
     /// replaced. Unlike other audit events, this report is also stored in the node object.
-    pub(crate) fn report_clone(&self, report: CloneReport) {
+    pub(crate) fn report_clone(&self, report: ClonedNodeReport) {
         self.clones.raise(report);
     }
 
@@ -211,7 +211,7 @@ impl AuditBuffer {
 /// before a crash are lost.
 pub(crate) async fn commit(
     buffer: AuditBuffer,
-    proposer: Proposer,
+    proposer: RaftProposer,
     clock: Arc<dyn Clock>,
     stop: CancellationToken,
 ) {

@@ -11,8 +11,8 @@ mod tests;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use bulkhead_identity::{Certificate, Peer, Subject};
-use bulkhead_proto::{Caller, Code, KeyId, Role};
+use bulkhead_identity::{Certificate, CertificateSubject, PeerIdentity};
+use bulkhead_proto::{CallerClass, Code, KeyId, Role};
 use tonic::Status;
 
 pub use decide::{AuthzDecision, CallerKeyStatus, RaftReplicaFreshness, decide};
@@ -24,7 +24,7 @@ pub use listing::KeyRegistry;
 #[derive(Debug, Clone)]
 pub struct Principal {
     /// The kind of caller, such as operator, worker or manager.
-    pub caller: Caller,
+    pub caller: CallerClass,
     /// The certificate with which the caller authenticated; `None` for local and anonymous callers.
     pub certificate: Option<Arc<Certificate>>,
     /// The name used in logs: `operator/<id>`, `worker/<id>`, `manager/<id>`, `local/<uid>` or `anonymous`.
@@ -36,17 +36,17 @@ pub struct Principal {
 }
 
 impl Principal {
-    fn new(peer: &Peer, address: Option<SocketAddr>, opened_ms: i64) -> Self {
+    fn new(peer: &PeerIdentity, address: Option<SocketAddr>, opened_ms: i64) -> Self {
         let (caller, certificate, actor) = match peer {
-            Peer::Anonymous => (Caller::Anonymous, None, "anonymous".to_owned()),
-            Peer::Local { uid } => (Caller::Local, None, format!("local/{uid}")),
-            Peer::Node(certificate) => {
-                let Subject { role, node, .. } = certificate.subject();
+            PeerIdentity::Anonymous => (CallerClass::Anonymous, None, "anonymous".to_owned()),
+            PeerIdentity::Local { uid } => (CallerClass::Local, None, format!("local/{uid}")),
+            PeerIdentity::Node(certificate) => {
+                let CertificateSubject { role, node, .. } = certificate.subject();
                 let caller = match role {
-                    Role::Manager => Caller::Manager,
-                    Role::Worker => Caller::Worker,
-                    Role::Operator => Caller::Operator,
-                    Role::Standby => Caller::Standby,
+                    Role::Manager => CallerClass::Manager,
+                    Role::Worker => CallerClass::Worker,
+                    Role::Operator => CallerClass::Operator,
+                    Role::Standby => CallerClass::Standby,
                 };
                 (caller, Some(certificate.clone()), format!("{role}/{node}"))
             }
@@ -81,7 +81,7 @@ impl Principal {
     ///
     /// # Errors
     /// Fails if the caller has no certificate.
-    pub fn node_and_key(&self) -> Result<(Subject, KeyId), Status> {
+    pub fn node_and_key(&self) -> Result<(CertificateSubject, KeyId), Status> {
         let certificate = self.certificate.as_ref().ok_or_else(|| denied(self.caller))?;
         Ok((certificate.subject(), certificate.key_id()))
     }
@@ -122,7 +122,7 @@ pub(crate) fn stale_replica_error() -> Status {
     )
 }
 
-pub(crate) fn denied(caller: Caller) -> Status {
+pub(crate) fn denied(caller: CallerClass) -> Status {
     Code::Denied.to_status(
         format!("{caller} callers may not call this method"),
         "use an operator's context; see `bulkhead context ls`",
@@ -131,7 +131,7 @@ pub(crate) fn denied(caller: Caller) -> Status {
 
 /// Returns the error for a caller whose key is not in the cluster state. Either the caller's node was removed
 /// or quarantined, or the key was issued before the cluster was restored.
-pub(crate) fn unlisted_key_error(caller: Caller) -> Status {
+pub(crate) fn unlisted_key_error(caller: CallerClass) -> Status {
     Code::UnknownCaller.to_status(
         format!(
             "the key of this {caller} is not registered in the cluster: it was removed, or it never joined"

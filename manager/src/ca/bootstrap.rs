@@ -1,9 +1,9 @@
 //! Bootstraps a cluster: creates the cluster object and the records of the first manager and operator.
 
-use bulkhead_identity::x509::authority::{Authority, IssueError};
+use bulkhead_identity::x509::authority::{CertificateAuthority, IssueCertificateError};
 use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_platform::environment::{Entropy, EntropyError, millis, random};
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
     Availability, Change, Cluster, ClusterSettings, Node, NodeDescription, NodeKey, NodeStatus,
 };
@@ -51,7 +51,7 @@ pub(crate) struct InitOptions {
     /// Whether autolock is enabled from the start.
     pub(crate) autolock: bool,
     /// The timeouts of failure detection. `None` selects their lower limits.
-    pub(crate) timeouts: Option<Timeouts>,
+    pub(crate) timeouts: Option<HeartbeatTimeouts>,
 }
 
 /// An error from creating the root CA, the key ring or the first records of a cluster.
@@ -60,7 +60,7 @@ pub(crate) enum BootstrapError {
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     #[error(transparent)]
-    Root(#[from] IssueError),
+    Root(#[from] IssueCertificateError),
     #[error(transparent)]
     KeyRing(#[from] KeyRingError),
     #[error(transparent)]
@@ -80,7 +80,7 @@ impl InitialMembers {
     ) -> Result<Vec<Change>, BootstrapError> {
         let ring = &self.ring;
         let id = ClusterId::from_bytes(random(entropy)?);
-        let root = Authority::generate(id, now_ms)?;
+        let root = CertificateAuthority::generate(id, now_ms)?;
         let mut cluster = Cluster {
             id: id.to_wire(),
             epoch: 1,
@@ -95,7 +95,7 @@ impl InitialMembers {
             desired_voters: vec![1],
             ..Default::default()
         };
-        let timeouts = options.timeouts.unwrap_or(Timeouts::SHORTEST);
+        let timeouts = options.timeouts.unwrap_or(HeartbeatTimeouts::SHORTEST);
         timeouts.store(cluster.settings.get_or_insert_default());
         cluster.key_ring = ring.with_next_epoch(&cluster, &[(ring.node(), &ring.public())], now_ms)?;
         cluster.root_key = Some(ring.seal_in_cluster(&cluster, root.key_pkcs8())?);

@@ -94,7 +94,7 @@ pub(crate) fn superseded_key_error() -> Status {
 
 /// Evidence of a cloned node: a connection that used a key that the node has replaced with a newer one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct CloneReport {
+pub(crate) struct ClonedNodeReport {
     /// The node that owns the key.
     pub(crate) node: NodeId,
     /// The superseded key.
@@ -108,16 +108,16 @@ pub(crate) struct CloneReport {
 /// A queue of clone reports, so that request handlers do not wait for the commit. Handles share the queue.
 /// `controllers::clone_alarms::watch` must be running.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct CloneAlarms {
+pub(crate) struct ClonedNodeReportQueue {
     /// The queued reports of cloned nodes, at most one per node.
-    waiting: Arc<Mutex<BTreeMap<NodeId, CloneReport>>>,
+    waiting: Arc<Mutex<BTreeMap<NodeId, ClonedNodeReport>>>,
     more: Arc<Notify>,
 }
 
-impl CloneAlarms {
+impl ClonedNodeReportQueue {
     /// Queues a report of a cloned node. Drops the report if the queue is full or already holds a report for
     /// that node. The clone's next request then causes a new report.
-    pub(crate) fn raise(&self, report: CloneReport) {
+    pub(crate) fn raise(&self, report: ClonedNodeReport) {
         let mut waiting = self.waiting();
         if waiting.len() < MAX_QUEUED_ALARMS {
             waiting.entry(report.node).or_insert(report);
@@ -126,7 +126,7 @@ impl CloneAlarms {
     }
 
     /// Waits for a report, and removes it from the queue.
-    pub(crate) async fn next(&self) -> CloneReport {
+    pub(crate) async fn next(&self) -> ClonedNodeReport {
         loop {
             let next = self.waiting().pop_first();
             match next {
@@ -136,7 +136,7 @@ impl CloneAlarms {
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<NodeId, CloneReport>> {
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<NodeId, ClonedNodeReport>> {
         lock(&self.waiting)
     }
 }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bulkhead_identity::Identity;
-use bulkhead_identity::x509::bundle::{Root, RootError};
+use bulkhead_identity::x509::bundle::{RootCertificate, RootCertificateError};
 use bulkhead_identity::x509::template::{CertificateTemplate, TemplateMismatchError};
 use bulkhead_platform::environment::{Clock, millis};
 use bulkhead_platform::error::error_chain;
@@ -39,7 +39,7 @@ pub enum SignerError {
     Anchor(#[from] TrustAnchorError),
     /// The root certificate is invalid.
     #[error("invalid root certificate")]
-    Root(#[from] RootError),
+    Root(#[from] RootCertificateError),
     /// The connection failed, or the server could not be authenticated.
     #[error("cannot connect to the signer")]
     Dial(#[from] DialError),
@@ -100,7 +100,7 @@ impl SignerError {
 
 /// The urgency with which the cluster needs its external signer to sign certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SignerUrgency {
+enum CertificateSigningUrgency {
     /// The external signer is not needed until the next regular certificate renewal.
     Later,
     /// The external signer is needed for the next step of a root CA rotation, in which every node renews its
@@ -126,10 +126,10 @@ impl ExternalSignerHealth {
     }
 
     /// Returns whether the next health probe of the external signer is due.
-    fn is_due(&self, urgency: SignerUrgency, now_ms: i64) -> bool {
+    fn is_due(&self, urgency: CertificateSigningUrgency, now_ms: i64) -> bool {
         let pause = match (self.is_healthy(), urgency) {
-            (true, SignerUrgency::Later) => limits::SIGNER_CHECK_INTERVAL,
-            (false, _) | (true, SignerUrgency::Soon) => limits::SIGNER_RETRY_INTERVAL,
+            (true, CertificateSigningUrgency::Later) => limits::SIGNER_CHECK_INTERVAL,
+            (false, _) | (true, CertificateSigningUrgency::Soon) => limits::SIGNER_RETRY_INTERVAL,
         };
         // A clock that was set back must not suspend probing.
         !(0..millis(pause)).contains(&now_ms.saturating_sub(self.last_request_at))
@@ -184,7 +184,7 @@ impl SignerClient {
         root: &[u8],
         template: &CertificateTemplate,
     ) -> Result<Vec<u8>, SignerError> {
-        let root = Root::from_der(root)?;
+        let root = RootCertificate::from_der(root)?;
         let exchange = async {
             // Limits one manager's concurrent requests to a signer. The semaphore is never closed.
             let _permit = self.exchanges.acquire().await.ok();

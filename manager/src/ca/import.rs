@@ -1,8 +1,8 @@
 //! Validates a root certificate that an operator supplies, before the cluster stores any part of it.
 
-use bulkhead_identity::x509::authority::{Authority, IssueError};
-use bulkhead_identity::x509::bundle::{Root, RootError};
-use bulkhead_identity::x509::certificate::ProfileError;
+use bulkhead_identity::x509::authority::{CertificateAuthority, IssueCertificateError};
+use bulkhead_identity::x509::bundle::{RootCertificate, RootCertificateError};
+use bulkhead_identity::x509::certificate::CertificateProfileError;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{Cluster, PreviousRoot};
 
@@ -13,7 +13,7 @@ use super::{backdated, millis, trust};
 pub(crate) enum ImportRootError {
     /// The certificate does not meet the requirements for a root CA certificate.
     #[error(transparent)]
-    Root(#[from] RootError),
+    Root(#[from] RootCertificateError),
     /// The certificate is for another cluster.
     #[error("the certificate's subject (O=) names cluster {imported}, but this is cluster {own}")]
     Cluster {
@@ -58,16 +58,16 @@ pub(crate) enum ImportRootError {
     Key,
     /// The root CA cannot issue the certificates that the cluster needs.
     #[error("the supplied root CA cannot sign the cluster's certificates")]
-    Sign(#[source] IssueError),
+    Sign(#[source] IssueCertificateError),
 }
 
 impl ImportRootError {
     /// Returns a hint on what to do next.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
-            ImportRootError::Root(RootError::Profile(ProfileError::Signature | ProfileError::Key)) => {
-                "create it with a P-256 key and SHA-256: no other algorithm is supported"
-            }
+            ImportRootError::Root(RootCertificateError::Profile(
+                CertificateProfileError::Signature | CertificateProfileError::Key,
+            )) => "create it with a P-256 key and SHA-256: no other algorithm is supported",
             ImportRootError::Root(_) => "create it as described in docs/how-to/rotate-root-ca.md",
             ImportRootError::Cluster { .. } => "create it with the subject '/O=<cluster id>/CN=<name>'",
             ImportRootError::NotYetValid => "check the certificate's start date and the managers' clocks",
@@ -92,10 +92,10 @@ pub(crate) fn import_root(
     root: &[u8],
     pkcs8: &[u8],
     now_ms: i64,
-) -> Result<Authority, ImportRootError> {
+) -> Result<CertificateAuthority, ImportRootError> {
     let imported = validate_root(cluster, root, now_ms)?;
-    let authority = Authority::from_parts(root, pkcs8).map_err(|error| match error {
-        IssueError::Key => ImportRootError::Key,
+    let authority = CertificateAuthority::from_parts(root, pkcs8).map_err(|error| match error {
+        IssueCertificateError::Key => ImportRootError::Key,
         other => ImportRootError::Sign(other),
     })?;
     // Names are compared byte by byte, so the authority must be able to reproduce its own subject.
@@ -111,7 +111,7 @@ pub(crate) fn import_root(
 /// # Errors
 /// Returns [`ImportRootError::Certified`] for such a root CA.
 pub(crate) fn check_not_predecessor(cluster: &Cluster, root: &[u8]) -> Result<(), ImportRootError> {
-    let imported = Root::from_der(root)?.key_id();
+    let imported = RootCertificate::from_der(root)?.key_id();
     let is_predecessor =
         |previous: &PreviousRoot| trust::key_id(&previous.root) == Ok(imported) && !previous.cross.is_empty();
     if cluster.previous_roots.iter().any(is_predecessor) {
@@ -125,9 +125,13 @@ pub(crate) fn check_not_predecessor(cluster: &Cluster, root: &[u8]) -> Result<()
 ///
 /// # Errors
 /// Returns an [`ImportRootError`] for the first failed check.
-pub(crate) fn validate_root(cluster: &Cluster, root: &[u8], now_ms: i64) -> Result<Root, ImportRootError> {
-    let imported = Root::from_der(root)?;
-    let current = Root::from_der(&cluster.root_certificate)?;
+pub(crate) fn validate_root(
+    cluster: &Cluster,
+    root: &[u8],
+    now_ms: i64,
+) -> Result<RootCertificate, ImportRootError> {
+    let imported = RootCertificate::from_der(root)?;
+    let current = RootCertificate::from_der(&cluster.root_certificate)?;
     if imported.cluster() != current.cluster() {
         return Err(ImportRootError::Cluster {
             imported: imported.cluster().to_string(),
@@ -146,7 +150,7 @@ pub(crate) fn validate_root(cluster: &Cluster, root: &[u8], now_ms: i64) -> Resu
     if imported.key_id() == current.key_id() {
         return Err(ImportRootError::AlreadyCurrent);
     }
-    let root_of = |previous: &PreviousRoot| Root::from_der(&previous.root).ok();
+    let root_of = |previous: &PreviousRoot| RootCertificate::from_der(&previous.root).ok();
     let mut compromised = cluster
         .previous_roots
         .iter()
@@ -163,7 +167,7 @@ pub(crate) fn validate_root(cluster: &Cluster, root: &[u8], now_ms: i64) -> Resu
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::Key;
+    use bulkhead_identity::PrivateKey;
     use bulkhead_proto::ClusterId;
     use rcgen::{
         BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P384_SHA384,
@@ -177,7 +181,7 @@ mod tests {
     const NOW: i64 = 1_780_000_000_000;
 
     fn cluster() -> Cluster {
-        let current = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
+        let current = CertificateAuthority::generate(CLUSTER, NOW - 1_000).expect("a root");
         Cluster {
             id: CLUSTER.as_bytes().to_vec(),
             root_certificate: current.root_der().to_vec(),
@@ -202,7 +206,7 @@ mod tests {
     }
 
     fn generate_root(change: impl FnOnce(&mut CertificateParams)) -> (Vec<u8>, Vec<u8>) {
-        let (key, mut params) = (Key::generate().expect("a key"), good());
+        let (key, mut params) = (PrivateKey::generate().expect("a key"), good());
         change(&mut params);
         let root = params.self_signed(&key).expect("signed").der().to_vec();
         (root, key.pkcs8().to_vec())
@@ -238,21 +242,21 @@ mod tests {
         let early = of(|params| params.not_before = date_time_ymd(2030, 1, 1));
         assert!(matches!(early, E::NotYetValid), "{early}");
         let no_ca = of(|params| params.is_ca = IsCa::ExplicitNoCa);
-        assert_eq!(message(no_ca), root(RootError::Authority));
+        assert_eq!(message(no_ca), root(RootCertificateError::Authority));
         let silent = of(|params| params.is_ca = IsCa::NoCa);
-        assert_eq!(message(silent), root(RootError::Authority));
+        assert_eq!(message(silent), root(RootCertificateError::Authority));
         let short = of(|params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
-        assert_eq!(message(short), root(RootError::PathLength));
+        assert_eq!(message(short), root(RootCertificateError::PathLength));
         let more = of(|params| params.key_usages.push(KeyUsagePurpose::DigitalSignature));
-        assert_eq!(message(more), root(RootError::KeyUsage));
+        assert_eq!(message(more), root(RootCertificateError::KeyUsage));
         let none = of(|params| params.key_usages.clear());
-        assert_eq!(message(none), root(RootError::KeyUsage));
+        assert_eq!(message(none), root(RootCertificateError::KeyUsage));
         let name = of(|params| {
             params
                 .distinguished_name
                 .push(DnType::OrganizationalUnitName, "more");
         });
-        assert_eq!(message(name), root(RootError::Name));
+        assert_eq!(message(name), root(RootCertificateError::Name));
         let foreign = of(|params| {
             let other = ClusterId::from_bytes([8; 16]);
             params.distinguished_name = rcgen::DistinguishedName::new();
@@ -267,7 +271,7 @@ mod tests {
         *forged.last_mut().expect("bytes") ^= 1;
         assert_eq!(
             message(import_error(&cluster, &(forged, key))),
-            root(RootError::Signature)
+            root(RootCertificateError::Signature)
         );
         let (good_root, _) = generate_root(|_| {});
         let (_, others) = generate_root(|_| {});
@@ -282,12 +286,12 @@ mod tests {
         let long = vec![0x30; 1 << 20];
         assert_eq!(
             message(import_error(&cluster, &(long, Vec::new()))),
-            root(ProfileError::TooLarge.into())
+            root(CertificateProfileError::TooLarge.into())
         );
         let two = [good_root.clone(), good_root].concat();
         assert_eq!(
             message(import_error(&cluster, &(two, Vec::new()))),
-            root(ProfileError::Encoding.into())
+            root(CertificateProfileError::Encoding.into())
         );
     }
 
@@ -295,8 +299,8 @@ mod tests {
     fn imported_root_ca_with_unsupported_key_type_or_weak_signature_is_rejected() {
         let cluster = cluster();
         for (algorithm, want) in [
-            (&PKCS_ECDSA_P384_SHA384, ProfileError::Signature),
-            (&PKCS_ED25519, ProfileError::Signature),
+            (&PKCS_ECDSA_P384_SHA384, CertificateProfileError::Signature),
+            (&PKCS_ED25519, CertificateProfileError::Signature),
         ] {
             let key = KeyPair::generate_for(algorithm).expect("a key");
             let root = good().self_signed(&key).expect("signed").der().to_vec();
@@ -309,7 +313,7 @@ mod tests {
         let sha256 = [0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
         let sha1 = [0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x01];
         let error = import_error(&cluster, &(with_algorithm(&strong, &sha256, &sha1), key));
-        assert_eq!(error.to_string(), ProfileError::Signature.to_string());
+        assert_eq!(error.to_string(), CertificateProfileError::Signature.to_string());
     }
 
     /// Replaces both algorithm identifiers of a certificate and adjusts the lengths.
@@ -335,7 +339,7 @@ mod tests {
     #[test]
     fn previous_root_ca_can_be_reused_only_if_not_compromised() {
         let mut cluster = cluster();
-        let current = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
+        let current = CertificateAuthority::generate(CLUSTER, NOW - 1_000).expect("a root");
         cluster.root_certificate = current.root_der().to_vec();
         let again = (current.root_der().to_vec(), current.key_pkcs8().to_vec());
         assert!(matches!(
@@ -345,7 +349,7 @@ mod tests {
 
         let (previous, key) = generate_root(|_| {});
         let other = PreviousRoot {
-            root: Authority::generate(CLUSTER, NOW - 1_000)
+            root: CertificateAuthority::generate(CLUSTER, NOW - 1_000)
                 .expect("a root")
                 .root_der()
                 .to_vec(),

@@ -39,7 +39,7 @@ pub(crate) struct VerifiedClaim<'a> {
 
 /// The reason why a node's proof that it holds a key is rejected.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ProofError {
+pub(crate) enum KeyPossessionProofError {
     /// The cluster does not list this node with this key.
     Unknown,
     /// The caller's signature is invalid. The value is the error message to send to a re-enrolling node.
@@ -50,10 +50,14 @@ pub(crate) enum ProofError {
 
 impl IdentityClaim<'_> {
     /// Verifies the caller's proof that it holds a node's key. `state` may be stale.
-    pub(crate) fn check<'a>(&self, state: &'a State, now_ms: i64) -> Result<VerifiedClaim<'a>, ProofError> {
-        let node = NodeId::try_from(self.node_id).map_err(|_| ProofError::Unknown)?;
-        let key = KeyId::try_from(self.key_id).map_err(|_| ProofError::Unknown)?;
-        let record = state.node(node).ok_or(ProofError::Unknown)?;
+    pub(crate) fn check<'a>(
+        &self,
+        state: &'a State,
+        now_ms: i64,
+    ) -> Result<VerifiedClaim<'a>, KeyPossessionProofError> {
+        let node = NodeId::try_from(self.node_id).map_err(|_| KeyPossessionProofError::Unknown)?;
+        let key = KeyId::try_from(self.key_id).map_err(|_| KeyPossessionProofError::Unknown)?;
+        let record = state.node(node).ok_or(KeyPossessionProofError::Unknown)?;
         let of_key = |der: &[u8]| {
             Certificate::from_der(der)
                 .ok()
@@ -66,8 +70,10 @@ impl IdentityClaim<'_> {
             // Accept any certificate for the key, because a superseded one may be from a root that is no
             // longer known.
             return Err(match of_key(self.certificate).filter(signed) {
-                Some(_) => ProofError::Superseded(node, key),
-                None => ProofError::Forged("the signature was not made with the key that the request names"),
+                Some(_) => KeyPossessionProofError::Superseded(node, key),
+                None => KeyPossessionProofError::Forged(
+                    "the signature was not made with the key that the request names",
+                ),
             });
         }
         let listed = listed_key(record, key);
@@ -78,9 +84,9 @@ impl IdentityClaim<'_> {
         let held = listed.or(unlisted.as_ref());
         let certificate = held
             .and_then(|node_key| of_key(&node_key.certificate))
-            .ok_or(ProofError::Unknown)?;
+            .ok_or(KeyPossessionProofError::Unknown)?;
         if !signed(&certificate) {
-            return Err(ProofError::Forged(
+            return Err(KeyPossessionProofError::Forged(
                 "the signature was not made with the key that the cluster lists for this node",
             ));
         }

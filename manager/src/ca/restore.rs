@@ -44,8 +44,8 @@ pub(crate) fn with_local_root(cluster: &Cluster, ring: &KeyRing, now_ms: i64) ->
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::x509::authority::Authority;
-    use bulkhead_identity::x509::bundle::Root;
+    use bulkhead_identity::x509::authority::CertificateAuthority;
+    use bulkhead_identity::x509::bundle::RootCertificate;
     use bulkhead_proto::ClusterId;
     use bulkhead_proto::wire::{ExternalSigner, Rotation};
 
@@ -56,11 +56,11 @@ mod tests {
     const NOW: i64 = 1_700_000_000_000;
 
     /// Returns a cluster with a local root CA, and an external root CA.
-    fn initial() -> (InitialCluster, Cluster, Authority) {
+    fn initial() -> (InitialCluster, Cluster, CertificateAuthority) {
         let initial = InitialCluster::new(NOW);
         let cluster = initial.state.cluster().expect("initialized").clone();
         let id = ClusterId::try_from(cluster.id.as_slice()).expect("its id");
-        let external_root = Authority::generate(id, NOW).expect("a root");
+        let external_root = CertificateAuthority::generate(id, NOW).expect("a root");
         (initial, cluster, external_root)
     }
 
@@ -76,7 +76,8 @@ mod tests {
         let issuer = trust::issuer(cluster);
         let object_key = cluster_object_key(cluster).expect("its id");
         let pkcs8 = initial.ring.open(cluster, object_key, issuer.key.expect("a key"));
-        Authority::from_parts(issuer.root, &pkcs8.expect("the key can be decrypted")).expect("its own key");
+        CertificateAuthority::from_parts(issuer.root, &pkcs8.expect("the key can be decrypted"))
+            .expect("its own key");
         issuer.root.to_vec()
     }
 
@@ -135,7 +136,7 @@ mod tests {
         assert_ne!(new.root_certificate, all_external.root_certificate);
         let root = issuer(&initial, &new);
         assert_eq!(
-            Root::from_der(&root).expect("a root").cluster(),
+            RootCertificate::from_der(&root).expect("a root").cluster(),
             external_root.cluster()
         );
         assert_ne!(root, external_root.root_der());

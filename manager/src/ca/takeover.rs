@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{Availability, Grant, JoinToken, Label, Node, NodeStat
 use bulkhead_raft::state::State;
 
 use crate::controllers::orchestrator::removal;
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 
 /// Returns the node that a join token with this role and node name replaces, or `None` if the machine with that
 /// name has no daemon of that role.
@@ -49,23 +49,23 @@ pub(super) fn replaced_node<'a>(state: &'a State, join_token: &JoinToken) -> Opt
 
 /// The parts of an admission that replace an old node.
 #[derive(Debug, PartialEq)]
-pub(super) struct Takeover {
+pub(super) struct NodeReplacement {
     /// The changes that remove the old node. They precede the creation of the new one, which needs the name.
-    pub(super) removal: Step,
+    pub(super) removal: AtomicChangeSet,
     /// The changes that pass the volumes and grants to the new node.
-    pub(super) transfer: Step,
+    pub(super) transfer: AtomicChangeSet,
     pub(super) labels: Vec<Label>,
     pub(super) availability: Availability,
 }
 
 /// Plans the replacement of `old` by the node `new`.
-pub(super) fn plan(state: &State, old: &Node, new: NodeId, now_ms: i64) -> Option<Takeover> {
-    let mut removal = Step {
+pub(super) fn plan(state: &State, old: &Node, new: NodeId, now_ms: i64) -> Option<NodeReplacement> {
+    let mut removal = AtomicChangeSet {
         changes: removal::remove_node(state, NodeId::try_from(old.id.as_slice()).ok()?, now_ms),
-        ..Step::default()
+        ..AtomicChangeSet::default()
     };
     removal.unless_changed(old);
-    let mut transfer = Step::default();
+    let mut transfer = AtomicChangeSet::default();
     for volume in state.users_of::<Volume>(old) {
         transfer.unless_changed(volume);
         transfer.replace(Volume {
@@ -80,7 +80,7 @@ pub(super) fn plan(state: &State, old: &Node, new: NodeId, now_ms: i64) -> Optio
             ..grant.clone()
         });
     }
-    Some(Takeover {
+    Some(NodeReplacement {
         removal,
         transfer,
         // On a machine with both roles, the worker's node object has the current labels.

@@ -7,11 +7,11 @@ use std::time::Duration;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::{Node, Outcome};
 use bulkhead_proto::{NodeId, limits};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::state::{ObjectKey, State};
 use tokio_util::sync::CancellationToken;
 
-use crate::context::Context;
-use crate::plan::Step;
+use crate::context::ManagerContext;
+use crate::plan::AtomicChangeSet;
 use crate::ticker::Ticker;
 
 /// Interval at which the measured clock offsets of nodes are compared with the offsets stored in their node
@@ -24,7 +24,7 @@ const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_BATCH_RECORDS: usize = 64;
 
 /// Stores clock readings periodically until `stop` is canceled.
-pub(crate) async fn record_clock_offsets(context: Arc<Context>, stop: CancellationToken) {
+pub(crate) async fn record_clock_offsets(context: Arc<ManagerContext>, stop: CancellationToken) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &stop);
     let mut conflicted = BTreeSet::new();
     while ticker.next().await {
@@ -46,14 +46,19 @@ pub(crate) async fn record_clock_offsets(context: Arc<Context>, stop: Cancellati
 /// until the others are written, so that one frequently changing node object cannot block a whole batch.
 fn track_conflicts(conflicted: &mut BTreeSet<NodeId>, outcome: &Outcome) {
     let rejection = outcome.rejection.as_ref();
-    match rejection.map(|rejection| rejection.object.as_ref().and_then(Key::from_wire)) {
+    match rejection.map(|rejection| rejection.object.as_ref().and_then(ObjectKey::from_wire)) {
         None => conflicted.clear(),
         Some(object) => conflicted.extend(object.map(|key| NodeId::from_bytes(*key.id()))),
     }
 }
 
 /// Plans updates for the records whose stored clock offset differs from the reading.
-fn plan(state: &State, readings: &BTreeMap<NodeId, i64>, conflicted: &BTreeSet<NodeId>, now_ms: i64) -> Step {
+fn plan(
+    state: &State,
+    readings: &BTreeMap<NodeId, i64>,
+    conflicted: &BTreeSet<NodeId>,
+    now_ms: i64,
+) -> AtomicChangeSet {
     let readings = readings.iter().filter(|(node, _)| !conflicted.contains(node));
     let outdated = readings.filter_map(|(node, ahead_ms)| {
         let record = state.node(*node)?;
@@ -63,7 +68,7 @@ fn plan(state: &State, readings: &BTreeMap<NodeId, i64>, conflicted: &BTreeSet<N
         let due = drift >= limits::CLOCK_UPDATE_THRESHOLD && !is_recent;
         (record.clock_measured_at == 0 || due).then_some((record, *ahead_ms))
     });
-    let mut step = Step::default();
+    let mut step = AtomicChangeSet::default();
     for (record, ahead_ms) in outdated.take(MAX_BATCH_RECORDS) {
         step.unless_changed(record);
         step.replace(Node {
@@ -98,7 +103,7 @@ mod tests {
         }
     }
 
-    fn apply(state: &mut State, step: Step) -> Outcome {
+    fn apply(state: &mut State, step: AtomicChangeSet) -> Outcome {
         let transaction = Transaction {
             feature_version: 1,
             preconditions: step.preconditions,
@@ -111,7 +116,7 @@ mod tests {
 
     fn state_with(records: impl IntoIterator<Item = Node>) -> State {
         let mut state = State::default();
-        let mut step = Step::default();
+        let mut step = AtomicChangeSet::default();
         records.into_iter().for_each(|node| step.create(node));
         assert_eq!(apply(&mut state, step).rejection, None);
         state
@@ -158,7 +163,7 @@ mod tests {
             let planned = plan(&state, &readings, &conflicted, LATER);
             for n in (1..=100).filter(|n| busy(*n)) {
                 let changed = state.node(node(n)).expect("there").clone();
-                let mut step = Step::default();
+                let mut step = AtomicChangeSet::default();
                 step.replace(changed);
                 assert_eq!(apply(&mut state, step).rejection, None);
             }

@@ -8,10 +8,10 @@ use bulkhead_raft::state::{State, replace, unchanged};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::ca::clone_detection::{CloneReport, is_clone, superseded};
-use crate::context::Context;
+use crate::ca::clone_detection::{ClonedNodeReport, is_clone, superseded};
+use crate::context::ManagerContext;
 use crate::controllers::orchestrator::removal;
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 
 /// Number of attempts to commit the record that a node was cloned. The attempts span more time than a leader
 /// election, which takes less than a second.
@@ -19,7 +19,7 @@ const MAX_ATTEMPTS: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Commits queued clone reports until `stop` is cancelled.
-pub(crate) async fn watch(context: Arc<Context>, stop: CancellationToken) {
+pub(crate) async fn watch(context: Arc<ManagerContext>, stop: CancellationToken) {
     let alarms = &context.notes.clones;
     let process_queue = async {
         loop {
@@ -31,7 +31,7 @@ pub(crate) async fn watch(context: Arc<Context>, stop: CancellationToken) {
 
 /// Commits an alarm about a cloned node, unless another manager has already done so. The clone might never connect
 /// again, so a failed commit is retried a few times.
-async fn commit_alarm(context: &Context, report: &CloneReport) {
+async fn commit_alarm(context: &ManagerContext, report: &ClonedNodeReport) {
     let actor = format!("manager/{}", context.node);
     let decide = |state: &State| Ok(alarm(state, report, context.now_ms()));
     let node = report.node;
@@ -60,7 +60,7 @@ async fn commit_alarm(context: &Context, report: &CloneReport) {
 /// unless the node is a manager. Returns `None` if the cluster state does not confirm the report. Also
 /// returns `None` if a clone of this node is already recorded, so that repeated requests produce only one
 /// record.
-pub(crate) fn alarm(state: &State, report: &CloneReport, now_ms: i64) -> Option<Step> {
+pub(crate) fn alarm(state: &State, report: &ClonedNodeReport, now_ms: i64) -> Option<AtomicChangeSet> {
     let record = state.node(report.node)?;
     let key = superseded(record, report.key)?;
     if record.clone_alarm.is_some() || !is_clone(key, report.opened_ms) {
@@ -81,7 +81,7 @@ pub(crate) fn alarm(state: &State, report: &CloneReport, now_ms: i64) -> Option<
         WireRole::Worker | WireRole::Standby | WireRole::Manager => vec![replace(flagged)],
         WireRole::Operator | WireRole::Unspecified => return None,
     };
-    Some(Step {
+    Some(AtomicChangeSet {
         preconditions: vec![unchanged(record)],
         changes,
     })

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bulkhead_proto::wire::{Cluster, Kind, Node, Sealed, Secret};
 use bulkhead_proto::{NodeId, limits};
-use bulkhead_raft::state::{Key, State, StateObject as _};
+use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
 use prost::Message as _;
 
 use crate::ca::{CaError, rotation};
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 use crate::queries;
 
 /// Maximum total size of the values that one transaction re-encrypts during a key rotation. The transaction
@@ -52,7 +52,7 @@ fn due_action(state: &State, now_ms: i64) -> Option<RenewalAction> {
     let cluster = state.cluster()?;
     let newest = cluster.key_ring.last()?;
     let is_manager = |id: &[u8]| {
-        let node = Key::parse(Kind::Node, id).and_then(|key| state.one::<Node>(key));
+        let node = ObjectKey::parse(Kind::Node, id).and_then(|key| state.one::<Node>(key));
         node.is_some_and(|node| node.role().is_raft_member() && node.quarantined_at == 0)
     };
     if newest
@@ -88,7 +88,7 @@ pub(crate) fn next_step(
     ring: &KeyRing,
     state: &State,
     now: i64,
-) -> Result<Option<(Step, &'static str)>, CaError> {
+) -> Result<Option<(AtomicChangeSet, &'static str)>, CaError> {
     let (Some(due), Some(cluster)) = (due_action(state, now), state.cluster()) else {
         return Ok(None);
     };
@@ -115,21 +115,21 @@ pub(crate) fn next_step(
             "starting a root rotation: a manager that had access to the root key has left"
         }
     };
-    Ok(Some((Step::replacing(cluster, new), what)))
+    Ok(Some((AtomicChangeSet::replacing(cluster, new), what)))
 }
 
 /// Re-encrypts one batch of values: first those in the cluster object, then as many secrets as fit.
-fn reseal_batch(ring: &KeyRing, state: &State, cluster: &Cluster) -> Result<Step, KeyRingError> {
+fn reseal_batch(ring: &KeyRing, state: &State, cluster: &Cluster) -> Result<AtomicChangeSet, KeyRingError> {
     let newest = ring.newest(cluster)?;
     let mut new = cluster.clone();
     for sealed in old_in_cluster(&mut new, newest) {
         *sealed = ring.reseal(cluster, cluster_object_key(cluster)?, sealed)?;
     }
     if new != *cluster {
-        return Ok(Step::replacing(cluster, new));
+        return Ok(AtomicChangeSet::replacing(cluster, new));
     }
     // Require an unchanged ring, so that no value is encrypted under an epoch that was removed.
-    let mut step = Step::default();
+    let mut step = AtomicChangeSet::default();
     step.unless_changed(cluster);
     let mut bytes = 0;
     for secret in old_secrets(state, newest) {
@@ -200,7 +200,7 @@ fn old_secrets(state: &State, newest: u32) -> impl Iterator<Item = &Secret> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::Authority;
+    use bulkhead_identity::CertificateAuthority;
     use bulkhead_platform::environment::SystemEntropy;
     use bulkhead_proto::ClusterId;
     use bulkhead_proto::wire::Role;
@@ -246,7 +246,7 @@ mod tests {
     /// Returns a state with two managers, a root CA, an unlock key and `secrets` secrets, some of them large.
     fn state(secrets: u8) -> State {
         let id = [9; 16];
-        let authority = Authority::generate(ClusterId::from_bytes(id), NOW).expect("a root");
+        let authority = CertificateAuthority::generate(ClusterId::from_bytes(id), NOW).expect("a root");
         let mut new = testing::cluster_of(&ring(1), id, NOW);
         new.root_certificate = authority.root_der().to_vec();
         let root_key = ring(1).seal_in_cluster(&new, authority.key_pkcs8());
@@ -262,7 +262,7 @@ mod tests {
         commit(&mut state, Vec::new(), changes);
         for n in 0..secrets {
             let value = vec![n; if n % 5 == 0 { limits::MAX_SECRET_BYTES } else { 100 }];
-            let object = Key::new(Kind::Secret, [n + 100; 16]);
+            let object = ObjectKey::new(Kind::Secret, [n + 100; 16]);
             let secret = Secret {
                 id: vec![n + 100; 16],
                 name: format!("secret-{n}"),
@@ -298,7 +298,7 @@ mod tests {
         assert_eq!((epochs, count_stale_values(state)), (vec![epoch], 0));
         let reader = ring(2);
         for secret in state.secrets() {
-            let object = Key::new(Kind::Secret, secret.id.as_slice().try_into().expect("an id"));
+            let object = ObjectKey::new(Kind::Secret, secret.id.as_slice().try_into().expect("an id"));
             let sealed = secret.value.as_ref().expect("a value");
             let value = reader
                 .open(cluster, object, sealed)
@@ -314,7 +314,7 @@ mod tests {
         let pkcs8 = reader
             .open(cluster, object, root)
             .expect("the new epoch decrypts it");
-        Authority::from_parts(&cluster.root_certificate, &pkcs8).expect("the root's own key");
+        CertificateAuthority::from_parts(&cluster.root_certificate, &pkcs8).expect("the root's own key");
         assert!(autolock::key(cluster, &reader, 1).expect("opens").is_some());
     }
 
@@ -362,7 +362,7 @@ mod tests {
             assert_eq!(settle(&mut state, NOW), Vec::<&str>::new());
             third.quarantined_at = NOW;
             third.envelope_key.clear();
-            let key = Key::new(Kind::Node, [3; 16]);
+            let key = ObjectKey::new(Kind::Node, [3; 16]);
             if quarantined {
                 away(&mut state, One::Replace(third.clone().into_object()))
             } else {
@@ -380,7 +380,7 @@ mod tests {
             assert!(cluster(&state).rotation.is_some() && !cluster(&state).root_exposed);
             assert_opens(&state, 2);
             let secret = state.secrets().next().expect("a secret");
-            let object = Key::new(Kind::Secret, secret.id.as_slice().try_into().expect("an id"));
+            let object = ObjectKey::new(Kind::Secret, secret.id.as_slice().try_into().expect("an id"));
             let opened = ring(3).open(cluster(&state), object, secret.value.as_ref().expect("a value"));
             assert_eq!(opened, Err(KeyRingError::NoEnvelope(2)));
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::blocking;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{NodeStatus, RejectionCode};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::State;
@@ -26,8 +26,8 @@ pub use batch::pack;
 pub(crate) use maintenance::run_maintenance;
 pub use work_queue::WorkQueue;
 
-use crate::context::Context;
-use crate::plan::{Plan, Step};
+use crate::context::ManagerContext;
+use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries;
 use crate::replication::proposer::ProposeError;
 use crate::workers::liveness::{FailureDetector, LivenessVerdict, plan_node_status};
@@ -51,7 +51,7 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
 };
 
 /// Runs the leader loop until `stop` is canceled. Acts only while this manager is the leader.
-pub async fn run(context: Arc<Context>, stop: CancellationToken) {
+pub async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
     let mut leadership = context.replica.leadership();
     loop {
         let leading = leadership.borrow_and_update().leading;
@@ -64,7 +64,7 @@ pub async fn run(context: Arc<Context>, stop: CancellationToken) {
                 "this manager is the leader and starts reconciling and scheduling"
             );
             let context = &*context;
-            let leader = Leader { context, term };
+            let leader = LeaderLoop { context, term };
             // Liveness checks run concurrently with planning, so that a large pass does not delay them. This
             // returns only if the replica stops.
             tokio::select! {
@@ -84,15 +84,15 @@ pub async fn run(context: Arc<Context>, stop: CancellationToken) {
     }
 }
 
-struct Leader<'a> {
-    context: &'a Context,
+struct LeaderLoop<'a> {
+    context: &'a ManagerContext,
     term: u64,
 }
 
 /// Error that tells the leader loop to plan again after a delay, because a proposal failed or was rejected.
 struct ProposalFailedError;
 
-impl Leader<'_> {
+impl LeaderLoop<'_> {
     /// Periodically checks worker heartbeats, and commits status changes (ready, suspect or down).
     async fn run_liveness_loop(&self) {
         let context = self.context;
@@ -113,7 +113,7 @@ impl Leader<'_> {
             let timeout = queries::timeouts(&state).node;
             liveness.set_timeout(timeout);
             context.heartbeats.feed(&mut liveness, now);
-            let alive = context.heartbeats.alive(now, Timeouts::suspect(timeout));
+            let alive = context.heartbeats.alive(now, HeartbeatTimeouts::suspect(timeout));
             liveness.retain(|node| {
                 // Raft tracks the liveness of a standby that was promoted to manager.
                 let tracked = state.node(node).filter(|record| !record.role().is_raft_member());
@@ -179,7 +179,7 @@ impl Leader<'_> {
     /// Commits a plan, with several of its transactions in flight at once. Each step has its own
     /// preconditions, so it is safe to commit even if an earlier step is rejected. After a rejection, no
     /// further transactions are proposed, because most of them would be rejected too.
-    async fn propose(&self, plan: Plan) -> Result<(), ProposalFailedError> {
+    async fn propose(&self, plan: ControllerPlan) -> Result<(), ProposalFailedError> {
         let mut steps = pack(plan.steps).into_iter();
         let mut in_flight = FuturesOrdered::new();
         let mut outcome = Ok(());
@@ -195,7 +195,7 @@ impl Leader<'_> {
         }
     }
 
-    async fn commit(&self, step: Step) -> Result<(), ProposalFailedError> {
+    async fn commit(&self, step: AtomicChangeSet) -> Result<(), ProposalFailedError> {
         let changes = step.changes.len();
         let proposed = self.context.proposer.propose_in_term(self.term, step).await;
         let outcome = proposed.map_err(|error| {

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::PrepareRemovalRequest;
-use bulkhead_raft::{Members, MembershipError, ReconcileProgress, Replica};
+use bulkhead_raft::{MembershipError, RaftMembership, RaftReplica, ReconcileProgress};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::replication::membership::monitor::ManagerMonitor;
 use crate::replication::membership::{self, LeaveError, MembershipAction, plan};
-use crate::replication::peers::Peers;
+use crate::replication::peers::PeerManagers;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{contention_error, failed_precondition, no_quorum};
 use crate::ticker::Ticker;
@@ -29,10 +29,10 @@ const PREPARE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the Raft membership from which any manager can decide about the forced removal of `member`. Asks the leader
 /// which members are alive. If `member` is the leader, waits until it has transferred leadership.
 pub(crate) async fn members_for_removal(
-    context: &Context,
-    peers: &Peers,
+    context: &ManagerContext,
+    peers: &PeerManagers,
     member: u64,
-) -> Result<Members, Status> {
+) -> Result<RaftMembership, Status> {
     let replica = &context.replica;
     let no_leader = || no_quorum("the leader did not respond", "try again in a moment");
     let leader = replica.leadership().borrow().leader.ok_or_else(no_leader)?;
@@ -52,7 +52,7 @@ pub(crate) async fn members_for_removal(
             .into_iter()
             .collect()
     };
-    let mut members = Members {
+    let mut members = RaftMembership {
         alive,
         ..replica.members()
     };
@@ -72,7 +72,7 @@ pub(crate) async fn members_for_removal(
 
 /// Returns the members that are alive. If this manager is the `member` to remove, and the others have a quorum
 /// without it, starts a leadership transfer. Fails unless this manager is the leader.
-pub(crate) async fn prepare_removal(context: &Context, member: u64) -> Result<BTreeSet<u64>, Status> {
+pub(crate) async fn prepare_removal(context: &ManagerContext, member: u64) -> Result<BTreeSet<u64>, Status> {
     leading(context)?;
     let members = context.replica.members();
     if member == context.replica.member() && membership::can_be_spared(member, &members) {
@@ -88,7 +88,7 @@ pub(crate) async fn prepare_removal(context: &Context, member: u64) -> Result<BT
 
 /// Handles a manager's request to leave by removing the manager from the desired voters in the cluster state.
 /// The leader's membership loop then changes the Raft configuration to match.
-pub(crate) async fn leave(context: &Context, member: u64) -> Result<(), Status> {
+pub(crate) async fn leave(context: &ManagerContext, member: u64) -> Result<(), Status> {
     let (term, replica) = (leading(context)?, &context.replica);
     let members = replica.members();
     if member == replica.member() && members.voters.len() > 1 {
@@ -112,7 +112,7 @@ pub(crate) async fn leave(context: &Context, member: u64) -> Result<(), Status> 
 }
 
 /// Reconciles the Raft membership while this manager is the leader, until `stop` is canceled.
-pub(crate) async fn run(context: Arc<Context>, stop: CancellationToken) {
+pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
     let replica = &context.replica;
     let (mut ticker, mut applied) = (Ticker::new(RESYNC_INTERVAL, &stop), replica.applied());
     let mut monitor = ManagerMonitor::default();
@@ -147,7 +147,7 @@ pub(crate) async fn run(context: Arc<Context>, stop: CancellationToken) {
 }
 
 async fn reconcile(
-    replica: &Replica,
+    replica: &RaftReplica,
     voters: &BTreeSet<u64>,
     to_remove: BTreeSet<u64>,
 ) -> Result<(), MembershipError> {
@@ -161,7 +161,7 @@ async fn reconcile(
 }
 
 /// Returns the current term if this manager is the leader, and an error otherwise.
-pub(crate) fn leading(context: &Context) -> Result<u64, Status> {
+pub(crate) fn leading(context: &ManagerContext) -> Result<u64, Status> {
     let not_leader = || no_quorum("this manager is not the leader", "send the request to the leader");
     context.leading().ok_or_else(not_leader)
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
 use bulkhead_identity::peers::manager_search;
-use bulkhead_platform::net::Listener;
+use bulkhead_platform::net::NetworkListener;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::SetAddressesRequest;
@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::error::DaemonError;
 use super::key_store::{KeyStore, store_addresses, stored_addresses};
-use super::member::Member;
+use super::member::ActiveManager;
 use super::stage::DaemonStage;
 use super::{ManagerDaemon, ManagerStopReason};
 use crate::ca::{self, admission};
@@ -86,7 +86,7 @@ pub(super) async fn apply_flags(daemon: &ManagerDaemon, keys: &mut KeyFile) -> R
     let new = new.map_err(|status| DaemonError::Address(status.message().to_owned()))?;
     if new != old {
         // A mistyped flag must not replace an address that works.
-        let bound = Listener::bind(&new.listen).await;
+        let bound = NetworkListener::bind(&new.listen).await;
         drop(bound.map_err(|error| DaemonError::Listen(new.listen.clone(), error))?);
         tracing::warn!(target: "audit", listen = new.listen, advertise = new.advertise, "the command line changed this manager's addresses");
         store_addresses(keys, new);
@@ -150,7 +150,7 @@ async fn checked(old: &StandbyRecord, request: &SetAddressesRequest) -> Result<S
         }
         _ => false,
     };
-    match Listener::bind(&new.listen).await {
+    match NetworkListener::bind(&new.listen).await {
         Err(error) if !(overlaps && error.kind() == io::ErrorKind::AddrInUse) => Err(failed_precondition(
             Code::CannotListen,
             format!("cannot listen on {}: {error}", new.listen),
@@ -166,13 +166,13 @@ fn save(key_store: &KeyStore, addresses: &StandbyRecord) -> Result<(), Status> {
 }
 
 /// Writes this manager's advertise address to its node object, if it differs and there is a quorum.
-async fn commit_advertise_address(member: &Member) {
+async fn commit_advertise_address(member: &ActiveManager) {
     let advertise = member.key_store.addresses().advertise;
     member.update_own_record(|node| node.address = advertise).await;
 }
 
 /// Keeps the address book and this manager's node object up to date, until the manager stops.
-pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<Member>) {
+pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &member.stop);
     while ticker.next().await {
         let refreshed = Box::pin(refresh(&daemon, &member));
@@ -180,7 +180,7 @@ pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<Member>) {
     }
 }
 
-async fn refresh(daemon: &ManagerDaemon, member: &Member) {
+async fn refresh(daemon: &ManagerDaemon, member: &ActiveManager) {
     let (book, state) = (member.peers.addresses(), member.replica.state());
     let mut managers = match ca::manager_addresses(&state) {
         listed if listed.is_empty() => member.key_store.file().managers.clone(),

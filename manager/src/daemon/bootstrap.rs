@@ -11,7 +11,7 @@ use bulkhead_identity::backup::BackupError;
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState, StandbyRecord};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr::PublicKey;
-use bulkhead_identity::{Certificate, Credentials, Key};
+use bulkhead_identity::{Certificate, Credentials, PrivateKey};
 use bulkhead_platform::environment::random;
 use bulkhead_proto::wire::restore_request::Message;
 use bulkhead_proto::wire::{EnrollResponse, InitResponse, RestoreRequest, RestoreResponse, Transaction};
@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 
 use super::environment::describe_host;
 use super::error::StartClusterError;
-use super::member::Member;
+use super::member::ActiveManager;
 use super::stage::{DaemonStage, StageTransitionGuard};
 use super::{ManagerDaemon, election_timeout, voting};
 use crate::ca::bootstrap::{FirstOperator, InitOptions, InitialMembers};
@@ -30,7 +30,7 @@ use crate::ca::{restore, trust};
 use crate::enrollment::enrollment_response;
 use crate::keys::autolock;
 use crate::queries;
-use crate::recovery::backup::{Backup, BackupReader, ReadBackupError};
+use crate::recovery::backup::{BackupReader, ClusterBackup, ReadBackupError};
 use crate::recovery::new_epoch;
 use crate::status_error::{invalid, malformed};
 
@@ -41,7 +41,7 @@ const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct FoundingManager {
     daemon: Arc<ManagerDaemon>,
     initial_members: InitialMembers,
-    key: Key,
+    key: PrivateKey,
     /// The manager-specific data of the key file. Its Raft member id and cluster epoch are filled in after
     /// the initial cluster state has been built.
     part: ManagerKeyFileState,
@@ -56,7 +56,7 @@ impl FoundingManager {
         operator: Option<FirstOperator>,
     ) -> Result<Self, StartClusterError> {
         let environment = &daemon.environment;
-        let key = Key::generate()?;
+        let key = PrivateKey::generate()?;
         let part = environment.new_part(MemberId(0), 0, addresses)?;
         let initial_members = InitialMembers {
             ring: environment.key_ring(NodeId::from_bytes(random(&*environment.entropy)?), &part),
@@ -108,7 +108,7 @@ impl FoundingManager {
     pub(super) async fn restore(
         mut self,
         entering: StageTransitionGuard,
-        backup: Backup,
+        backup: ClusterBackup,
         forget: &[String],
         actor: &str,
     ) -> Result<RestoreResponse, StartClusterError> {
@@ -127,7 +127,7 @@ impl FoundingManager {
             actor,
         };
         let initial_members = |state: &State| self.initial_members.records(state, &cluster, now_ms);
-        let new_epoch::NewEpoch { state, report } =
+        let new_epoch::RecoveredCluster { state, report } =
             new_epoch::start_new_epoch(&backup.state, options, initial_members)?;
         let (member, operator) = self.start(entering, state).await?;
         tracing::warn!(
@@ -153,7 +153,7 @@ impl FoundingManager {
         mut self,
         entering: StageTransitionGuard,
         state: State,
-    ) -> Result<(Arc<Member>, Option<EnrollResponse>), StartClusterError> {
+    ) -> Result<(Arc<ActiveManager>, Option<EnrollResponse>), StartClusterError> {
         let environment = &self.daemon.environment;
         let ring = &self.initial_members.ring;
         let operator = self.initial_members.operator.as_ref();
@@ -211,7 +211,7 @@ impl FoundingManager {
 pub(super) async fn receive(
     messages: &mut Streaming<RestoreRequest>,
     key: &RecoveryKey,
-) -> Result<Backup, Status> {
+) -> Result<ClusterBackup, Status> {
     let mut reader = BackupReader::new(key);
     while let Some(message) = messages.message().await? {
         let Some(Message::Data(data)) = message.message else {

@@ -4,7 +4,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use bulkhead_identity::enrollment::reenroll::{self, RenewError};
+use bulkhead_identity::enrollment::reenroll::{self, CertificateRenewalError};
 use bulkhead_identity::peers::manager_directory::TrustedManagers;
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Credentials, Identity, PinnedKeys};
@@ -12,7 +12,7 @@ use bulkhead_platform::environment::Entropy;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::ManagerAddress;
-use bulkhead_raft::Members;
+use bulkhead_raft::RaftMembership;
 use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 
@@ -36,7 +36,7 @@ pub(super) type ManagerTarget = (String, ExpectedServer);
 /// (from the key file) instead. A new manager needs this fallback, because its store stays empty while the
 /// other managers reject its certificate.
 pub(super) fn other_managers(
-    members: &Members,
+    members: &RaftMembership,
     own: NodeId,
     saved_managers: &[ManagerAddress],
     known: &PinnedKeys,
@@ -138,7 +138,7 @@ pub(super) async fn request_credentials(
             Err(error) => error,
         };
         let message = match &error {
-            RenewError::Rpc(status) => status.message().to_owned(),
+            CertificateRenewalError::Rpc(status) => status.message().to_owned(),
             error => error_chain(error),
         };
         tracing::debug!(
@@ -163,11 +163,11 @@ mod tests {
     use bulkhead_proto::Role;
 
     use super::*;
-    use crate::testing::Manager;
+    use crate::testing::TestManager;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn reenrollment_is_retried_sooner_after_unavailable_manager_than_after_denial() {
-        let manager = Manager::start().await;
+        let manager = TestManager::start().await;
         let node = manager.add_node(Role::Worker, "worker-1").await;
         let gone = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
         let at = |address: String| (address, ExpectedServer::AnyManager);
@@ -190,7 +190,7 @@ mod tests {
     fn manager_with_empty_raft_store_reads_other_managers_from_key_file() {
         let node = |n: u8| NodeId::from_bytes([n; 16]);
         let address = |n: u8| format!("10.0.0.{n}:7443");
-        let member = |n: u8| bulkhead_raft::Member {
+        let member = |n: u8| bulkhead_raft::RaftMemberInfo {
             node: node(n),
             address: address(n),
         };
@@ -200,9 +200,9 @@ mod tests {
             ..Default::default()
         });
         let known = |nodes: &[u8]| {
-            let members = Members {
+            let members = RaftMembership {
                 nodes: nodes.iter().map(|n| (u64::from(*n), member(*n))).collect(),
-                ..Members::default()
+                ..RaftMembership::default()
             };
             let others = other_managers(
                 &members,

@@ -6,7 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 
-use bulkhead_platform::net::{Listener, ListeningSocket, Stream};
+use bulkhead_platform::net::{ListeningSocket, NetworkListener, Stream};
 use futures::future::BoxFuture;
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -56,16 +56,16 @@ impl ConsensusRuntime {
 
     /// Makes the consensus runtime poll the readiness of the sockets that `listener` accepts. A socket cannot change
     /// its runtime later, when the TLS handshake shows that the client is a manager.
-    pub(super) fn register(&self, listener: Listener) -> Listener {
+    pub(super) fn register(&self, listener: NetworkListener) -> NetworkListener {
         let runtime = self.clone();
-        Listener(Box::new(RegisteredListener { runtime, listener }))
+        NetworkListener(Box::new(RegisteredListener { runtime, listener }))
     }
 }
 
 #[derive(Debug)]
 struct RegisteredListener {
     runtime: ConsensusRuntime,
-    listener: Listener,
+    listener: NetworkListener,
 }
 
 impl ListeningSocket for RegisteredListener {

@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::Identity;
-use bulkhead_identity::enrollment::reenroll::RenewError;
+use bulkhead_identity::enrollment::reenroll::CertificateRenewalError;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
-use bulkhead_identity::key_file::{KeyFile, StoreError};
+use bulkhead_identity::key_file::{KeyFile, KeyFileError};
 use bulkhead_identity::peers::manager_directory::TrustedManagers;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::{Availability, Node, Role as WireRole, StandbyHeartbeatRequest};
 
 use super::client::{RENEWAL_TIMEOUT, channels, trusted_targets, try_each};
 use super::error::MaintenanceError;
-use super::member::Member;
+use super::member::ActiveManager;
 use super::{ManagerStopReason, standby, voting};
 use crate::ca;
 use crate::ticker::Ticker;
@@ -27,7 +27,7 @@ use crate::ticker::Ticker;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries out a demotion when an operator requests one. Runs until the member stops.
-pub(super) async fn follow(member: Arc<Member>) {
+pub(super) async fn follow(member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &member.stop);
     let mut pending = None;
     while ticker.next().await {
@@ -85,7 +85,10 @@ fn decide(record: Option<&Node>, prepared: bool) -> DemotionStep {
 
 /// Obtains the standby certificate that this manager needs after its demotion. Retries use the same key until
 /// the certificate is saved. Otherwise each lost response would add another key to the node object.
-async fn prepare(member: &Member, pending: &mut Option<CertificateRenewal>) -> Result<(), MaintenanceError> {
+async fn prepare(
+    member: &ActiveManager,
+    pending: &mut Option<CertificateRenewal>,
+) -> Result<(), MaintenanceError> {
     let renewal = match pending {
         Some(renewal) => renewal,
         None => pending.insert(CertificateRenewal::new(&*member.entropy)?.with_role(WireRole::Standby)),
@@ -93,7 +96,7 @@ async fn prepare(member: &Member, pending: &mut Option<CertificateRenewal>) -> R
     let credentials = try_each(member.signers(), RENEWAL_TIMEOUT, |manager| renewal.send(manager)).await;
     let credentials = credentials.inspect_err(|error| {
         // The key may be the cause, so use a new one for the next request.
-        if let MaintenanceError::Renew(RenewError::Rpc(status)) = error
+        if let MaintenanceError::Renew(CertificateRenewalError::Rpc(status)) = error
             && status.code() == tonic::Code::PermissionDenied
         {
             *pending = None;
@@ -117,9 +120,9 @@ async fn prepare(member: &Member, pending: &mut Option<CertificateRenewal>) -> R
 
 /// Asks the other managers for this node's role, authenticating with its standby certificate. No manager
 /// responds if this node restarts while the other managers are down.
-async fn poll_role(member: &Member) -> Result<(), MaintenanceError> {
+async fn poll_role(member: &ActiveManager) -> Result<(), MaintenanceError> {
     let keys = KeyFile::load(&member.environment.standby_key_file_path());
-    if let Err(StoreError::Corrupt { .. }) = keys {
+    if let Err(KeyFileError::Corrupt { .. }) = keys {
         // The certificate is requested again if the demotion is still pending.
         std::fs::remove_file(member.environment.standby_key_file_path())?;
     }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::key_file::replace;
-use bulkhead_proto::timeouts::{self, ELECTION_TIMEOUTS, Timeouts};
+use bulkhead_proto::timeouts::{self, ELECTION_TIMEOUTS, HeartbeatTimeouts};
 use bulkhead_raft::RaftTiming;
 use tokio::time::sleep;
 
 use super::environment::ManagerEnvironment;
-use super::member::Member;
+use super::member::ActiveManager;
 use super::stage::DaemonStage;
 use super::{ManagerDaemon, ManagerStopReason, read_text};
 use crate::ticker::Ticker;
@@ -48,10 +48,10 @@ pub(super) fn store(environment: &ManagerEnvironment, timeout: Duration) -> io::
 }
 
 /// Requests a restart of the Raft replica whenever the cluster's election timeout differs from the one in use.
-pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<Member>) {
+pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<ActiveManager>) {
     let mut ticks = Ticker::new(CHECK_INTERVAL, &member.stop);
     while ticks.next().await {
-        let wanted = Timeouts::of(member.replica.state().cluster()).election;
+        let wanted = HeartbeatTimeouts::of(member.replica.state().cluster()).election;
         // A manager that is still joining, or whose replica is stale, may see an outdated setting.
         let is_settled = matches!(daemon.stage(), DaemonStage::Member(_)) && member.fresh.is_fresh();
         if wanted == member.replica.election_timeout() || !is_settled {

@@ -15,8 +15,8 @@ use bulkhead_raft::encryption::{DataKeys, FrameCipher};
 use bulkhead_raft::file_system::{FileSystem, RealFileSystem};
 use bulkhead_raft::runtime::BlockingExecutor;
 use bulkhead_raft::state::{FEATURE_VERSION, State};
-use bulkhead_raft::store::Store;
-use bulkhead_raft::{Member, RaftTiming, Replica, log_store};
+use bulkhead_raft::store::RaftStoreConfig;
+use bulkhead_raft::{RaftMemberInfo, RaftReplica, RaftTiming, log_store};
 
 use super::consensus_runtime::ConsensusRuntime;
 use super::error::{DaemonError, StartClusterError};
@@ -24,7 +24,7 @@ use crate::keys::key_ring::KeyRing;
 
 /// Callback that is invoked with each Raft replica that starts.
 #[derive(Clone)]
-pub struct ReplicaObserver(pub Arc<dyn Fn(Replica) + Send + Sync>);
+pub struct ReplicaObserver(pub Arc<dyn Fn(RaftReplica) + Send + Sync>);
 
 impl fmt::Debug for ReplicaObserver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -47,7 +47,7 @@ pub struct ManagerEnvironment {
     /// The executor for blocking file system operations.
     pub blocking: BlockingExecutor,
     /// Options of the Raft log store.
-    pub log: log_store::Options,
+    pub log: log_store::RaftStoreOptions,
     /// Raft's heartbeat and election timing.
     pub timing: RaftTiming,
     /// The async runtime for Raft.
@@ -65,7 +65,7 @@ impl ManagerEnvironment {
             entropy: Arc::new(SystemEntropy),
             fs: Arc::new(RealFileSystem),
             blocking: BlockingExecutor::Threads,
-            log: log_store::Options::default(),
+            log: log_store::RaftStoreOptions::default(),
             timing: RaftTiming::default(),
             consensus: ConsensusRuntime::default(),
             observer: None,
@@ -87,8 +87,8 @@ impl ManagerEnvironment {
     }
 
     /// Returns the store that a key file describes, with its encryption keys.
-    pub(super) fn store(&self, part: &ManagerKeyFileState) -> Store {
-        Store {
+    pub(super) fn store(&self, part: &ManagerKeyFileState) -> RaftStoreConfig {
+        RaftStoreConfig {
             fs: self.fs.clone(),
             directory: self.store_directory(part.epoch),
             sealing: FrameCipher {
@@ -118,7 +118,7 @@ impl ManagerEnvironment {
         self.remove_store(part.epoch)?;
         let store = self.store(part);
         let address = part.advertise.clone();
-        let create = move || Ok(store.create_from_state(&state, Member { node, address }));
+        let create = move || Ok(store.create_from_state(&state, RaftMemberInfo { node, address }));
         Ok(self.blocking.run(create).await??)
     }
 

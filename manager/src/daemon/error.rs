@@ -4,11 +4,11 @@ use std::io;
 use std::path::PathBuf;
 
 use bulkhead_data_format::DataFormatError;
-use bulkhead_identity::enrollment::reenroll::RenewError;
-use bulkhead_identity::key_file::StoreError;
-use bulkhead_identity::x509::bundle::RootError;
+use bulkhead_identity::enrollment::reenroll::CertificateRenewalError;
+use bulkhead_identity::key_file::KeyFileError;
+use bulkhead_identity::x509::bundle::RootCertificateError;
 use bulkhead_identity::x509::csr::CsrError;
-use bulkhead_identity::{BundleError, CredentialsError, KeyError, ProfileError};
+use bulkhead_identity::{CertificateProfileError, CredentialsError, KeyError, TrustBundleError};
 use bulkhead_platform::environment::EntropyError;
 use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::store::OfflineStoreError;
@@ -53,7 +53,7 @@ pub enum DaemonError {
     InUse(PathBuf),
     /// The key file cannot be read or written.
     #[error(transparent)]
-    Keys(#[from] StoreError),
+    Keys(#[from] KeyFileError),
     /// A key operation failed.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -109,7 +109,7 @@ impl DaemonError {
             Self::DataDirectory(..) | Self::ImageStore(..) | Self::Stopped(FatalReplicaError::Store(_)) => IO,
             Self::Replica(StartError::Log(_))
             | Self::Lost { .. }
-            | Self::Keys(StoreError::Corrupt { .. }) => DATA,
+            | Self::Keys(KeyFileError::Corrupt { .. }) => DATA,
             Self::ConsensusRuntime(_)
             | Self::Replica(_)
             | Self::Stopped(_)
@@ -169,13 +169,13 @@ pub(super) enum StartClusterError {
     #[error(transparent)]
     PublicKey(#[from] CsrError),
     #[error(transparent)]
-    Certificate(#[from] ProfileError),
+    Certificate(#[from] CertificateProfileError),
     #[error(transparent)]
-    Bundle(#[from] BundleError),
+    Bundle(#[from] TrustBundleError),
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     #[error(transparent)]
-    KeyFile(#[from] StoreError),
+    KeyFile(#[from] KeyFileError),
     #[error(transparent)]
     Store(#[from] OfflineStoreError),
     #[error(transparent)]
@@ -192,7 +192,7 @@ pub(super) enum MaintenanceError {
     #[error(transparent)]
     Rpc(#[from] Status),
     #[error(transparent)]
-    Renew(#[from] RenewError),
+    Renew(#[from] CertificateRenewalError),
     #[error(transparent)]
     KeyRing(#[from] KeyRingError),
     #[error(transparent)]
@@ -200,13 +200,13 @@ pub(super) enum MaintenanceError {
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     #[error(transparent)]
-    Root(#[from] RootError),
+    Root(#[from] RootCertificateError),
     #[error(transparent)]
-    Bundle(#[from] BundleError),
+    Bundle(#[from] TrustBundleError),
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     #[error(transparent)]
-    KeyFile(#[from] StoreError),
+    KeyFile(#[from] KeyFileError),
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]

@@ -23,7 +23,7 @@ use crate::status_error::malformed;
 
 /// Options for an unattended join.
 #[derive(Debug, Clone)]
-pub struct UnattendedJoin {
+pub struct UnattendedJoinOptions {
     /// Path of the join token file, which may not exist yet.
     pub token_file: PathBuf,
     /// The remaining join parameters.
@@ -38,7 +38,7 @@ pub(super) const PROGRESS_CAPACITY: usize = 32;
 /// Joins a cluster without an operator's command. If a join was waiting for approval when the daemon exited,
 /// resumes that join. Otherwise waits for the join token file to exist, and retries the join until it
 /// succeeds.
-pub(super) async fn join_unattended(daemon: Arc<ManagerDaemon>, join: Option<UnattendedJoin>) {
+pub(super) async fn join_unattended(daemon: Arc<ManagerDaemon>, join: Option<UnattendedJoinOptions>) {
     let mut token_file = TokenFile::default();
     loop {
         let request = match (daemon.attempts.pending(), &join) {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bulkhead_identity::enrollment::renewal;
 use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
-use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
+use bulkhead_identity::{Credentials, CredentialsError, Identity, TrustBundle};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::ManagerAddress;
 
@@ -70,7 +70,7 @@ impl KeyStore {
     }
 
     /// Replaces the trust bundle, keeping the key and certificate.
-    pub(super) fn set_bundle(&self, bundle: Bundle) -> Result<(), DaemonError> {
+    pub(super) fn set_bundle(&self, bundle: TrustBundle) -> Result<(), DaemonError> {
         self.update(|file| file.credentials = file.credentials.with_bundle(bundle).into())
     }
 

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use bulkhead_identity::key_file::{KeyFile, StandbyRecord, StoreError};
+use bulkhead_identity::key_file::{KeyFile, KeyFileError, StandbyRecord};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr;
-use bulkhead_identity::{ConnectInfo, Peer, UnlockKey};
+use bulkhead_identity::{ConnectInfo, PeerIdentity, UnlockKey};
 use bulkhead_platform::error::error_chain;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
 use bulkhead_proto::wire::{self, JoinProgress, LocalStatus, Phase};
 use bulkhead_proto::{Code, NodeId, limits};
@@ -28,16 +28,16 @@ use crate::ca::bootstrap::{FirstOperator, InitOptions};
 use crate::status_error::{denied, error_status, failed_precondition, internal, invalid, malformed};
 
 /// The local service. The kernel admits only root and the daemon's own user to the socket.
-pub(super) struct LocalService(Arc<ManagerDaemon>);
+pub(super) struct UnixSocketService(Arc<ManagerDaemon>);
 
-pub(super) fn server(daemon: &Arc<ManagerDaemon>) -> LocalServer<LocalService> {
-    LocalServer::new(LocalService(daemon.clone())).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+pub(super) fn server(daemon: &Arc<ManagerDaemon>) -> LocalServer<UnixSocketService> {
+    LocalServer::new(UnixSocketService(daemon.clone())).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
 #[async_trait]
-impl local_server::Local for LocalService {
+impl local_server::Local for UnixSocketService {
     async fn get_status(&self, _: Request<wire::GetLocalStatusRequest>) -> RpcResult<LocalStatus> {
         let mut status = LocalStatus::default();
         status.set_role(self.0.role.to_wire());
@@ -93,9 +93,9 @@ impl local_server::Local for LocalService {
             csr => Some(first_operator(csr, &request.operator_id, request.operator_name)?),
         };
         let defaults = if request.allow_fault_injection {
-            Timeouts::SHORTEST
+            HeartbeatTimeouts::SHORTEST
         } else {
-            Timeouts::DEFAULT
+            HeartbeatTimeouts::DEFAULT
         };
         let timeouts = defaults.updated(request.election_timeout_ms, request.node_timeout_ms);
         let timeouts =
@@ -292,7 +292,7 @@ impl local_server::Local for LocalService {
     }
 }
 
-impl LocalService {
+impl UnixSocketService {
     /// Runs an operation that starts the Raft replica and its listener, even if the client disconnects.
     ///
     /// The server drops a handler when its client goes away. That would leave a running replica in an
@@ -308,9 +308,9 @@ impl LocalService {
     }
 }
 
-fn unlock_error(error: &StoreError, given_generation: u32) -> Status {
+fn unlock_error(error: &KeyFileError, given_generation: u32) -> Status {
     match error {
-        StoreError::WrongUnlockKey { generation, .. } if *generation != given_generation => denied(
+        KeyFileError::WrongUnlockKey { generation, .. } if *generation != given_generation => denied(
             Code::WrongUnlockKey,
             format!(
                 "this is unlock key {given_generation}; the manager is locked with unlock key {generation}"
@@ -319,7 +319,7 @@ fn unlock_error(error: &StoreError, given_generation: u32) -> Status {
                 "run this against another manager: `bulkhead cluster unlock-key show --generation {generation}`"
             ),
         ),
-        StoreError::WrongUnlockKey { .. } => denied(
+        KeyFileError::WrongUnlockKey { .. } => denied(
             Code::WrongUnlockKey,
             "this is another cluster's unlock key, or the key file is corrupt",
             "run this against another manager: `bulkhead cluster unlock-key show`",
@@ -350,7 +350,7 @@ fn fill_identity(status: &mut LocalStatus, key_store: &KeyStore) {
 
 fn actor<T>(request: &Request<T>) -> String {
     match request.extensions().get::<ConnectInfo>().map(|info| &info.peer) {
-        Some(Peer::Local { uid }) => format!("local/{uid}"),
+        Some(PeerIdentity::Local { uid }) => format!("local/{uid}"),
         _ => "local".to_owned(),
     }
 }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 use super::client::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, try_each};
 use super::environment::describe_host;
 use super::error::{DaemonError, MaintenanceError};
-use super::member::Member;
+use super::member::ActiveManager;
 use crate::ca::{self, trust};
 use crate::keys::autolock;
 use crate::ticker::Ticker;
@@ -40,7 +40,7 @@ const RESEAL_TIMEOUT: Duration = Duration::from_secs(60);
 const WATERMARK_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Saves the other managers' log positions (watermarks, used to detect rollbacks) periodically and at shutdown.
-pub(super) async fn persist_watermarks(member: Arc<Member>) {
+pub(super) async fn persist_watermarks(member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(WATERMARK_SAVE_INTERVAL, &member.stop);
     let mut running = true;
     while running {
@@ -53,7 +53,7 @@ pub(super) async fn persist_watermarks(member: Arc<Member>) {
 }
 
 /// Renews this manager's certificate whenever that is due.
-pub(super) async fn renew_when_due(member: Arc<Member>) {
+pub(super) async fn renew_when_due(member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(CERTIFICATE_CHECK_INTERVAL, &member.stop);
     while ticker.next().await {
         if member.key_store.is_renewal_due(member.now_ms()) {
@@ -63,7 +63,7 @@ pub(super) async fn renew_when_due(member: Arc<Member>) {
 }
 
 /// Obtains and installs a new certificate from the first manager that responds. Returns whether it succeeded.
-async fn renew(member: &Member) -> bool {
+async fn renew(member: &ActiveManager) -> bool {
     let key_store = &member.key_store;
     let _turn = key_store.renewal_lock.lock().await;
     let renewed = async {
@@ -86,7 +86,7 @@ async fn renew(member: &Member) -> bool {
 }
 
 /// Keeps this manager in sync with the cluster's root CAs and autolock state.
-pub(super) async fn follow_trust(member: Arc<Member>) {
+pub(super) async fn follow_trust(member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(TRUST_CHECK_INTERVAL, &member.stop);
     let mut applied = member.replica.applied();
     let (mut seen, mut not_before) = (None, Instant::now());
@@ -137,7 +137,7 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
 
 /// Applies the cluster's trusted root CAs and autolock settings to this manager. Returns `true` if this
 /// manager has missed a root CA rotation, so that no manager accepts its certificate and it needs a new one.
-async fn sync_trust(member: &Member, cluster: &Cluster) -> Result<bool, MaintenanceError> {
+async fn sync_trust(member: &ActiveManager, cluster: &Cluster) -> Result<bool, MaintenanceError> {
     let due = || {
         trust::with_trust_config(cluster, |roots| {
             next_action(&member.key_store.identity.current(), roots)
@@ -167,7 +167,7 @@ async fn sync_trust(member: &Member, cluster: &Cluster) -> Result<bool, Maintena
 }
 
 /// Returns the generation of the unlock key that encrypts this manager's key file, or 0 if there is none.
-fn locked_with(member: &Member) -> u32 {
+fn locked_with(member: &ActiveManager) -> u32 {
     member
         .key_store
         .file()
@@ -178,7 +178,7 @@ fn locked_with(member: &Member) -> u32 {
 
 /// Updates this manager's node object with its description, the root CAs that it trusts, its certificate, and the
 /// versions of the cluster encryption key and the unlock key that it uses.
-async fn report(member: &Member, cluster: &Cluster) {
+async fn report(member: &ActiveManager, cluster: &Cluster) {
     let updated = member.update_own_record(|node| {
         *node = trust::with_trust_report(
             cluster,
@@ -196,7 +196,7 @@ async fn report(member: &Member, cluster: &Cluster) {
 
 /// Replaces the key that encrypts the Raft store whenever the cluster requests it. Afterwards, no data under
 /// the previous key and no older log entries remain on disk.
-pub(super) async fn reseal_on_request(member: Arc<Member>) {
+pub(super) async fn reseal_on_request(member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(RESEAL_CHECK_INTERVAL, &member.stop);
     while ticker.next().await {
         let Some(requested) = pending_reseal(&member) else {
@@ -225,7 +225,7 @@ pub(super) async fn reseal_on_request(member: Arc<Member>) {
 
 /// Returns the number of the latest request to re-encrypt the Raft store, if this manager has not completed
 /// that request yet.
-fn pending_reseal(member: &Member) -> Option<u32> {
+fn pending_reseal(member: &ActiveManager) -> Option<u32> {
     // A replica that is catching up may not show the request yet.
     let state = member.fresh.is_fresh().then(|| member.replica.state())?;
     let cluster = state.cluster()?;
@@ -239,7 +239,7 @@ fn pending_reseal(member: &Member) -> Option<u32> {
 /// Rotates the key that encrypts the Raft store. Saves the new key next to the old one, re-encrypts the
 /// store, and discards the old key once no data on disk needs it. If an earlier rotation was interrupted,
 /// continues it instead of generating another key.
-async fn reseal(member: &Member) -> Result<(), MaintenanceError> {
+async fn reseal(member: &ActiveManager) -> Result<(), MaintenanceError> {
     if !has_previous_data_key(member) {
         let key = member.environment.new_key()?;
         update_part(member, |part| {
@@ -253,14 +253,17 @@ async fn reseal(member: &Member) -> Result<(), MaintenanceError> {
     Ok(update_part(member, |part| part.previous_data_key = None)?)
 }
 
-fn has_previous_data_key(member: &Member) -> bool {
+fn has_previous_data_key(member: &ActiveManager) -> bool {
     let file = member.key_store.file();
     file.manager
         .as_ref()
         .is_some_and(|part| part.previous_data_key.is_some())
 }
 
-fn update_part(member: &Member, change: impl FnMut(&mut ManagerKeyFileState)) -> Result<(), DaemonError> {
+fn update_part(
+    member: &ActiveManager,
+    change: impl FnMut(&mut ManagerKeyFileState),
+) -> Result<(), DaemonError> {
     member
         .key_store
         .update(|file| file.manager.iter_mut().for_each(change))

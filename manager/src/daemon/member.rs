@@ -9,16 +9,18 @@ use std::time::Duration;
 use bulkhead_identity::LocalConnection;
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
 use bulkhead_identity::tls::{self, ExpectedServer, Incoming};
-use bulkhead_identity::{Certificate, Peer, PinnedKeys};
+use bulkhead_identity::{Certificate, PeerIdentity, PinnedKeys};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::grpc::SingleMessageLayer;
-use bulkhead_platform::net::Listener;
+use bulkhead_platform::net::NetworkListener;
 use bulkhead_proto::wire::Node;
 use bulkhead_raft::encryption::DataKeys;
 use bulkhead_raft::log_store::OpenStoreError;
-use bulkhead_raft::store::Store;
-use bulkhead_raft::transport::{MemberIdentity, Network, RaftService, RollbackDetector, WatermarkKey};
-use bulkhead_raft::{Replica, ReplicaConfig, StartError};
+use bulkhead_raft::store::RaftStoreConfig;
+use bulkhead_raft::transport::{
+    MemberIdentity, RaftClientFactory, RaftService, RollbackDetector, WatermarkHmacKey,
+};
+use bulkhead_raft::{RaftReplica, ReplicaConfig, StartError};
 use futures::{Stream, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
@@ -38,10 +40,10 @@ use super::trusted_peers::TrustedPeers;
 use super::wiring::ManagerComponents;
 use super::{BACKLOG, ManagerDaemon, ManagerStopReason, election_timeout, local};
 use crate::auth::authz::{AuthzLayer, CallerKeyStatus};
-use crate::images::Registry;
-use crate::plan::Step;
-use crate::replication::address_book::AddressBook;
-use crate::replication::peers::{ManagerDialer, Peers};
+use crate::images::ImageRegistry;
+use crate::plan::AtomicChangeSet;
+use crate::replication::address_book::ManagerAddressBook;
+use crate::replication::peers::{ManagerDialer, PeerManagers};
 
 /// Time to wait for the lock on the Raft log. A manager that is stopping holds the lock briefly, because
 /// readers of the log may still run after Raft has stopped.
@@ -53,7 +55,7 @@ const FRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A manager that is running as a member of a cluster, with handles to its components.
 #[derive(Debug)]
-pub(super) struct Member {
+pub(super) struct ActiveManager {
     pub(super) environment: ManagerEnvironment,
     pub(super) key_store: KeyStore,
     components: ManagerComponents,
@@ -73,7 +75,7 @@ pub(super) struct Member {
     pub(super) reenroll_error: watch::Sender<Option<String>>,
 }
 
-impl Deref for Member {
+impl Deref for ActiveManager {
     type Target = ManagerComponents;
 
     fn deref(&self) -> &ManagerComponents {
@@ -81,7 +83,7 @@ impl Deref for Member {
     }
 }
 
-impl Member {
+impl ActiveManager {
     /// Waits until this manager's Raft replica is up to date, so that clients can use the manager as soon as
     /// it reports that it has started. Stops waiting after a timeout. The manager then keeps running, and its
     /// status shows that it has no leader.
@@ -143,7 +145,11 @@ impl Member {
         if new == *record || !self.fresh.is_fresh() {
             return;
         }
-        if let Err(error) = self.proposer.propose_own(Step::replacing(record, new)).await {
+        if let Err(error) = self
+            .proposer
+            .propose_own(AtomicChangeSet::replacing(record, new))
+            .await
+        {
             tracing::debug!(%error, "the change to this manager's node object was not committed");
         }
     }
@@ -153,7 +159,7 @@ impl Member {
         daemon: &Arc<ManagerDaemon>,
         mut keys: KeyFile,
         end: mpsc::Sender<ManagerStopReason>,
-    ) -> Result<(Arc<Member>, TaskGroup), DaemonError> {
+    ) -> Result<(Arc<ActiveManager>, TaskGroup), DaemonError> {
         let environment = daemon.environment.clone();
         let part = ensure_store(&environment, &mut keys).await?;
         let key_store = KeyStore::new(environment.key_file_path(), keys)?;
@@ -162,11 +168,11 @@ impl Member {
         let trusted_peers =
             TrustedPeers::new(identity.clone(), clock.clone(), key_store.file().managers.clone());
         let known = trusted_peers.known();
-        let addresses = AddressBook::default();
+        let addresses = ManagerAddressBook::default();
         addresses.set_listed(&key_store.file().managers, clock.monotonic());
         // Each dialer has its own connections, so log entries, heartbeats and other RPCs never queue behind each other.
         let dialer = || ManagerDialer::new(identity.clone(), known.clone()).with_addresses(addresses.clone());
-        let marks = WatermarkKey::new(&part.envelope_key, &part.store, part.epoch, part.member.0);
+        let marks = WatermarkHmacKey::new(&part.envelope_key, &part.store, part.epoch, part.member.0);
         let rollback_detector =
             RollbackDetector::open(&*environment.fs, &environment.watermarks_path(), marks);
         let rollback_detector =
@@ -178,8 +184,8 @@ impl Member {
         };
         let mut store = environment.store(&part);
         store.log.must_exist = true;
-        let network =
-            Network::new(dialer(), binding, rollback_detector.clone()).with_heartbeat_transport(dialer());
+        let network = RaftClientFactory::new(dialer(), binding, rollback_detector.clone())
+            .with_heartbeat_transport(dialer());
         let consensus = environment.consensus.clone();
         let starting = Box::pin(start_replica(&environment, &store, &network, &rollback_detector));
         let replica = consensus.clone().enter(starting).await?;
@@ -187,10 +193,10 @@ impl Member {
             observe(replica.clone());
         }
         let address = &part.listen;
-        let listener = Listener::bind(address).await;
+        let listener = NetworkListener::bind(address).await;
         let listener = listener.map_err(|error| DaemonError::Listen(address.clone(), error))?;
-        let peers = Peers::new(replica.clone(), dialer());
-        let registry = Registry::open(&environment.images_path(), Arc::new(peers.clone()));
+        let peers = PeerManagers::new(replica.clone(), dialer());
+        let registry = ImageRegistry::open(&environment.images_path(), Arc::new(peers.clone()));
         let registry = registry.map_err(|error| DaemonError::ImageStore(environment.images_path(), error))?;
 
         let key_ring = environment.key_ring(identity.subject().node, &part);
@@ -228,7 +234,7 @@ impl Member {
             "peer discovery",
             trusted_peers.follow(common.peers.addresses().clone(), stop.clone()),
         );
-        let member = Arc::new(Member {
+        let member = Arc::new(ActiveManager {
             environment,
             key_store,
             components: common,
@@ -267,7 +273,8 @@ fn split_off_managers(incoming: Incoming) -> (Incoming, Incoming) {
     let (managers, from_managers) = mpsc::channel(BACKLOG);
     let others = incoming.filter_map(move |connection| {
         let peer = connection.as_ref().map(|connection| &connection.info.peer);
-        if matches!(peer, Ok(Peer::Node(certificate)) if certificate.subject().role.is_raft_member()) {
+        if matches!(peer, Ok(PeerIdentity::Node(certificate)) if certificate.subject().role.is_raft_member())
+        {
             // If the queue is full, the connection is dropped and the other manager reconnects.
             let _full = managers.try_send(connection);
             return ready(None);
@@ -301,10 +308,10 @@ async fn serve<T>(
 
 async fn start_replica(
     environment: &ManagerEnvironment,
-    store: &Store,
-    network: &Network,
+    store: &RaftStoreConfig,
+    network: &RaftClientFactory,
     rollback_detector: &RollbackDetector,
-) -> Result<Replica, StartError> {
+) -> Result<RaftReplica, StartError> {
     let until = Instant::now() + LOG_LOCK_TIMEOUT;
     loop {
         let parts = ReplicaConfig {
@@ -314,7 +321,7 @@ async fn start_replica(
             blocking: environment.blocking,
             rollback_detector: rollback_detector.clone(),
         };
-        match Replica::start(parts).await {
+        match RaftReplica::start(parts).await {
             Err(StartError::Log(OpenStoreError::Locked { .. })) if Instant::now() < until => {
                 sleep(LOG_LOCK_RETRY_INTERVAL).await
             }

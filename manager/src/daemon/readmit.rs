@@ -11,7 +11,7 @@ use bulkhead_platform::environment::random;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::{ReadmitRequest, ReadmitResponse};
 use bulkhead_proto::{Code, Exit, MemberId};
-use bulkhead_raft::Members;
+use bulkhead_raft::RaftMembership;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -93,7 +93,7 @@ async fn request_member_id(
                 Err(error) => (Vec::new(), vec![error.to_string()]),
             };
         let others = client::other_managers(
-            &Members::default(),
+            &RaftMembership::default(),
             own,
             &managers,
             &PinnedKeys::from_list(managers.clone()),

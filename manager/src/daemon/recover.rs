@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::environment::ManagerEnvironment;
 use super::error::StartClusterError;
-use super::member::{LOG_LOCK_RETRY_INTERVAL, LOG_LOCK_TIMEOUT, Member};
+use super::member::{ActiveManager, LOG_LOCK_RETRY_INTERVAL, LOG_LOCK_TIMEOUT};
 use crate::keys::key_ring::KeyRing;
 use crate::recovery::new_epoch::{self, ForgetNodeError, NewEpochError};
 use crate::status_error::failed_precondition;
@@ -36,7 +36,7 @@ pub(super) struct RecoveryOptions {
 }
 
 /// Returns the effects that a recovery would have, based on the committed state.
-pub(super) fn preview(member: &Member, options: &RecoveryOptions) -> Result<RecoverySummary, Status> {
+pub(super) fn preview(member: &ActiveManager, options: &RecoveryOptions) -> Result<RecoverySummary, Status> {
     // The known leader is no evidence: a leader that lost its quorum keeps reporting itself for a while.
     if member.fresh.stale_for() < MIN_OUTAGE {
         return Err(failed_precondition(
@@ -80,7 +80,7 @@ fn plan_recovery(
     ring: &KeyRing,
     state: &State,
     options: &RecoveryOptions,
-) -> Result<new_epoch::NewEpoch, StartClusterError> {
+) -> Result<new_epoch::RecoveredCluster, StartClusterError> {
     let cluster = state.cluster();
     let own = state.node(ring.node()).cloned();
     let cluster = cluster.ok_or(StartClusterError::NotReplicated)?;

@@ -10,7 +10,7 @@ use bulkhead_proto::Code;
 use tonic::Status;
 
 use super::ManagerDaemon;
-use super::member::Member;
+use super::member::ActiveManager;
 use super::standby::StandbyManager;
 use crate::status_error::failed_precondition;
 
@@ -21,7 +21,7 @@ pub(super) enum DaemonStage {
     Empty(String),
     Entering(String),
     Locked(Box<LockedKeyFile>),
-    Member(Arc<Member>),
+    Member(Arc<ActiveManager>),
     Standby(Arc<StandbyManager>),
 }
 

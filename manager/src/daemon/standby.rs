@@ -11,8 +11,8 @@ use std::time::Duration;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::peers::manager_directory::ManagerDirectory;
-use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
-use bulkhead_identity::{Bundle, UnlockKey};
+use bulkhead_identity::root_rotation::{AnnouncedRootCertificates, RotationAction, next_action};
+use bulkhead_identity::{TrustBundle, UnlockKey};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{DeregisterRequest, Role, StandbyHeartbeatRequest, StandbyHeartbeatResponse};
@@ -170,13 +170,13 @@ impl StandbyManager {
         if !managers.is_empty() {
             key_store.save_managers(managers)?;
         }
-        let trust = AnnouncedRoots {
+        let trust = AnnouncedRootCertificates {
             roots: &response.roots,
             previous_root: None,
             issuer: &response.issuer,
         };
         if next_action(&key_store.identity.current(), &trust) == Some(RotationAction::Trust) {
-            key_store.set_bundle(Bundle::from_ders(response.roots.clone())?)?;
+            key_store.set_bundle(TrustBundle::from_ders(response.roots.clone())?)?;
             tracing::info!(target: "audit", "this standby's trusted root CAs changed");
         }
         // If the certificate of a promotion was lost in transit, the role is already manager, and it is

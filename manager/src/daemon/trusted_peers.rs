@@ -13,14 +13,14 @@ use bulkhead_identity::peers::manager_discovery::{
     DiscoveryError, DiscoveryQuorum, query_managers, select_trusted,
 };
 use bulkhead_identity::tls::pinned_keys::has_any_key;
-use bulkhead_identity::{ConnectInfo, Identity, Peer, PinnedKeys};
+use bulkhead_identity::{ConnectInfo, Identity, PeerIdentity, PinnedKeys};
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::ManagerAddress;
 use bulkhead_proto::{KeyId, NodeId};
-use bulkhead_raft::Replica;
+use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::State;
 use bulkhead_raft::transport::MemberAuthenticator;
 use tokio::sync::Notify;
@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::ca::{self, clone_detection};
-use crate::replication::address_book::AddressBook;
+use crate::replication::address_book::ManagerAddressBook;
 use crate::replication::freshness::FreshnessMonitor;
 
 /// Time for which this manager keeps trusting its list of managers after it loses contact with the Raft quorum. A
@@ -52,7 +52,7 @@ pub(super) struct TrustedPeers {
     clock: Arc<dyn Clock>,
     /// The handles of the running Raft replica, set when it starts. No other components are stored here,
     /// because they refer to this struct and would form a reference cycle.
-    running: OnceLock<(Replica, FreshnessMonitor)>,
+    running: OnceLock<(RaftReplica, FreshnessMonitor)>,
     /// The managers listed in the key file, used while the state is empty.
     from_key_file: Vec<ManagerAddress>,
     discovered: Mutex<Option<DiscoveredManagerList>>,
@@ -81,7 +81,7 @@ impl TrustedPeers {
     }
 
     /// Attaches the Raft replica, whose list of managers is used while the replica is up to date.
-    pub(super) fn attach_replica(&self, replica: Replica, fresh: FreshnessMonitor) {
+    pub(super) fn attach_replica(&self, replica: RaftReplica, fresh: FreshnessMonitor) {
         let first = self.running.set((replica, fresh));
         debug_assert!(first.is_ok(), "the Raft replica is attached only once");
     }
@@ -93,7 +93,7 @@ impl TrustedPeers {
     }
 
     /// Discovers the current managers whenever contact with the quorum is lost, until `stop` is canceled.
-    pub(super) async fn follow(self: Arc<Self>, addresses: AddressBook, stop: CancellationToken) {
+    pub(super) async fn follow(self: Arc<Self>, addresses: ManagerAddressBook, stop: CancellationToken) {
         let (mut last_error, mut backoff) = (None, RETRY_BACKOFF.start());
         loop {
             let wait = match self.running.get().map(|(_, fresh)| fresh.time_since_fresh()) {
@@ -133,7 +133,7 @@ impl TrustedPeers {
         }
     }
 
-    async fn discover(&self, addresses: &AddressBook) -> Result<(), DiscoveryError> {
+    async fn discover(&self, addresses: &ManagerAddressBook) -> Result<(), DiscoveryError> {
         let listed = addresses.resolve_all(self.listed());
         let current = self.identity.current();
         let responses = query_managers(
@@ -195,7 +195,7 @@ impl MemberAuthenticator for TrustedPeers {
         let Some(info) = extensions.get::<ConnectInfo>() else {
             return false;
         };
-        let Peer::Node(certificate) = &info.peer else {
+        let PeerIdentity::Node(certificate) = &info.peer else {
             return false;
         };
         let subject = certificate.subject();

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::client::{channels, try_each};
 use super::error::MaintenanceError;
-use super::member::Member;
+use super::member::ActiveManager;
 use crate::controllers::raft_membership;
 use crate::replication::peers;
 use crate::status_error::{error_status, no_quorum};
@@ -30,7 +30,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs until this manager is a voter or stops.
-pub(super) async fn become_voter(member: &Member) {
+pub(super) async fn become_voter(member: &ActiveManager) {
     let steps = async {
         while !advance(member).await {
             sleep(POLL_INTERVAL).await;
@@ -41,7 +41,7 @@ pub(super) async fn become_voter(member: &Member) {
 }
 
 /// Takes this manager's next step toward becoming a Raft voter, if there is one. Returns whether it is a voter.
-async fn advance(member: &Member) -> bool {
+async fn advance(member: &ActiveManager) -> bool {
     let state = member.replica.state();
     let members = member.replica.members();
     let votes = members.voters.contains(&member.replica.member());
@@ -73,7 +73,7 @@ async fn advance(member: &Member) -> bool {
 }
 
 /// Asks each other manager in turn for the key ring's keys (encrypted to this manager) and for Raft membership.
-async fn request_join(member: &Member) -> Result<(), MaintenanceError> {
+async fn request_join(member: &ActiveManager) -> Result<(), MaintenanceError> {
     let register = &wire::RegisterEnvelopeKeyRequest {
         public_key: member.key_ring.public().to_vec(),
         request_id: random::<16>(&*member.entropy)?.to_vec(),
@@ -97,7 +97,7 @@ async fn request_join(member: &Member) -> Result<(), MaintenanceError> {
 
 /// Removes this manager from the Raft voters, and returns once the cluster no longer depends on it. The
 /// manager must keep running until then, because committing the removal may need its vote.
-pub(super) async fn leave(member: &Member) -> Result<(), Status> {
+pub(super) async fn leave(member: &ActiveManager) -> Result<(), Status> {
     let until = Instant::now() + LEAVE_TIMEOUT;
     while let Err(status) = request_leave(member).await {
         // A decision by the leader is final. An unreachable leader is retried.
@@ -130,7 +130,7 @@ pub(super) async fn leave(member: &Member) -> Result<(), Status> {
 }
 
 /// Sends one leave request to the leader.
-pub(super) async fn request_leave(member: &Member) -> Result<(), Status> {
+pub(super) async fn request_leave(member: &ActiveManager) -> Result<(), Status> {
     let hint = "a majority of the managers must be running; check with `bulkhead cluster status`";
     let no_leader = || no_quorum("there is no leader", hint);
     let leader = member.replica.leadership().borrow().leader;

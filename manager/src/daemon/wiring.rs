@@ -9,37 +9,37 @@ use tonic::service::Routes;
 
 use super::environment::ManagerEnvironment;
 use super::task_group::TaskGroup;
-use crate::api::control::{self, Control};
+use crate::api::control::{self, ControlService};
 use crate::api::peer::PeerService;
 use crate::auth::audit;
 use crate::auth::authz::{AuthzLayer, KeyRegistry, RpcAuthorizer};
-use crate::ca::Ca;
+use crate::ca::ClusterCa;
 use crate::ca::external_signer::{self, SignerClient};
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::controllers::{clock_offsets, clone_alarms, leader, raft_membership};
 use crate::dispatcher::{self, DispatcherService};
 use crate::enrollment::EnrollmentService;
-use crate::images::{self, Registry};
+use crate::images::{self, ImageRegistry};
 use crate::keys::key_ring::KeyRing;
 use crate::replication::freshness::FreshnessMonitor;
-use crate::replication::peers::Peers;
-use crate::replication::proposer::Proposer;
+use crate::replication::peers::PeerManagers;
+use crate::replication::proposer::RaftProposer;
 use crate::workers::{self, ReportCommitter, WorkerHeartbeats, WorkerSessionTable};
 
 /// The shared components of a running manager.
 #[derive(Debug, Clone)]
 pub(crate) struct ManagerComponents {
-    pub(crate) context: Arc<Context>,
-    pub(crate) peers: Peers,
+    pub(crate) context: Arc<ManagerContext>,
+    pub(crate) peers: PeerManagers,
     pub(crate) listing: KeyRegistry,
-    ca: Ca,
-    registry: Registry,
+    ca: ClusterCa,
+    registry: ImageRegistry,
 }
 
 impl Deref for ManagerComponents {
-    type Target = Context;
+    type Target = ManagerContext;
 
-    fn deref(&self) -> &Context {
+    fn deref(&self) -> &ManagerContext {
         &self.context
     }
 }
@@ -57,8 +57,8 @@ impl ManagerComponents {
     /// Builds the components, and starts the background tasks that serving requests depends on.
     pub(crate) fn start(
         identity: &Identity,
-        peers: Peers,
-        registry: Registry,
+        peers: PeerManagers,
+        registry: ImageRegistry,
         key_ring: KeyRing,
         environment: &ManagerEnvironment,
         tasks: &mut TaskGroup,
@@ -67,7 +67,7 @@ impl ManagerComponents {
         let replica = peers.replica.clone();
         let clock = environment.clock.clone();
         let entropy = environment.entropy.clone();
-        let proposer = Proposer::new(peers.clone(), clock.clone(), entropy.clone(), node);
+        let proposer = RaftProposer::new(peers.clone(), clock.clone(), entropy.clone(), node);
         let (reports, committer) = workers::reports(proposer.clone());
         let sessions = WorkerSessionTable::default();
         sessions.set_peers(peers.clone());
@@ -75,9 +75,9 @@ impl ManagerComponents {
         let common = Self {
             peers,
             listing: KeyRegistry::new(replica.clone()),
-            ca: Ca::new(key_ring.clone(), signers),
+            ca: ClusterCa::new(key_ring.clone(), signers),
             registry,
-            context: Arc::new(Context {
+            context: Arc::new(ManagerContext {
                 node,
                 fresh: FreshnessMonitor::new(replica.clone(), clock.clone()),
                 heartbeats: WorkerHeartbeats::default(),
@@ -108,7 +108,7 @@ impl ManagerComponents {
         let liveness = dispatcher::report_liveness(context(), self.peers.clone(), stop());
         tasks.spawn("liveness reports", liveness);
         tasks.spawn("clone detection", clone_alarms::watch(context(), stop()));
-        let Context {
+        let ManagerContext {
             notes,
             proposer,
             clock,
@@ -136,7 +136,7 @@ impl ManagerComponents {
         }));
         let (health, health_loop) = control::health(context.fresh.clone(), tasks.stop_token());
         tasks.spawn("the health service", health_loop);
-        let control = Control {
+        let control = ControlService {
             context: context.clone(),
             registry: registry.clone(),
             ca: self.ca.clone(),

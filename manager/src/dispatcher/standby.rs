@@ -9,12 +9,12 @@ use super::worker::with_trust;
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::ca::admission::sanitize_text;
 use crate::ca::{manager_addresses, trust};
-use crate::context::Context;
-use crate::plan::Step;
+use crate::context::ManagerContext;
+use crate::plan::AtomicChangeSet;
 
 /// Responds to a heartbeat from a standby node, and records its version and the root CAs that it trusts.
 pub(super) fn handle_heartbeat(
-    context: &Context,
+    context: &ManagerContext,
     caller: &Principal,
     request: StandbyHeartbeatRequest,
 ) -> Result<StandbyHeartbeatResponse, Status> {
@@ -49,11 +49,11 @@ pub(super) fn handle_heartbeat(
 
 /// Commits an update of a standby's node object in the background. The heartbeat response does not wait for
 /// the commit. If the commit fails, the next heartbeat tries again.
-fn spawn_node_update(context: &Context, caller: &Principal, old: &Node, new: Node) {
+fn spawn_node_update(context: &ManagerContext, caller: &Principal, old: &Node, new: Node) {
     let Some(request) = context.request_id() else {
         return;
     };
-    let step = Step::replacing(old, new);
+    let step = AtomicChangeSet::replacing(old, new);
     let (proposer, actor) = (context.proposer.clone(), caller.actor.clone());
     tokio::spawn(async move {
         if let Err(error) = proposer.propose_for_client(&actor, request, step).await {

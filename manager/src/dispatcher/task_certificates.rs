@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_identity::x509::csr::PublicKey;
-use bulkhead_identity::x509::workload::{Workload, WorkloadPath};
+use bulkhead_identity::x509::workload::{SpiffeIdPath, WorkloadIdentity};
 use bulkhead_platform::environment::blocking;
-use bulkhead_platform::rate_limit::{KeyedRateLimiter, Rate};
+use bulkhead_platform::rate_limit::{KeyedRateLimiter, RateLimit};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{CertifyTasksRequest, CertifyTasksResponse, ClusterSettings, TaskKey};
 use bulkhead_proto::{ClusterId, Code, NodeId, limits};
@@ -14,12 +14,12 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 use crate::auth::authz::{Principal, stale_replica_error};
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::workers::endpoints::authorized_identity;
 
 /// The number of task keys that one worker may have certified. The burst covers the restart of a node with thousands
 /// of tasks, and the sustained rate costs a few percent of one CPU.
-const KEY_RATE_LIMIT: Rate = Rate::events(8_192, Duration::from_millis(5));
+const KEY_RATE_LIMIT: RateLimit = RateLimit::events(8_192, Duration::from_millis(5));
 /// Maximum number of requests for which a manager signs at the same time. Further requests wait in order.
 const MAX_CONCURRENT_REQUESTS: usize = 2;
 
@@ -44,7 +44,7 @@ impl TaskCertifier {
     /// Issues certificates for the keys of the calling worker's own tasks, on a thread that serves no requests.
     pub(super) async fn certify(
         &self,
-        context: Arc<Context>,
+        context: Arc<ManagerContext>,
         caller: &Principal,
         request: CertifyTasksRequest,
     ) -> Result<CertifyTasksResponse, Status> {
@@ -75,7 +75,7 @@ impl TaskCertifier {
 }
 
 fn sign(
-    context: &Context,
+    context: &ManagerContext,
     node: NodeId,
     request: &CertifyTasksRequest,
 ) -> Result<CertifyTasksResponse, Status> {
@@ -94,7 +94,7 @@ fn sign(
     let issuer = issuers.last().ok_or_else(stale_replica_error)?;
     let now = context.now_ms();
     let certificate = |task_key: &TaskKey| {
-        let workload = Workload {
+        let workload = WorkloadIdentity {
             cluster: ClusterId::try_from(&cluster.id[..]).ok()?,
             path: authorized_identity(&state, node, task_key)?,
         };
@@ -110,11 +110,11 @@ fn sign(
 }
 
 /// Returns the validity of a new certificate for this identity.
-fn validity(identity: &WorkloadPath, settings: &ClusterSettings) -> Duration {
+fn validity(identity: &SpiffeIdPath, settings: &ClusterSettings) -> Duration {
     match (identity, settings.task_certificate_validity_ms) {
-        (WorkloadPath::Application { .. }, _) => limits::APPLICATION_CERTIFICATE_VALIDITY,
-        (WorkloadPath::Task { .. } | WorkloadPath::Ingress(_), 0) => limits::TASK_CERTIFICATE_VALIDITY,
-        (WorkloadPath::Task { .. } | WorkloadPath::Ingress(_), millis) => Duration::from_millis(millis),
+        (SpiffeIdPath::Application { .. }, _) => limits::APPLICATION_CERTIFICATE_VALIDITY,
+        (SpiffeIdPath::Task { .. } | SpiffeIdPath::Ingress(_), 0) => limits::TASK_CERTIFICATE_VALIDITY,
+        (SpiffeIdPath::Task { .. } | SpiffeIdPath::Ingress(_), millis) => Duration::from_millis(millis),
     }
 }
 
@@ -126,12 +126,12 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    fn mesh_identities() -> [WorkloadPath; 2] {
-        let task = WorkloadPath::Task {
+    fn mesh_identities() -> [SpiffeIdPath; 2] {
+        let task = SpiffeIdPath::Task {
             service: "web".into(),
             task: TaskId::from_bytes([1; 16]),
         };
-        [task, WorkloadPath::Ingress(NodeId::from_bytes([2; 16]))]
+        [task, SpiffeIdPath::Ingress(NodeId::from_bytes([2; 16]))]
     }
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
         for identity in mesh_identities() {
             assert_eq!(validity(&identity, &settings), 2 * HOUR);
         }
-        let application = WorkloadPath::Application {
+        let application = SpiffeIdPath::Application {
             service: "web".into(),
         };
         assert_eq!(validity(&application, &settings), HOUR);

@@ -14,8 +14,8 @@ use tonic::Status;
 use crate::auth::authz::Principal;
 use crate::ca::admission::sanitize_description;
 use crate::ca::{clone_detection, trust};
-use crate::context::Context;
-use crate::plan::Step;
+use crate::context::ManagerContext;
+use crate::plan::AtomicChangeSet;
 use crate::workers::{advertise, session_fencing};
 
 /// Delay between attempts to commit a worker's update.
@@ -23,13 +23,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The worker at the other end of a session.
 #[derive(Clone)]
-pub(super) struct Worker {
-    pub(super) context: Arc<Context>,
+pub(super) struct ConnectedWorker {
+    pub(super) context: Arc<ManagerContext>,
     pub(super) caller: Principal,
     pub(super) node: NodeId,
 }
 
-impl Worker {
+impl ConnectedWorker {
     /// Returns how long this worker's writes must wait because of the rate limit.
     pub(super) fn throttle_delay(&self) -> Duration {
         let now = self.context.clock.monotonic();
@@ -113,7 +113,7 @@ impl Worker {
                 continue;
             }
             self.spend(new.encoded_len());
-            let step = Step::replacing(record, new);
+            let step = AtomicChangeSet::replacing(record, new);
             match context.proposer.commit(&caller.actor, request, step).await {
                 Ok(None) => {}
                 Ok(Some(_)) => return Ok(()),
@@ -132,7 +132,7 @@ impl Worker {
         let context = &self.context;
         let node = self.node;
         let decide = |state: &State| {
-            let mut step = Step::default();
+            let mut step = AtomicChangeSet::default();
             let named = ids.iter().take(limits::MAX_LIST_ENTRIES);
             let known = named.filter_map(|id| state.by_id::<Volume>(id));
             for volume in known.filter(|volume| volume.removing && volume.node_id == node.as_bytes()) {
@@ -162,7 +162,7 @@ impl Worker {
 /// Returns the node record of a worker or standby, updated with the root CAs that the node reports as trusted and with
 /// the certificate and key that it presented.
 pub(super) fn with_trust(
-    context: &Context,
+    context: &ManagerContext,
     cluster: &Cluster,
     record: &Node,
     caller: &Principal,

@@ -12,8 +12,8 @@ use bulkhead_proto::{Digest, limits};
 use bulkhead_raft::state::State;
 use tokio_util::sync::CancellationToken;
 
-use super::{Registry, blobs, blocking};
-use crate::context::Context;
+use super::{ImageRegistry, blobs, blocking};
+use crate::context::ManagerContext;
 use crate::ticker::Ticker;
 
 /// Interval between garbage collections of unreferenced blobs. It is much shorter than their grace period,
@@ -29,7 +29,11 @@ pub(super) fn referenced(state: &State) -> BTreeSet<Digest> {
 /// Periodically removes the blobs that no image refers to, until `stop` is canceled. Does nothing while this
 /// manager's Raft replica is out of date, because it could delete the blobs of an image that it does not know
 /// yet.
-pub(crate) async fn collect_garbage(registry: Registry, context: Arc<Context>, stop: CancellationToken) {
+pub(crate) async fn collect_garbage(
+    registry: ImageRegistry,
+    context: Arc<ManagerContext>,
+    stop: CancellationToken,
+) {
     let mut ticker = Ticker::new(GC_INTERVAL, &stop);
     while ticker.next().await {
         if !context.fresh.is_fresh() {

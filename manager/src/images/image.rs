@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_oci::{ExecutionConfig, Healthcheck, Manifest, RootFs, SCHEMA_VERSION, media_type};
+use bulkhead_oci::{ExecutionConfig, Healthcheck, OciManifest, RootFs, SCHEMA_VERSION, media_type};
 use bulkhead_proto::wire::{HealthCheck, Image, ImageConfig, ImageLayer};
 use bulkhead_proto::{Digest, limits, platform, signal};
 
@@ -79,7 +79,7 @@ pub(super) fn digest(what: &'static str, text: &str) -> Result<Digest, ImageErro
 /// Validates an image manifest. Returns the digest of the image config, and an image object with only the
 /// fields that the manifest provides.
 pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image), ImageError> {
-    let file: Manifest = read("manifest", content)?;
+    let file: OciManifest = read("manifest", content)?;
     let schema_version = file
         .schema_version
         .ok_or_else(|| malformed("manifest", "missing field `schemaVersion`"))?;

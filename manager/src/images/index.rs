@@ -1,6 +1,6 @@
 //! Reads and writes the index of a multi-platform image (image specification, image-index.md).
 
-use bulkhead_oci::{Descriptor, Index, IndexEntry, Platform, media_type};
+use bulkhead_oci::{ContentDescriptor, IndexEntry, OciImageIndex, Platform, media_type};
 use bulkhead_proto::{Digest, limits};
 use serde::Deserialize;
 
@@ -10,14 +10,14 @@ use super::image::{self, ImageError};
 const MAX_LISTED_PLATFORMS: usize = 10;
 
 /// Parses an index. Returns `None` if the document is a manifest.
-pub(super) fn parse(content: &[u8]) -> Result<Option<Index>, ImageError> {
-    Index::parse(content).map_err(|error| image::malformed("manifest", error))
+pub(super) fn parse(content: &[u8]) -> Result<Option<OciImageIndex>, ImageError> {
+    OciImageIndex::parse(content).map_err(|error| image::malformed("manifest", error))
 }
 
 /// Follows an index, and the indexes nested in it, to the manifest for `architecture`. `load` returns the verified
 /// content of the document with a digest and a size.
 pub(super) async fn find_manifest<E: From<ImageError>, F: Future<Output = Result<Vec<u8>, E>>>(
-    root: &Index,
+    root: &OciImageIndex,
     architecture: &str,
     load: impl Fn(Digest, u64) -> F,
 ) -> Result<Option<Vec<u8>>, E> {
@@ -38,7 +38,7 @@ pub(super) async fn find_manifest<E: From<ImageError>, F: Future<Output = Result
 }
 
 /// Returns the error for an index that has no manifest for a supported platform.
-pub(super) fn no_supported_platform(index: &Index) -> ImageError {
+pub(super) fn no_supported_platform(index: &OciImageIndex) -> ImageError {
     let platforms = index.images().filter_map(|entry| entry.platform.as_ref());
     let names: Vec<String> = platforms
         .take(MAX_LISTED_PLATFORMS)
@@ -63,7 +63,8 @@ pub(super) fn declared_media_type(content: &[u8], default: &str) -> String {
 
 /// Returns the index entry for a manifest.
 pub(super) fn entry(manifest: &[u8], architecture: &str) -> IndexEntry {
-    let descriptor = Descriptor::for_content(&declared_media_type(manifest, media_type::MANIFEST), manifest);
+    let descriptor =
+        ContentDescriptor::for_content(&declared_media_type(manifest, media_type::MANIFEST), manifest);
     IndexEntry::new(descriptor, None, Some(Platform::linux(architecture)))
 }
 
@@ -79,7 +80,7 @@ pub(super) fn for_push(original: Vec<u8>, pushed: Vec<IndexEntry>) -> Result<Vec
     Ok(if is_complete {
         original
     } else {
-        Index { manifests: pushed }.to_json().into_bytes()
+        OciImageIndex { manifests: pushed }.to_json().into_bytes()
     })
 }
 
@@ -92,7 +93,7 @@ mod tests {
         let entries = vec![entry(b"{}", "amd64"), entry(b"{ }", "arm64")];
         let original = format!(
             "{} ",
-            Index {
+            OciImageIndex {
                 manifests: entries.clone()
             }
             .to_json()

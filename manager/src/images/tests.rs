@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use bulkhead_oci::{Descriptor, Manifest, media_type};
+use bulkhead_oci::{ContentDescriptor, OciManifest, media_type};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::peer_server::{Peer, PeerServer};
 use bulkhead_proto::wire::{
@@ -17,14 +17,14 @@ use super::*;
 #[derive(Default)]
 struct TestPeers(Mutex<Vec<(MemberId, Channel)>>);
 
-impl Peers for TestPeers {
+impl PeerManagerChannels for TestPeers {
     fn others(&self) -> Vec<(MemberId, Channel)> {
         self.0.lock().expect("no panic").clone()
     }
 }
 
 struct TestRegistryManager {
-    registry: Registry,
+    registry: ImageRegistry,
     others: Arc<TestPeers>,
     directory: TempDir,
 }
@@ -32,7 +32,7 @@ struct TestRegistryManager {
 fn manager() -> TestRegistryManager {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let others = Arc::new(TestPeers::default());
-    let registry = Registry::open(directory.path(), others.clone()).expect("a store");
+    let registry = ImageRegistry::open(directory.path(), others.clone()).expect("a store");
     TestRegistryManager {
         registry,
         others,
@@ -61,7 +61,7 @@ fn push(
     stream::iter(parts)
 }
 
-async fn stored(registry: &Registry, content: &[u8]) -> Digest {
+async fn stored(registry: &ImageRegistry, content: &[u8]) -> Digest {
     let digest = Digest::of(content);
     let pushed = registry
         .push(push(digest, content.len() as u64, &[content]))
@@ -192,7 +192,7 @@ fn opening_blob_store_deletes_partial_blobs() {
 }
 
 /// A peer service that implements only the blob methods.
-struct BlobOnlyPeer(Registry);
+struct FakeBlobPeerService(ImageRegistry);
 
 type Chunks = BoxStream<'static, Result<BlobChunk, Status>>;
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -202,7 +202,7 @@ fn unsupported<T>() -> RpcResult<T> {
 }
 
 #[tonic::async_trait]
-impl Peer for BlobOnlyPeer {
+impl Peer for FakeBlobPeerService {
     async fn has_session(
         &self,
         _: Request<bulkhead_proto::wire::HasSessionRequest>,
@@ -272,7 +272,7 @@ async fn serve(manager: &TestRegistryManager) -> Channel {
         .await
         .expect("a port");
     let address = listener.local_addr().expect("an address");
-    let service = PeerServer::new(BlobOnlyPeer(manager.registry.clone()));
+    let service = PeerServer::new(FakeBlobPeerService(manager.registry.clone()));
     let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
     tokio::spawn(
         Server::builder()
@@ -380,9 +380,9 @@ fn config(diff_ids: &[&str]) -> serde_json::Value {
 }
 
 fn manifest(config: &[u8], layer: &[u8]) -> serde_json::Value {
-    let config = Descriptor::for_content(media_type::CONFIG, config);
-    let layer = Descriptor::for_content(media_type::LAYER, layer);
-    serde_json::to_value(Manifest::new(config, vec![layer])).expect("JSON")
+    let config = ContentDescriptor::for_content(media_type::CONFIG, config);
+    let layer = ContentDescriptor::for_content(media_type::LAYER, layer);
+    serde_json::to_value(OciManifest::new(config, vec![layer])).expect("JSON")
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{BlobError, BlobStore, Registry, parse_digest};
+use super::{BlobError, BlobStore, ImageRegistry, parse_digest};
 use crate::status_error::error_status;
 
 /// Time after which an incoming blob transfer is aborted if no data arrives. Only a few blobs are received at
@@ -46,7 +46,7 @@ async fn next(
 /// A stream of blob chunks from a manager.
 pub(crate) type BlobStream = BoxStream<'static, Result<BlobChunk, Status>>;
 
-impl Registry {
+impl ImageRegistry {
     /// Handles `Control.PushBlob`: stores the streamed blob unless it already exists.
     pub(crate) async fn push(
         &self,

@@ -13,7 +13,7 @@ use bulkhead_proto::wire::{Autolock, Cluster, SealedUnlockKey};
 use bulkhead_raft::state::State;
 
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 use crate::queries;
 
 /// Maximum number of autolock unlock keys that the cluster keeps. A key is kept while a manager still uses
@@ -126,7 +126,7 @@ pub(crate) fn key(
 /// Plans the removal of unlock keys that no manager needs anymore. The key that a manager last reported using
 /// is kept, and so are all later keys. The manager may already use a later key, because it re-encrypts its
 /// key file before it reports the change.
-pub(crate) fn plan(state: &State) -> Option<(Step, &'static str)> {
+pub(crate) fn plan(state: &State) -> Option<(AtomicChangeSet, &'static str)> {
     let cluster = state.cluster()?;
     // Fast path: the latest key is always kept, and this runs on every commit.
     let lock = cluster.autolock.as_ref().filter(|lock| lock.keys.len() > 1)?;
@@ -140,7 +140,7 @@ pub(crate) fn plan(state: &State) -> Option<(Step, &'static str)> {
     let mut new = cluster.clone();
     let kept = new.autolock.get_or_insert_default();
     kept.keys.retain(|key| needed(key.generation));
-    let step = Step::replacing(cluster, new);
+    let step = AtomicChangeSet::replacing(cluster, new);
     Some((step, "removing unlock keys that no manager needs"))
 }
 

@@ -14,7 +14,7 @@ use bulkhead_platform::locked_memory::LockedMemory;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{Cluster, Envelope, KeyRingEpoch, Sealed};
 use bulkhead_proto::{ClusterId, NodeId};
-use bulkhead_raft::state::{Key, StateObject as _};
+use bulkhead_raft::state::{ObjectKey, StateObject as _};
 use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use hpke::aead::ChaCha20Poly1305;
@@ -115,7 +115,12 @@ impl KeyRing {
     ///
     /// # Errors
     /// Returns [`KeyRingError`] if the epoch key or random bytes are unavailable.
-    pub fn seal(&self, cluster: &Cluster, object: Key, plaintext: &[u8]) -> Result<Sealed, KeyRingError> {
+    pub fn seal(
+        &self,
+        cluster: &Cluster,
+        object: ObjectKey,
+        plaintext: &[u8],
+    ) -> Result<Sealed, KeyRingError> {
         let epoch = self.newest(cluster)?;
         let nonce: [u8; NONCE_BYTES] = random(&*self.entropy)?;
         let payload = Payload {
@@ -144,7 +149,7 @@ impl KeyRing {
     pub fn open(
         &self,
         cluster: &Cluster,
-        object: Key,
+        object: ObjectKey,
         sealed: &Sealed,
     ) -> Result<Zeroizing<Vec<u8>>, KeyRingError> {
         let decrypt_error = KeyRingError::Decrypt(sealed.epoch);
@@ -243,7 +248,7 @@ impl KeyRing {
     pub(crate) fn reseal(
         &self,
         cluster: &Cluster,
-        object: Key,
+        object: ObjectKey,
         sealed: &Sealed,
     ) -> Result<Sealed, KeyRingError> {
         self.seal(cluster, object, &self.open(cluster, object, sealed)?)
@@ -316,13 +321,13 @@ fn cipher(key: &EpochKey) -> XChaCha20Poly1305 {
 }
 
 /// Returns the identifier of the cluster object, used as associated data for its encrypted values.
-pub(crate) fn cluster_object_key(cluster: &Cluster) -> Result<Key, KeyRingError> {
+pub(crate) fn cluster_object_key(cluster: &Cluster) -> Result<ObjectKey, KeyRingError> {
     cluster.key().ok_or(KeyRingError::Empty)
 }
 
 /// Returns the associated data that binds a value to its cluster, kind, object and epoch. All fields have a
 /// fixed length, so the encoding is unambiguous.
-fn associated_data(cluster: &Cluster, object: Key, epoch: u32) -> Vec<u8> {
+fn associated_data(cluster: &Cluster, object: ObjectKey, epoch: u32) -> Vec<u8> {
     let kind = i32::from(object.kind()).to_be_bytes();
     [&cluster.id[..], &kind, object.id(), &epoch.to_be_bytes()].concat()
 }
@@ -340,8 +345,8 @@ mod tests {
     use crate::testing::{self, ring};
     use bulkhead_proto::wire::Kind;
 
-    const CLUSTER: Key = Key::new(Kind::Cluster, [1; 16]);
-    const SECRET: Key = Key::new(Kind::Secret, [2; 16]);
+    const CLUSTER: ObjectKey = ObjectKey::new(Kind::Cluster, [1; 16]);
+    const SECRET: ObjectKey = ObjectKey::new(Kind::Secret, [2; 16]);
 
     fn node(n: u8) -> NodeId {
         NodeId::from_bytes([n; 16])
@@ -412,7 +417,10 @@ mod tests {
         let ring = ring(1);
         let cluster = cluster(&ring);
         let sealed = ring.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
-        let elsewhere = [Key::new(Kind::Secret, [3; 16]), Key::new(Kind::Cluster, [2; 16])];
+        let elsewhere = [
+            ObjectKey::new(Kind::Secret, [3; 16]),
+            ObjectKey::new(Kind::Cluster, [2; 16]),
+        ];
         for object in elsewhere {
             assert_eq!(
                 ring.open(&cluster, object, &sealed),

@@ -5,7 +5,7 @@
 //! blocks no writers. The first encrypted chunk is the manifest with the key ring's keys; the state follows
 //! in the snapshot format.
 
-use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor, BackupError, SealError};
+use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptionError, BackupEncryptor, BackupError};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::wire::{BackupHeader, BackupKey, BackupManifest, Cluster};
@@ -26,7 +26,7 @@ pub(crate) enum CreateBackupError {
     KeyRing(#[from] KeyRingError),
     /// Encryption failed.
     #[error("the backup cannot be encrypted")]
-    Seal(#[from] SealError),
+    Seal(#[from] BackupEncryptionError),
 }
 
 /// Creates a backup of `state`, and returns the parts of its file. The header announces the number of `volumes`
@@ -88,7 +88,7 @@ fn encode(state: &State, keys: &[(u32, EpochKey)]) -> Zeroizing<Vec<u8>> {
 
 /// The contents of a backup.
 #[derive(Debug)]
-pub(crate) struct Backup {
+pub(crate) struct ClusterBackup {
     /// The authenticated header.
     pub(crate) header: BackupHeader,
     /// The cluster state at the time of the backup.
@@ -152,7 +152,7 @@ impl<'k> BackupReader<'k> {
     ///
     /// # Errors
     /// See [`ReadBackupError`].
-    pub(crate) fn finish(self) -> Result<Backup, ReadBackupError> {
+    pub(crate) fn finish(self) -> Result<ClusterBackup, ReadBackupError> {
         let header = self.opener.header().cloned();
         self.opener.finish()?;
         let keys = self.keys.ok_or(ReadBackupError::Manifest)?;
@@ -162,7 +162,7 @@ impl<'k> BackupReader<'k> {
         if (&cluster.id, cluster.epoch, state.index()) != (&header.cluster_id, header.epoch, header.index) {
             return Err(ReadBackupError::Header);
         }
-        Ok(Backup { header, state, keys })
+        Ok(ClusterBackup { header, state, keys })
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
         Change, Kind, RecoveryKey as Public, Secret, change::Change as Step, object::Object as Any,
     };
     use bulkhead_raft::state::IntoObject as _;
-    use bulkhead_raft::state::Key;
+    use bulkhead_raft::state::ObjectKey;
 
     use super::*;
     use crate::testing::{self, InitialCluster, apply};
@@ -198,7 +198,7 @@ mod tests {
             since: 1,
         });
         let secrets = (1..=4_u8).map(|n| {
-            let object_key = Key::new(Kind::Secret, [n; 16]);
+            let object_key = ObjectKey::new(Kind::Secret, [n; 16]);
             let value = initial.ring.seal(&cluster, object_key, &vec![n; 400 << 10]);
             Step::Create(
                 Secret {
@@ -221,7 +221,7 @@ mod tests {
         create_backup(state, cluster, ring, &SystemEntropy, 5, 0).map(Iterator::collect)
     }
 
-    fn read(file: &[u8], key: &RecoveryKey) -> Result<Backup, ReadBackupError> {
+    fn read(file: &[u8], key: &RecoveryKey) -> Result<ClusterBackup, ReadBackupError> {
         let mut reader = BackupReader::new(key);
         for part in file.chunks(100_000) {
             reader.push(part)?;
@@ -245,7 +245,7 @@ mod tests {
         assert_eq!((backup.header.at, backup.header.images), (5, false));
         // Another manager, whose own key cannot decrypt any envelope.
         let cluster = backup.state.cluster().expect("the cluster is initialized");
-        let object_key = Key::new(Kind::Secret, [3; 16]);
+        let object_key = ObjectKey::new(Kind::Secret, [3; 16]);
         let Some(Any::Secret(secret)) = &backup.state.get(object_key).expect("there").object else {
             panic!("a secret");
         };

@@ -8,7 +8,7 @@
 //! fence or member id is reused.
 
 use bulkhead_platform::environment::millis;
-use bulkhead_proto::selector::Selector;
+use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::{self, Change, Cluster, Node, Transaction};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{FatalApplyError, State, create, delete, replace};
@@ -44,7 +44,7 @@ pub(crate) struct NewEpochOptions<'a> {
 
 /// The cluster state and summary that result from a restore or a recovery from quorum loss.
 #[derive(Debug)]
-pub(crate) struct NewEpoch {
+pub(crate) struct RecoveredCluster {
     /// The cluster state after the restore or recovery. Its log index becomes the manager's new Raft member
     /// id.
     pub(crate) state: State,
@@ -90,7 +90,7 @@ pub(crate) fn start_new_epoch(
     from: &State,
     options: NewEpochOptions<'_>,
     initial_members: impl FnOnce(&State) -> Result<Vec<Node>, BootstrapError>,
-) -> Result<NewEpoch, NewEpochError> {
+) -> Result<RecoveredCluster, NewEpochError> {
     let is_kept = |node: &Node| options.keep.is_some_and(|keep| node.id == keep.as_bytes());
     let mut forgotten = Vec::new();
     let mut changes = Vec::new();
@@ -151,7 +151,7 @@ pub(crate) fn start_new_epoch(
         new_root: from.cluster().map(|cluster| &cluster.root_certificate)
             != Some(&options.cluster.root_certificate),
     };
-    Ok(NewEpoch { state, report })
+    Ok(RecoveredCluster { state, report })
 }
 
 /// Applies a transaction directly to `state`, without Raft. A rejected transaction is an error.
@@ -174,7 +174,7 @@ fn id(node: &Node) -> NodeId {
 }
 
 fn find<'a>(state: &'a State, selector: &str) -> Result<&'a Node, ForgetNodeError> {
-    let parsed = Selector::parse(selector);
+    let parsed = ObjectSelector::parse(selector);
     let named = || selector.chars().take(limits::MAX_NAME_CHARS).collect();
     let mut found = state
         .nodes()
@@ -271,7 +271,7 @@ mod tests {
         initial.state.node(initial.node).expect("listed").clone()
     }
 
-    fn recovered(initial: &InitialCluster, forget: &[&str]) -> Result<NewEpoch, NewEpochError> {
+    fn recovered(initial: &InitialCluster, forget: &[&str]) -> Result<RecoveredCluster, NewEpochError> {
         let forget: Vec<String> = forget.iter().map(|name| (*name).to_owned()).collect();
         start_new_epoch(&initial.state, epoch_options(initial, &forget), |_| {
             Ok(vec![recovering_manager(initial)])

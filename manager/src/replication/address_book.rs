@@ -11,7 +11,7 @@ use std::time::Duration;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::ManagerAddress;
-use bulkhead_raft::Member;
+use bulkhead_raft::RaftMemberInfo;
 
 /// Time for which the address at which a manager was found takes precedence over its node object. A manager keeps
 /// announcing a new address until that address is committed.
@@ -19,10 +19,10 @@ const FOUND_ADDRESS_TTL: Duration = Duration::from_secs(30);
 
 /// The addresses of the managers. Clones share their state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AddressBook(Arc<Mutex<Addresses>>);
+pub(crate) struct ManagerAddressBook(Arc<Mutex<ManagerAddresses>>);
 
 #[derive(Debug, Default)]
-struct Addresses {
+struct ManagerAddresses {
     /// The addresses in the managers' node objects.
     listed: BTreeMap<NodeId, String>,
     /// The addresses at which managers have proved their keys, and when.
@@ -31,7 +31,7 @@ struct Addresses {
     announced: BTreeMap<NodeId, String>,
 }
 
-impl AddressBook {
+impl ManagerAddressBook {
     /// Returns the address to dial for `node`.
     pub(crate) fn address(&self, node: NodeId) -> Option<String> {
         let addresses = lock(&self.0);
@@ -40,8 +40,8 @@ impl AddressBook {
     }
 
     /// Returns the Raft member with the address to dial.
-    pub(crate) fn resolve(&self, member: &Member) -> Member {
-        Member {
+    pub(crate) fn resolve(&self, member: &RaftMemberInfo) -> RaftMemberInfo {
+        RaftMemberInfo {
             node: member.node,
             address: self
                 .address(member.node)
@@ -62,7 +62,7 @@ impl AddressBook {
     /// Stores the addresses from the managers' node objects, and drops the found addresses that have expired.
     pub(crate) fn set_listed(&self, managers: &[ManagerAddress], now: Duration) {
         let entry = |manager: &ManagerAddress| Some((node_of(manager)?, manager.address.clone()));
-        let Addresses { listed, found, .. } = &mut *lock(&self.0);
+        let ManagerAddresses { listed, found, .. } = &mut *lock(&self.0);
         *listed = managers.iter().filter_map(entry).collect();
         found.retain(|node, (address, at)| {
             listed.get(node) != Some(&*address) && now.saturating_sub(*at) < FOUND_ADDRESS_TTL
@@ -99,7 +99,7 @@ mod tests {
 
     const NODE: NodeId = NodeId::from_bytes([1; 16]);
 
-    fn list(book: &AddressBook, address: &str, now: Duration) {
+    fn list(book: &ManagerAddressBook, address: &str, now: Duration) {
         let manager = ManagerAddress {
             node_id: NODE.to_wire(),
             address: address.into(),
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn announced_manager_address_is_dialed_only_after_it_was_verified() {
-        let book = AddressBook::default();
+        let book = ManagerAddressBook::default();
         list(&book, "old:1", Duration::ZERO);
         book.record_announcement(NODE, "old:1");
         assert!(book.take_announcements().is_empty());
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn found_manager_address_takes_precedence_until_it_is_committed_or_expires() {
-        let book = AddressBook::default();
+        let book = ManagerAddressBook::default();
         book.record_found(NODE, "new:1".into(), Duration::ZERO);
         list(&book, "old:1", FOUND_ADDRESS_TTL / 2);
         assert_eq!(book.address(NODE).as_deref(), Some("new:1"));

@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::wire::{Availability, Node, NodeStatus, Role as WireRole};
 use bulkhead_proto::{Code, Role};
-use bulkhead_raft::Members;
+use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 use crate::queries;
 use crate::queries::role_of;
 use crate::status_error::failed_precondition;
@@ -24,7 +24,7 @@ use crate::status_error::failed_precondition;
 #[derive(Debug, PartialEq)]
 pub(crate) enum MembershipAction {
     /// Commit a change to the desired state.
-    Commit(Step),
+    Commit(AtomicChangeSet),
     /// Change the Raft voters to this set, and remove Raft members that have no node object.
     Reconcile {
         /// The desired voters.
@@ -35,7 +35,7 @@ pub(crate) enum MembershipAction {
 }
 
 /// Returns the leader's next action, or `None` if the Raft configuration matches the desired state.
-pub(crate) fn plan(state: &State, raft: &Members) -> Option<MembershipAction> {
+pub(crate) fn plan(state: &State, raft: &RaftMembership) -> Option<MembershipAction> {
     let cluster = state.cluster()?;
     let desired: BTreeSet<u64> = cluster.desired_voters.iter().copied().collect();
     let managers = managers(state);
@@ -54,7 +54,7 @@ pub(crate) fn plan(state: &State, raft: &Members) -> Option<MembershipAction> {
     if next != desired {
         let mut new = cluster.clone();
         new.desired_voters = next.into_iter().collect();
-        return Some(MembershipAction::Commit(Step::replacing(cluster, new)));
+        return Some(MembershipAction::Commit(AtomicChangeSet::replacing(cluster, new)));
     }
     let votes = |member| desired.contains(member) || raft.voters.contains(member);
     if let Some((_, node)) = managers.iter().find(|(id, node)| is_leaving(node) && !votes(*id)) {
@@ -93,7 +93,11 @@ pub(crate) enum LeaveError {
 
 /// Plans the changes for a manager that leaves the cluster. The manager is removed from the desired Raft
 /// voters and loses its copies of the cluster's encryption keys.
-pub(crate) fn leave(state: &State, member: u64, alive: &BTreeSet<u64>) -> Result<Step, LeaveError> {
+pub(crate) fn leave(
+    state: &State,
+    member: u64,
+    alive: &BTreeSet<u64>,
+) -> Result<AtomicChangeSet, LeaveError> {
     let cluster = state.cluster().ok_or(LeaveError::Unknown(member))?;
     let managers = managers(state);
     let node = managers.get(&member).ok_or(LeaveError::Unknown(member))?;
@@ -120,7 +124,7 @@ pub(crate) fn leave(state: &State, member: u64, alive: &BTreeSet<u64>) -> Result
         }
     }
     new.desired_voters = next.into_iter().collect();
-    let mut step = Step::replacing(cluster, new);
+    let mut step = AtomicChangeSet::replacing(cluster, new);
     step.replace(Node {
         availability: Availability::Drain.into(),
         decrypted_epoch: 0,
@@ -141,7 +145,7 @@ pub(crate) fn readmit(
     node: &[u8],
     store: &[u8],
     alive: &BTreeSet<u64>,
-) -> Result<Option<Step>, Status> {
+) -> Result<Option<AtomicChangeSet>, Status> {
     let rejoin_hint = "empty its data directory, and join it again with a join token";
     let Some(record) = queries::managers(state).find(|manager| manager.id == node) else {
         return Err(failed_precondition(
@@ -185,7 +189,7 @@ pub(crate) fn readmit(
         resealed: 0,
         ..record.clone()
     };
-    Ok(Some(Step::replacing(record, new)))
+    Ok(Some(AtomicChangeSet::replacing(record, new)))
 }
 
 /// Checks whether the remaining managers would have a quorum if this manager were demoted, based on their
@@ -200,7 +204,7 @@ pub(crate) fn may_leave(state: &State, member: u64) -> Result<(), LeaveError> {
 
 /// Returns whether the other Raft voters have a quorum without this member. `raft.alive` must come from the
 /// leader, because only the leader knows which members are alive.
-pub(crate) fn can_be_spared(member: u64, raft: &Members) -> bool {
+pub(crate) fn can_be_spared(member: u64, raft: &RaftMembership) -> bool {
     let others = || raft.voters.iter().filter(|id| **id != member);
     others().filter(|id| raft.alive.contains(id)).count() > others().count() / 2
 }
@@ -214,11 +218,11 @@ fn is_leaving(node: &Node) -> bool {
 /// Deletes the node object of a manager that is no longer a Raft voter, which revokes its keys. If the
 /// manager is being demoted, turns it into a standby instead, and revokes all keys except the key of its
 /// standby certificate.
-fn remove_or_demote(node: &Node) -> Step {
+fn remove_or_demote(node: &Node) -> AtomicChangeSet {
     let mut keys = node.keys.clone();
     keys.retain(|key| role_of(key).is_some_and(Role::is_promotable));
     if !node.is_demotion_requested() || keys.is_empty() {
-        return Step::deleting(node);
+        return AtomicChangeSet::deleting(node);
     }
     let standby = Node {
         role: WireRole::Standby.into(),
@@ -235,7 +239,7 @@ fn remove_or_demote(node: &Node) -> Step {
         store: Vec::new(),
         ..node.clone()
     };
-    Step::replacing(node, standby)
+    AtomicChangeSet::replacing(node, standby)
 }
 
 fn managers(state: &State) -> BTreeMap<u64, &Node> {
@@ -314,18 +318,18 @@ mod tests {
         state
     }
 
-    fn raft(configurations: &[&[u64]], all: &[u64]) -> Members {
-        Members {
+    fn raft(configurations: &[&[u64]], all: &[u64]) -> RaftMembership {
+        RaftMembership {
             voters: configurations.concat().into_iter().collect(),
             joint: configurations.len() > 1,
             learners: all.iter().copied().collect(),
-            ..Members::default()
+            ..RaftMembership::default()
         }
     }
 
     /// Repeatedly plans a membership action and applies it to `state`, until the next action is a change of
     /// the Raft configuration or no action is left.
-    fn settle(mut state: State, raft: &Members) -> (State, Option<MembershipAction>) {
+    fn settle(mut state: State, raft: &RaftMembership) -> (State, Option<MembershipAction>) {
         for _ in 0..4 {
             match plan(&state, raft) {
                 Some(MembershipAction::Commit(step)) => state = apply(state, step.changes),
@@ -344,7 +348,7 @@ mod tests {
 
     #[test]
     fn raft_membership_planner_picks_next_action_for_each_transition() {
-        let check = |what: &str, state: State, raft: Members, expected: Option<MembershipAction>| {
+        let check = |what: &str, state: State, raft: RaftMembership, expected: Option<MembershipAction>| {
             assert_eq!(settle(state, &raft).1, expected, "{what}");
         };
         check("settled", state(&[1], &[(1, 1)]), raft(&[&[1]], &[1]), None);

@@ -9,10 +9,10 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::{MemberId, limits};
 use bulkhead_raft::transport::{DialError, MemberDialer};
-use bulkhead_raft::{Member, Replica};
+use bulkhead_raft::{RaftMemberInfo, RaftReplica};
 use tonic::transport::Channel;
 
-use super::address_book::AddressBook;
+use super::address_book::ManagerAddressBook;
 
 /// Connection cache by member id. A connection is replaced when the member's address or this node's
 /// credentials change. The node id is verified on connect, so another machine that takes over an address is
@@ -21,13 +21,13 @@ use super::address_book::AddressBook;
 pub(crate) struct ManagerDialer {
     identity: Identity,
     known: PinnedKeys,
-    addresses: AddressBook,
+    addresses: ManagerAddressBook,
     channels: Arc<Mutex<HashMap<u64, CachedChannel>>>,
 }
 
 /// A cached connection: the Raft member, the version of this node's credentials that it uses, and the gRPC
 /// channel.
-type CachedChannel = (Member, u64, Channel);
+type CachedChannel = (RaftMemberInfo, u64, Channel);
 
 impl ManagerDialer {
     /// Creates a dialer that connects as `identity` and verifies managers against the keys in `known`.
@@ -35,20 +35,20 @@ impl ManagerDialer {
         ManagerDialer {
             identity,
             known,
-            addresses: AddressBook::default(),
+            addresses: ManagerAddressBook::default(),
             channels: Arc::default(),
         }
     }
 
     /// Makes the dialer prefer these addresses to those in the Raft configuration.
-    pub(crate) fn with_addresses(self, addresses: AddressBook) -> Self {
+    pub(crate) fn with_addresses(self, addresses: ManagerAddressBook) -> Self {
         Self { addresses, ..self }
     }
 }
 
 impl MemberDialer for ManagerDialer {
     /// Returns the channel to a member, creating it on first use.
-    fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError> {
+    fn channel(&self, id: u64, member: &RaftMemberInfo) -> Result<Channel, DialError> {
         let member = &self.addresses.resolve(member);
         let mut channels = lock(&self.channels);
         let credentials = *self.identity.changed().borrow();
@@ -67,19 +67,19 @@ impl MemberDialer for ManagerDialer {
 
 /// The other members of this manager's cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct Peers {
-    pub(crate) replica: Replica,
+pub(crate) struct PeerManagers {
+    pub(crate) replica: RaftReplica,
     dialer: ManagerDialer,
 }
 
-impl Peers {
+impl PeerManagers {
     /// Creates the peer set for the members of `replica`.
-    pub(crate) fn new(replica: Replica, dialer: ManagerDialer) -> Self {
-        Peers { replica, dialer }
+    pub(crate) fn new(replica: RaftReplica, dialer: ManagerDialer) -> Self {
+        PeerManagers { replica, dialer }
     }
 
     /// Returns the addresses at which the other managers are dialed.
-    pub(crate) fn addresses(&self) -> &AddressBook {
+    pub(crate) fn addresses(&self) -> &ManagerAddressBook {
         &self.dialer.addresses
     }
 

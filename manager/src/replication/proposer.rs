@@ -1,7 +1,7 @@
 //! Submits transactions to the Raft log. Any manager forwards a client's transaction to the current leader. A
 //! controller's transaction is accepted only from the leader of the term in which it was planned.
 //!
-//! A `Proposer` can only write; it cannot read the cluster state.
+//! A `RaftProposer` can only write; it cannot read the cluster state.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use std::time::Duration;
 use bulkhead_platform::environment::{Clock, Entropy, random};
 use bulkhead_proto::wire::{Change, ForwardRequest, ForwardResponse, Outcome, RejectionCode, Transaction};
 use bulkhead_proto::{Code, NodeId, RequestId, limits};
-use bulkhead_raft::{self as raft, Replica};
+use bulkhead_raft::{self as raft, RaftReplica};
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use crate::plan::Step;
-use crate::replication::peers::Peers;
+use crate::plan::AtomicChangeSet;
+use crate::replication::peers::PeerManagers;
 use crate::status_error::{self, failed_precondition};
 
 /// Time that a client's transaction waits for a leader. It covers a failover with the default election
@@ -60,19 +60,24 @@ pub enum ProposeError {
 
 /// A write-only handle to the Raft log. Clones share their state.
 #[derive(Debug, Clone)]
-pub struct Proposer {
-    replica: Replica,
-    peers: Peers,
+pub struct RaftProposer {
+    replica: RaftReplica,
+    peers: PeerManagers,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
     /// The actor name for this manager's own changes.
     own_actor: Arc<str>,
 }
 
-impl Proposer {
+impl RaftProposer {
     /// Creates a proposer for the manager `node`, which proposes to its own replica or forwards to a peer.
-    pub(crate) fn new(peers: Peers, clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>, node: NodeId) -> Self {
-        Proposer {
+    pub(crate) fn new(
+        peers: PeerManagers,
+        clock: Arc<dyn Clock>,
+        entropy: Arc<dyn Entropy>,
+        node: NodeId,
+    ) -> Self {
+        RaftProposer {
             replica: peers.replica.clone(),
             peers,
             clock,
@@ -90,7 +95,7 @@ impl Proposer {
         &self,
         actor: &str,
         request: RequestId,
-        step: Step,
+        step: AtomicChangeSet,
     ) -> Result<Outcome, ProposeError> {
         let transaction = self.encode(actor, request, 0, step)?;
         let outcome = self.submit_to_leader(transaction).await?;
@@ -100,13 +105,13 @@ impl Proposer {
         Ok(outcome)
     }
 
-    /// Like [`Proposer::propose_for_client`], but maps errors to gRPC statuses. Returns the commit index, or
+    /// Like [`RaftProposer::propose_for_client`], but maps errors to gRPC statuses. Returns the commit index, or
     /// `None` if a concurrent change conflicted and the request must be planned again.
     pub(crate) async fn commit(
         &self,
         actor: &str,
         request: RequestId,
-        step: Step,
+        step: AtomicChangeSet,
     ) -> Result<Option<u64>, Status> {
         let proposed = self.propose_for_client(actor, request, step).await;
         let outcome = proposed.map_err(|error| propose_error_status(&error))?;
@@ -121,19 +126,19 @@ impl Proposer {
     }
 
     /// Proposes this manager's own change through the current leader.
-    pub(crate) async fn propose_own(&self, step: Step) -> Result<Outcome, ProposeError> {
+    pub(crate) async fn propose_own(&self, step: AtomicChangeSet) -> Result<Outcome, ProposeError> {
         self.propose_for_client(&self.own_actor, self.request_id()?, step)
             .await
     }
 
-    /// Like [`Proposer::propose_own`], but retries until the outcome is known. The changes must be
+    /// Like [`RaftProposer::propose_own`], but retries until the outcome is known. The changes must be
     /// idempotent.
     pub(crate) async fn propose_own_with_retry(&self, changes: Vec<Change>) -> Result<Outcome, ProposeError> {
         let request = self.request_id()?;
         loop {
-            let step = Step {
+            let step = AtomicChangeSet {
                 changes: changes.clone(),
-                ..Step::default()
+                ..AtomicChangeSet::default()
             };
             match self.propose_for_client(&self.own_actor, request, step).await {
                 Err(error @ ProposeError::TooLarge { .. }) => return Err(error),
@@ -148,7 +153,7 @@ impl Proposer {
     ///
     /// # Errors
     /// Returns [`ProposeError`] if there is no outcome. The caller must plan again from the current state.
-    pub async fn propose_in_term(&self, term: u64, step: Step) -> Result<Outcome, ProposeError> {
+    pub async fn propose_in_term(&self, term: u64, step: AtomicChangeSet) -> Result<Outcome, ProposeError> {
         if self.replica.leadership().borrow().leading != Some(term) {
             return Err(ProposeError::TermOver);
         }
@@ -163,7 +168,13 @@ impl Proposer {
         Ok(RequestId::from_bytes(random))
     }
 
-    fn encode(&self, actor: &str, request: RequestId, term: u64, step: Step) -> Result<Bytes, ProposeError> {
+    fn encode(
+        &self,
+        actor: &str,
+        request: RequestId,
+        term: u64,
+        step: AtomicChangeSet,
+    ) -> Result<Bytes, ProposeError> {
         // Not this binary's highest version: during an upgrade, that would stop the managers of the previous release.
         let active = self
             .replica

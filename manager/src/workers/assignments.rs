@@ -26,7 +26,7 @@ const ID_BYTES: usize = 20;
 /// The tasks and related objects that a manager has already sent to a worker in the current session.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SentAssignments {
-    tasks: BTreeMap<TaskId, (TaskIntent, Option<RestartPolicy>)>,
+    tasks: BTreeMap<TaskId, (DesiredTaskFields, Option<RestartPolicy>)>,
     secrets: BTreeSet<SecretId>,
     /// The manifest digest of each image. It changes if another machine with another architecture takes over the node.
     images: BTreeMap<ImageId, Vec<u8>>,
@@ -36,7 +36,7 @@ pub struct SentAssignments {
 
 /// The task fields that the worker acts on. The other fields change with the worker's own reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TaskIntent {
+pub(crate) struct DesiredTaskFields {
     desired: i32,
     spec_version: u64,
     start_after: i64,
@@ -267,7 +267,7 @@ fn restart_policy(state: &State, task: &Task) -> Option<RestartPolicy> {
 ///
 /// A terminated or lost task is always sent as shut down, whatever its desired state. Otherwise a worker that
 /// lost its own records would start it again. A task that waits for preempted tasks is only prepared.
-pub(crate) fn task_intent(task: &Task) -> TaskIntent {
+pub(crate) fn task_intent(task: &Task) -> DesiredTaskFields {
     let desired = match task.is_live() {
         false => task.desired.max(DesiredState::Shutdown.into()),
         true if !task.preempted_task_ids.is_empty() && task.desired() == DesiredState::Running => {
@@ -275,7 +275,7 @@ pub(crate) fn task_intent(task: &Task) -> TaskIntent {
         }
         true => task.desired,
     };
-    TaskIntent {
+    DesiredTaskFields {
         desired,
         spec_version: task.spec_version,
         start_after: task.start_after,
@@ -284,7 +284,7 @@ pub(crate) fn task_intent(task: &Task) -> TaskIntent {
 }
 
 /// Returns the task without the fields that only managers read.
-fn strip_manager_fields(task: &Task, wanted: TaskIntent) -> Task {
+fn strip_manager_fields(task: &Task, wanted: DesiredTaskFields) -> Task {
     Task {
         desired: wanted.desired,
         meta: None,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::egress::Host;
+use bulkhead_proto::egress::EgressHost;
 use bulkhead_proto::slot::SlotKey;
 use bulkhead_proto::template::TemplateValues;
 use bulkhead_proto::wire::{NetworkMember, Node, Service, ServiceSpec, SlotNames, Task};
@@ -32,7 +32,7 @@ enum DnsNamePrecedence {
 /// declares.
 pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]) -> Vec<Vec<String>> {
     let hosts = client.egress.iter().filter_map(|egress| egress.host.parse().ok());
-    let hosts: Vec<Host> = hosts.filter(|host| *host != Host::Any).collect();
+    let hosts: Vec<EgressHost> = hosts.filter(|host| *host != EgressHost::Any).collect();
     let is_declared = |name: &str| {
         let mut upstreams = client.upstreams.iter();
         hosts.iter().any(|host| host.matches_name(name))

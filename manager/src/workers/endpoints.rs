@@ -8,13 +8,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use bulkhead_identity::x509::workload::WorkloadPath;
+use bulkhead_identity::x509::workload::SpiffeIdPath;
 use bulkhead_proto::wire::{
     AccessPolicy, Kind, NetworkMember, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task,
     TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
 };
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
-use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _, current_spec};
+use bulkhead_raft::state::{ObjectDifference, ObjectKey, State, StateObject as _, current_spec};
 
 use super::{dns_names, host_ports, ownership};
 use crate::queries;
@@ -206,7 +206,7 @@ fn network_members<'a>(
     spec: &'a ServiceSpec,
 ) -> impl Iterator<Item = (&'a Service, &'a ServiceSpec)> {
     let networks = spec.networks.iter();
-    let keys = networks.filter_map(|network| Key::parse(Kind::Network, &network.network_id));
+    let keys = networks.filter_map(|network| ObjectKey::parse(Kind::Network, &network.network_id));
     let services = keys.flat_map(|key| state.users::<Service>(key));
     let members = services.filter_map(|service| Some((service, current_spec(service)?)));
     let members: BTreeMap<&str, _> = members.map(|member| (&*member.1.name, member)).collect();
@@ -388,18 +388,18 @@ pub(crate) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<Nod
 /// Returns the workload identity for which a worker may get a certificate. If the request names a task, this
 /// is the task's identity, and the task must be live and assigned to the worker. Otherwise it is the identity
 /// with which the worker forwards traffic from published ports.
-pub(crate) fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Option<WorkloadPath> {
+pub(crate) fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Option<SpiffeIdPath> {
     if task_key.task_id.is_empty() {
-        return Some(WorkloadPath::Ingress(node));
+        return Some(SpiffeIdPath::Ingress(node));
     }
     let id = TaskId::try_from(&task_key.task_id[..]).ok()?;
     let task = ownership::assigned_task(state, node, id).ok()??;
     let spec = queries::spec_of(state, task).filter(|_| task.is_live())?;
     let service = queries::newest_spec_of(state, task)?.name.clone();
     if task_key.for_application {
-        spec.workload_api.then_some(WorkloadPath::Application { service })
+        spec.workload_api.then_some(SpiffeIdPath::Application { service })
     } else {
-        Some(WorkloadPath::Task { service, task: id })
+        Some(SpiffeIdPath::Task { service, task: id })
     }
 }
 
@@ -718,7 +718,7 @@ mod tests {
             authorized_identity(&state, node, &task_key)
         };
         assert!(
-            matches!(identity(&[22; 16], false), Some(WorkloadPath::Task { service, .. }) if service == "api")
+            matches!(identity(&[22; 16], false), Some(SpiffeIdPath::Task { service, .. }) if service == "api")
         );
         assert_eq!(
             identity(&[22; 16], true),
@@ -726,6 +726,6 @@ mod tests {
             "the service has not enabled the Workload API"
         );
         assert_eq!(identity(&[21; 16], false), None, "a task of another node");
-        assert_eq!(identity(&[], false), Some(WorkloadPath::Ingress(node)));
+        assert_eq!(identity(&[], false), Some(SpiffeIdPath::Ingress(node)));
     }
 }

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use bulkhead_proto::ids::NodeId;
 use bulkhead_proto::limits;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{self, NodeStatus};
 use bulkhead_raft::state::State;
 
-use crate::plan::{Plan, Step};
+use crate::plan::{AtomicChangeSet, ControllerPlan};
 
 /// Workers whose heartbeat deadlines fall within this window count as timing out together, which may indicate
 /// a mass failure. The window is half of the default heartbeat timeout. A window as long as the timeout would
@@ -172,7 +172,9 @@ impl FailureDetector {
         if now < self.catching_up_until {
             return BTreeSet::new();
         }
-        let time_until_down = self.timeout.saturating_sub(Timeouts::suspect(self.timeout));
+        let time_until_down = self
+            .timeout
+            .saturating_sub(HeartbeatTimeouts::suspect(self.timeout));
         self.deadlines
             .iter()
             .filter(|(node, deadline)| {
@@ -224,8 +226,8 @@ pub(crate) fn plan_node_status(
     suspects: &BTreeSet<NodeId>,
     verdict: &LivenessVerdict,
     now_ms: i64,
-) -> Plan {
-    let mut plan = Plan::default();
+) -> ControllerPlan {
+    let mut plan = ControllerPlan::default();
     let is_tracked = |node: &&wire::Node| node.role().sends_heartbeats();
     for node in state.nodes().filter(is_tracked) {
         let Ok(id) = NodeId::try_from(&node.id[..]) else {
@@ -258,7 +260,7 @@ pub(crate) fn plan_node_status(
                 },
                 ..node.clone()
             };
-            plan.steps.push(Step::replacing(node, new));
+            plan.steps.push(AtomicChangeSet::replacing(node, new));
         }
     }
     plan
@@ -337,7 +339,7 @@ mod tests {
     fn silent_worker_is_suspect_after_three_seconds_unless_it_restarts_or_the_leader_stalled() {
         let with_default_timeout = || {
             let mut liveness = with_workers(1);
-            liveness.set_timeout(Timeouts::DEFAULT.node);
+            liveness.set_timeout(HeartbeatTimeouts::DEFAULT.node);
             liveness
         };
         assert_eq!(suspect_after_ms(&mut with_default_timeout(), 0), Some(3_000));

@@ -20,7 +20,7 @@ const MAX_MESSAGE_CHARS: usize = 1_024;
 /// The error for a worker message that refers to a task or log line that does not belong to that
 /// worker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotOwnerError {
+pub enum TaskOwnershipError {
     /// The task is not assigned to the worker.
     #[error("task {0} belongs to another node")]
     Task(TaskId),
@@ -30,9 +30,13 @@ pub enum NotOwnerError {
 }
 
 /// Returns the task if it is assigned to `node`, or `None` if it no longer exists.
-pub(crate) fn assigned_task(state: &State, node: NodeId, id: TaskId) -> Result<Option<&Task>, NotOwnerError> {
+pub(crate) fn assigned_task(
+    state: &State,
+    node: NodeId,
+    id: TaskId,
+) -> Result<Option<&Task>, TaskOwnershipError> {
     match state.task(id) {
-        Some(task) if task.node_id != node.as_bytes() => Err(NotOwnerError::Task(id)),
+        Some(task) if task.node_id != node.as_bytes() => Err(TaskOwnershipError::Task(id)),
         found => Ok(found),
     }
 }
@@ -40,10 +44,14 @@ pub(crate) fn assigned_task(state: &State, node: NodeId, id: TaskId) -> Result<O
 /// Checks that log lines from a worker belong to the requested task, and clamps their timestamps. A reader
 /// resumes after the newest timestamp that it received, so a timestamp in the future would make it skip later
 /// lines of all tasks.
-pub(crate) fn validate_log(mut part: LogUp, requested: TaskId, now_ms: i64) -> Result<LogUp, NotOwnerError> {
+pub(crate) fn validate_log(
+    mut part: LogUp,
+    requested: TaskId,
+    now_ms: i64,
+) -> Result<LogUp, TaskOwnershipError> {
     let foreign = part.lines.iter().any(|line| line.task_id != requested.as_bytes());
     if foreign && !is_injected(Bug::AcceptsForeignLogLines) {
-        return Err(NotOwnerError::Line);
+        return Err(TaskOwnershipError::Line);
     }
     let latest = now_ms.saturating_add(millis(limits::MAX_CLOCK_SKEW));
     for line in &mut part.lines {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bulkhead_platform::rate_limit::{KeyedRateLimiter, Rate};
+use bulkhead_platform::rate_limit::{KeyedRateLimiter, RateLimit};
 use bulkhead_proto::NodeId;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::TaskObserved;
@@ -35,7 +35,7 @@ impl Default for ReportRateLimiter {
     fn default() -> Self {
         // Workers never share a bucket. Only members of the cluster have sessions, which bounds the keys.
         Self(KeyedRateLimiter::new(
-            Rate::bytes(BURST_BYTES, BYTES_PER_SECOND),
+            RateLimit::bytes(BURST_BYTES, BYTES_PER_SECOND),
             usize::MAX,
         ))
     }

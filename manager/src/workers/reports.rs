@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::ownership::{self, NotOwnerError};
-use crate::replication::proposer::Proposer;
+use super::ownership::{self, TaskOwnershipError};
+use crate::replication::proposer::RaftProposer;
 
 /// Time to wait for more task status reports before committing a batch. Each transaction costs a disk flush
 /// on every manager, and starting one task produces three reports.
@@ -46,7 +46,7 @@ pub enum ReportError {
     },
     /// A report refers to a task of another node.
     #[error(transparent)]
-    Foreign(#[from] NotOwnerError),
+    Foreign(#[from] TaskOwnershipError),
 }
 
 /// Validates a batch of task status reports from a worker. Drops outdated reports and reports for tasks that no longer
@@ -115,12 +115,12 @@ pub struct ReportSender(mpsc::Sender<ReportChunk>);
 #[derive(Debug)]
 pub struct ReportCommitter {
     inbox: mpsc::Receiver<ReportChunk>,
-    proposer: Proposer,
+    proposer: RaftProposer,
 }
 
 /// Creates a queue for workers' task status reports. Returns its sender, and the background task that commits
 /// the reports. The transactions name this manager as their actor, and each report names its worker.
-pub fn reports(proposer: Proposer) -> (ReportSender, ReportCommitter) {
+pub fn reports(proposer: RaftProposer) -> (ReportSender, ReportCommitter) {
     let (sender, inbox) = mpsc::channel(1_024);
     (ReportSender(sender), ReportCommitter { inbox, proposer })
 }
@@ -176,7 +176,7 @@ impl ReportCommitter {
 }
 
 /// Commits one batch. Committing a report twice has no effect.
-async fn commit(proposer: Proposer, batch: Vec<ReportChunk>) {
+async fn commit(proposer: RaftProposer, batch: Vec<ReportChunk>) {
     let (reports, waiting): (Vec<_>, Vec<_>) =
         batch.into_iter().map(|chunk| (chunk.reports, chunk.done)).unzip();
     let changes = reports

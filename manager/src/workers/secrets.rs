@@ -2,7 +2,7 @@
 
 use bulkhead_proto::SecretId;
 use bulkhead_proto::wire::{AssignedSecret, Config, Kind};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::state::{ObjectKey, State};
 
 use crate::keys::key_ring::KeyRing;
 
@@ -16,7 +16,7 @@ pub(crate) fn load_value(state: &State, ring: &KeyRing, id: SecretId) -> Option<
         });
     }
     let secret = state.secret(id)?;
-    let key = Key::new(Kind::Secret, *id.as_bytes());
+    let key = ObjectKey::new(Kind::Secret, *id.as_bytes());
     match ring.open(state.cluster()?, key, secret.value.as_ref()?) {
         Ok(mut value) => Some(AssignedSecret {
             id: id.to_wire(),

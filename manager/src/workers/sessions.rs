@@ -13,7 +13,7 @@ use bulkhead_proto::wire::{
     session_down::Message as Down,
 };
 use bulkhead_proto::{KeyId, NodeId, TaskId};
-use bulkhead_raft::Replica;
+use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{ObjectDifference, State};
 use futures::stream::BoxStream;
 use tokio::sync::{Notify, mpsc};
@@ -28,7 +28,7 @@ use super::published::PublishedPortsCache;
 use super::rate_limit::ReportRateLimiter;
 use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
 use crate::ca::{manager_addresses, trust};
-use crate::replication::peers::Peers;
+use crate::replication::peers::PeerManagers;
 use crate::ticker::watch_state;
 
 /// Number of log chunks queued for a reader. A slow reader slows down only the worker's log stream.
@@ -51,7 +51,7 @@ struct SessionTableState {
     logs: Mutex<BTreeMap<u64, LogStream>>,
     execs: Mutex<BTreeMap<u64, PendingExec>>,
     rate_limiter: Mutex<ReportRateLimiter>,
-    peers: OnceLock<Peers>,
+    peers: OnceLock<PeerManagers>,
     managers: Mutex<Option<Arc<Managers>>>,
     published_cache: Mutex<PublishedPortsCache>,
 }
@@ -132,7 +132,7 @@ impl WorkerSessionTable {
     }
 
     /// Sets the peers to query about sessions on other managers.
-    pub(crate) fn set_peers(&self, peers: Peers) {
+    pub(crate) fn set_peers(&self, peers: PeerManagers) {
         let first = self.0.peers.set(peers);
         debug_assert!(first.is_ok(), "the peers are set only once");
     }
@@ -235,7 +235,7 @@ impl WorkerSessionTable {
 
     /// Watches committed state changes, wakes the worker sessions that each change affects, and updates the
     /// data that all workers receive.
-    pub async fn run(self, replica: Replica, stop: CancellationToken) {
+    pub async fn run(self, replica: RaftReplica, stop: CancellationToken) {
         watch_state(&replica, &stop, |state, seen| self.follow(state, seen)).await;
     }
 

@@ -1,6 +1,6 @@
 //! Parses image layers. Each entry of an archive is either converted to an extraction step or rejected.
 //!
-//! This crate writes nothing. The launcher performs each [`ExtractStep`] in a sandbox, and the CLI only
+//! This crate writes nothing. The launcher performs each [`TarExtractOperation`] in a sandbox, and the CLI only
 //! validates the entries before it uploads an image. A layer that a worker cannot unpack is therefore
 //! rejected at load time, with the same message.
 
@@ -61,7 +61,7 @@ pub enum LayerCompression {
 
 /// Whether the digest of the archive is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ArchiveHashing {
+pub enum ArchiveDigestMode {
     /// Computes the SHA-256 of the archive. This is the slowest part of reading a layer.
     Sha256,
     /// Does not compute the layer's digest, because another component verifies it.
@@ -107,13 +107,13 @@ impl LayerError {
 /// The file system operation that extracts one tar entry of an image layer. Paths are relative to the layer's
 /// root, have no leading slash, and contain no symlinks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ExtractStep {
+pub struct TarExtractOperation {
     /// Missing parent directories to create, outermost first.
     pub implied: Vec<Vec<u8>>,
     /// The path to create. An empty path is the root, which already exists.
     pub path: Vec<u8>,
     /// The entry that already exists at this path.
-    pub existing: ExistingEntry,
+    pub existing: ExistingFileKind,
     /// The kind of entry to create.
     pub kind: EntryKind,
     /// The permission bits from the archive.
@@ -126,7 +126,7 @@ pub struct ExtractStep {
 
 /// The earlier entry at the same path, if any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExistingEntry {
+pub enum ExistingFileKind {
     /// No entry exists.
     Nothing,
     /// A directory already exists at the path of the tar entry being extracted. The directory keeps its
@@ -181,7 +181,7 @@ impl<'a> LayerReader<'a> {
     pub fn open(
         blob: impl Read + 'a,
         compression: LayerCompression,
-        hash: ArchiveHashing,
+        hash: ArchiveDigestMode,
         limits: &'a LayerLimits,
     ) -> Result<Self, LayerError> {
         Ok(LayerReader {
@@ -201,7 +201,7 @@ impl<'a> LayerReader<'a> {
     ///
     /// # Errors
     /// Fails on an invalid entry. The error includes the entry's name.
-    pub fn next_step(&mut self) -> Result<Option<ExtractStep>, LayerError> {
+    pub fn next_step(&mut self) -> Result<Option<TarExtractOperation>, LayerError> {
         while let Some(entry) = self.archive.next_entry()? {
             if let Some(step) = self.step(&entry).map_err(|error| error.with_path(&entry.path))? {
                 return Ok(Some(step));
@@ -226,7 +226,7 @@ impl<'a> LayerReader<'a> {
         }
     }
 
-    fn step(&mut self, entry: &TarEntry) -> Result<Option<ExtractStep>, LayerError> {
+    fn step(&mut self, entry: &TarEntry) -> Result<Option<TarExtractOperation>, LayerError> {
         self.count(1)?;
         let path = normalize(&entry.path, self.limits)?;
         if is_aufs_metadata(&path) {
@@ -260,7 +260,7 @@ impl<'a> LayerReader<'a> {
             return Ok(None); // a hard link to itself
         };
         self.count(implied.len() as u64)?;
-        Ok(Some(ExtractStep {
+        Ok(Some(TarExtractOperation {
             implied,
             path,
             existing: before,
@@ -290,7 +290,7 @@ impl<'a> LayerReader<'a> {
 pub fn check(
     blob: impl Read,
     compression: LayerCompression,
-    hash: ArchiveHashing,
+    hash: ArchiveDigestMode,
 ) -> Result<LayerSummary, LayerError> {
     let limits = LayerLimits::default();
     let mut layer = LayerReader::open(blob, compression, hash, &limits)?;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{EntryKind, ExistingEntry, LayerError, join, split};
+use crate::{EntryKind, ExistingFileKind, LayerError, join, split};
 
 /// Maximum number of symlinks followed in one lookup, as in the kernel (path_resolution(7)).
 const MAX_SYMLINKS: usize = 40;
@@ -29,7 +29,7 @@ pub(crate) struct LayerFileTree {
 
 /// The result of adding a tar entry to the tree: the parent directories to create, the resolved path, what
 /// already exists at that path, and the kind of entry to create.
-type TreeInsertion = (Vec<Vec<u8>>, Vec<u8>, ExistingEntry, EntryKind);
+type TreeInsertion = (Vec<Vec<u8>>, Vec<u8>, ExistingFileKind, EntryKind);
 
 impl LayerFileTree {
     pub(crate) fn new(budget: usize) -> Self {
@@ -57,7 +57,7 @@ impl LayerFileTree {
     ) -> Result<Option<TreeInsertion>, LayerError> {
         if path.is_empty() {
             return match kind {
-                EntryKind::Directory => Ok(Some((Vec::new(), Vec::new(), ExistingEntry::Directory, kind))),
+                EntryKind::Directory => Ok(Some((Vec::new(), Vec::new(), ExistingFileKind::Directory, kind))),
                 _ => Err(LayerError::Malformed(
                     "a non-directory entry for the layer's root",
                 )),
@@ -88,11 +88,11 @@ impl LayerFileTree {
         self.charge_name(name.len())?;
         let siblings = self.get_directory_mut(&directory).ok_or(NOT_A_DIRECTORY)?;
         let before = match (siblings.get(name), &node) {
-            (None, _) => ExistingEntry::Nothing,
-            (Some(FileTreeNode::Directory(_)), FileTreeNode::Directory(_)) => ExistingEntry::Directory,
-            _ => ExistingEntry::Other,
+            (None, _) => ExistingFileKind::Nothing,
+            (Some(FileTreeNode::Directory(_)), FileTreeNode::Directory(_)) => ExistingFileKind::Directory,
+            _ => ExistingFileKind::Other,
         };
-        if before != ExistingEntry::Directory {
+        if before != ExistingFileKind::Directory {
             siblings.insert(name.to_vec(), node);
         }
         Ok(Some((implied, path, before, kind)))

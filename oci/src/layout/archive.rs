@@ -14,7 +14,7 @@ use sha2::Digest as _;
 
 use super::spool::{is_tar, read_block, spool};
 use super::{INDEX_FILE, MARKER_CONTENT, MARKER_FILE, blob_path};
-use crate::{Descriptor, ImageConfig, Index, IndexEntry, Manifest, media_type};
+use crate::{ContentDescriptor, ImageConfig, IndexEntry, OciImageIndex, OciManifest, media_type};
 
 /// Maximum number of entries in an image archive, which limits the memory for its index. A valid archive has
 /// only a few files besides the layers.
@@ -225,7 +225,7 @@ fn convert(files: &mut ArchiveEntries) -> io::Result<()> {
             let declared = declared.get(at).copied().filter(|_| is_plain_tar(&layer));
             layers.push(add_blob(files, detect_media_type(&layer)?, layer, declared)?);
         }
-        let manifest = document(&Manifest::new(config, layers).to_json())?;
+        let manifest = document(&OciManifest::new(config, layers).to_json())?;
         let manifest = add_blob(files, media_type::MANIFEST, manifest, None)?;
         let tags = image.repo_tags.unwrap_or_default();
         if tags.is_empty() {
@@ -235,7 +235,10 @@ fn convert(files: &mut ArchiveEntries) -> io::Result<()> {
             manifests.push(IndexEntry::new(manifest.clone(), Some(&tag), None));
         }
     }
-    files.insert(INDEX_FILE.into(), document(&Index { manifests }.to_json())?);
+    files.insert(
+        INDEX_FILE.into(),
+        document(&OciImageIndex { manifests }.to_json())?,
+    );
     files.insert(MARKER_FILE.into(), document(MARKER_CONTENT)?);
     Ok(())
 }
@@ -260,11 +263,11 @@ fn add_blob(
     media_type: &str,
     part: ArchiveEntry,
     declared: Option<Digest>,
-) -> io::Result<Descriptor> {
+) -> io::Result<ContentDescriptor> {
     let size = part.size();
     let digest = declared.map_or_else(|| part.clone().digest(), Ok)?;
     files.insert(blob_path(digest), part);
-    Ok(Descriptor::new(media_type, digest, size))
+    Ok(ContentDescriptor::new(media_type, digest, size))
 }
 
 fn detect_media_type(layer: &ArchiveEntry) -> io::Result<&'static str> {

@@ -5,7 +5,9 @@ use std::borrow::Cow;
 use bulkhead_proto::Digest;
 
 use super::{INDEX_FILE, MARKER_CONTENT, MARKER_FILE, blob_path};
-use crate::{Descriptor, ImageConfig, Index, IndexEntry, Manifest, Platform, RootFs, media_type};
+use crate::{
+    ContentDescriptor, ImageConfig, IndexEntry, OciImageIndex, OciManifest, Platform, RootFs, media_type,
+};
 
 /// A Linux image in memory that has one uncompressed layer.
 #[derive(Debug)]
@@ -23,7 +25,7 @@ impl<'a> SingleLayerImage<'a> {
     /// Builds the config and the manifest. `execution` becomes the `config` field of the image config.
     pub fn new(layer: &'a [u8], architecture: &str, execution: &serde_json::Value) -> Self {
         let platform = Platform::linux(architecture);
-        let layer_descriptor = Descriptor::for_content(media_type::LAYER, layer);
+        let layer_descriptor = ContentDescriptor::for_content(media_type::LAYER, layer);
         let config = crate::to_canonical_json(&ImageConfig {
             os: platform.os.clone(),
             architecture: platform.architecture.clone(),
@@ -33,8 +35,8 @@ impl<'a> SingleLayerImage<'a> {
                 diff_ids: vec![layer_descriptor.digest.clone()],
             },
         });
-        let config_descriptor = Descriptor::for_content(media_type::CONFIG, config.as_bytes());
-        let manifest = Manifest::new(config_descriptor, vec![layer_descriptor]).to_json();
+        let config_descriptor = ContentDescriptor::for_content(media_type::CONFIG, config.as_bytes());
+        let manifest = OciManifest::new(config_descriptor, vec![layer_descriptor]).to_json();
         Self {
             layer,
             config,
@@ -50,9 +52,9 @@ impl<'a> SingleLayerImage<'a> {
 
     /// Returns the path and the content of each file of a layout that holds only this image.
     pub fn layout_files(&self, name: Option<&str>) -> [(String, Cow<'_, [u8]>); 5] {
-        let descriptor = Descriptor::for_content(media_type::MANIFEST, self.manifest.as_bytes());
+        let descriptor = ContentDescriptor::for_content(media_type::MANIFEST, self.manifest.as_bytes());
         let manifests = vec![IndexEntry::new(descriptor, name, Some(self.platform.clone()))];
-        let index = Index { manifests }.to_json();
+        let index = OciImageIndex { manifests }.to_json();
         let [manifest, config, layer] = [self.manifest.as_bytes(), self.config.as_bytes(), self.layer]
             .map(|content| (blob_path(Digest::of(content)), Cow::Borrowed(content)));
         [

@@ -3,21 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::LayoutErrorKind;
-use crate::{Descriptor, Index, IndexEntry, media_type};
+use crate::{ContentDescriptor, IndexEntry, OciImageIndex, media_type};
 
 /// One name of an image in a layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CatalogEntry {
     pub(super) name: Option<String>,
     /// The image's manifest or index.
-    pub(super) root: Descriptor,
+    pub(super) root: ContentDescriptor,
     /// The content of `root`, if that is an index that the layout itself does not contain.
     pub(super) generated_index: Option<String>,
 }
 
 /// Returns the images of a layout. Entries that have the same name and different platforms are one multi-platform
 /// image, for which an index is generated.
-pub(super) fn list(index: &Index) -> Vec<CatalogEntry> {
+pub(super) fn list(index: &OciImageIndex) -> Vec<CatalogEntry> {
     let mut by_name: BTreeMap<Option<&str>, Vec<IndexEntry>> = BTreeMap::new();
     for entry in index.images() {
         let unnamed = IndexEntry::new(entry.descriptor.clone(), None, entry.platform.clone());
@@ -36,9 +36,9 @@ pub(super) fn list(index: &Index) -> Vec<CatalogEntry> {
             .map(|platform| (platform.to_string(), platform.variant.clone()))
             .collect();
         if manifests.len() > 1 && platforms.len() == manifests.len() {
-            let content = Index { manifests }.to_json();
+            let content = OciImageIndex { manifests }.to_json();
             catalog.push(entry(
-                Descriptor::for_content(media_type::INDEX, content.as_bytes()),
+                ContentDescriptor::for_content(media_type::INDEX, content.as_bytes()),
                 Some(content),
             ));
         } else {

@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use bulkhead_layer::{ArchiveHashing, LayerCompression};
+use bulkhead_layer::{ArchiveDigestMode, LayerCompression};
 use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::{Digest, limits};
 use nix::libc;
@@ -18,7 +18,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use super::archive::{self, ArchiveEntries, ArchiveEntry};
 use super::catalog::{self, CatalogEntry};
 use super::{INDEX_FILE, LayoutError, LayoutErrorKind, MARKER_FILE, blob_path};
-use crate::{Descriptor, ImageConfig, Index, Manifest, media_type};
+use crate::{ContentDescriptor, ImageConfig, OciImageIndex, OciManifest, media_type};
 
 /// Maximum size of an index, a manifest or a config.
 const MAX_DOCUMENT_BYTES: u64 = limits::MAX_MANIFEST_BYTES as u64;
@@ -45,11 +45,11 @@ pub struct ImageLayer {
 impl ImageLayer {
     /// Returns whether the layer must be hashed while it is checked. An uncompressed layer need not be: its
     /// diff id equals its blob digest, which the blob store verifies.
-    fn hash(&self) -> ArchiveHashing {
+    fn hash(&self) -> ArchiveDigestMode {
         if self.compression == LayerCompression::None && self.diff_id == self.blob.digest {
-            ArchiveHashing::Skip
+            ArchiveDigestMode::Skip
         } else {
-            ArchiveHashing::Sha256
+            ArchiveDigestMode::Sha256
         }
     }
 }
@@ -244,7 +244,7 @@ impl ImageLayout {
     /// Follows an index, and the indexes nested in it, to the image for `architecture`.
     fn follow_index(
         &self,
-        root: &Descriptor,
+        root: &ContentDescriptor,
         architecture: &str,
     ) -> Result<Option<PlatformImage>, LayoutError> {
         let (mut descriptor, mut indexes) = (root.clone(), Vec::new());
@@ -252,7 +252,7 @@ impl ImageLayout {
             && indexes.len() < limits::MAX_INDEX_DEPTH
         {
             let (blob, bytes) = self.read_document(&descriptor)?;
-            let index: Index = self.parse_json("index", &bytes)?;
+            let index: OciImageIndex = self.parse_json("index", &bytes)?;
             let Some(entry) = index.entry_for(architecture) else {
                 return Ok(None);
             };
@@ -265,7 +265,7 @@ impl ImageLayout {
 
     fn read_manifest(
         &self,
-        descriptor: &Descriptor,
+        descriptor: &ContentDescriptor,
         indexes: Vec<BlobDescriptor>,
     ) -> Result<PlatformImage, LayoutError> {
         if !media_type::MANIFESTS.contains(&&*descriptor.media_type) {
@@ -274,7 +274,7 @@ impl ImageLayout {
             )));
         }
         let (manifest_blob, bytes) = self.read_document(descriptor)?;
-        let manifest: Manifest = self.parse_json("manifest", &bytes)?;
+        let manifest: OciManifest = self.parse_json("manifest", &bytes)?;
         if !media_type::CONFIGS.contains(&&*manifest.config.media_type) {
             return Err(self.error(LayoutErrorKind::UnsupportedConfigType(manifest.config.media_type)));
         }
@@ -304,7 +304,10 @@ impl ImageLayout {
     }
 
     /// Reads an index, a manifest or a config into memory, and verifies its size and digest.
-    fn read_document(&self, descriptor: &Descriptor) -> Result<(BlobDescriptor, Vec<u8>), LayoutError> {
+    fn read_document(
+        &self,
+        descriptor: &ContentDescriptor,
+    ) -> Result<(BlobDescriptor, Vec<u8>), LayoutError> {
         let blob @ BlobDescriptor { digest, size } = self.parse_descriptor(descriptor)?;
         if size > MAX_DOCUMENT_BYTES {
             return Err(self.error(LayoutErrorKind::DocumentTooLarge { digest, size }));
@@ -317,7 +320,7 @@ impl ImageLayout {
     }
 
     /// Checks that a layer has a supported media type and that its blob exists with the right size.
-    fn find_layer(&self, descriptor: &Descriptor, diff_id: Digest) -> Result<ImageLayer, LayoutError> {
+    fn find_layer(&self, descriptor: &ContentDescriptor, diff_id: Digest) -> Result<ImageLayer, LayoutError> {
         let compression = media_type::layer_compression(&descriptor.media_type).ok_or_else(|| {
             self.error(LayoutErrorKind::UnsupportedLayerType(
                 descriptor.media_type.clone(),
@@ -337,7 +340,7 @@ impl ImageLayout {
         })
     }
 
-    fn parse_descriptor(&self, descriptor: &Descriptor) -> Result<BlobDescriptor, LayoutError> {
+    fn parse_descriptor(&self, descriptor: &ContentDescriptor) -> Result<BlobDescriptor, LayoutError> {
         match descriptor.digest.parse() {
             Ok(digest) => Ok(BlobDescriptor {
                 digest,

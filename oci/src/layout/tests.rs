@@ -6,7 +6,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Descriptor, Index, IndexEntry, Platform, media_type};
+use crate::{ContentDescriptor, IndexEntry, OciImageIndex, Platform, media_type};
 
 /// A layout directory under construction.
 struct LayoutFixture(TempDir);
@@ -19,9 +19,9 @@ impl LayoutFixture {
         Self(directory)
     }
 
-    fn add_blob(&self, media_type: &str, content: &[u8]) -> Descriptor {
+    fn add_blob(&self, media_type: &str, content: &[u8]) -> ContentDescriptor {
         fs::write(self.0.path().join(blob_path(Digest::of(content))), content).expect("write the blob");
-        Descriptor::for_content(media_type, content)
+        ContentDescriptor::for_content(media_type, content)
     }
 
     /// Adds an image whose content depends on `user`, and returns its entry.
@@ -36,13 +36,17 @@ impl LayoutFixture {
     fn add_index(&self, manifests: Vec<IndexEntry>) -> IndexEntry {
         let index = self.add_blob(
             media_type::DOCKER_MANIFEST_LIST,
-            Index { manifests }.to_json().as_bytes(),
+            OciImageIndex { manifests }.to_json().as_bytes(),
         );
         IndexEntry::new(index, None, None)
     }
 
     fn open(&self, manifests: Vec<IndexEntry>) -> ImageLayout {
-        fs::write(self.0.path().join(INDEX_FILE), Index { manifests }.to_json()).expect("write the index");
+        fs::write(
+            self.0.path().join(INDEX_FILE),
+            OciImageIndex { manifests }.to_json(),
+        )
+        .expect("write the index");
         ImageLayout::open(self.0.path()).expect("a layout")
     }
 }
@@ -54,7 +58,7 @@ fn absent_entry(os: &str, architecture: &str) -> IndexEntry {
         ..Platform::linux(architecture)
     };
     IndexEntry::new(
-        Descriptor::for_content(media_type::MANIFEST, b"absent"),
+        ContentDescriptor::for_content(media_type::MANIFEST, b"absent"),
         None,
         Some(platform),
     )

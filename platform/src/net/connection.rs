@@ -9,14 +9,14 @@ use tonic::transport::server::Connected;
 
 /// A stream with its peer's identity, as served by tonic.
 #[derive(Debug)]
-pub struct Connection<S, I> {
+pub struct AcceptedConnection<S, I> {
     /// The byte stream.
     pub stream: S,
     /// The value that tonic attaches to each request of this connection.
     pub info: I,
 }
 
-impl<S, I: Clone + Send + Sync + 'static> Connected for Connection<S, I> {
+impl<S, I: Clone + Send + Sync + 'static> Connected for AcceptedConnection<S, I> {
     type ConnectInfo = I;
 
     fn connect_info(&self) -> I {
@@ -24,7 +24,7 @@ impl<S, I: Clone + Send + Sync + 'static> Connected for Connection<S, I> {
     }
 }
 
-impl<S: AsyncRead + Unpin, I: Unpin> AsyncRead for Connection<S, I> {
+impl<S: AsyncRead + Unpin, I: Unpin> AsyncRead for AcceptedConnection<S, I> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -34,7 +34,7 @@ impl<S: AsyncRead + Unpin, I: Unpin> AsyncRead for Connection<S, I> {
     }
 }
 
-impl<S: AsyncWrite + Unpin, I: Unpin> AsyncWrite for Connection<S, I> {
+impl<S: AsyncWrite + Unpin, I: Unpin> AsyncWrite for AcceptedConnection<S, I> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::fs::FlockOperation;
 
-use super::{DirectoryLock, File, FileSystem, OpenMode, ignore_not_found};
+use super::{DirectoryLock, FileSystem, OpenFile, OpenMode, ignore_not_found};
 
 /// The host's file system. Symlinks are not followed in the last component of a path.
 #[derive(Debug, Clone, Copy, Default)]
@@ -21,7 +21,7 @@ impl FileSystem for RealFileSystem {
         }
     }
 
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn OpenFile>> {
         let mut options = fs::OpenOptions::new();
         options
             .read(true)
@@ -76,7 +76,7 @@ impl FileSystem for RealFileSystem {
     }
 }
 
-impl File for fs::File {
+impl OpenFile for fs::File {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         FileExt::read_exact_at(self, buffer, offset)
     }

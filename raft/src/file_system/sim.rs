@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use bulkhead_platform::sync::lock;
 use rustix::io::Errno;
 
-use super::{DirectoryLock, File, FileSystem, OpenMode};
+use super::{DirectoryLock, FileSystem, OpenFile, OpenMode};
 
 /// The unit of atomic writes. A torn write ends at a multiple of it.
 const SECTOR_BYTES: usize = 512;
@@ -25,7 +25,7 @@ pub type CrashOutcomeChooser<'a> = &'a mut dyn FnMut(usize) -> usize;
 
 /// A disk fault to inject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Fault {
+pub enum DiskFault {
     /// No fault.
     #[default]
     None,
@@ -49,38 +49,38 @@ pub struct SimFileSystem {
 struct SimDisk {
     inodes: Vec<SimInode>,
     directories: BTreeMap<PathBuf, SimDirectory>,
-    /// The locked directories. Each stays locked until its [`SimOpenMarker`] is dropped.
-    locked: BTreeMap<PathBuf, Weak<SimOpenMarker>>,
-    fault: Fault,
+    /// The locked directories. Each stays locked until its [`SimOpenFileGuard`] is dropped.
+    locked: BTreeMap<PathBuf, Weak<SimOpenFileGuard>>,
+    fault: DiskFault,
     /// A fault that starts after this many more changes to the disk.
-    delayed_fault: Option<(u64, Fault)>,
+    delayed_fault: Option<(u64, DiskFault)>,
     capacity: Option<u64>,
     boots: u64,
 }
 
 /// A reference-counted marker that exists while a simulated file is open or a directory is locked.
 #[derive(Debug)]
-struct SimOpenMarker;
+struct SimOpenFileGuard;
 
-impl DirectoryLock for Arc<SimOpenMarker> {}
+impl DirectoryLock for Arc<SimOpenFileGuard> {}
 
 #[derive(Default, Clone)]
 struct SimInode {
     durable: Vec<u8>,
     current: Vec<u8>,
     /// The writes that were not synced yet.
-    pending: Vec<Write>,
+    pending: Vec<SimFileWrite>,
     /// Shared by all handles to the open file.
-    open: Weak<SimOpenMarker>,
+    open: Weak<SimOpenFileGuard>,
 }
 
 #[derive(Clone)]
-struct Write {
+struct SimFileWrite {
     offset: usize,
     data: Vec<u8>,
 }
 
-impl Write {
+impl SimFileWrite {
     /// Writes this part of the data into a file's content.
     fn apply(&self, part: Range<usize>, content: &mut Vec<u8>) {
         let start = self.offset + part.start;
@@ -195,7 +195,7 @@ impl SimFileSystem {
     }
 
     /// Injects a fault from now until the next crash.
-    pub fn set_fault(&self, fault: Fault) {
+    pub fn set_fault(&self, fault: DiskFault) {
         let mut disk = self.disk();
         disk.fault = fault;
         disk.delayed_fault = None;
@@ -203,9 +203,9 @@ impl SimFileSystem {
 
     /// Injects a disk fault after `changes` more writes and syncs, so that a test can fail the disk at any
     /// point.
-    pub fn set_fault_after(&self, changes: u64, fault: Fault) {
+    pub fn set_fault_after(&self, changes: u64, fault: DiskFault) {
         let mut disk = self.disk();
-        disk.fault = Fault::None;
+        disk.fault = DiskFault::None;
         disk.delayed_fault = Some((changes, fault));
     }
 
@@ -243,7 +243,7 @@ impl SimInode {
     /// Simulates a power loss for this file: keeps any subset of the unsynced writes, each cut to a range of
     /// whole sectors.
     fn crash(&mut self, choose: CrashOutcomeChooser<'_>) {
-        for same in std::mem::take(&mut self.pending).chunk_by(Write::is_replaced_by) {
+        for same in std::mem::take(&mut self.pending).chunk_by(SimFileWrite::is_replaced_by) {
             let survivor = match same {
                 [one] => one.surviving(choose).map(|part| (one, part)),
                 // For writes to the same range within a sector, only the last one to arrive matters.
@@ -263,7 +263,7 @@ impl SimDisk {
     fn end_process(&mut self) {
         self.locked.clear();
         self.boots += 1;
-        self.fault = Fault::None;
+        self.fault = DiskFault::None;
         self.delayed_fault = None;
     }
 
@@ -303,7 +303,7 @@ impl SimDisk {
     }
 
     fn free_bytes(&mut self) -> u64 {
-        if self.fault == Fault::Full {
+        if self.fault == DiskFault::Full {
             return 0;
         }
         let Some(capacity) = self.capacity else {
@@ -321,7 +321,7 @@ impl SimDisk {
         }
         let too_much = growth > self.free_bytes();
         match self.fault {
-            Fault::WriteError => Err(Errno::IO.into()),
+            DiskFault::WriteError => Err(Errno::IO.into()),
             _ if too_much => Err(Errno::NOSPC.into()),
             _ => Ok(()),
         }
@@ -343,7 +343,7 @@ impl FileSystem for SimFileSystem {
         Ok(())
     }
 
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn OpenFile>> {
         let mut disk = self.alive()?;
         let inode = match (disk.find(path), mode) {
             (Ok(_), OpenMode::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
@@ -359,7 +359,7 @@ impl FileSystem for SimFileSystem {
         let handle = disk.inodes[inode]
             .open
             .upgrade()
-            .unwrap_or_else(|| Arc::new(SimOpenMarker));
+            .unwrap_or_else(|| Arc::new(SimOpenFileGuard));
         disk.inodes[inode].open = Arc::downgrade(&handle);
         Ok(Box::new(SimFile {
             system: Self {
@@ -429,7 +429,7 @@ impl FileSystem for SimFileSystem {
         if holder.strong_count() > 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let handle = Arc::new(SimOpenMarker);
+        let handle = Arc::new(SimOpenFileGuard);
         *holder = Arc::downgrade(&handle);
         Ok(Box::new(handle))
     }
@@ -438,7 +438,7 @@ impl FileSystem for SimFileSystem {
 #[derive(Debug)]
 struct SimFile {
     system: SimFileSystem,
-    _handle: Arc<SimOpenMarker>,
+    _handle: Arc<SimOpenFileGuard>,
     inode: usize,
     writable: bool,
 }
@@ -447,7 +447,7 @@ fn index(offset: u64) -> io::Result<usize> {
     usize::try_from(offset).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-impl File for SimFile {
+impl OpenFile for SimFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let disk = self.system.alive()?;
         let from = index(offset)?;
@@ -466,7 +466,7 @@ impl File for SimFile {
         let growth = (offset + data.len()).saturating_sub(disk.inodes[self.inode].current.len());
         disk.check_write(growth as u64)?;
         let inode = &mut disk.inodes[self.inode];
-        let write = Write { offset, data };
+        let write = SimFileWrite { offset, data };
         write.apply(write.whole(), &mut inode.current);
         inode.pending.push(write);
         Ok(())

@@ -4,12 +4,12 @@ use super::*;
 
 /// A chooser that enumerates every sequence of crash outcomes, depth first.
 #[derive(Default)]
-pub(crate) struct ExhaustiveChooser {
+pub(crate) struct CrashOutcomeEnumerator {
     path: Vec<(usize, usize)>, // (chosen option, number of options)
     at: usize,
 }
 
-impl ExhaustiveChooser {
+impl CrashOutcomeEnumerator {
     pub(crate) fn pick(&mut self, below: usize) -> usize {
         if self.at == self.path.len() {
             self.path.push((0, below));
@@ -51,7 +51,7 @@ fn store() -> PathBuf {
     PathBuf::from("/store")
 }
 
-fn create(fs: &dyn FileSystem, name: &str, content: &[u8]) -> Box<dyn File> {
+fn create(fs: &dyn FileSystem, name: &str, content: &[u8]) -> Box<dyn OpenFile> {
     let file = fs
         .open(&store().join(name), OpenMode::CreateNew)
         .expect("a new file");
@@ -67,7 +67,7 @@ fn content(fs: &dyn FileSystem, name: &str) -> Option<Vec<u8>> {
 fn crash_during_atomic_file_replacement_leaves_old_or_new_content() {
     let old = vec![b'o'; 1500];
     let new = vec![b'n'; 1700];
-    let mut choices = ExhaustiveChooser::default();
+    let mut choices = CrashOutcomeEnumerator::default();
     let (mut states, mut olds) = (0, 0);
     loop {
         let fs = SimFileSystem::new();
@@ -162,7 +162,7 @@ fn full_disk_rejects_only_writes_that_need_space() {
         .expect("preallocated space stays usable");
     let error = file.write_all_at(&[1; 100], 100).expect_err("no space");
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-    fs.set_fault(Fault::WriteError);
+    fs.set_fault(DiskFault::WriteError);
     assert!(file.sync_data().is_err());
 }
 
@@ -175,7 +175,7 @@ fn simulated_disk_space_is_freed_after_durable_unlink_and_close() {
     fs.sync_directory(&store()).expect("sync");
     fs.set_capacity(Some(1_000));
     let second = create(&fs, "second", &[]);
-    let fits = |file: &dyn File| file.write_all_at(&[2; 600], 0).is_ok();
+    let fits = |file: &dyn OpenFile| file.write_all_at(&[2; 600], 0).is_ok();
 
     fs.unlink(&store().join("first")).expect("unlink");
     assert!(!fits(&*second), "a crash may bring its name back");

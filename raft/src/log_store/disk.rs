@@ -8,12 +8,12 @@ use std::sync::Arc;
 use bulkhead_proto::wire::LogRecord;
 use prost::Message as _;
 
-use super::files::{AckMarker, BLOCK_BYTES, SpareSegments, segment_name, write_header};
-use super::view::{FrameRef, index_after_entry, state_after};
+use super::files::{BLOCK_BYTES, LastAckedWriteFile, SpareLogSegments, segment_name, write_header};
+use super::view::{LogFrameLocation, index_after_entry, state_after};
 use super::{DurableWatermark, WriteError};
 use crate::encryption::{FramePosition, HEADER_BYTES, RaftStoreSection, TAG_BYTES};
-use crate::file_system::{DirectoryLock, File};
-use crate::store_config::Store;
+use crate::file_system::{DirectoryLock, OpenFile};
+use crate::store_config::RaftStoreConfig;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// A segment file of the Raft log that is in use.
@@ -21,7 +21,7 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 pub(super) struct OpenSegment {
     /// The sequence number of the segment's first frame, which also names its file.
     pub(super) name: u64,
-    pub(super) file: Arc<dyn File>,
+    pub(super) file: Arc<dyn OpenFile>,
     /// An exclusive upper bound on the indexes of all entries that the segment has ever held.
     pub(super) end: u64,
 }
@@ -51,7 +51,7 @@ impl LogTail {
     }
 
     /// Starts a new segment with the next frame.
-    pub(super) fn begin_segment(&mut self, file: Box<dyn File>) {
+    pub(super) fn begin_segment(&mut self, file: Box<dyn OpenFile>) {
         let name = self.next.number;
         let file = file.into();
         self.segments.push_back(OpenSegment { name, file, end: 0 });
@@ -65,12 +65,17 @@ impl LogTail {
 
     /// Moves the end of the log past a newly written or read frame of `bytes` bytes. `next` is the position
     /// of the following frame. Returns the frame's location.
-    pub(super) fn advance(&mut self, record: &LogRecord, bytes: usize, next: FramePosition) -> FrameRef {
+    pub(super) fn advance(
+        &mut self,
+        record: &LogRecord,
+        bytes: usize,
+        next: FramePosition,
+    ) -> LogFrameLocation {
         self.state = state_after(record);
         let segment = self.segments.back_mut().expect("the log has a segment");
         let first = record.entries.first().and_then(|entry| entry.id);
         let cut = index_after_entry(record.previous);
-        let at = FrameRef {
+        let at = LogFrameLocation {
             cut,
             first: first.map_or(cut, |first| first.index),
             end: index_after_entry(self.state.previous),
@@ -87,9 +92,9 @@ impl LogTail {
 }
 
 pub(super) struct LogDiskWriter {
-    pub(super) store: Store,
-    pub(super) mark: AckMarker,
-    pub(super) spares: Arc<SpareSegments>,
+    pub(super) store: RaftStoreConfig,
+    pub(super) mark: LastAckedWriteFile,
+    pub(super) spares: Arc<SpareLogSegments>,
     pub(super) tail: LogTail,
     /// The latest vote and entry id on disk, which may be reported to peers.
     pub(super) durable: DurableWatermark,
@@ -99,7 +104,10 @@ pub(super) struct LogDiskWriter {
 impl LogDiskWriter {
     /// Writes a batch of Raft log changes to disk, flushes it, and marks it as acknowledged. Returns the
     /// batch's location, and the segment files that now hold only purged entries.
-    pub(super) fn write(&mut self, record: &LogRecord) -> Result<(FrameRef, Vec<OpenSegment>), WriteError> {
+    pub(super) fn write(
+        &mut self,
+        record: &LogRecord,
+    ) -> Result<(LogFrameLocation, Vec<OpenSegment>), WriteError> {
         let needed = HEADER_BYTES + record.encoded_len() + TAG_BYTES;
         let needed = needed.next_multiple_of(BLOCK_BYTES) as u64;
         // A frame larger than a segment gets one of its own, which grows.
@@ -145,7 +153,7 @@ impl LogDiskWriter {
         Ok(())
     }
 
-    fn put(&mut self, record: &LogRecord) -> Result<FrameRef, WriteError> {
+    fn put(&mut self, record: &LogRecord) -> Result<LogFrameLocation, WriteError> {
         let written = self.put_frame(record);
         let (bytes, next) = written.map_err(|error| self.write_error(self.tail.segment().name, error))?;
         let at = self.tail.advance(record, bytes, next);

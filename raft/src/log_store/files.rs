@@ -13,9 +13,9 @@ use std::sync::Mutex;
 
 use super::OpenStoreError;
 use super::disk::OpenSegment;
-use crate::encryption::{Frame, FramePosition, HEADER_BYTES, RaftStoreSection};
-use crate::file_system::{File, OpenMode, read_file, replace_file};
-use crate::store_config::Store;
+use crate::encryption::{EncryptedFrame, FramePosition, HEADER_BYTES, RaftStoreSection};
+use crate::file_system::{OpenFile, OpenMode, read_file, replace_file};
+use crate::store_config::RaftStoreConfig;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -46,7 +46,7 @@ fn spare_of(name: &str) -> Option<u64> {
 
 /// Creates a zero-filled log segment file. Its content is flushed, but the caller must still sync the
 /// directory.
-pub(super) fn preallocate(store: &Store, name: &str) -> io::Result<Box<dyn File>> {
+pub(super) fn preallocate(store: &RaftStoreConfig, name: &str) -> io::Result<Box<dyn OpenFile>> {
     let file = store.fs.open(&store.directory.join(name), OpenMode::CreateNew)?;
     let zeros = vec![0; ZERO_BYTES];
     let bytes = store.log.segment_bytes;
@@ -60,7 +60,7 @@ pub(super) fn preallocate(store: &Store, name: &str) -> io::Result<Box<dyn File>
 
 const MAGIC: &[u8; 8] = b"BHLOG\0\0\x02";
 
-fn ids(store: &Store) -> Vec<u8> {
+fn ids(store: &RaftStoreConfig) -> Vec<u8> {
     let sealing = &store.sealing;
     let (epoch, member) = (sealing.cluster_epoch.to_le_bytes(), sealing.member.to_le_bytes());
     [&MAGIC[..], &sealing.store, &epoch, &member].concat()
@@ -68,7 +68,7 @@ fn ids(store: &Store) -> Vec<u8> {
 
 /// Writes the Raft store's header file: the store's ids in plaintext, followed by encrypted data. The
 /// plaintext ids let an error message say whether the store belongs to another manager or the key is wrong.
-pub(super) fn write_header(store: &Store) -> io::Result<()> {
+pub(super) fn write_header(store: &RaftStoreConfig) -> io::Result<()> {
     let mut frame = vec![0; HEADER_BYTES];
     let position = FramePosition::first(RaftStoreSection::Header);
     store.sealing.seal(&*store.entropy, position, &mut frame)?;
@@ -78,7 +78,7 @@ pub(super) fn write_header(store: &Store) -> io::Result<()> {
 }
 
 /// Returns whether the directory holds a Raft store. Fails if its header does not match `store`.
-pub(super) fn check_header(store: &Store) -> Result<bool, OpenStoreError> {
+pub(super) fn check_header(store: &RaftStoreConfig) -> Result<bool, OpenStoreError> {
     let file = store.directory.join(STORE);
     let content = match read_file(&*store.fs, &file, 4096) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -96,7 +96,8 @@ pub(super) fn check_header(store: &Store) -> Result<bool, OpenStoreError> {
     if found != ids {
         return Err(OpenStoreError::Foreign { file });
     }
-    let opened = Frame::read(RaftStoreSection::Header, frame).and_then(|frame| store.sealing.open(&frame));
+    let opened =
+        EncryptedFrame::read(RaftStoreSection::Header, frame).and_then(|frame| store.sealing.open(&frame));
     opened.map(|_| true).map_err(|_| OpenStoreError::Key { file })
 }
 
@@ -105,12 +106,12 @@ pub(super) fn check_header(store: &Store) -> Result<bool, OpenStoreError> {
 /// be out of date after a power loss. Any later write in the log then serves as proof of the acknowledgment,
 /// because a write starts only after the previous one was flushed.
 #[derive(Debug)]
-pub(super) struct AckMarker {
-    file: Box<dyn File>,
+pub(super) struct LastAckedWriteFile {
+    file: Box<dyn OpenFile>,
     store: [u8; 16],
 }
 
-impl AckMarker {
+impl LastAckedWriteFile {
     const BYTES: usize = 4 + 8 + 16;
 
     fn encode(store: &[u8; 16], sequence: u64) -> Vec<u8> {
@@ -120,7 +121,7 @@ impl AckMarker {
 
     /// Creates the file that records the last acknowledged write to the Raft log. Its content is flushed, but
     /// the caller must still sync the directory.
-    pub(super) fn create(store: &Store) -> io::Result<()> {
+    pub(super) fn create(store: &RaftStoreConfig) -> io::Result<()> {
         let file = store.fs.open(&store.directory.join(MARK), OpenMode::CreateNew)?;
         file.write_all_at(&Self::encode(&store.sealing.store, 0), 0)?;
         file.sync_data()
@@ -128,7 +129,7 @@ impl AckMarker {
 
     /// Opens the file that records the last acknowledged log write, and returns it with that write's sequence
     /// number.
-    pub(super) fn open(store: &Store) -> Result<(Self, u64), OpenStoreError> {
+    pub(super) fn open(store: &RaftStoreConfig) -> Result<(Self, u64), OpenStoreError> {
         let path = store.directory.join(MARK);
         let mut bytes = [0; Self::BYTES];
         let file = store.fs.open(&path, OpenMode::Write);
@@ -164,13 +165,13 @@ impl AckMarker {
 
 /// The unused segment files of the Raft log. One is kept ready for when the current segment is full.
 #[derive(Debug)]
-pub(super) struct SpareSegments {
-    pub(super) store: Store,
+pub(super) struct SpareLogSegments {
+    pub(super) store: RaftStoreConfig,
     ready: Mutex<Option<String>>,
 }
 
-impl SpareSegments {
-    pub(super) fn new(store: &Store) -> Self {
+impl SpareLogSegments {
+    pub(super) fn new(store: &RaftStoreConfig) -> Self {
         let store = store.clone();
         let ready = Mutex::default();
         Self { store, ready }
@@ -182,7 +183,7 @@ impl SpareSegments {
 
     /// Returns an empty log segment file whose directory entry is already synced. Uses the preallocated file
     /// if there is one.
-    pub(super) fn take(&self, sequence: u64) -> io::Result<Box<dyn File>> {
+    pub(super) fn take(&self, sequence: u64) -> io::Result<Box<dyn OpenFile>> {
         let store = &self.store;
         let name = segment_name(sequence);
         let spare = lock(&self.ready).take();
@@ -263,7 +264,7 @@ impl SpareSegments {
 
     /// Renames a file. Returns `false` if it no longer exists because `remove_older` deleted it.
     fn rename(&self, from: &str, to: &str) -> io::Result<bool> {
-        let Store { fs, directory, .. } = &self.store;
+        let RaftStoreConfig { fs, directory, .. } = &self.store;
         match fs.rename(&directory.join(from), &directory.join(to)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             renamed => renamed.map(|()| true),

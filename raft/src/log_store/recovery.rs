@@ -21,20 +21,22 @@ use bulkhead_proto::wire::LogRecord;
 use prost::Message as _;
 
 use super::disk::{LogDiskWriter, LogTail};
-use super::files::{self, AckMarker, BLOCK_BYTES, MARK, STORE, SpareSegments, segment_name, segment_of};
+use super::files::{
+    self, BLOCK_BYTES, LastAckedWriteFile, MARK, STORE, SpareLogSegments, segment_name, segment_of,
+};
 use super::view::{LogView, index_after, index_after_entry};
 use super::{DurableWatermark, OpenStoreError};
 use crate::encoding::{MalformedRaftMessageError, to_id};
-use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
-use crate::file_system::{File, FileSystem, OpenMode};
-use crate::store_config::Store;
+use crate::encryption::{EncryptedFrame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
+use crate::file_system::{FileSystem, OpenFile, OpenMode};
+use crate::store_config::RaftStoreConfig;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// Maximum size of a log segment file. A segment exceeds the configured size only if it holds a single large frame.
 const MAX_SEGMENT_BYTES: u64 = 64 << 20;
 
 /// Opens the Raft store in a directory, or creates it if there is none.
-pub(super) fn open(store: &Store) -> Result<(LogDiskWriter, LogView), OpenStoreError> {
+pub(super) fn open(store: &RaftStoreConfig) -> Result<(LogDiskWriter, LogView), OpenStoreError> {
     let (fs, directory) = (&*store.fs, &*store.directory);
     fs.create_directory(directory)
         .map_err(OpenStoreError::io(directory))?;
@@ -53,7 +55,7 @@ pub(super) fn open(store: &Store) -> Result<(LogDiskWriter, LogView), OpenStoreE
         }
         create(store).map_err(OpenStoreError::io(directory))?;
     }
-    let (mark, acknowledged) = AckMarker::open(store)?;
+    let (mark, acknowledged) = LastAckedWriteFile::open(store)?;
     let names = fs.list(directory).map_err(OpenStoreError::io(directory))?;
     let mut scan = LogScanner::new(store);
     let mut contents = Vec::new(); // data after the log's end, searched for later frames
@@ -72,7 +74,7 @@ pub(super) fn open(store: &Store) -> Result<(LogDiskWriter, LogView), OpenStoreE
         let path = directory.join(segment_name(*name));
         fs.unlink(&path).map_err(OpenStoreError::io(&path))?;
     }
-    let spares = SpareSegments::new(store);
+    let spares = SpareLogSegments::new(store);
     spares.discard().map_err(OpenStoreError::io(directory))?;
     let durable = DurableWatermark::default();
     durable.set(&scan.tail.state);
@@ -108,14 +110,14 @@ fn make_tail_durable(disk: &LogDiskWriter, (offset, bytes): (u64, usize)) -> io:
 
 /// Checks that a Raft store directory without a header file holds no acknowledged data. Such a directory is
 /// expected only if the store's creation was interrupted.
-fn ensure_nothing_acknowledged(store: &Store) -> Result<(), OpenStoreError> {
+fn ensure_nothing_acknowledged(store: &RaftStoreConfig) -> Result<(), OpenStoreError> {
     let (fs, directory) = (&*store.fs, &store.directory);
     let names = fs.list(directory).map_err(OpenStoreError::io(directory))?;
     if !names.iter().any(|name| name == MARK) {
         return Ok(());
     }
     let header = directory.join(STORE);
-    match AckMarker::open(store) {
+    match LastAckedWriteFile::open(store) {
         // A crash can keep the marker's name but lose its initial content. A marker that was used is not all
         // zeros.
         Err(OpenStoreError::Corrupt { .. }) if is_all_zeros(fs, &directory.join(MARK)) => Ok(()),
@@ -135,12 +137,12 @@ fn is_all_zeros(fs: &dyn FileSystem, path: &Path) -> bool {
 }
 
 /// Creates an empty store. The header is written last; without it, the directory counts as empty.
-fn create(store: &Store) -> io::Result<()> {
+fn create(store: &RaftStoreConfig) -> io::Result<()> {
     let (fs, directory) = (&*store.fs, &store.directory);
     for name in fs.list(directory)?.iter().filter(|name| files::is_log_file(name)) {
         fs.unlink(&directory.join(name))?;
     }
-    AckMarker::create(store)?;
+    LastAckedWriteFile::create(store)?;
     let first = FramePosition::first(RaftStoreSection::Log);
     let file = files::preallocate(store, &segment_name(first.number))?;
     let mut empty = vec![0; HEADER_BYTES];
@@ -151,7 +153,7 @@ fn create(store: &Store) -> io::Result<()> {
     files::write_header(store)
 }
 
-fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<u8>), OpenStoreError> {
+fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn OpenFile>, Vec<u8>), OpenStoreError> {
     let file = fs.open(path, OpenMode::Write).map_err(OpenStoreError::io(path))?;
     let bytes = file.len().map_err(OpenStoreError::io(path))?;
     if bytes > MAX_SEGMENT_BYTES {
@@ -183,7 +185,7 @@ type StopPoint = (u64, u64, FrameRejectionReason);
 /// Scans the Raft log's segments in order during recovery. The scanner works on bytes that were already read and does
 /// no I/O.
 struct LogScanner<'a> {
-    store: &'a Store,
+    store: &'a RaftStoreConfig,
     view: LogView,
     tail: LogTail,
     /// Segments that are not part of the log.
@@ -199,7 +201,7 @@ struct LogScanner<'a> {
 }
 
 impl<'a> LogScanner<'a> {
-    fn new(store: &'a Store) -> Self {
+    fn new(store: &'a RaftStoreConfig) -> Self {
         let tail = LogTail::new();
         let missing = (tail.next.number, 0, FrameRejectionReason::Missing);
         Self {
@@ -215,8 +217,8 @@ impl<'a> LogScanner<'a> {
     }
 
     /// Reads one segment. Returns `false` if it is not part of the log.
-    fn read(&mut self, segment: u64, file: Box<dyn File>, bytes: &[u8]) -> bool {
-        let started = Frame::read(RaftStoreSection::Log, bytes).map_err(FrameRejectionReason::from);
+    fn read(&mut self, segment: u64, file: Box<dyn OpenFile>, bytes: &[u8]) -> bool {
+        let started = EncryptedFrame::read(RaftStoreSection::Log, bytes).map_err(FrameRejectionReason::from);
         if let Err(stop) = started.and_then(|frame| self.begin(segment, &frame)) {
             if segment == self.tail.next.number || self.tail.segments.is_empty() {
                 self.stop = (segment, 0, stop);
@@ -236,7 +238,7 @@ impl<'a> LogScanner<'a> {
 
     /// Checks the first record of a log segment file during recovery. The record either continues the
     /// previous segment, or follows a gap, in which case the earlier segments are treated as obsolete.
-    fn begin(&mut self, segment: u64, first: &Frame<'_>) -> Result<(), FrameRejectionReason> {
+    fn begin(&mut self, segment: u64, first: &EncryptedFrame<'_>) -> Result<(), FrameRejectionReason> {
         if first.position.number != segment || segment < self.tail.next.number {
             return Err(FrameRejectionReason::Chain);
         }
@@ -264,7 +266,7 @@ impl<'a> LogScanner<'a> {
 
     /// Reads the next frame of the last segment.
     fn frame(&mut self, bytes: &[u8]) -> Result<(), FrameRejectionReason> {
-        let frame = Frame::read(RaftStoreSection::Log, bytes)?;
+        let frame = EncryptedFrame::read(RaftStoreSection::Log, bytes)?;
         if frame.position != self.tail.next {
             return Err(FrameRejectionReason::Chain);
         }
@@ -277,7 +279,7 @@ impl<'a> LogScanner<'a> {
         Ok(())
     }
 
-    fn open(&self, frame: &Frame<'_>) -> Result<LogRecord, FrameRejectionReason> {
+    fn open(&self, frame: &EncryptedFrame<'_>) -> Result<LogRecord, FrameRejectionReason> {
         let content = self.store.sealing.open(frame)?;
         Ok(LogRecord::decode(&**content).map_err(MalformedRaftMessageError::from)?)
     }
@@ -315,7 +317,7 @@ impl<'a> LogScanner<'a> {
     /// was written later than the log's last record.
     fn has_later_frame(&self, trailing_segments: &[Vec<u8>]) -> bool {
         let is_later = |bytes: &[u8]| {
-            let frame = Frame::read(RaftStoreSection::Log, bytes).ok();
+            let frame = EncryptedFrame::read(RaftStoreSection::Log, bytes).ok();
             let frame = frame.filter(|frame| frame.position.number >= self.tail.next.number);
             frame.is_some_and(|frame| self.store.sealing.open(&frame).is_ok())
         };

@@ -13,7 +13,7 @@ use super::*;
 use crate::encoding::from_vote;
 use crate::encryption::{DataKeys, FrameCipher};
 use crate::file_system::{FileSystem as _, SimFileSystem};
-use crate::type_config::{Command, log_id};
+use crate::type_config::{RaftCommand, log_id};
 use bulkhead_platform::environment::{Entropy, EntropyError};
 
 mod model;
@@ -46,8 +46,8 @@ pub(crate) fn directory() -> PathBuf {
     PathBuf::from("/raft")
 }
 
-pub(super) fn options() -> Options {
-    Options {
+pub(super) fn options() -> RaftStoreOptions {
+    RaftStoreOptions {
         segment_bytes: 5 * 4096,
         cache_bytes: 4096,
         flushing: FlushMode::Inline,
@@ -56,8 +56,8 @@ pub(super) fn options() -> Options {
 }
 
 /// Returns a Raft store on the simulated disk.
-pub(crate) fn store(fs: &SimFileSystem, sealing: FrameCipher) -> Store {
-    Store {
+pub(crate) fn store(fs: &SimFileSystem, sealing: FrameCipher) -> RaftStoreConfig {
+    RaftStoreConfig {
         fs: Arc::new(fs.clone()),
         directory: directory(),
         sealing,
@@ -78,7 +78,7 @@ pub(super) fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     let content = vec![u8::try_from(index % 251).expect("below 251"); bytes];
     Entry {
         log_id: log_id(term, index),
-        payload: EntryPayload::Normal(Command(Bytes::from(content))),
+        payload: EntryPayload::Normal(RaftCommand(Bytes::from(content))),
     }
 }
 

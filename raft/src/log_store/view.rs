@@ -11,7 +11,7 @@ use openraft::EntryPayload;
 
 use super::files::segment_name;
 use crate::encoding::{MalformedRaftMessageError, to_entry, to_id, to_vote};
-use crate::file_system::File;
+use crate::file_system::OpenFile;
 use crate::type_config::{Entry, LogId, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -29,18 +29,18 @@ pub(crate) struct LogCheckpoint {
 
 /// A frame's location and the range of entries that it holds.
 #[derive(Debug, Clone)]
-pub(super) struct FrameRef {
+pub(super) struct LogFrameLocation {
     /// The Raft log index from which this record (frame) replaced or removed earlier entries.
     pub(super) cut: u64,
     pub(super) first: u64,
     pub(super) end: u64,
     pub(super) segment: u64,
-    pub(super) file: Arc<dyn File>,
+    pub(super) file: Arc<dyn OpenFile>,
     pub(super) offset: u64,
     pub(super) bytes: usize,
 }
 
-impl fmt::Display for FrameRef {
+impl fmt::Display for LogFrameLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at byte {}", segment_name(self.segment), self.offset)
     }
@@ -72,7 +72,7 @@ pub(super) struct LogView {
     pub(super) now: LogCheckpoint,
     /// The locations of the log's records (frames) on disk, in ascending order. They cover at least all
     /// unpurged entries that are older than the entries in `cache`.
-    frames: VecDeque<FrameRef>,
+    frames: VecDeque<LogFrameLocation>,
     /// The newest entries, up to the last one. Includes every entry that is not on disk yet.
     cache: VecDeque<Entry>,
     pub(super) cache_bytes: usize,
@@ -189,7 +189,7 @@ impl LogView {
     }
 
     /// Records that a frame is on disk, so that its entries can be read from there.
-    pub(super) fn written(&mut self, frame: FrameRef) {
+    pub(super) fn written(&mut self, frame: LogFrameLocation) {
         while self.frames.back().is_some_and(|before| before.first >= frame.cut) {
             self.frames.pop_back();
         }
@@ -221,7 +221,7 @@ impl LogView {
     /// Returns cached entries from `start` on, up to about `bytes` in total.
     pub(super) fn cached(&self, start: u64, bytes: usize) -> impl Iterator<Item = &Entry> {
         let skip = usize::try_from(start.saturating_sub(self.cached_from())).unwrap_or(usize::MAX);
-        let mut budget = ReadBudget(bytes);
+        let mut budget = LogReadByteLimit(bytes);
         let entries = self.cache.range(skip.min(self.cache.len())..);
         entries.take_while(move |entry| budget.take(entry))
     }
@@ -234,7 +234,7 @@ impl LogView {
     }
 
     /// Returns the on-disk location of the record (frame) that holds a log entry that is no longer cached.
-    pub(super) fn on_disk(&self, index: u64) -> Option<FrameRef> {
+    pub(super) fn on_disk(&self, index: u64) -> Option<LogFrameLocation> {
         let at = self.frames.partition_point(|frame| frame.end <= index);
         let frame = self.frames.get(at).filter(|_| index < self.cached_from());
         frame.cloned()
@@ -244,9 +244,9 @@ impl LogView {
 /// The number of bytes that one read of the Raft log may still return. The first entry is always returned,
 /// even if it is larger.
 #[derive(Debug)]
-pub(super) struct ReadBudget(pub(super) usize);
+pub(super) struct LogReadByteLimit(pub(super) usize);
 
-impl ReadBudget {
+impl LogReadByteLimit {
     /// Subtracts the size of `entry` from the remaining size limit, and returns whether the read may include
     /// the entry.
     pub(super) fn take(&mut self, entry: &Entry) -> bool {

@@ -20,11 +20,11 @@ use prost::Message as _;
 use tokio::sync::Notify;
 
 use super::disk::LogDiskWriter;
-use super::files::SpareSegments;
-use super::view::{FrameRef, LogCheckpoint, LogView, ReadBudget, entry_size, index_after};
+use super::files::SpareLogSegments;
+use super::view::{LogCheckpoint, LogFrameLocation, LogReadByteLimit, LogView, entry_size, index_after};
 use super::{Delay, DurableWatermark, FlushMode, LogStore, WriteError};
 use crate::encoding::{MalformedRaftMessageError, from_entry, from_id, from_vote, to_entry};
-use crate::encryption::{Frame, RaftStoreSection};
+use crate::encryption::{EncryptedFrame, RaftStoreSection};
 use crate::type_config::{Entry, LogId, TypeConfig};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -155,7 +155,7 @@ impl LogWriteQueue {
 pub(super) struct SharedLogState {
     queue: Mutex<LogWriteQueue>,
     disk: Mutex<LogDiskWriter>,
-    spares: Arc<SpareSegments>,
+    spares: Arc<SpareLogSegments>,
     /// Wakes the writer.
     work: Arc<Notify>,
     /// Wakes callers that wait for space in the queue.
@@ -167,11 +167,11 @@ pub(super) struct SharedLogState {
 }
 
 /// Background work on unused log segment files, such as preallocating or deleting one.
-type SegmentFileJob = Box<dyn FnOnce(&SpareSegments) -> io::Result<()> + Send>;
+type SegmentFileJob = Box<dyn FnOnce(&SpareLogSegments) -> io::Result<()> + Send>;
 
 /// Runs a background job on log segment files, and logs a failure. A failure is harmless: the writer creates
 /// a segment itself if none is preallocated, and the next startup removes leftover files.
-fn run_job(spares: &SpareSegments, job: SegmentFileJob) {
+fn run_job(spares: &SpareLogSegments, job: SegmentFileJob) {
     if let Err(error) = job(spares) {
         tracing::warn!(%error, "failed to prepare or remove a log segment");
     }
@@ -249,7 +249,7 @@ impl LogStore {
     /// Reads the live entries from `start` up to `end`, and stops after approximately `bytes` bytes.
     pub(crate) fn read(&self, start: u64, end: u64, bytes: usize) -> io::Result<Vec<Entry>> {
         let mut entries: Vec<Entry> = Vec::new();
-        let mut budget = ReadBudget(bytes);
+        let mut budget = LogReadByteLimit(bytes);
         let mut at = start;
         loop {
             let queue = lock(&self.shared().queue);
@@ -298,11 +298,12 @@ impl LogStore {
         }
     }
 
-    fn read_frame(&self, at: &FrameRef) -> io::Result<Vec<Entry>> {
+    fn read_frame(&self, at: &LogFrameLocation) -> io::Result<Vec<Entry>> {
         let mut bytes = vec![0; at.bytes];
         at.file.read_exact_at(&mut bytes, at.offset)?;
         let sealing = &self.shared().spares.store.sealing;
-        let opened = Frame::read(RaftStoreSection::Log, &bytes).and_then(|frame| sealing.open(&frame));
+        let opened =
+            EncryptedFrame::read(RaftStoreSection::Log, &bytes).and_then(|frame| sealing.open(&frame));
         let content = opened.map_err(|error| corruption_error(format_args!("{at}: {error}")))?;
         let read = LogRecord::decode(&**content).map_err(MalformedRaftMessageError::from);
         let read = read.and_then(|record| record.entries.into_iter().map(to_entry).collect());

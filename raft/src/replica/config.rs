@@ -9,9 +9,9 @@ use openraft::{Config, SnapshotPolicy};
 use crate::TypeConfig;
 use crate::log_store::OpenStoreError;
 use crate::runtime::BlockingExecutor;
-use crate::store_config::Store;
+use crate::store_config::RaftStoreConfig;
 use crate::timing::RaftTiming;
-use crate::transport::{Network, RollbackDetector};
+use crate::transport::{RaftClientFactory, RollbackDetector};
 use bulkhead_platform::environment::EntropyError;
 
 impl RaftTiming {
@@ -49,9 +49,9 @@ impl RaftTiming {
 #[derive(Debug)]
 pub struct ReplicaConfig {
     /// The log and snapshot storage, which also determines the member id.
-    pub store: Store,
+    pub store: RaftStoreConfig,
     /// The transport to the other members.
-    pub network: Network,
+    pub network: RaftClientFactory,
     /// Raft timeouts and snapshot thresholds.
     pub timing: RaftTiming,
     /// The executor for blocking I/O, such as writing snapshots.

@@ -21,14 +21,14 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::transport::{FollowedLeader, Network};
+use crate::transport::{FollowerViewOfLeader, RaftClientFactory};
 use crate::{LogId, Raft, RaftTiming};
 
 /// The voters that have lost the leader, each with the last entry of its log.
 type LeaderlessVoters = BTreeMap<u64, Option<LogId>>;
 
 /// Runs the heartbeat and failover timers of a Raft replica until the future is dropped.
-pub(super) async fn run(raft: Raft, network: Network, timing: RaftTiming) {
+pub(super) async fn run(raft: Raft, network: RaftClientFactory, timing: RaftTiming) {
     elect_sole_voter(&raft).await;
     join(
         send_heartbeats(&raft, &timing),
@@ -61,13 +61,13 @@ async fn send_heartbeats(raft: &Raft, timing: &RaftTiming) {
 }
 
 /// Checks the leader while it is suspected, and while its heartbeats are overdue.
-async fn watch_leader(raft: &Raft, network: &Network, timing: &RaftTiming) {
+async fn watch_leader(raft: &Raft, network: &RaftClientFactory, timing: &RaftTiming) {
     let overdue = timing.heartbeat_interval() * 2;
     let mut suspected_at: Option<Instant> = None;
     loop {
         let is_suspected = suspected_at.is_some_and(|at| at.elapsed() < overdue);
         // After two leases, openraft's election timer has taken over.
-        let leader = FollowedLeader::read(raft).await;
+        let leader = FollowerViewOfLeader::read(raft).await;
         let wait = match leader.filter(|leader| leader.silence() < timing.lease() * 2) {
             Some(leader) if is_suspected || leader.silence() >= overdue => {
                 replace_if_lost(raft, network, timing, &leader).await;
@@ -85,7 +85,12 @@ async fn watch_leader(raft: &Raft, network: &Network, timing: &RaftTiming) {
 }
 
 /// Starts an election if a majority has lost the leader and this member is the best candidate.
-async fn replace_if_lost(raft: &Raft, network: &Network, timing: &RaftTiming, leader: &FollowedLeader) {
+async fn replace_if_lost(
+    raft: &Raft,
+    network: &RaftClientFactory,
+    timing: &RaftTiming,
+    leader: &FollowerViewOfLeader,
+) {
     if !network.has_lost(raft, leader).await {
         return;
     }
@@ -108,9 +113,9 @@ async fn replace_if_lost(raft: &Raft, network: &Network, timing: &RaftTiming, le
 /// one more heartbeat interval to respond, because one of them may be the better candidate.
 async fn poll_voters(
     me: u64,
-    network: &Network,
+    network: &RaftClientFactory,
     timing: &RaftTiming,
-    leader: &FollowedLeader,
+    leader: &FollowerViewOfLeader,
 ) -> LeaderlessVoters {
     let others = leader
         .membership

@@ -9,9 +9,9 @@ use openraft::ServerState;
 use openraft::async_runtime::{WatchReceiver as _, WatchSender as _};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::Replica;
+use super::RaftReplica;
 use crate::TypeConfig;
-use crate::runtime::watch::Sender;
+use crate::runtime::watch::OrderedWatchSender;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// Interval between checks of the free disk space.
@@ -54,9 +54,9 @@ fn compute_leadership(inputs: LeadershipInputs) -> LeadershipStatus {
     }
 }
 
-impl Replica {
+impl RaftReplica {
     /// Tracks leadership and free disk space, and compacts the log by size. Returns when Raft stops.
-    pub(super) async fn watch(self, published: Sender<LeadershipStatus>, tick: Duration) {
+    pub(super) async fn watch(self, published: OrderedWatchSender<LeadershipStatus>, tick: Duration) {
         let mut metrics = self.0.raft.metrics();
         let mut applied = self.applied();
         // Losing quorum produces no event, so the tick has to detect it.

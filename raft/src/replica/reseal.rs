@@ -10,14 +10,14 @@ use bulkhead_platform::sync::lock;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::sleep;
 
-use super::{FatalReplicaError, Replica};
+use super::{FatalReplicaError, RaftReplica};
 use crate::log_store::LogStore;
 
 /// Interval at which a snapshot and a log purge are requested again while the Raft store is being
 /// re-encrypted. The requests are repeated because openraft handles them asynchronously.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Replica {
+impl RaftReplica {
     /// Re-encrypts the Raft store after its data key was rotated. On success, the previous key decrypts nothing on
     /// disk, and no entry or snapshot from before the call remains.
     ///

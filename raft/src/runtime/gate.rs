@@ -10,22 +10,22 @@ use bulkhead_platform::sync::lock;
 use tokio::task::JoinHandle;
 
 tokio::task_local! {
-    static GATE: PauseGate;
+    static GATE: TaskPauseSwitch;
 }
 
 /// A switch that pauses a group of async tasks while it is closed. It starts open. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct PauseGate(Arc<Mutex<PauseGateState>>);
+pub struct TaskPauseSwitch(Arc<Mutex<TaskPauseState>>);
 
 #[derive(Debug, Default)]
-struct PauseGateState {
+struct TaskPauseState {
     closed: bool,
     /// Wakers of the tasks that were polled while the gate was closed, in order.
     waiting: Vec<Waker>,
 }
 
-impl PauseGate {
-    fn inner(&self) -> MutexGuard<'_, PauseGateState> {
+impl TaskPauseSwitch {
+    fn inner(&self) -> MutexGuard<'_, TaskPauseState> {
         lock(&self.0)
     }
 
@@ -83,7 +83,7 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    match GATE.try_with(PauseGate::clone) {
+    match GATE.try_with(TaskPauseSwitch::clone) {
         Ok(gate) => tokio::spawn(gate.hold(future)),
         Err(_) => tokio::spawn(future), // in production
     }
@@ -99,7 +99,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pausing_a_simulated_process_suspends_its_async_tasks_while_the_clock_keeps_running() {
-        let gate = PauseGate::default();
+        let gate = TaskPauseSwitch::default();
         let start = Instant::now();
         let held = gate.clone().hold(async move {
             let below = spawn(async move {

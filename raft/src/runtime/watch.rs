@@ -26,19 +26,19 @@ impl Drop for WakeOnDrop {
 
 /// The sending half of the channel.
 #[derive(Debug)]
-pub struct Sender<T> {
+pub struct OrderedWatchSender<T> {
     value: watch::Sender<T>,
     wake: WakeOnDrop,
 }
 
 /// The receiving half of the channel.
 #[derive(Debug)]
-pub struct Receiver<T> {
+pub struct OrderedWatchReceiver<T> {
     value: watch::Receiver<T>,
     wake: Arc<Notify>,
 }
 
-impl<T> Clone for Sender<T> {
+impl<T> Clone for OrderedWatchSender<T> {
     fn clone(&self) -> Self {
         Self {
             value: self.value.clone(),
@@ -47,7 +47,7 @@ impl<T> Clone for Sender<T> {
     }
 }
 
-impl<T> Clone for Receiver<T> {
+impl<T> Clone for OrderedWatchReceiver<T> {
     fn clone(&self) -> Self {
         Self {
             value: self.value.clone(),
@@ -57,18 +57,18 @@ impl<T> Clone for Receiver<T> {
 }
 
 impl Watch for OrderedWatch {
-    type Sender<T: Send + Sync> = Sender<T>;
-    type Receiver<T: Send + Sync> = Receiver<T>;
+    type Sender<T: Send + Sync> = OrderedWatchSender<T>;
+    type Receiver<T: Send + Sync> = OrderedWatchReceiver<T>;
     type Ref<'a, T: Send + 'a> = watch::Ref<'a, T>;
 
-    fn channel<T: Send + Sync>(init: T) -> (Sender<T>, Receiver<T>) {
-        let sender = Sender::new(init);
+    fn channel<T: Send + Sync>(init: T) -> (OrderedWatchSender<T>, OrderedWatchReceiver<T>) {
+        let sender = OrderedWatchSender::new(init);
         let receiver = sender.subscribe();
         (sender, receiver)
     }
 }
 
-impl<T: Send + Sync> Sender<T> {
+impl<T: Send + Sync> OrderedWatchSender<T> {
     /// Creates a channel with an initial value and no receivers.
     pub fn new(init: T) -> Self {
         Self {
@@ -85,7 +85,7 @@ impl<T: Send + Sync> Sender<T> {
     }
 }
 
-impl<T: Send + Sync> Receiver<T> {
+impl<T: Send + Sync> OrderedWatchReceiver<T> {
     /// Returns the current value.
     pub fn borrow(&self) -> watch::Ref<'_, T> {
         self.value.borrow()
@@ -128,7 +128,7 @@ impl<T: Send + Sync> Receiver<T> {
     }
 }
 
-impl<T: Send + Sync> WatchSender<OrderedWatch, T> for Sender<T> {
+impl<T: Send + Sync> WatchSender<OrderedWatch, T> for OrderedWatchSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         let sent = self.value.send(value).map_err(|error| SendError(error.0));
         self.wake.0.notify_waiters();
@@ -150,17 +150,17 @@ impl<T: Send + Sync> WatchSender<OrderedWatch, T> for Sender<T> {
         self.value.borrow()
     }
 
-    fn subscribe(&self) -> Receiver<T> {
-        Receiver {
+    fn subscribe(&self) -> OrderedWatchReceiver<T> {
+        OrderedWatchReceiver {
             value: self.value.subscribe(),
             wake: self.wake.0.clone(),
         }
     }
 }
 
-impl<T: Send + Sync> WatchReceiver<OrderedWatch, T> for Receiver<T> {
+impl<T: Send + Sync> WatchReceiver<OrderedWatch, T> for OrderedWatchReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        Receiver::changed(self).await
+        OrderedWatchReceiver::changed(self).await
     }
 
     fn borrow_watched(&self) -> watch::Ref<'_, T> {

@@ -6,10 +6,10 @@ use prost::Message as _;
 
 use super::*;
 use crate::encryption::FrameCipher;
-use crate::file_system::tests::ExhaustiveChooser;
-use crate::file_system::{Fault, FileSystem as _, SimFileSystem, read_file, replace_file};
+use crate::file_system::tests::CrashOutcomeEnumerator;
+use crate::file_system::{DiskFault, FileSystem as _, SimFileSystem, read_file, replace_file};
 use crate::log_store::tests::{directory, sealing, store};
-use crate::type_config::{Member, Membership, StoredMembership, log_id};
+use crate::type_config::{Membership, RaftMemberInfo, StoredMembership, log_id};
 
 fn state(secrets: u8) -> State {
     let mut state = State::default();
@@ -35,7 +35,7 @@ fn state(secrets: u8) -> State {
 }
 
 fn meta(index: u64) -> SnapshotMeta {
-    let member = Member {
+    let member = RaftMemberInfo {
         node: NodeId::from_bytes([7; 16]),
         address: "127.0.0.1:7443".to_owned(),
     };
@@ -54,7 +54,7 @@ fn disk() -> SimFileSystem {
     fs
 }
 
-fn store_on(fs: &SimFileSystem) -> Store {
+fn store_on(fs: &SimFileSystem) -> RaftStoreConfig {
     store(fs, sealing())
 }
 
@@ -90,9 +90,9 @@ fn snapshot_save_is_atomic_under_crashes_and_failures() {
         store_on(&fs)
             .save_snapshot(&meta(3), &state(3))
             .expect("the first");
-        fs.set_fault_after(changes, Fault::Full);
+        fs.set_fault_after(changes, DiskFault::Full);
         let saved = store_on(&fs).save_snapshot(&meta(5), &state(5)).is_ok();
-        let mut choices = ExhaustiveChooser::default();
+        let mut choices = CrashOutcomeEnumerator::default();
         loop {
             let fs = fs.fork();
             fs.crash(&mut |below| choices.pick(below));
@@ -147,7 +147,7 @@ fn snapshot_with_an_encrypted_block_at_the_wrong_position_is_rejected() {
         .expect("a snapshot");
     let path = directory().join(SNAPSHOT_FILE);
     let content = read_file(&fs, &path, 1 << 20).expect("a file");
-    let first = Frame::total_len(&content[..HEADER_BYTES]).expect("a frame");
+    let first = EncryptedFrame::total_len(&content[..HEADER_BYTES]).expect("a frame");
     let file = fs.open(&path, OpenMode::Write).expect("a file");
     file.write_all_at(&content[..first], first as u64)
         .expect("written over the second");

@@ -15,13 +15,13 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditAction, AuditRecord};
 use imbl::{OrdMap, Vector};
 
-use super::Key;
+use super::ObjectKey;
 
 pub(super) use derive::records;
 
 /// The request id and the object key of an audit record. The id is stored as an integer, which is faster to
 /// compare and copy.
-type RequestKey = (u128, Option<Key>);
+type RequestKey = (u128, Option<ObjectKey>);
 
 /// The retained audit records, oldest first. Cloning only copies pointers.
 #[derive(Clone, Debug, Default)]
@@ -32,7 +32,7 @@ pub struct AuditLog {
     head: AuditChainHead,
     records: Vector<Arc<AuditRecord>>,
     /// Time and sequence number of the newest retained access record for each (secret, node).
-    accesses: OrdMap<(Key, Key), (i64, u64)>,
+    accesses: OrdMap<(ObjectKey, ObjectKey), (i64, u64)>,
     /// Sequence number of the newest retained record for each request and object.
     requests: OrdMap<RequestKey, u64>,
 }
@@ -80,13 +80,13 @@ impl AuditLog {
     }
 
     /// Returns whether a retained record belongs to `request` and is about the object `key`.
-    pub(super) fn has_request_of(&self, request: &[u8], key: Key) -> bool {
+    pub(super) fn has_request_of(&self, request: &[u8], key: ObjectKey) -> bool {
         request_id_to_u128(request).is_some_and(|request| self.requests.contains_key(&(request, Some(key))))
     }
 
     /// Returns whether the node's access to the secret was recorded recently enough before `at` to skip a new
     /// record.
-    pub(super) fn has_recent_access(&self, secret: Key, node: Key, at: i64) -> bool {
+    pub(super) fn has_recent_access(&self, secret: ObjectKey, node: ObjectKey, at: i64) -> bool {
         let quiet = bulkhead_platform::environment::millis(limits::AUDIT_ACCESS_WINDOW);
         // Ignore records from the future: a clock that once ran ahead must not suppress later records.
         self.accesses
@@ -148,15 +148,15 @@ fn request_id_to_u128(request_id: &[u8]) -> Option<u128> {
 }
 
 fn request_key(record: &AuditRecord) -> Option<RequestKey> {
-    let key = record.object.as_ref().and_then(Key::from_wire);
+    let key = record.object.as_ref().and_then(ObjectKey::from_wire);
     Some((request_id_to_u128(&record.request_id)?, key))
 }
 
 /// Returns the secret and the node of an audit record about a node's access to a secret.
-fn access_key(record: &AuditRecord) -> Option<(Key, Key)> {
+fn access_key(record: &AuditRecord) -> Option<(ObjectKey, ObjectKey)> {
     if record.action() != AuditAction::Access {
         return None;
     }
-    let key = |reference: &Option<_>| reference.as_ref().and_then(Key::from_wire);
+    let key = |reference: &Option<_>| reference.as_ref().and_then(ObjectKey::from_wire);
     key(&record.object).zip(key(&record.related))
 }

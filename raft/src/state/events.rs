@@ -8,12 +8,12 @@ use bulkhead_proto::wire::{self, Object, event};
 use imbl::Vector;
 use prost::Message as _;
 
-use super::Key;
+use super::ObjectKey;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// A change to one object. The object is shared with the state.
 #[derive(Debug, Clone)]
-pub struct Event {
+pub struct ObjectEvent {
     /// The commit index.
     pub index: u64,
     /// The proposer's time, in milliseconds since 1970.
@@ -28,14 +28,14 @@ pub struct Event {
 #[derive(Debug, Clone)]
 pub enum ObjectChange {
     /// The object was created or replaced.
-    Put(Key, Arc<Object>),
+    Put(ObjectKey, Arc<Object>),
     /// The object was deleted.
-    Deleted(Key),
+    Deleted(ObjectKey),
 }
 
-impl Event {
+impl ObjectEvent {
     /// Returns the object's key.
-    pub fn key(&self) -> Key {
+    pub fn key(&self) -> ObjectKey {
         match self.change {
             ObjectChange::Put(key, _) | ObjectChange::Deleted(key) => key,
         }
@@ -68,7 +68,7 @@ impl Event {
 /// The keys of recently changed objects. Stored in the state, so that two states can be diffed quickly.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RecentChanges {
-    changes: Vector<(u64, Key)>,
+    changes: Vector<(u64, ObjectKey)>,
     /// The Raft index after which all changes are still retained.
     floor: u64,
 }
@@ -87,7 +87,7 @@ impl RecentChanges {
         }
     }
 
-    pub(super) fn push(&mut self, index: u64, keys: impl Iterator<Item = Key>) {
+    pub(super) fn push(&mut self, index: u64, keys: impl Iterator<Item = ObjectKey>) {
         self.changes.extend(keys.map(|key| (index, key)));
         while self.changes.len() > MAX_RECENT_CHANGES {
             if let Some((gone, _)) = self.changes.pop_front() {
@@ -98,26 +98,26 @@ impl RecentChanges {
 
     /// Returns the sorted, distinct keys that changed after `index`, or `None` if some are no longer
     /// retained.
-    pub(super) fn since(&self, index: u64) -> Option<Vec<Key>> {
+    pub(super) fn since(&self, index: u64) -> Option<Vec<ObjectKey>> {
         if index < self.floor {
             return None;
         }
         let newer = self.changes.iter().rev().take_while(|(at, _)| *at > index);
-        let mut keys: Vec<Key> = newer.map(|(_, key)| *key).collect();
+        let mut keys: Vec<ObjectKey> = newer.map(|(_, key)| *key).collect();
         keys.sort_unstable();
         keys.dedup();
         Some(keys)
     }
 }
 
-/// Maximum encoded size of the objects in an [`EventRing`]. Each event keeps an old version of its object in
+/// Maximum encoded size of the objects in an [`EventRingBuffer`]. Each event keeps an old version of its object in
 /// memory, and an object can have hundreds of kilobytes, so a limit on the number of events is not enough.
 const MAX_EVENT_BYTES: usize = 8 * limits::MAX_TRANSACTION_BYTES;
 
 /// A ring buffer of events, limited in number and in size. A client that requests evicted events must list again.
 #[derive(Debug)]
-pub struct EventRing {
-    events: VecDeque<Arc<Event>>,
+pub struct EventRingBuffer {
+    events: VecDeque<Arc<ObjectEvent>>,
     /// The Raft index after which all events are still retained.
     floor: u64,
     capacity: usize,
@@ -132,11 +132,11 @@ pub struct EventRing {
     "the change history up to Raft index {floor} has been discarded; list the objects again and start a new \
      watch"
 )]
-pub struct CompactedError {
+pub struct EventsCompactedError {
     pub floor: u64,
 }
 
-impl EventRing {
+impl EventRingBuffer {
     /// Creates an empty event buffer for a state at the Raft log index `index`. Used after startup and after
     /// installing a snapshot.
     pub fn new(index: u64, capacity: usize) -> Self {
@@ -157,10 +157,10 @@ impl EventRing {
 
     /// Adds the events of one entry. Entries are evicted whole, so that no watcher sees a partial
     /// transaction.
-    pub fn push(&mut self, events: Vec<Event>) {
+    pub fn push(&mut self, events: Vec<ObjectEvent>) {
         // The newest entry stays regardless of its size, because no watcher has received it yet.
         let added = events.len();
-        self.bytes += events.iter().map(Event::object_bytes).sum::<usize>();
+        self.bytes += events.iter().map(ObjectEvent::object_bytes).sum::<usize>();
         self.events.extend(events.into_iter().map(Arc::new));
         while self.events.len() > self.capacity || (self.bytes > MAX_EVENT_BYTES && self.events.len() > added)
         {
@@ -182,9 +182,9 @@ impl EventRing {
     }
 
     /// Returns all events above `index`, in order.
-    pub fn since(&self, index: u64) -> Result<Vec<Arc<Event>>, CompactedError> {
+    pub fn since(&self, index: u64) -> Result<Vec<Arc<ObjectEvent>>, EventsCompactedError> {
         if index + u64::from(is_injected(Bug::WatchSkipsFirst)) < self.floor {
-            return Err(CompactedError { floor: self.floor });
+            return Err(EventsCompactedError { floor: self.floor });
         }
         let last_seen = index.saturating_sub(is_injected(Bug::WatchRepeatsEvent).into());
         let start = self.events.partition_point(|event| event.index <= last_seen);
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     /// Returns the event of a task's start, whose status has a sandbox profile of the given size.
-    fn task_start(index: u64, profile_bytes: usize) -> Event {
+    fn task_start(index: u64, profile_bytes: usize) -> ObjectEvent {
         let task = Task {
             status: Some(TaskStatus {
                 profile: vec![b' '; profile_bytes],
@@ -208,17 +208,17 @@ mod tests {
             }),
             ..Task::default()
         };
-        Event {
+        ObjectEvent {
             index,
             at: 0,
             actor: "".into(),
-            change: ObjectChange::Put(Key::new(Kind::Task, [1; 16]), Arc::new(task.into_object())),
+            change: ObjectChange::Put(ObjectKey::new(Kind::Task, [1; 16]), Arc::new(task.into_object())),
         }
     }
 
     #[test]
     fn event_buffer_stays_within_its_size_limit_during_a_crash_loop() {
-        let mut ring = EventRing::new(0, usize::MAX);
+        let mut ring = EventRingBuffer::new(0, usize::MAX);
         for index in 1..=2_000 {
             ring.push(vec![task_start(index, 16 << 10)]);
         }
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn event_buffer_keeps_the_newest_entry_even_if_it_exceeds_the_size_limit() {
-        let mut ring = EventRing::new(0, usize::MAX);
+        let mut ring = EventRingBuffer::new(0, usize::MAX);
         ring.push(vec![task_start(1, 1)]);
         ring.push(vec![task_start(2, MAX_EVENT_BYTES), task_start(2, 1)]);
         assert_eq!(ring.floor(), 1);

@@ -1,6 +1,6 @@
 //! Typed access to the state: one object by its id, all objects of a kind, and the objects that refer to another.
 
-use bulkhead_proto::object::{Key, Reference, StateObject};
+use bulkhead_proto::object::{ObjectKey, ObjectReference, StateObject};
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
     Cluster, Image, JoinToken, Kind, Meta, Node, Object, Secret, Service, Task, Volume,
@@ -10,7 +10,7 @@ use bulkhead_proto::{ImageId, JoinTokenId, KeyId, NodeId, SecretId, ServiceId, T
 use super::State;
 
 /// Returns the object's key, if its id has a valid length.
-pub(super) fn key(object: &Object) -> Option<Key> {
+pub(super) fn key(object: &Object) -> Option<ObjectKey> {
     object.object.as_ref()?.key()
 }
 
@@ -22,22 +22,22 @@ pub(super) fn meta(object: &Object) -> Option<&Meta> {
     object.object.as_ref()?.meta()
 }
 
-pub(super) fn all_references(object: &Object) -> Vec<Reference<'_>> {
+pub(super) fn all_references(object: &Object) -> Vec<ObjectReference<'_>> {
     object.object.as_ref().map_or_else(Vec::new, Any::references)
 }
 
 /// Returns the keys of the objects that `object` refers to.
-pub(super) fn references(object: &Object) -> Vec<Key> {
+pub(super) fn references(object: &Object) -> Vec<ObjectKey> {
     let all_references = all_references(object).into_iter();
     all_references
-        .filter_map(|reference| Key::parse(reference.kind, reference.id))
+        .filter_map(|reference| ObjectKey::parse(reference.kind, reference.id))
         .collect()
 }
 
 /// Returns whether `object` has a required reference to `target`.
-pub(super) fn needs(object: &Object, target: Key) -> bool {
+pub(super) fn needs(object: &Object, target: ObjectKey) -> bool {
     let of_target =
-        |reference: &Reference<'_>| reference.kind == target.kind() && reference.id == target.id();
+        |reference: &ObjectReference<'_>| reference.kind == target.kind() && reference.id == target.id();
     all_references(object)
         .iter()
         .any(|reference| reference.needed && of_target(reference))
@@ -48,7 +48,7 @@ macro_rules! typed_getters {
         impl State {$(
             /// Returns the object with this id.
             pub fn $one(&self, id: $id) -> Option<&$kind> {
-                self.one(Key::new(Kind::$kind, *id.as_bytes()))
+                self.one(ObjectKey::new(Kind::$kind, *id.as_bytes()))
             }
 
             /// Returns all objects of this kind, ordered by id.
@@ -77,19 +77,19 @@ impl State {
 
     /// Returns the node that owns this public key.
     pub fn node_of_key(&self, key: KeyId) -> Option<&Node> {
-        let of_key = (key, Key::MIN)..=(key, Key::MAX);
+        let of_key = (key, ObjectKey::MIN)..=(key, ObjectKey::MAX);
         let (_, node) = self.keys.range(of_key).next()?;
         self.one(*node)
     }
 
     /// Returns the object with this key, if it is of kind `T`.
-    pub fn one<T: StateObject>(&self, key: Key) -> Option<&T> {
+    pub fn one<T: StateObject>(&self, key: ObjectKey) -> Option<&T> {
         T::of(self.get(key)?)
     }
 
     /// Returns the object of kind `T` with this raw id, as found in another object or in a request.
     pub fn by_id<T: StateObject>(&self, id: &[u8]) -> Option<&T> {
-        self.one(Key::parse(T::KIND, id)?)
+        self.one(ObjectKey::parse(T::KIND, id)?)
     }
 
     /// Returns the object of kind `T` with this name.
@@ -111,13 +111,13 @@ impl State {
     }
 
     /// Returns the objects of kind `T` that refer to the key `target`.
-    pub fn users<T: StateObject>(&self, target: Key) -> impl Iterator<Item = &T> {
+    pub fn users<T: StateObject>(&self, target: ObjectKey) -> impl Iterator<Item = &T> {
         self.users_from(target, &[])
     }
 
     /// Like [`State::users`], but starts at `id`, or at the beginning if `id` is not valid.
-    pub fn users_from<T: StateObject>(&self, target: Key, id: &[u8]) -> impl Iterator<Item = &T> {
-        let first = Key::parse(T::KIND, id).unwrap_or(Key::first(T::KIND));
+    pub fn users_from<T: StateObject>(&self, target: ObjectKey, id: &[u8]) -> impl Iterator<Item = &T> {
+        let first = ObjectKey::parse(T::KIND, id).unwrap_or(ObjectKey::first(T::KIND));
         self.referrers_from(target, first)
             .filter_map(|object| T::of(object))
     }

@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{
 };
 use prost::Message as _;
 
-use super::{Key, SnapshotDecoder, State, chunks, object};
+use super::{ObjectKey, SnapshotDecoder, State, chunks, object};
 
 fn object(any: Any) -> Object {
     Object { object: Some(any) }
@@ -93,8 +93,8 @@ fn apply_ok(state: &mut State, steps: Vec<Step>) {
 
 #[test]
 fn failed_or_malformed_precondition_rejects_transaction() {
-    let here = || Key::new(Kind::Node, [1; 16]).to_wire();
-    let gone = || Key::new(Kind::Node, [2; 16]).to_wire();
+    let here = || ObjectKey::new(Kind::Node, [1; 16]).to_wire();
+    let gone = || ObjectKey::new(Kind::Node, [2; 16]).to_wire();
     let version = |object, version| {
         Condition::VersionIs(VersionIs {
             object: Some(object),
@@ -130,7 +130,7 @@ fn failed_or_malformed_precondition_rejects_transaction() {
         };
         let rejection = apply(&mut state, options, vec![Step::Create(manager(9, false))]);
         assert_eq!(rejection, expected, "{preconditions:?}");
-        let created = state.get(Key::new(Kind::Node, [9; 16])).is_some();
+        let created = state.get(ObjectKey::new(Kind::Node, [9; 16])).is_some();
         assert_eq!(created, expected.is_none(), "{preconditions:?}");
     }
 }
@@ -597,7 +597,7 @@ fn retried_request_is_recognized_as_a_duplicate_after_the_leader_updates_the_clu
             .and_then(|stored| object::meta(stored))
             .map_or(0, |meta| meta.version);
         let read = Condition::VersionIs(VersionIs {
-            object: Some(Key::new(Kind::Cluster, [1; 16]).to_wire()),
+            object: Some(ObjectKey::new(Kind::Cluster, [1; 16]).to_wire()),
             version,
         });
         let (preconditions, change) = match known {
@@ -661,7 +661,7 @@ fn manager_with_new_raft_store_gets_new_raft_member_id() {
         None
     );
     let record = |state: &State, n: u8| {
-        let object = state.get(Key::new(Kind::Node, [n; 16]));
+        let object = state.get(ObjectKey::new(Kind::Node, [n; 16]));
         match object.and_then(|stored| stored.object.clone()) {
             Some(Any::Node(node)) => node,
             other => panic!("{other:?}"),

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use prost::Message as _;
 
 use super::events::RecentChanges;
-use super::{EventRing, FatalApplyError, Key, SnapshotDecoder, State, chunks};
+use super::{EventRingBuffer, FatalApplyError, ObjectKey, SnapshotDecoder, State, chunks};
 
 fn id(n: u8) -> Vec<u8> {
     vec![n; 16]
@@ -75,7 +75,7 @@ fn task(n: u8, service: u8, node: u8, state: TaskState) -> Object {
 }
 
 fn delete(kind: Kind, n: u8) -> Step {
-    Step::Delete(Key::new(kind, [n; 16]).to_wire())
+    Step::Delete(ObjectKey::new(kind, [n; 16]).to_wire())
 }
 
 fn observed(task: u8, node: u8, state: TaskState) -> Step {
@@ -116,7 +116,11 @@ fn apply(state: &mut State, request: u8, steps: Vec<Step>) -> Option<RejectionCo
 }
 
 fn state_of(state: &State, n: u8) -> TaskState {
-    match &state.get(Key::new(Kind::Task, [n; 16])).expect("created").object {
+    match &state
+        .get(ObjectKey::new(Kind::Task, [n; 16]))
+        .expect("created")
+        .object
+    {
         Some(Any::Task(task)) => task.status.as_ref().expect("has one").state(),
         _ => unreachable!("a task key maps to a task"),
     }
@@ -140,7 +144,7 @@ fn late_duplicate_request_does_not_recreate_deleted_object() {
     for mut state in [state, restored] {
         let late = apply(&mut state, 1, vec![Step::Create(secret(1, "db"))]);
         assert_eq!(late, Some(RejectionCode::NotFound));
-        assert_eq!(state.get(Key::new(Kind::Secret, [1; 16])), None);
+        assert_eq!(state.get(ObjectKey::new(Kind::Secret, [1; 16])), None);
         // Another request may reuse the name and the id.
         assert_eq!(apply(&mut state, 3, vec![Step::Create(secret(1, "db"))]), None);
     }
@@ -171,7 +175,7 @@ fn rejected_transaction_changes_nothing() {
     let steps = vec![Step::Create(secret(1, "db")), Step::Create(service(2, 9))];
     assert_eq!(apply(&mut state, 1, steps), Some(RejectionCode::Dangling));
     assert_eq!(state.digest(), before);
-    assert!(state.get(Key::new(Kind::Secret, [1; 16])).is_none());
+    assert!(state.get(ObjectKey::new(Kind::Secret, [1; 16])).is_none());
 }
 
 #[test]
@@ -191,7 +195,7 @@ fn referenced_object_cannot_be_deleted() {
     );
     assert_eq!(
         state
-            .referrers(Key::new(Kind::Secret, [1; 16]), Kind::Service)
+            .referrers(ObjectKey::new(Kind::Secret, [1; 16]), Kind::Service)
             .count(),
         1
     );
@@ -235,7 +239,7 @@ fn node_with_only_terminal_tasks_can_be_deleted() {
         None,
         "the task record can still be updated"
     );
-    let node_key = Key::new(Kind::Node, [3; 16]);
+    let node_key = ObjectKey::new(Kind::Node, [3; 16]);
     assert_eq!(state.referrers(node_key, Kind::Task).count(), 1);
     let late = Step::Create(task(6, 2, 3, TaskState::Assigned));
     assert_eq!(
@@ -425,7 +429,7 @@ fn node_lookup_by_public_key_matches_only_current_keys() {
 #[test]
 fn event_buffer_returns_error_if_requested_events_were_evicted() {
     let mut state = State::default();
-    let mut ring = EventRing::new(0, 2);
+    let mut ring = EventRingBuffer::new(0, 2);
     for n in 1..=4 {
         let bytes = transaction(n, vec![Step::Create(node(n))]);
         ring.push(state.apply(n.into(), 1, &bytes).expect("a known level").events);
@@ -531,7 +535,7 @@ proptest! {
             let mut without_history = new.clone();
             without_history.recent = RecentChanges::after(new.index());
             for old in &states[..at] {
-                let keys: BTreeSet<Key> = old.objects.keys().chain(new.objects.keys()).copied().collect();
+                let keys: BTreeSet<ObjectKey> = old.objects.keys().chain(new.objects.keys()).copied().collect();
                 let pairs = keys.into_iter().map(|key| (old.get(key), new.get(key)));
                 let same = |(old, new): &(Option<&Arc<Object>>, Option<&Arc<Object>>)| {
                     old.map(Arc::as_ptr) == new.map(Arc::as_ptr)
@@ -562,7 +566,10 @@ fn new_manager_gets_unused_raft_member_id_regardless_of_requested_id() {
             ..Default::default()
         })))
     };
-    let member = |state: &State, n: u8| match &state.get(Key::new(Kind::Node, [n; 16])).expect("there").object
+    let member = |state: &State, n: u8| match &state
+        .get(ObjectKey::new(Kind::Node, [n; 16]))
+        .expect("there")
+        .object
     {
         Some(Any::Node(node)) => node.member_id,
         _ => unreachable!("a node key maps to a node"),

@@ -15,26 +15,26 @@ use crate::encryption::FrameCipher;
 use crate::file_system::FileSystem as _;
 use crate::file_system::SimFileSystem;
 use crate::log_store::FlushMode;
-use crate::log_store::Options;
+use crate::log_store::RaftStoreOptions;
 use crate::log_store::tests::CountingEntropy;
 use crate::runtime::BlockingExecutor;
-use crate::transport::{DialError, MemberDialer, MemberIdentity, Network};
-use crate::{RaftTiming, Replica, ReplicaConfig, StartError, Vote};
+use crate::transport::{DialError, MemberDialer, MemberIdentity, RaftClientFactory};
+use crate::{RaftReplica, RaftTiming, ReplicaConfig, StartError, Vote};
 use std::sync::Arc;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A dialer that cannot reach any member.
-struct NoPeers;
+struct AlwaysFailingDialer;
 
-impl MemberDialer for NoPeers {
-    fn channel(&self, _: u64, _: &Member) -> Result<Channel, DialError> {
+impl MemberDialer for AlwaysFailingDialer {
+    fn channel(&self, _: u64, _: &RaftMemberInfo) -> Result<Channel, DialError> {
         Err(DialError("there are no peers".into()))
     }
 }
 
-pub(crate) fn store(fs: &SimFileSystem, directory: &str, epoch: u64, member: u64) -> Store {
-    Store {
+pub(crate) fn store(fs: &SimFileSystem, directory: &str, epoch: u64, member: u64) -> RaftStoreConfig {
+    RaftStoreConfig {
         fs: Arc::new(fs.clone()),
         directory: directory.into(),
         sealing: FrameCipher {
@@ -44,38 +44,41 @@ pub(crate) fn store(fs: &SimFileSystem, directory: &str, epoch: u64, member: u64
             member,
         },
         entropy: Arc::new(CountingEntropy::default()),
-        log: Options {
+        log: RaftStoreOptions {
             segment_bytes: 64 << 10,
             flushing: FlushMode::Inline,
-            ..Options::default()
+            ..RaftStoreOptions::default()
         },
     }
 }
 
-pub(crate) fn me() -> Member {
-    Member {
+pub(crate) fn me() -> RaftMemberInfo {
+    RaftMemberInfo {
         node: NodeId::from_bytes([7; 16]),
         address: "127.0.0.1:7443".into(),
     }
 }
 
-pub(crate) async fn start(store: &Store) -> Replica {
+pub(crate) async fn start(store: &RaftStoreConfig) -> RaftReplica {
     try_start(store).await.expect("it starts")
 }
 
-async fn try_start(store: &Store) -> Result<Replica, StartError> {
+async fn try_start(store: &RaftStoreConfig) -> Result<RaftReplica, StartError> {
     start_with(store, RaftTiming::default()).await
 }
 
-pub(crate) async fn start_with(store: &Store, timing: RaftTiming) -> Result<Replica, StartError> {
+pub(crate) async fn start_with(
+    store: &RaftStoreConfig,
+    timing: RaftTiming,
+) -> Result<RaftReplica, StartError> {
     let binding = MemberIdentity {
         cluster: ClusterId::from_bytes([7; 16]),
         epoch: store.sealing.cluster_epoch,
         member: store.sealing.member,
     };
-    Replica::start(ReplicaConfig {
+    RaftReplica::start(ReplicaConfig {
         store: store.clone(),
-        network: Network::new(NoPeers, binding, Default::default()),
+        network: RaftClientFactory::new(AlwaysFailingDialer, binding, Default::default()),
         timing,
         blocking: BlockingExecutor::Inline,
         rollback_detector: Default::default(),
@@ -83,7 +86,7 @@ pub(crate) async fn start_with(store: &Store, timing: RaftTiming) -> Result<Repl
     .await
 }
 
-pub(crate) async fn wait_until_leading(replica: &Replica) {
+pub(crate) async fn wait_until_leading(replica: &RaftReplica) {
     let mut leadership = replica.leadership();
     let leads = leadership.wait_for(|now| now.leading.is_some());
     tokio::time::timeout(TEST_TIMEOUT, leads)
@@ -110,14 +113,14 @@ pub(crate) fn secret(n: u8) -> Bytes {
     transaction.encode_to_vec().into()
 }
 
-async fn write(replica: &Replica, n: u8) -> u64 {
+async fn write(replica: &RaftReplica, n: u8) -> u64 {
     let outcome = replica.propose(secret(n)).await.expect("committed");
     assert_eq!(outcome.rejection, None);
     outcome.index
 }
 
 /// Reads the Raft store, after waiting for other tasks to release the log.
-async fn read(store: &Store) -> StoreContents {
+async fn read(store: &RaftStoreConfig) -> StoreContents {
     for _ in 0..1_000 {
         match store.read() {
             Err(OfflineStoreError::Open(OpenStoreError::Locked { .. })) => tokio::task::yield_now().await,

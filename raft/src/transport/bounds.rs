@@ -106,14 +106,14 @@ impl From<InvalidMessageError> for Status {
 
 /// The highest plausible term and log index at a given time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PlausibilityLimits {
+pub struct TermAndIndexLimits {
     /// The highest plausible term.
     pub term: u64,
     /// The highest plausible log index.
     pub index: u64,
 }
 
-impl PlausibilityLimits {
+impl TermAndIndexLimits {
     /// Returns the highest plausible term and log index at the time `wall_ms`, in milliseconds since 1970.
     pub fn at(wall_ms: u64) -> Self {
         let age_ms = wall_ms

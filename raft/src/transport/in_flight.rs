@@ -25,7 +25,7 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::{APPEND_TIMEOUT, InvalidMessageError, MIN_BYTES_PER_SECOND, PlausibilityLimits, votes};
+use super::{APPEND_TIMEOUT, InvalidMessageError, MIN_BYTES_PER_SECOND, TermAndIndexLimits, votes};
 use crate::type_config::{LogId, TypeConfig, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -77,12 +77,12 @@ impl AcknowledgedEntries {
 pub(super) struct InFlightAppends {
     member: u64,
     acknowledged: AcknowledgedEntries,
-    state: Mutex<InFlightState>,
+    state: Mutex<InFlightAppendsState>,
     more: Notify,
 }
 
 #[derive(Debug, Default)]
-struct InFlightState {
+struct InFlightAppendsState {
     pending: VecDeque<PendingAppend>,
     /// Whether openraft has received a response and not polled for the next one yet.
     delivering: bool,
@@ -100,7 +100,7 @@ impl InFlightAppends {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, InFlightState> {
+    fn state(&self) -> MutexGuard<'_, InFlightAppendsState> {
         lock(&self.state)
     }
 
@@ -149,7 +149,7 @@ impl InFlightAppends {
     /// would trust it.
     pub(super) fn on_response(
         &self,
-        bounds: &PlausibilityLimits,
+        bounds: &TermAndIndexLimits,
         response: AppendResponse,
     ) -> Result<Option<AppendResponse>, InvalidMessageError> {
         let mut state = self.state();
@@ -253,7 +253,7 @@ mod tests {
         in_flight: &InFlightAppends,
         answer: AppendResponse,
     ) -> Result<Option<AppendResponse>, InvalidMessageError> {
-        in_flight.on_response(&PlausibilityLimits::at(0), answer)
+        in_flight.on_response(&TermAndIndexLimits::at(0), answer)
     }
 
     #[test]
@@ -270,7 +270,7 @@ mod tests {
     fn large_raft_append_has_more_time_to_be_acknowledged() {
         let mut request = append(3, 4);
         assert_eq!(response_timeout(&request), APPEND_TIMEOUT);
-        request.entries[0].payload = EntryPayload::Normal(crate::Command(vec![0; 1 << 20].into()));
+        request.entries[0].payload = EntryPayload::Normal(crate::RaftCommand(vec![0; 1 << 20].into()));
         assert_eq!(
             response_timeout(&request),
             APPEND_TIMEOUT + Duration::from_secs(32)
@@ -315,7 +315,7 @@ mod tests {
                 higher(Vote::new(u64::MAX, 3)),
                 Err(InvalidMessageError::Term {
                     term: u64::MAX,
-                    most: PlausibilityLimits::at(0).term,
+                    most: TermAndIndexLimits::at(0).term,
                 }),
             ),
         ] {

@@ -19,7 +19,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::{Network, message};
+use super::{RaftClientFactory, message};
 use crate::{LogId, Raft, StoredMembership, TypeConfig, Vote};
 
 /// Number of requests with which a follower probes the leader's port. The first may use a connection that is
@@ -28,7 +28,7 @@ const PROBE_ATTEMPTS: usize = 3;
 
 /// A follower's view of its leader at one point in time.
 #[derive(Debug)]
-pub(crate) struct FollowedLeader {
+pub(crate) struct FollowerViewOfLeader {
     /// The leader's term and member id.
     pub(crate) vote: Vote,
     pub(crate) membership: Arc<StoredMembership>,
@@ -38,7 +38,7 @@ pub(crate) struct FollowedLeader {
     last_contact: InstantOf<TypeConfig>,
 }
 
-impl FollowedLeader {
+impl FollowerViewOfLeader {
     /// Returns the view of a Raft replica, or `None` if the replica is not a voter that follows a leader.
     pub(crate) async fn read(raft: &Raft) -> Option<Self> {
         let state = raft.with_raft_state(|state| {
@@ -75,7 +75,7 @@ impl FollowedLeader {
     }
 }
 
-impl Network {
+impl RaftClientFactory {
     /// Waits until there is a reason to check the leader before its heartbeats are overdue.
     pub(crate) async fn leader_suspected(&self) {
         self.leader_suspected.notified().await;
@@ -83,7 +83,7 @@ impl Network {
 
     /// Returns whether this follower has lost its leader: the leader's port refuses connections, or its lease
     /// has expired. Waits until the leader responds, or at most until its lease expires.
-    pub(crate) async fn has_lost(&self, raft: &Raft, leader: &FollowedLeader) -> bool {
+    pub(crate) async fn has_lost(&self, raft: &Raft, leader: &FollowerViewOfLeader) -> bool {
         let lease = Duration::from_millis(raft.config().election_timeout_max);
         let is_gone = tokio::select! {
             biased;
@@ -95,7 +95,7 @@ impl Network {
 
     /// Returns whether the leader's port refuses connections. The probe is a pre-vote request for term 0, which
     /// changes nothing.
-    async fn is_refusing(&self, leader: &FollowedLeader) -> bool {
+    async fn is_refusing(&self, leader: &FollowerViewOfLeader) -> bool {
         if is_injected(Bug::SkipsLeaderProbe) {
             return true;
         }
@@ -125,7 +125,7 @@ impl Network {
     pub(crate) async fn ask_if_lost(
         &self,
         voter: u64,
-        leader: &FollowedLeader,
+        leader: &FollowerViewOfLeader,
         limit: Duration,
     ) -> Option<(u64, Option<LogId>)> {
         let request = VoteRequest {
@@ -141,12 +141,12 @@ impl Network {
         response.vote_granted.then_some((voter, response.last_log_id))
     }
 
-    /// Responds to another voter's [`Network::ask_if_lost`]. This member checks the leader itself, so the
+    /// Responds to another voter's [`RaftClientFactory::ask_if_lost`]. This member checks the leader itself, so the
     /// other voter's word counts for nothing.
     pub(super) async fn answer_if_lost(&self, raft: &Raft, candidate: Vote) -> VoteResponse<TypeConfig> {
         let is_previous =
-            |leader: &FollowedLeader| leader.vote.leader_id().term + 1 == candidate.leader_id().term;
-        let Some(leader) = FollowedLeader::read(raft).await.filter(is_previous) else {
+            |leader: &FollowerViewOfLeader| leader.vote.leader_id().term + 1 == candidate.leader_id().term;
+        let Some(leader) = FollowerViewOfLeader::read(raft).await.filter(is_previous) else {
             return VoteResponse::new(candidate, None, false);
         };
         let is_lost = self.has_lost(raft, &leader).await;

@@ -26,14 +26,16 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use super::bounds::{InvalidMessageError, PlausibilityLimits};
+use super::bounds::{InvalidMessageError, TermAndIndexLimits};
 use super::in_flight::{AcknowledgedEntries, InFlightAppends};
 use super::message::{self, AppendResult};
-use super::{APPEND_TIMEOUT, CHUNK_TIMEOUT, LocalPeer, MemberIdentity, Messages, RollbackDetector, votes};
+use super::{
+    APPEND_TIMEOUT, CHUNK_TIMEOUT, LocalRaftMember, MemberIdentity, Messages, RollbackDetector, votes,
+};
 use crate::encoding::{from_head, to_vote};
 use crate::state::{State, chunks};
 use crate::state_machine::Snapshot;
-use crate::{Member, TypeConfig, Vote};
+use crate::{RaftMemberInfo, TypeConfig, Vote};
 
 /// An error that prevents dialing a Raft member at all, such as a malformed address.
 #[derive(Debug, thiserror::Error)]
@@ -46,14 +48,14 @@ pub trait MemberDialer: Send + Sync + 'static {
     ///
     /// # Errors
     /// See [`DialError`].
-    fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError>;
+    fn channel(&self, id: u64, member: &RaftMemberInfo) -> Result<Channel, DialError>;
 }
 
 /// A transport that delivers an RPC to a member's [`super::RaftService`] and returns the responses.
 /// Implemented by gRPC over the channels of a [`MemberDialer`], and by the simulated network.
 pub trait RaftTransport: Send + Sync + 'static {
     /// Calls a method of the `Raft` service. Most methods are unary.
-    fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> PendingCall;
+    fn call(&self, to: u64, member: &RaftMemberInfo, method: Method, requests: Requests) -> PendingCall;
 
     /// Called when a Raft member's response is rejected, so that a simulation can check that the rejection was
     /// justified.
@@ -68,7 +70,7 @@ pub type PendingCall = BoxFuture<'static, Result<Messages, Status>>;
 impl<D: MemberDialer> RaftTransport for D {
     /// Makes a gRPC call. The channel is looked up for each call, because it is replaced when this Raft
     /// member's credentials change.
-    fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> PendingCall {
+    fn call(&self, to: u64, member: &RaftMemberInfo, method: Method, requests: Requests) -> PendingCall {
         over_grpc(self.channel(to, member), method, requests)
     }
 }
@@ -89,32 +91,32 @@ fn over_grpc(channel: Result<Channel, DialError>, method: Method, requests: Requ
 
 /// openraft's network: creates the clients for the other members.
 #[derive(Clone)]
-pub struct Network {
+pub struct RaftClientFactory {
     /// The transport for log entries and snapshots.
     replication: Arc<dyn RaftTransport>,
     /// The transport for heartbeats and votes.
     pub(super) heartbeats: Arc<dyn RaftTransport>,
-    pub(super) local: LocalPeer,
+    pub(super) local: LocalRaftMember,
     acknowledged: AcknowledgedEntries,
     /// Signaled when an incoming stream of appends breaks, or another voter's question shows that the leader
     /// is lost.
     pub(super) leader_suspected: Arc<Notify>,
 }
 
-impl std::fmt::Debug for Network {
+impl std::fmt::Debug for RaftClientFactory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Network").field(&self.local.binding).finish()
     }
 }
 
-impl Network {
+impl RaftClientFactory {
     /// Creates a network that sends over `transport` as the member in `binding`.
     pub fn new(transport: impl RaftTransport, binding: MemberIdentity, detector: RollbackDetector) -> Self {
         let transport: Arc<dyn RaftTransport> = Arc::new(transport);
         Self {
             replication: transport.clone(),
             heartbeats: transport,
-            local: LocalPeer::new(binding, detector),
+            local: LocalRaftMember::new(binding, detector),
             acknowledged: AcknowledgedEntries::default(),
             leader_suspected: Arc::default(),
         }
@@ -134,7 +136,7 @@ impl Network {
         &self,
         transport: &Arc<dyn RaftTransport>,
         target: u64,
-        member: &Member,
+        member: &RaftMemberInfo,
     ) -> RaftPeerClient {
         RaftPeerClient {
             network: self.clone(),
@@ -145,25 +147,25 @@ impl Network {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Network {
+impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
     type Network = RaftPeerClient;
 
-    async fn new_client(&mut self, target: u64, member: &Member) -> RaftPeerClient {
+    async fn new_client(&mut self, target: u64, member: &RaftMemberInfo) -> RaftPeerClient {
         self.client(&self.replication, target, member)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> RaftPeerClient {
+    async fn new_heartbeat_client(&mut self, target: u64, member: &RaftMemberInfo) -> RaftPeerClient {
         self.client(&self.heartbeats, target, member)
     }
 }
 
 /// The client for one other member.
 pub struct RaftPeerClient {
-    network: Network,
+    network: RaftClientFactory,
     /// The transport for this client's appends.
     transport: Arc<dyn RaftTransport>,
     target: u64,
-    member: Member,
+    member: RaftMemberInfo,
 }
 
 impl std::fmt::Debug for RaftPeerClient {
@@ -248,7 +250,7 @@ impl RaftPeerClient {
     ) -> RpcResult<RaftVoteResponse> {
         let response = self.call_unary(method, message::from_vote_request(&request), limit);
         let response = message::to_vote_response(response.await?);
-        self.require_valid(PlausibilityLimits::now().check_vote_response(&response))?;
+        self.require_valid(TermAndIndexLimits::now().check_vote_response(&response))?;
         Ok(votes::adjust_response(request.vote, self.target, response))
     }
 
@@ -277,7 +279,7 @@ impl RaftPeerClient {
             let result = result.map_err(|error| NetworkError::new(&error))?;
             // A response is withheld if a later one supersedes it.
             if let Some(delivered) =
-                self.require_valid(in_flight.on_response(&PlausibilityLimits::now(), result))?
+                self.require_valid(in_flight.on_response(&TermAndIndexLimits::now(), result))?
             {
                 return Ok(Some(delivered));
             }
@@ -388,7 +390,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
                 biased;
                 response = &mut sending => {
                     let peer_vote = to_vote(response?.vote);
-                    let checked = PlausibilityLimits::now().check_term(peer_vote.leader_id().term);
+                    let checked = TermAndIndexLimits::now().check_term(peer_vote.leader_id().term);
                     let counts = votes::sanitize_vote(&vote, self.target, peer_vote);
                     if counts == vote {
                         self.network.acknowledged.add(self.target, vote, last);

@@ -7,7 +7,7 @@
 //! reachable member that remembers the watermark. The leader forwards the watermarks it knows, so any member
 //! that was in contact with it is enough.
 //!
-//! A member authenticates its own watermarks with an HMAC ([`WatermarkKey`]) and trusts only those with a
+//! A member authenticates its own watermarks with an HMAC ([`WatermarkHmacKey`]) and trusts only those with a
 //! valid tag, regardless of which member relays them. Watermarks are stored per reporter, so a member that forges
 //! some cannot displace those reported by others.
 
@@ -22,7 +22,7 @@ use prost::Message as _;
 use ring::hmac;
 use tokio::sync::watch;
 
-use crate::file_system::{File, FileSystem, OpenMode};
+use crate::file_system::{FileSystem, OpenFile, OpenMode};
 use crate::log_store::DurableWatermark;
 
 /// Maximum number of Raft members whose log positions are tracked to detect a rolled-back store. It limits
@@ -39,7 +39,7 @@ const FILE_BYTES: usize = 80 << 10;
      and store entry {} of term {}, but the store only has term {} and entry {} of term {}",
     known.vote_term, known.last_index, known.last_term, own.vote_term, own.last_index, own.last_term
 )]
-pub struct RolledBackError {
+pub struct LogRolledBackError {
     /// The member that reported the newer watermark.
     by: u64,
     /// The reported watermark.
@@ -51,9 +51,9 @@ pub struct RolledBackError {
 /// HMAC key with which a Raft member authenticates its own watermarks (latest durable vote and log entry). Only that
 /// member can create or verify the tags.
 #[derive(Debug, Clone)]
-pub struct WatermarkKey(hmac::Key);
+pub struct WatermarkHmacKey(hmac::Key);
 
-impl WatermarkKey {
+impl WatermarkHmacKey {
     /// Derives the HMAC key with which a Raft member authenticates its own log positions, from a secret of
     /// that member. A store that is restored from a copy must get the same key, so the secret may change only
     /// when the store id changes.
@@ -93,11 +93,11 @@ pub struct RollbackDetector(Arc<RollbackDetectorState>);
 #[derive(Debug, Default)]
 struct RollbackDetectorState {
     memory: Mutex<WatermarkTable>,
-    rolled_back: watch::Sender<Option<RolledBackError>>,
-    file: Option<Box<dyn File>>,
+    rolled_back: watch::Sender<Option<LogRolledBackError>>,
+    file: Option<Box<dyn OpenFile>>,
     /// The HMAC key that verifies other members' reports of this member's log position. If it is `None`,
     /// those reports are ignored.
-    key: Option<WatermarkKey>,
+    key: Option<WatermarkHmacKey>,
 }
 
 /// The watermarks (latest durable vote and log entry) that one Raft member reported about itself and about
@@ -106,22 +106,22 @@ type ReportedWatermarks = BTreeMap<u64, Watermark>;
 
 #[derive(Debug, Default)]
 struct WatermarkTable {
-    own: Option<LocalWatermark>,
+    own: Option<LocalLogWatermark>,
     reported: BTreeMap<u64, ReportedWatermarks>,
     /// Whether there are changes that have not been written to the file.
     changed: bool,
 }
 
 #[derive(Debug)]
-struct LocalWatermark {
+struct LocalLogWatermark {
     durable: DurableWatermark,
-    key: Option<WatermarkKey>,
+    key: Option<WatermarkHmacKey>,
     /// The highest vote and log entry that this member has flushed since startup. They are tracked separately
     /// from the current log, because a follower's log may be truncated temporarily.
     highest: Watermark,
 }
 
-impl LocalWatermark {
+impl LocalLogWatermark {
     fn highest(&mut self) -> Watermark {
         let (mut now, highest) = (self.durable.get(), self.highest);
         if let Some(key) = &self.key {
@@ -204,7 +204,7 @@ impl RollbackDetector {
     ///
     /// # Errors
     /// Returns any I/O error.
-    pub fn open(fs: &dyn FileSystem, path: &Path, key: WatermarkKey) -> io::Result<Self> {
+    pub fn open(fs: &dyn FileSystem, path: &Path, key: WatermarkHmacKey) -> io::Result<Self> {
         let (file, reported) = match fs.open(path, OpenMode::Write) {
             Ok(file) => {
                 let reported = read(&*file)?;
@@ -253,7 +253,7 @@ impl RollbackDetector {
     }
 
     /// Resolves when a rollback of this Raft member's store is detected.
-    pub async fn rolled_back(&self) -> RolledBackError {
+    pub async fn rolled_back(&self) -> LogRolledBackError {
         let mut seen = self.0.rolled_back.subscribe();
         let found = seen.wait_for(Option::is_some).await;
         match found.map(|found| found.clone()) {
@@ -268,7 +268,7 @@ impl RollbackDetector {
     pub(crate) fn register_store(&self, member: u64, durable: DurableWatermark) {
         let mut memory = self.memory();
         memory.reported.remove(&member);
-        memory.own = Some(LocalWatermark {
+        memory.own = Some(LocalLogWatermark {
             durable,
             key: self.0.key.clone(),
             highest: Watermark {
@@ -282,7 +282,7 @@ impl RollbackDetector {
     /// or the leader reported are used. Values that other members relayed serve only to detect rollbacks.
     pub(crate) fn last_entries(&self, leader: Option<u64>) -> BTreeMap<u64, u64> {
         let mut memory = self.memory();
-        let own = memory.own.as_mut().map(LocalWatermark::highest);
+        let own = memory.own.as_mut().map(LocalLogWatermark::highest);
         let by_leader = leader.and_then(|leader| memory.reported.get(&leader));
         let mut marks = BTreeMap::new();
         for mark in by_leader.into_iter().flat_map(BTreeMap::values) {
@@ -301,7 +301,7 @@ impl RollbackDetector {
     /// Attaches the members' watermarks (latest durable vote and log entry) to an outgoing message.
     pub(super) fn attach_watermarks(&self, message: &mut RaftMessage) {
         let mut memory = self.memory();
-        message.held = memory.own.as_mut().map(LocalWatermark::highest);
+        message.held = memory.own.as_mut().map(LocalLogWatermark::highest);
         let to = message.to;
         let of_receiver = memory.reported.values().filter_map(|reported| reported.get(&to));
         let of_others = memory.self_reported().filter(|mark| mark.member != to);
@@ -310,7 +310,7 @@ impl RollbackDetector {
 
     /// Records the members' votes and log positions that an incoming Raft message carries, and checks whether
     /// they show that this member's store was rolled back. Call this before processing the message.
-    pub(super) fn check_watermarks(&self, message: &RaftMessage) -> Result<(), RolledBackError> {
+    pub(super) fn check_watermarks(&self, message: &RaftMessage) -> Result<(), LogRolledBackError> {
         if let Some(found) = &*self.0.rolled_back.borrow() {
             return Err(found.clone());
         }
@@ -319,7 +319,7 @@ impl RollbackDetector {
             match &mut memory.own {
                 Some(own) if own.highest.member == mark.member => {
                     if own.is_behind(mark) {
-                        let found = RolledBackError {
+                        let found = LogRolledBackError {
                             by: message.from,
                             known: *mark,
                             own: own.highest,
@@ -361,7 +361,7 @@ fn encode(reported: &BTreeMap<u64, ReportedWatermarks>) -> Vec<u8> {
     bytes
 }
 
-fn read(file: &dyn File) -> io::Result<BTreeMap<u64, ReportedWatermarks>> {
+fn read(file: &dyn OpenFile) -> io::Result<BTreeMap<u64, ReportedWatermarks>> {
     let mut bytes = vec![0; FILE_BYTES];
     match file.read_exact_at(&mut bytes, 0) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {

@@ -14,9 +14,9 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use super::bounds::{InvalidMessageError, PlausibilityLimits};
+use super::bounds::{InvalidMessageError, TermAndIndexLimits};
 use super::message::{from_append_result, from_vote_response, to_append, to_transfer, to_vote_request};
-use super::{CHUNK_TIMEOUT, MAX_SNAPSHOT_BYTES, Messages, Network, PendingCall, votes};
+use super::{CHUNK_TIMEOUT, MAX_SNAPSHOT_BYTES, Messages, PendingCall, RaftClientFactory, votes};
 use crate::encoding::{MalformedRaftMessageError, from_vote, to_head};
 use crate::state::SnapshotDecoder;
 use crate::state_machine::Snapshot;
@@ -36,7 +36,7 @@ pub trait MemberAuthenticator: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct RaftService {
     raft: Raft,
-    network: Network,
+    network: RaftClientFactory,
     peers: Arc<dyn MemberAuthenticator>,
     /// Allows one snapshot transfer at a time, because it is decoded in memory.
     installing: Arc<Semaphore>,
@@ -52,7 +52,7 @@ impl std::fmt::Debug for RaftService {
 
 impl RaftService {
     /// Creates the service for the Raft instance of a replica. `network` is a clone of the replica's network.
-    pub fn new(raft: &Raft, network: Network, peers: Arc<dyn MemberAuthenticator>) -> Self {
+    pub fn new(raft: &Raft, network: RaftClientFactory, peers: Arc<dyn MemberAuthenticator>) -> Self {
         Self {
             raft: raft.clone(),
             network,
@@ -121,7 +121,7 @@ impl RaftService {
         let ballot = read(message.payload)?;
         if method == Method::RaftTransferLeader {
             let transfer = to_transfer(ballot);
-            self.require_valid(from, PlausibilityLimits::now().check_transfer(from, &transfer))?;
+            self.require_valid(from, TermAndIndexLimits::now().check_transfer(from, &transfer))?;
             let taken = self
                 .raft
                 .handle_transfer_leader(transfer)
@@ -131,7 +131,7 @@ impl RaftService {
             return Ok(self.network.local.encode_message(from, &VoteMessage::default()));
         }
         let request = to_vote_request(ballot);
-        self.require_valid(from, PlausibilityLimits::now().check_vote_request(from, &request))?;
+        self.require_valid(from, TermAndIndexLimits::now().check_vote_request(from, &request))?;
         let voted = match method {
             Method::RaftVote => self.raft.vote(votes::adjust_request(request)).await,
             _ if request.leadership_transfer => {
@@ -158,7 +158,7 @@ impl RaftService {
         let append = to_append(read(message.payload)?).map_err(malformed)?;
         self.require_valid(
             message.from,
-            PlausibilityLimits::now().check_append(message.from, &append),
+            TermAndIndexLimits::now().check_append(message.from, &append),
         )?;
         Ok(append)
     }
@@ -215,7 +215,7 @@ impl RaftService {
         let head = next().await?.ok_or_else(missing)?;
         let from = head.from;
         let (vote, meta) = to_head(read(head.payload)?).map_err(malformed)?;
-        self.require_valid(from, PlausibilityLimits::now().check_snapshot(from, &vote, &meta))?;
+        self.require_valid(from, TermAndIndexLimits::now().check_snapshot(from, &vote, &meta))?;
         let mut decoder =
             SnapshotDecoder::new(&next().await?.ok_or_else(missing)?.payload).map_err(invalid)?;
         let mut bytes = 0_usize;

@@ -25,8 +25,8 @@ use tonic::{Code, Extensions};
 
 use super::message::{from_append, from_transfer, from_vote_request};
 use super::{
-    DialError, LocalPeer, MemberAuthenticator, MemberDialer, MemberIdentity, Network, RaftService,
-    RollbackDetector, WatermarkKey,
+    DialError, LocalRaftMember, MemberAuthenticator, MemberDialer, MemberIdentity, RaftClientFactory,
+    RaftService, RollbackDetector, WatermarkHmacKey,
 };
 use crate::encoding::from_head;
 use crate::file_system::{FileSystem as _, SimFileSystem};
@@ -35,7 +35,10 @@ use crate::log_store::tests::log_state_with;
 use crate::runtime::BlockingExecutor;
 use crate::store::tests::{me, start_with, store};
 use crate::type_config::SnapshotMeta;
-use crate::{Entry, Member, RaftTiming, ReconcileProgress, Replica, ReplicaConfig, TypeConfig, Vote, log_id};
+use crate::{
+    Entry, RaftMemberInfo, RaftReplica, RaftTiming, ReconcileProgress, ReplicaConfig, TypeConfig, Vote,
+    log_id,
+};
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
@@ -51,7 +54,7 @@ impl MemberAuthenticator for TestAuthenticator {
 struct PlaintextDialer;
 
 impl MemberDialer for PlaintextDialer {
-    fn channel(&self, _id: u64, member: &Member) -> Result<Channel, DialError> {
+    fn channel(&self, _id: u64, member: &RaftMemberInfo) -> Result<Channel, DialError> {
         let endpoint = Endpoint::from_shared(format!("http://{}", member.address));
         let endpoint = endpoint.map_err(|error| DialError(error.to_string()))?;
         Ok(endpoint.connect_lazy())
@@ -59,8 +62,8 @@ impl MemberDialer for PlaintextDialer {
 }
 
 struct TestRaftMember {
-    replica: Replica,
-    member: Member,
+    replica: RaftReplica,
+    member: RaftMemberInfo,
     stop: CancellationToken,
     server: tokio::task::JoinHandle<()>,
 }
@@ -73,8 +76,8 @@ impl TestRaftMember {
     async fn start_with(id: u64, timing: RaftTiming, detector: RollbackDetector) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
-        let network = Network::new(PlaintextDialer, binding(id), detector.clone());
-        let replica = Replica::start(ReplicaConfig {
+        let network = RaftClientFactory::new(PlaintextDialer, binding(id), detector.clone());
+        let replica = RaftReplica::start(ReplicaConfig {
             store: store(&SimFileSystem::new(), "/raft", 1, id),
             network: network.clone(),
             timing,
@@ -96,7 +99,7 @@ impl TestRaftMember {
         let node = NodeId::from_bytes([u8::try_from(id).expect("small"); 16]);
         Self {
             replica,
-            member: Member { node, address },
+            member: RaftMemberInfo { node, address },
             stop,
             server,
         }
@@ -152,7 +155,7 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
         .unwrap_or_else(|_| panic!("{what} did not happen"))
 }
 
-async fn wait_until_leading(replica: &Replica) {
+async fn wait_until_leading(replica: &RaftReplica) {
     let mut leadership = replica.leadership();
     within(
         "leading",
@@ -164,7 +167,7 @@ async fn wait_until_leading(replica: &Replica) {
 
 /// Returns a message from `member` to member 1.
 fn message_from(member: u64, payload: &impl prost::Message) -> RaftMessage {
-    LocalPeer::new(binding(member), RollbackDetector::default()).encode_message(1, payload)
+    LocalRaftMember::new(binding(member), RollbackDetector::default()).encode_message(1, payload)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -310,7 +313,7 @@ async fn raft_member_whose_store_was_reverted_to_an_old_copy_reports_it_and_reje
     let store = |last_index| {
         let (fs, directory) = (SimFileSystem::new(), Path::new("/data"));
         fs.create_directory(directory).expect("the directory is created");
-        let key = WatermarkKey::new(&[3; 32], &[5; 16], 1, 1);
+        let key = WatermarkHmacKey::new(&[3; 32], &[5; 16], 1, 1);
         let detector = RollbackDetector::open(&fs, &directory.join("members"), key).expect("a file");
         let durable = DurableWatermark::default();
         durable.set(&log_state_with(5, (5, last_index)));
@@ -323,7 +326,7 @@ async fn raft_member_whose_store_was_reverted_to_an_old_copy_reports_it_and_reje
     let mut client = raft_client::RaftClient::new(channel);
     let mut message = message_from(2, &from_vote_request(&VoteRequest::new(Vote::new(9, 2), None)));
     let known = |last_index| {
-        LocalPeer::new(binding(1), store(last_index))
+        LocalRaftMember::new(binding(1), store(last_index))
             .wrap_payload(2, Bytes::new())
             .held
     };
@@ -469,7 +472,7 @@ async fn raft_append_with_non_contiguous_entries_is_rejected_and_the_replica_kee
 }
 
 /// Starts a single-member cluster.
-async fn start_single_member(fs: &SimFileSystem) -> Replica {
+async fn start_single_member(fs: &SimFileSystem) -> RaftReplica {
     let mut store = store(fs, "/raft", 1, 1);
     store.log.segment_bytes = 1 << 20; // avoids starting a segment while the disk is full, which would stop the replica
     let replica = start_with(&store, timing()).await;
@@ -543,11 +546,11 @@ async fn raft_append_stream_to_an_unreachable_peer_is_polled_so_that_openraft_ba
             leader_commit: None,
         }
     });
-    let unreachable_member = Member {
+    let unreachable_member = RaftMemberInfo {
         node: NodeId::from_bytes([2; 16]),
         address: "127.0.0.1:1".into(),
     };
-    let mut peer = Network::new(PlaintextDialer, binding(1), RollbackDetector::default())
+    let mut peer = RaftClientFactory::new(PlaintextDialer, binding(1), RollbackDetector::default())
         .new_client(2, &unreachable_member)
         .await;
     let option = RPCOption::new(Duration::from_secs(1));

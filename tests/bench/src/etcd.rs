@@ -28,11 +28,11 @@ pub(crate) struct PutRequest {
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutResponse {
     #[prost(message, optional, tag = "1")]
-    header: Option<Header>,
+    header: Option<EtcdResponseHeader>,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-struct Header {
+struct EtcdResponseHeader {
     #[prost(uint64, tag = "2")]
     member: u64,
 }
@@ -43,7 +43,7 @@ struct StatusRequest {}
 #[derive(Clone, PartialEq, prost::Message)]
 struct StatusResponse {
     #[prost(message, optional, tag = "1")]
-    header: Option<Header>,
+    header: Option<EtcdResponseHeader>,
     #[prost(string, tag = "2")]
     version: String,
     #[prost(uint64, tag = "4")]

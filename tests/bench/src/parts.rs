@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_simulated_worker::{SimulatedWorker, join_all};
 use clap::ValueEnum;
 use tokio::time::timeout;
@@ -208,7 +208,7 @@ impl BenchmarkRun {
             prefix: "bulkhead-bench.",
             network: TestNetworkKind::Loopback(self.options.subnet.clone()),
             disk: None,
-            timeouts: Timeouts::SHORTEST,
+            timeouts: HeartbeatTimeouts::SHORTEST,
         }
     }
 
@@ -216,7 +216,7 @@ impl BenchmarkRun {
     async fn production_cluster(&mut self, managers: u8, workers: u8) -> anyhow::Result<TestCluster> {
         self.cluster = None;
         let config = TestClusterConfig {
-            timeouts: Timeouts::DEFAULT,
+            timeouts: HeartbeatTimeouts::DEFAULT,
             ..self.cluster_config()
         };
         Ok(TestCluster::up(&config, managers, workers).await?.0)

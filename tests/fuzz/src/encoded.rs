@@ -8,10 +8,12 @@ use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor, read_header};
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr as request_file;
-use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subject};
+use bulkhead_identity::{
+    Certificate, CertificateAuthority, CertificateSubject, Credentials, PrivateKey, TrustBundle,
+};
 use bulkhead_launcher::unpack::extract::extract;
 use bulkhead_launcher_protocol::log_file;
-use bulkhead_layer::{ArchiveHashing, LayerCompression, LayerError, LayerLimits, LayerReader};
+use bulkhead_layer::{ArchiveDigestMode, LayerCompression, LayerError, LayerLimits, LayerReader};
 use bulkhead_manager::api::validate;
 use bulkhead_manager::ca::admission::AdmissionRequest;
 use bulkhead_manager::workers::reports::check;
@@ -25,12 +27,12 @@ use prost::Message;
 const NOW_MS: i64 = 1_795_000_000_000;
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
-fn authority() -> Authority {
-    Authority::generate(CLUSTER, NOW_MS).expect("a root")
+fn authority() -> CertificateAuthority {
+    CertificateAuthority::generate(CLUSTER, NOW_MS).expect("a root")
 }
 
-fn issued(authority: &Authority, key: &Key) -> Vec<u8> {
-    let subject = Subject {
+fn issued(authority: &CertificateAuthority, key: &PrivateKey) -> Vec<u8> {
+    let subject = CertificateSubject {
         cluster: CLUSTER,
         node: NodeId::from_bytes([1; 16]),
         role: Role::Worker,
@@ -48,7 +50,7 @@ pub(crate) fn csr(bytes: &[u8]) {
 }
 
 pub(crate) fn csrs() -> Vec<Vec<u8>> {
-    vec![Key::generate().expect("a key").csr().expect("a request")]
+    vec![PrivateKey::generate().expect("a key").csr().expect("a request")]
 }
 
 pub(crate) fn certificate(bytes: &[u8]) {
@@ -58,7 +60,7 @@ pub(crate) fn certificate(bytes: &[u8]) {
 }
 
 pub(crate) fn certificates() -> Vec<Vec<u8>> {
-    vec![issued(&authority(), &Key::generate().expect("a key"))]
+    vec![issued(&authority(), &PrivateKey::generate().expect("a key"))]
 }
 
 /// Parses fuzzer input as a trust bundle with two root certificates. The first two bytes give the length of
@@ -73,8 +75,8 @@ pub(crate) fn bundle(bytes: &[u8]) {
         .filter(|der| !der.is_empty())
         .map(<[u8]>::to_vec)
         .collect();
-    if let Ok(bundle) = Bundle::from_ders(ders) {
-        assert!(Bundle::from_ders(bundle.ders()).is_ok());
+    if let Ok(bundle) = TrustBundle::from_ders(ders) {
+        assert!(TrustBundle::from_ders(bundle.ders()).is_ok());
     }
 }
 
@@ -92,14 +94,14 @@ pub(crate) fn key_file(bytes: &[u8]) {
 }
 
 pub(crate) fn key_files() -> Vec<Vec<u8>> {
-    let (authority, key) = (authority(), Key::generate().expect("a key"));
+    let (authority, key) = (authority(), PrivateKey::generate().expect("a key"));
     let der = issued(&authority, &key);
     let file = KeyFile {
         credentials: std::sync::Arc::new(Credentials {
             key,
             certificate: Certificate::from_der(&der).expect("our own"),
             chain: Vec::new(),
-            bundle: Bundle::from_ders(vec![authority.root_der().to_vec()]).expect("our own"),
+            bundle: TrustBundle::from_ders(vec![authority.root_der().to_vec()]).expect("our own"),
         }),
         name: "worker-1".into(),
         managers: Vec::new(),
@@ -214,7 +216,7 @@ pub(crate) fn enrollment(bytes: &[u8]) {
 pub(crate) fn enrollments() -> Vec<Vec<u8>> {
     let request = wire::EnrollRequest {
         join_token_secret: vec![1; 16],
-        csr: Key::generate().expect("a key").csr().expect("a request"),
+        csr: PrivateKey::generate().expect("a key").csr().expect("a request"),
         role: wire::Role::Manager.into(),
         name: "m".into(),
         advertise: "10.0.0.1:7443".into(),
@@ -267,8 +269,13 @@ pub(crate) fn layer(bytes: &[u8]) {
         })
         .collect();
     let layer = || {
-        LayerReader::open(bytes, LayerCompression::None, ArchiveHashing::Skip, &SMALL_LIMITS)
-            .expect("no decompressor")
+        LayerReader::open(
+            bytes,
+            LayerCompression::None,
+            ArchiveDigestMode::Skip,
+            &SMALL_LIMITS,
+        )
+        .expect("no decompressor")
     };
     let written = extract(layer(), dirs[0].as_fd(), dirs[1].as_fd());
     let mut checked = layer();

@@ -7,7 +7,7 @@
 mod encoded;
 mod text;
 
-use bulkhead_raft::encryption::{Frame, RaftStoreSection};
+use bulkhead_raft::encryption::{EncryptedFrame, RaftStoreSection};
 use bulkhead_raft::state::{SnapshotDecoder, State, chunks};
 
 /// A fuzz target.
@@ -69,7 +69,7 @@ pub const TARGETS: &[FuzzTarget] = &[
 ];
 
 fn log_frame(bytes: &[u8]) {
-    let _result = Frame::read(RaftStoreSection::Log, bytes);
+    let _result = EncryptedFrame::read(RaftStoreSection::Log, bytes);
 }
 
 fn log_frames() -> Vec<Vec<u8>> {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use bulkhead_chaos::live::Scenario;
+use bulkhead_chaos::live::ChaosScenario;
 use bulkhead_cli::args::quantity;
 use bulkhead_identity::UnlockKey;
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenSecret};
@@ -13,7 +13,7 @@ use bulkhead_manager::images::{blobs, describe};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_platform::external_tls::Url;
 use bulkhead_proto::audit::AuditChainHead;
-use bulkhead_proto::constraint::Constraint;
+use bulkhead_proto::constraint::PlacementConstraint;
 use bulkhead_proto::{ClusterId, Digest, KeyId, Method, NodeId, Role, TaskId};
 
 fn text(bytes: &[u8]) -> Option<&str> {
@@ -119,7 +119,7 @@ pub(crate) fn urls() -> Vec<Vec<u8>> {
 
 pub(crate) fn constraint(bytes: &[u8]) {
     if let Some(text) = text(bytes) {
-        let _result = text.parse::<Constraint>();
+        let _result = text.parse::<PlacementConstraint>();
     }
 }
 
@@ -148,7 +148,7 @@ pub(crate) fn quantities() -> Vec<Vec<u8>> {
 
 pub(crate) fn scenario(bytes: &[u8]) {
     if let Some(text) = text(bytes) {
-        let _wrong = Scenario::parse(text, Path::new("scenario.yml"));
+        let _wrong = ChaosScenario::parse(text, Path::new("scenario.yml"));
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::process::Command;
 
-use bulkhead_tests::{CommandOutput, TestSlot, bin_dir, may_run};
+use bulkhead_tests::{CommandOutput, TestResourceReservation, bin_dir, may_run};
 
 #[test]
 fn every_attack_is_blocked_by_the_expected_check() {
     if !may_run() {
         return;
     }
-    let place = TestSlot::acquire();
+    let place = TestResourceReservation::acquire();
     let mut attacker = Command::new(bin_dir().join("bulkhead-chaos"));
     attacker.args(["attack", "--quick", "--subnet", place.network()]);
     attacker.arg("--dir").arg(place.directory());

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
-use bulkhead_identity::key_file::{KeyFile, StoreError};
+use bulkhead_identity::key_file::{KeyFile, KeyFileError};
 use bulkhead_tests::{OutputFollower, TestCluster, eventually, may_run};
 
 /// A value that must not appear on any manager's disk.
@@ -33,12 +33,12 @@ fn files(directory: &Path, found: &mut Vec<(PathBuf, Vec<u8>)>) {
 fn locked_with(cluster: &TestCluster, node: &str) -> Option<u32> {
     match open(cluster, node, None) {
         Ok(_) => None,
-        Err(StoreError::Locked(locked)) => Some(locked.generation),
+        Err(KeyFileError::Locked(locked)) => Some(locked.generation),
         Err(error) => panic!("{node}: {error}"),
     }
 }
 
-fn open(cluster: &TestCluster, node: &str, unlock: Option<&UnlockKey>) -> Result<KeyFile, StoreError> {
+fn open(cluster: &TestCluster, node: &str, unlock: Option<&UnlockKey>) -> Result<KeyFile, KeyFileError> {
     let copy = cluster.directory().join(format!("{node}.keys"));
     std::fs::copy(cluster.data(node).join("keys"), &copy).expect("copied");
     KeyFile::open(&copy, unlock)

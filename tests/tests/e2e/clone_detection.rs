@@ -5,7 +5,7 @@ use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
-use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
+use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll};
 use bulkhead_identity::tls::ExpectedServer;
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::{CODE_KEY, limits};
@@ -78,7 +78,7 @@ fn use_of_an_outdated_node_key_raises_an_alarm_and_quarantines_a_worker_but_not_
             &SystemEntropy,
         );
         match runtime.block_on(back) {
-            Err(RenewError::Rpc(status)) => {
+            Err(CertificateRenewalError::Rpc(status)) => {
                 let code = status
                     .metadata()
                     .get(CODE_KEY)

@@ -1,6 +1,6 @@
 //! Unauthenticated clients cannot exhaust a manager's connection capacity for others.
 
-use bulkhead_identity::{Bundle, tls};
+use bulkhead_identity::{TrustBundle, tls};
 use bulkhead_proto::wire::GetRootRequest;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_tests::{TestCluster, may_run};
@@ -38,7 +38,7 @@ fn operators_and_joins_succeed_during_connection_flood() {
 }
 
 /// Opens connections without a client certificate, sends one request on each, and keeps them open.
-async fn open_anonymous_connections(address: &str, bundle: &Bundle) -> Vec<Channel> {
+async fn open_anonymous_connections(address: &str, bundle: &TrustBundle) -> Vec<Channel> {
     let mut held = Vec::new();
     // Keep each batch below the limit on concurrent handshakes.
     for _ in 0..ANONYMOUS_CLIENTS / 50 {

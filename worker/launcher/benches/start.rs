@@ -13,10 +13,10 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
-use bulkhead_launcher_protocol::message::{Network, NetworkDestination};
+use bulkhead_launcher_protocol::message::{NetworkDestination, TaskNetworkConfig};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
-use support::{Layer, Node, cargo_build, is_root, task};
+use support::{LayerArchiveBuilder, TestLauncher, cargo_build, is_root, task};
 
 /// The number of unmeasured starts, which fill the page cache and verify the layer.
 const WARM_UP_STARTS: usize = 10;
@@ -28,8 +28,8 @@ fn main() {
     let count = std::env::args().find_map(|n| n.parse().ok()).unwrap_or(200);
     // `cargo bench` does not build examples. This one takes the place of the worker.
     cargo_build(&["-p", "bulkhead-launcher", "--example", "hand_over"]);
-    let mut node = Node::start();
-    let mut spec = node.spec("warm-up", vec![Layer::scratch()], &["exit"]);
+    let mut node = TestLauncher::start();
+    let mut spec = node.spec("warm-up", vec![LayerArchiveBuilder::scratch()], &["exit"]);
     let (mut times, mut connected) = (Vec::with_capacity(count), Vec::with_capacity(count));
     let mut cpu = Duration::ZERO;
     for n in 0..WARM_UP_STARTS + 2 * count {
@@ -76,9 +76,9 @@ fn main() {
 }
 
 /// Returns the mesh network settings for a task that connects to one other service on one port.
-fn network() -> Network {
+fn network() -> TaskNetworkConfig {
     let api = Ipv4Addr::new(10, 72, 0, 1);
-    Network {
+    TaskNetworkConfig {
         address: Ipv4Addr::new(10, 64, 0, 7),
         dns_server: Ipv4Addr::new(10, 64, 0, 1),
         names: vec![("api".to_owned(), api)],

@@ -1,7 +1,7 @@
 //! A stand-in for the worker. It passes its end of the launcher socket to the test that listens in the
 //! worker's data directory, so that the test can talk to the launcher exactly as the worker does.
 
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, connect, socket};
 use std::os::fd::AsFd;
@@ -16,7 +16,7 @@ fn main() -> std::io::Result<()> {
         .expect("--data");
     let test = socket(AddressFamily::UNIX, SocketType::SEQPACKET, None)?;
     connect(&test, &SocketAddrUnix::new(format!("{data}/test.sock"))?)?;
-    Connection::from_descriptor(test)?.send(&arguments, &[channel.as_fd()])?;
+    SeqpacketConnection::from_descriptor(test)?.send(&arguments, &[channel.as_fd()])?;
     // Like a worker, exit when the launcher closes its end of the socket.
     poll(&mut [PollFd::new(&channel, PollFlags::empty())], None)?;
     Ok(())

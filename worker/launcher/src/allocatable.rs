@@ -3,7 +3,7 @@
 //! All tasks together may use the *allocatable* amounts. The rest is left to the kernel, the daemons and the tasks'
 //! supervisors. `server::pressure` kills a task when the tasks use more.
 
-use bulkhead_launcher_protocol::message::Limits;
+use bulkhead_launcher_protocol::message::TaskResourceLimits;
 use clap::Args;
 use std::num::{NonZeroU32, NonZeroU64};
 
@@ -62,7 +62,7 @@ impl Capacity {
     }
 
     /// Returns the limits of a task, with defaults for those that it does not request.
-    pub(crate) fn task_limits(self, requested: &Limits) -> Limits {
+    pub(crate) fn task_limits(self, requested: &TaskResourceLimits) -> TaskResourceLimits {
         let mut limits = requested.clone();
         if limits.memory_bytes == 0 {
             // Runtimes such as the JVM size their heaps by this limit.
@@ -131,12 +131,12 @@ mod tests {
             memory_bytes: 1 << 30,
             pids: 1_000,
         };
-        let defaults = allocatable.task_limits(&Limits::default());
+        let defaults = allocatable.task_limits(&TaskResourceLimits::default());
         assert_eq!((defaults.memory_bytes, defaults.pids), (1 << 30, 250));
-        let requested = Limits {
+        let requested = TaskResourceLimits {
             memory_bytes: 2 << 30,
             pids: 900,
-            ..Limits::default()
+            ..TaskResourceLimits::default()
         };
         assert_eq!(allocatable.task_limits(&requested), requested);
     }

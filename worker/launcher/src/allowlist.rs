@@ -4,11 +4,11 @@
 //! Only root can write the file, and no request changes it. An attacker who controls the cluster therefore
 //! gets no more access to a host than its allowlist permits.
 
-use crate::error::{Context, HostError};
+use crate::error::{HostError, HostErrorContext};
 use crate::safe_fs::ignore_not_found;
 use crate::syntax::{is_clean_path, is_name};
 use bulkhead_launcher_protocol::message::{
-    AllowedPath, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES, Resource,
+    AllowedPath, GenericHostResource, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES,
 };
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -24,10 +24,10 @@ const NETWORK: &str = "network";
 
 /// The parsed allowlist of a host.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Allowlist {
+pub(crate) struct HostAllowlist {
     pub(crate) paths: Vec<AllowedPath>,
     pub(crate) network: bool,
-    pub(crate) resources: Vec<Resource>,
+    pub(crate) resources: Vec<GenericHostResource>,
 }
 
 /// The reason why the allowlist file cannot be used.
@@ -77,12 +77,12 @@ pub struct PathOverlapError {
 
 /// Reads the allowlist. Each line is a path with an optional `read-only` suffix, the word `network`, or a
 /// generic resource such as `gpu=2`. A missing file allows nothing.
-pub(crate) fn read(path: &Path) -> Result<Allowlist, AllowlistError> {
+pub(crate) fn read(path: &Path) -> Result<HostAllowlist, AllowlistError> {
     let shown_path = path.display();
     let Some(file) =
         ignore_not_found(File::open(path)).with_context(|| format!("could not open {shown_path}"))?
     else {
-        return Ok(Allowlist::default());
+        return Ok(HostAllowlist::default());
     };
     let metadata = file.metadata()?;
     if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 {
@@ -98,8 +98,8 @@ pub(crate) fn read(path: &Path) -> Result<Allowlist, AllowlistError> {
     Ok(allowlist)
 }
 
-fn parse(text: &str) -> Result<Allowlist, AllowlistParseError> {
-    let mut allowlist = Allowlist::default();
+fn parse(text: &str) -> Result<HostAllowlist, AllowlistParseError> {
+    let mut allowlist = HostAllowlist::default();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -149,14 +149,14 @@ fn parse(text: &str) -> Result<Allowlist, AllowlistParseError> {
 }
 
 /// Parses a generic resource such as `gpu=2`.
-fn parse_resource(line: &str) -> Option<Resource> {
+fn parse_resource(line: &str) -> Option<GenericHostResource> {
     let (name, amount) = line.split_once('=')?;
     let amount = amount
         .parse()
         .ok()
         .filter(|count| *count > 0 && is_name(name, 63))?;
     let name = name.to_owned();
-    Some(Resource { name, amount })
+    Some(GenericHostResource { name, amount })
 }
 
 /// Rejects duplicate paths and paths inside a writable path. A task that can write to the parent could
@@ -195,7 +195,7 @@ mod tests {
     fn host_allowlist_file_is_parsed_and_validated() {
         let text = "# of this host\n/srv/media read-only\n\n  /srv/my data\t\n/read-only\n/srv/a b\tread-only\nnetwork\ngpu=2\n";
         let parsed = parse(text).expect("the lines are valid");
-        let gpus = Resource {
+        let gpus = GenericHostResource {
             name: "gpu".into(),
             amount: 2,
         };

@@ -5,11 +5,11 @@
 pub(crate) mod detached_proxy;
 
 use crate::clock;
-use crate::error::{Context, HostError};
-use crate::role::{self, HelperSpawner};
+use crate::error::{HostError, HostErrorContext};
+use crate::role::{self, HelperProcessSpawner};
 use crate::sandbox::capabilities;
-use crate::sandbox::process::Process;
-use bulkhead_launcher_protocol::connection::Connection;
+use crate::sandbox::process::PidfdProcess;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{LauncherMessage, Request, RequestEnvelope};
 use detached_proxy::DetachedProxy;
 use rustix::event::{PollFd, PollFlags};
@@ -52,17 +52,17 @@ pub(crate) const DATA_FLAG: &str = "--data";
 
 /// The kind of a long-lived child process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ChildKind {
+pub(crate) enum ChildDaemonKind {
     /// The worker process, which holds the node's key and runs tasks.
     Worker,
     /// The proxy process, which holds the tasks' keys and handles their traffic.
     Proxy,
-    /// An outdated proxy that an earlier launcher started. It serves traffic until [`ChildKind::Proxy`] has taken over,
+    /// An outdated proxy that an earlier launcher started. It serves traffic until [`ChildDaemonKind::Proxy`] has taken over,
     /// and is never restarted.
     PreviousProxy,
 }
 
-impl ChildKind {
+impl ChildDaemonKind {
     /// All variants, in the order of their discriminants.
     pub(crate) const ALL: [Self; 3] = [Self::Worker, Self::Proxy, Self::PreviousProxy];
 }
@@ -70,7 +70,7 @@ impl ChildKind {
 /// The origin of a request, to which its reply is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestOrigin {
-    pub kind: ChildKind,
+    pub kind: ChildDaemonKind,
     /// Identifies the run of the worker or proxy process that sent the request. If that process has restarted
     /// since then, the launcher drops the reply.
     pub run: u64,
@@ -121,13 +121,13 @@ pub(crate) fn drop_privileges_and_exec(kept: CapabilitySet) -> io::Result<()> {
 
 /// The worker or the proxy as a child of the launcher: its process and the connection to it.
 #[derive(Debug)]
-pub(crate) struct Child {
-    pub kind: ChildKind,
+pub(crate) struct ChildDaemon {
+    pub kind: ChildDaemonKind,
     /// The arguments of the helper that drops privileges and then executes the child: the uid, the child's binary, and
     /// that binary's own arguments.
     arguments: Vec<OsString>,
     /// The process and its start time.
-    running: Option<(Process, Duration)>,
+    running: Option<(PidfdProcess, Duration)>,
     /// The configuration for running the proxy so that it outlives the launcher. `None` for a child that exits with the
     /// launcher.
     pub detached: Option<DetachedProxy>,
@@ -137,7 +137,7 @@ pub(crate) struct Child {
     pub runs: u64,
     restart_delay: Duration,
     start_at: Duration,
-    connection: Option<Connection>,
+    connection: Option<SeqpacketConnection>,
     outgoing: VecDeque<(LauncherMessage, Vec<OwnedFd>)>,
     /// This child's pending `ConnectWorkerAndProxy` request. The launcher replies once both the worker and
     /// the proxy have sent that request.
@@ -147,11 +147,11 @@ pub(crate) struct Child {
     pub handover: Option<RequestOrigin>,
 }
 
-impl Child {
+impl ChildDaemon {
     /// Creates the launcher's state for a worker or proxy process, and schedules the process to start
     /// immediately. `arguments` are the uid, the binary and the binary's own arguments.
-    pub(crate) fn new(kind: ChildKind, arguments: Vec<OsString>) -> Child {
-        Child {
+    pub(crate) fn new(kind: ChildDaemonKind, arguments: Vec<OsString>) -> ChildDaemon {
+        ChildDaemon {
             kind,
             arguments,
             running: None,
@@ -169,15 +169,19 @@ impl Child {
 
     fn name(&self) -> &'static str {
         match self.kind {
-            ChildKind::Worker => "worker",
-            ChildKind::Proxy => "proxy",
-            ChildKind::PreviousProxy => "previous proxy",
+            ChildDaemonKind::Worker => "worker",
+            ChildDaemonKind::Proxy => "proxy",
+            ChildDaemonKind::PreviousProxy => "previous proxy",
         }
     }
 
     /// Starts the child process if `is_wanted` is set and its restart delay has passed. Kills a child that has closed
     /// its socket or sent an invalid message.
-    pub(crate) fn supervise(&mut self, is_wanted: bool, roles: &HelperSpawner) -> Result<(), HostError> {
+    pub(crate) fn supervise(
+        &mut self,
+        is_wanted: bool,
+        roles: &HelperProcessSpawner,
+    ) -> Result<(), HostError> {
         let kind = self.name();
         let now = clock::monotonic();
         if is_wanted && self.due_at().is_some_and(|at| now >= at) {
@@ -201,7 +205,7 @@ impl Child {
     }
 
     /// Takes over supervision of a running proxy that an earlier launcher started.
-    pub(crate) fn adopt(&mut self, connection: Connection, process: Process) {
+    pub(crate) fn adopt(&mut self, connection: SeqpacketConnection, process: PidfdProcess) {
         tracing::info!(kind = %self.name(), pid = process.pid, "adopted");
         self.running = Some((process, clock::monotonic()));
         self.connection = Some(connection);
@@ -222,7 +226,7 @@ impl Child {
         Ok(())
     }
 
-    fn adopted_process(&self) -> Option<&Process> {
+    fn adopted_process(&self) -> Option<&PidfdProcess> {
         let (process, _) = self.running.as_ref()?;
         self.adopted.then_some(process)
     }
@@ -248,8 +252,10 @@ impl Child {
             (self.restart_delay, self.start_at) =
                 next_start(self.restart_delay, now.saturating_sub(since), now);
             match self.kind {
-                ChildKind::Worker | ChildKind::Proxy => tracing::warn!(kind = %self.name(), pid, "exited"),
-                ChildKind::PreviousProxy => {
+                ChildDaemonKind::Worker | ChildDaemonKind::Proxy => {
+                    tracing::warn!(kind = %self.name(), pid, "exited")
+                }
+                ChildDaemonKind::PreviousProxy => {
                     tracing::info!(pid, "the old proxy process has exited after being replaced")
                 }
             }

@@ -3,7 +3,7 @@
 
 use crate::allowlist::AllowlistError;
 use crate::error::HostError;
-use crate::role::SpawnerError;
+use crate::role::SpawnerSetupError;
 use crate::rootless::RootlessError;
 use std::io;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ pub enum DaemonError {
     #[error(transparent)]
     Rootless(#[from] RootlessError),
     #[error(transparent)]
-    Spawner(#[from] SpawnerError),
+    Spawner(#[from] SpawnerSetupError),
     #[error(transparent)]
     DataFormat(#[from] bulkhead_data_format::DataFormatError),
     #[error("another launcher is using {0}: stop it, or use a different data directory")]

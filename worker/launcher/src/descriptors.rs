@@ -1,6 +1,6 @@
 //! Access to the descriptors that the launcher attaches to its request to a helper process, such as a supervisor.
 
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use bulkhead_launcher_protocol::message::LauncherError;
 use std::io;
 use std::os::fd::OwnedFd;

@@ -2,7 +2,7 @@
 
 use crate::child_daemon::drop_privileges_and_exec;
 use crate::{exec, supervisor, unpack};
-use bulkhead_launcher_protocol::connection::{Connection, take_channel};
+use bulkhead_launcher_protocol::connection::{SeqpacketConnection, take_channel};
 use nix::sys::signal::SigSet;
 use rustix::thread::CapabilitySet;
 use std::ffi::{CString, OsStr};
@@ -29,7 +29,7 @@ pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
     Some(unblocked.map_err(io::Error::from).and_then(|()| role()))
 }
 
-fn channel() -> io::Result<Connection> {
+fn channel() -> io::Result<SeqpacketConnection> {
     take_channel()
         .ok_or_else(|| io::Error::other("this helper process can only be started by bulkhead-launcher"))
 }

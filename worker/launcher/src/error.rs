@@ -13,7 +13,7 @@ pub struct HostError {
 }
 
 /// Wraps the error of a system call in a [`HostError`].
-pub(crate) trait Context<T>: Sized {
+pub(crate) trait HostErrorContext<T>: Sized {
     /// Wraps the error with a message that is built only on failure.
     fn with_context(self, context: impl FnOnce() -> String) -> Result<T, HostError>;
 
@@ -23,7 +23,7 @@ pub(crate) trait Context<T>: Sized {
     }
 }
 
-impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
+impl<T, E: Into<io::Error>> HostErrorContext<T> for Result<T, E> {
     fn with_context(self, context: impl FnOnce() -> String) -> Result<T, HostError> {
         self.map_err(|error| HostError {
             context: context(),
@@ -34,7 +34,7 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
 
 /// Converts the error of a system call to a launcher error with the message "could not STEP", where STEP
 /// describes the failed operation. The description must not contain a host path.
-pub(crate) trait StepContext<T>: Sized {
+pub(crate) trait LauncherErrorContext<T>: Sized {
     /// Wraps the error with `code` and a description of the failed step.
     fn step_as(self, code: LauncherErrorCode, step: &str) -> Result<T, LauncherError>;
 
@@ -44,7 +44,7 @@ pub(crate) trait StepContext<T>: Sized {
     }
 }
 
-impl<T, E: Into<io::Error>> StepContext<T> for Result<T, E> {
+impl<T, E: Into<io::Error>> LauncherErrorContext<T> for Result<T, E> {
     fn step_as(self, code: LauncherErrorCode, step: &str) -> Result<T, LauncherError> {
         self.map_err(|error| LauncherError::new(code, format!("could not {step}: {}", error.into())))
     }

@@ -7,7 +7,7 @@
 
 use crate::clock;
 use crate::descriptors::next_descriptor;
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use crate::id_range::IMAGE_RANGE;
 use crate::sandbox::archive;
 use crate::sandbox::cgroup::CgroupSet;
@@ -15,12 +15,12 @@ use crate::sandbox::confine::{self, SandboxedCommand};
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::landlock::IpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
-use crate::sandbox::process::Process;
+use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, mounts, snapshot, sys};
 use crate::supervisor::raise_oom_score;
 use crate::unpack;
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent, ExecSpec, LauncherError, WindowSize};
 use nix::sched::{CloneFlags, setns};
 use rustix::event::{PollFd, PollFlags};
@@ -64,14 +64,14 @@ pub(crate) enum ExecRequest {
 }
 
 /// Receives one exec or file copy request from `channel` and runs it to completion.
-pub(crate) fn run(channel: Connection) -> io::Result<()> {
+pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
     let Some((request, descriptors)) = channel.wait::<ExecRequest>()? else {
         return Ok(());
     };
     drop(channel);
     let mut descriptors = descriptors.into_iter();
     let worker = descriptors.next().ok_or(io::ErrorKind::InvalidInput)?;
-    let worker = Connection::from_descriptor(worker)?;
+    let worker = SeqpacketConnection::from_descriptor(worker)?;
     match start(&request, descriptors) {
         Ok((process, ends)) => {
             let theirs: Vec<_> = ends.iter().map(AsFd::as_fd).collect();
@@ -85,7 +85,7 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
 
 /// The result of starting an exec command. On success, it holds the process and the descriptors through which
 /// the worker accesses the command's stdin, stdout and stderr.
-type StartResult = Result<(Process, Vec<OwnedFd>), LauncherError>;
+type StartResult = Result<(PidfdProcess, Vec<OwnedFd>), LauncherError>;
 
 fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) -> StartResult {
     let task_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
@@ -175,7 +175,7 @@ fn start_copy(
     if let Some(launcher) = launcher {
         theirs[0] = launcher;
     }
-    let map_ids = |process: &Process| map_ids(process, IMAGE_RANGE);
+    let map_ids = |process: &PidfdProcess| map_ids(process, IMAGE_RANGE);
     let (process, ()) = child::start(TASK_NAMESPACES, Some(START_TIMEOUT), map_ids, |report| {
         rustix::process::setsid().step("create a process session with setsid")?;
         confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
@@ -217,7 +217,7 @@ fn create_streams(terminal: Option<WindowSize>) -> io::Result<(Vec<OwnedFd>, [Ow
 
 /// Reports the command's exit to the worker. If the worker disconnects first, stops the command and its
 /// process group.
-fn watch(process: &Process, worker: &Connection) -> io::Result<()> {
+fn watch(process: &PidfdProcess, worker: &SeqpacketConnection) -> io::Result<()> {
     // The worker sends nothing, so a readable socket means that it was closed.
     let either = [process.pidfd.as_fd(), worker.as_fd()];
     let mut either = either.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
@@ -234,7 +234,7 @@ fn watch(process: &Process, worker: &Connection) -> io::Result<()> {
 
 /// Signals the command and its process group. The pid cannot have been reused, because the process is not
 /// reaped yet.
-fn signal(process: &Process, signal: Signal) {
+fn signal(process: &PidfdProcess, signal: Signal) {
     let number = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
     let _ = number.map(|group| kill_process_group(group, signal)); // there is no group before `setsid`
     process.signal(signal);

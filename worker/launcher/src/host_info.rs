@@ -1,7 +1,7 @@
 //! Probes the features of this kernel and machine, and names the fallback for each one that is missing.
 
 use crate::allocatable::Capacity;
-use crate::allowlist::Allowlist;
+use crate::allowlist::HostAllowlist;
 use crate::own_cgroups::inherited_limit;
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::{CgroupHierarchy, CgroupSet, LIMIT_CONTROLLERS, SharedResource};
@@ -21,7 +21,7 @@ pub(crate) fn probe(
     cgroups: &CgroupSet,
     allocatable: Capacity,
     id_map_mode: IdMapMode,
-    allowlist: Allowlist,
+    allowlist: HostAllowlist,
 ) -> HostInfo {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let is_root = id_map_mode == IdMapMode::Root;

@@ -6,7 +6,7 @@
 //! freed range, so that a leftover file or process of an old task shares ids with a new task as late as
 //! possible.
 
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use crate::safe_fs;
 use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode};
 use serde::{Deserialize, Serialize};

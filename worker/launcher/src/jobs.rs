@@ -5,9 +5,9 @@
 
 use crate::child_daemon::RequestOrigin;
 use crate::clock;
-use crate::sandbox::process::Process;
+use crate::sandbox::process::PidfdProcess;
 use crate::unpack::{JobResult, LayerJob};
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{DiffId, LauncherError, LauncherErrorCode};
 use rustix::process::Signal;
 use std::collections::VecDeque;
@@ -30,22 +30,22 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The layer or volume that a job operates on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum JobTarget {
+pub(crate) enum StorageJobTarget {
     Layer(DiffId),
     /// A volume, identified by its directory name.
     Volume(String),
 }
 
-impl JobTarget {
+impl StorageJobTarget {
     fn is_layer(&self) -> bool {
-        matches!(self, JobTarget::Layer(_))
+        matches!(self, StorageJobTarget::Layer(_))
     }
 }
 
 /// A queued operation on a layer or volume, and the launcher requests that wait for its result.
 #[derive(Debug)]
 pub(crate) struct JobRequest {
-    pub target: JobTarget,
+    pub target: StorageJobTarget,
     pub job: LayerJob,
     /// The blob to unpack.
     pub blob: Option<OwnedFd>,
@@ -55,8 +55,8 @@ pub(crate) struct JobRequest {
 #[derive(Debug)]
 struct RunningJob {
     job_request: JobRequest,
-    channel: Connection,
-    process: Process,
+    channel: SeqpacketConnection,
+    process: PidfdProcess,
     deadline: Duration,
 }
 
@@ -92,12 +92,12 @@ impl JobQueue {
     }
 
     /// Returns whether a job for `job_target` is running or queued.
-    pub(crate) fn has_job_for(&self, job_target: &JobTarget) -> bool {
+    pub(crate) fn has_job_for(&self, job_target: &StorageJobTarget) -> bool {
         let mut waiting = self.waiting.iter();
         self.is_busy(job_target) || waiting.any(|queued| queued.target == *job_target)
     }
 
-    fn is_busy(&self, job_target: &JobTarget) -> bool {
+    fn is_busy(&self, job_target: &StorageJobTarget) -> bool {
         self.running
             .iter()
             .any(|entry| entry.job_request.target == *job_target)
@@ -132,8 +132,10 @@ impl JobQueue {
                     let over =
                         "the unpacker process was stopped: the image layer exceeds its resource limits";
                     Err(match running.job_request.target {
-                        JobTarget::Layer(_) => LauncherError::new(LauncherErrorCode::HostileLayer, over),
-                        JobTarget::Volume(_) => LauncherError::busy("timed out removing the volume"),
+                        StorageJobTarget::Layer(_) => {
+                            LauncherError::new(LauncherErrorCode::HostileLayer, over)
+                        }
+                        StorageJobTarget::Volume(_) => LauncherError::busy("timed out removing the volume"),
                     })
                 }
             };
@@ -158,7 +160,7 @@ impl JobQueue {
     pub(crate) fn mark_started(
         &mut self,
         job_request: JobRequest,
-        (channel, process): (Connection, Process),
+        (channel, process): (SeqpacketConnection, PidfdProcess),
     ) {
         self.running.push(RunningJob {
             job_request,
@@ -175,7 +177,7 @@ mod tests {
 
     fn removal(name: &str) -> JobRequest {
         JobRequest {
-            target: JobTarget::Volume(name.to_owned()),
+            target: StorageJobTarget::Volume(name.to_owned()),
             job: LayerJob::Remove,
             blob: None,
             requesters: Vec::new(),
@@ -192,7 +194,7 @@ mod tests {
         jobs.postpone(vec![stuck]);
         for name in ["next", "stuck"] {
             let due = jobs.next_runnable().expect("a job waits");
-            assert_eq!(due.target, JobTarget::Volume(name.to_owned()));
+            assert_eq!(due.target, StorageJobTarget::Volume(name.to_owned()));
         }
     }
 }

@@ -4,18 +4,18 @@
 use crate::DaemonError;
 use crate::allocatable::AllocatableArgs;
 use crate::child_daemon::detached_proxy::{self, DetachedProxy};
-use crate::child_daemon::{Child, ChildKind, DATA_FLAG, environment};
+use crate::child_daemon::{ChildDaemon, ChildDaemonKind, DATA_FLAG, environment};
 use crate::data_directory::{ensure_worker_dir, open_data};
-use crate::error::Context;
+use crate::error::HostErrorContext;
 use crate::id_range::{CLAIMS_DIR, IdRangeAllocator, taken_by_accounts};
 use crate::jobs::JobQueue;
 use crate::own_cgroups::{OWN_CGROUPS, find_cgroups};
 use crate::reconcile::reconcile;
-use crate::role::HelperSpawner;
+use crate::role::HelperProcessSpawner;
 use crate::rootless::{self, IdMapMode};
 use crate::sandbox::cgroup::{CgroupSet, prepare_leaves};
 use crate::sandbox::options::set_limit;
-use crate::server::{HandoverDeadlines, Server};
+use crate::server::{HandoverDeadlines, LauncherServer};
 use crate::storage::layers::LayerStore;
 use crate::storage::volumes::VolumeStore;
 use crate::tasks::{TaskRecord, TaskStore, boot_id};
@@ -109,7 +109,7 @@ fn configure_children(
     data: &Path,
     id_map_mode: IdMapMode,
     cgroups: &[PathBuf],
-) -> Result<[Child; 3], DaemonError> {
+) -> Result<[ChildDaemon; 3], DaemonError> {
     let worker = match &options.worker {
         Some(worker) => worker.clone(),
         None => std::env::current_exe()
@@ -124,8 +124,8 @@ fn configure_children(
     let mut arguments = vec![options.worker_uid.to_string().into(), worker.into()];
     arguments.extend([DATA_FLAG.into(), data.join("worker").into()]);
     arguments.extend(options.worker_arguments.iter().map(Into::into));
-    let mut proxy_child = Child::new(
-        ChildKind::Proxy,
+    let mut proxy_child = ChildDaemon::new(
+        ChildDaemonKind::Proxy,
         vec![proxy_uid.to_string().into(), proxy.clone().into()],
     );
     proxy_child.detached = options.task_cgroup.is_some().then(|| DetachedProxy {
@@ -136,13 +136,17 @@ fn configure_children(
         environment: environment().collect(),
     });
     Ok([
-        Child::new(ChildKind::Worker, arguments),
+        ChildDaemon::new(ChildDaemonKind::Worker, arguments),
         proxy_child,
-        Child::new(ChildKind::PreviousProxy, Vec::new()),
+        ChildDaemon::new(ChildDaemonKind::PreviousProxy, Vec::new()),
     ])
 }
 
-fn open_server(options: &LauncherArgs, data: &Path, id_map_mode: IdMapMode) -> Result<Server, DaemonError> {
+fn open_server(
+    options: &LauncherArgs,
+    data: &Path,
+    id_map_mode: IdMapMode,
+) -> Result<LauncherServer, DaemonError> {
     let host_allowlist = allowlist::read(&options.allowlist)?;
     let state = data.join("launcher");
     safe_fs::create_private_dirs(&state.join("stage"))?;
@@ -172,8 +176,8 @@ fn open_server(options: &LauncherArgs, data: &Path, id_map_mode: IdMapMode) -> R
         IdMapMode::Rootless => None,
     };
     let children = configure_children(options, data, id_map_mode, &supervisor_cgroups)?;
-    let mut server = Server {
-        roles: HelperSpawner::new()?,
+    let mut server = LauncherServer {
+        roles: HelperProcessSpawner::new()?,
         state: File::open(&state)?.into(),
         host_info: host_info::probe(&cgroups, allocatable, id_map_mode, host_allowlist),
         directories,
@@ -200,8 +204,8 @@ fn open_server(options: &LauncherArgs, data: &Path, id_map_mode: IdMapMode) -> R
 }
 
 /// Takes over the running proxy of an earlier launcher, or kills that proxy if this launcher cannot connect to it.
-fn adopt_proxy(server: &mut Server, state: &Path) -> io::Result<()> {
-    let detached = server.children[ChildKind::Proxy as usize].detached.as_ref();
+fn adopt_proxy(server: &mut LauncherServer, state: &Path) -> io::Result<()> {
+    let detached = server.children[ChildDaemonKind::Proxy as usize].detached.as_ref();
     let Some((kind, connection, process)) = detached.and_then(DetachedProxy::adopt) else {
         return detached_proxy::kill(state);
     };

@@ -1,7 +1,7 @@
 //! Finds the cgroups below which the launcher creates those of its tasks.
 
 use crate::DaemonError;
-use crate::error::Context;
+use crate::error::HostErrorContext;
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::{CgroupHierarchy, SharedResource, discover};
 use crate::sandbox::mounts::unshare_mounts;

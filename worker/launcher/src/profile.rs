@@ -4,7 +4,7 @@
 //! rather than the intended ones.
 
 use crate::sandbox::cgroup::CgroupSet;
-use bulkhead_launcher_protocol::message::{DiffId, Profile};
+use bulkhead_launcher_protocol::message::{DiffId, SandboxProfile};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -27,13 +27,13 @@ const NAMESPACES: [&str; 7] = ["cgroup", "ipc", "mnt", "net", "pid", "user", "ut
 
 /// Reads the effective sandbox settings of a task's process from the kernel: credentials, namespaces, mounts and
 /// limits.
-pub(crate) fn read(pid: u32, groups: &CgroupSet, layers: &[DiffId]) -> io::Result<Profile> {
+pub(crate) fn read(pid: u32, groups: &CgroupSet, layers: &[DiffId]) -> io::Result<SandboxProfile> {
     let file = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}"));
     let namespace = |kind: &&str| {
         let inode = fs::metadata(format!("/proc/{pid}/ns/{kind}")).ok()?.ino();
         Some(((*kind).to_owned(), inode))
     };
-    Ok(Profile {
+    Ok(SandboxProfile {
         status: parse_status(&file("status")?),
         uid_map: parse_id_map(&file("uid_map")?),
         gid_map: parse_id_map(&file("gid_map")?),

@@ -3,10 +3,10 @@
 //! A task whose supervisor is still running is adopted; a task without one is recorded as exited. Anything
 //! without a record is killed and removed before new tasks start.
 
-use crate::server::{Server, Task, lost_exit_record};
+use crate::server::{LauncherServer, TrackedTask, lost_exit_record};
 use crate::storage::volumes;
 use crate::tasks::{ProcessId, TaskRecord};
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{ExitRecord, TaskState};
 use std::io;
 
@@ -21,7 +21,7 @@ fn is_still_running(record: &TaskRecord, boot_id: &str, has_exited: bool, peer: 
 }
 
 /// Restores the server's tasks from `records`, and cleans up orphaned volumes and cgroups.
-pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Result<()> {
+pub(crate) fn reconcile(server: &mut LauncherServer, records: Vec<TaskRecord>) -> io::Result<()> {
     for mut record in records {
         let id = record.task.clone();
         let (socket, pid) = server.directories.connect(&id).ok().unzip();
@@ -30,8 +30,8 @@ pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Re
         if is_still_running(&record, &server.boot_id, recorded_exit.is_some(), peer) {
             tracing::info!(task.id = %id, "took over a running task from the previous launcher process");
             record.supervisor = peer;
-            let control = socket.map(Connection::from_descriptor).transpose()?;
-            let task = Task::new(record, TaskState::Running, control);
+            let control = socket.map(SeqpacketConnection::from_descriptor).transpose()?;
+            let task = TrackedTask::new(record, TaskState::Running, control);
             server.tasks.insert(id, task);
             continue;
         }
@@ -50,13 +50,13 @@ pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Re
         });
         record.kill()?;
         server.directories.save_exit(&id, &end)?;
-        let task = Task::new(record, TaskState::Running, None);
+        let task = TrackedTask::new(record, TaskState::Running, None);
         server.tasks.insert(id.clone(), task);
         server.handle_task_exit(&id, end);
     }
     // Remove the anonymous volumes of tasks that exited while no launcher was running.
     for name in server.volumes.existing()? {
-        let lives = |id| server.tasks.get(&id).is_some_and(Task::is_alive);
+        let lives = |id| server.tasks.get(&id).is_some_and(TrackedTask::is_alive);
         if volumes::task_of(&name).is_some_and(|id| !lives(id)) {
             server.discard_volume(&name, None).map_err(io::Error::other)?;
         }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
     use crate::id_range::IMAGE_RANGE;
     use crate::sandbox::cgroup::CgroupSet;
-    use bulkhead_launcher_protocol::message::{Limits, TaskId};
+    use bulkhead_launcher_protocol::message::{TaskId, TaskResourceLimits};
 
     #[test]
     fn restarted_launcher_adopts_a_task_only_if_its_original_supervisor_is_still_running() {
@@ -93,7 +93,7 @@ mod tests {
             read_only_volumes: Vec::new(),
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
-            requested_limits: Limits::default(),
+            requested_limits: TaskResourceLimits::default(),
             boot_id: "b1".into(),
             started_at_ms: 0,
             supervisor: Some(supervisor),

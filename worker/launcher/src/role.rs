@@ -4,11 +4,11 @@
 //! The launcher starts each role from a sealed in-memory copy of itself, with an empty environment and one
 //! socket, over which it sends the request.
 
-use crate::error::{Context, HostError};
-use crate::sandbox::process::Process;
+use crate::error::{HostError, HostErrorContext};
+use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::{supervisor, unpack};
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use serde::Serialize;
 use std::fs::{self, File};
@@ -21,7 +21,7 @@ use std::process::Command;
 /// helpers' seccomp filters in sealed memfds, which not even root can modify. A malicious task therefore
 /// cannot overwrite the binary through its supervisor (CVE-2019-5736).
 #[derive(Debug)]
-pub(crate) struct HelperSpawner {
+pub(crate) struct HelperProcessSpawner {
     binary: OwnedFd,
     /// The filters for tasks.
     pub task_filters: OwnedFd,
@@ -36,19 +36,19 @@ pub(crate) struct HelperSpawner {
 /// A failure to prepare the sealed copy of the launcher binary, or the seccomp filters, for the launcher's helper
 /// processes.
 #[derive(Debug, thiserror::Error)]
-pub enum SpawnerError {
+pub enum SpawnerSetupError {
     #[error(transparent)]
     Binary(#[from] HostError),
     #[error(transparent)]
     Filters(#[from] io::Error),
 }
 
-impl HelperSpawner {
+impl HelperProcessSpawner {
     /// Copies the launcher binary into sealed memory and compiles the seccomp filters.
-    pub(crate) fn new() -> Result<HelperSpawner, SpawnerError> {
+    pub(crate) fn new() -> Result<HelperProcessSpawner, SpawnerSetupError> {
         let filters = |name, calls: &str| sealed_memfd(name, &SeccompFilters::from_list(calls)?.to_bytes());
         let sealed_binary = fs::read("/proc/self/exe").and_then(|bytes| sealed_memfd("bulkhead", &bytes));
-        Ok(HelperSpawner {
+        Ok(HelperProcessSpawner {
             binary: sealed_binary.context("could not copy the launcher binary into memory")?,
             task_filters: sealed_memfd("task-filters", &SeccompFilters::for_tasks()?.to_bytes())?,
             supervisor_filters: filters("supervisor-filters", supervisor::SYSTEM_CALLS)?,
@@ -72,7 +72,7 @@ impl HelperSpawner {
         label: Option<&str>,
         request: &impl Serialize,
         descriptors: impl IntoIterator<Item = &'a OwnedFd>,
-    ) -> io::Result<(Connection, Process)> {
+    ) -> io::Result<(SeqpacketConnection, PidfdProcess)> {
         let (channel, process) = start(self.command(name).args(label))?;
         channel.send(request, &Vec::from_iter(descriptors.into_iter().map(AsFd::as_fd)))?;
         Ok((channel, process))
@@ -90,9 +90,9 @@ fn sealed_memfd(name: &str, content: &[u8]) -> io::Result<OwnedFd> {
 
 /// Starts `command` with one end of a new socket pair as its stdin. `command` holds that end until it is
 /// dropped.
-pub(crate) fn start(command: &mut Command) -> io::Result<(Connection, Process)> {
-    let (ours, theirs) = Connection::pair()?;
+pub(crate) fn start(command: &mut Command) -> io::Result<(SeqpacketConnection, PidfdProcess)> {
+    let (ours, theirs) = SeqpacketConnection::pair()?;
     let child = command.stdin(OwnedFd::from(theirs)).spawn()?;
     // The child has not been reaped, so its pid cannot have been reused.
-    Ok((ours, Process::open(child.id())?))
+    Ok((ours, PidfdProcess::open(child.id())?))
 }

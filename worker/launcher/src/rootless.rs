@@ -7,7 +7,7 @@
 //! Each task's user namespace is nested in the launcher's. A restarted launcher rejoins the namespace of its
 //! running tasks.
 
-use crate::error::{Context, HostError, error_chain};
+use crate::error::{HostError, HostErrorContext, error_chain};
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, subordinate_ranges};
 use crate::sandbox::mounts::unshare_mounts;
 use crate::sandbox::user::find_entry;

@@ -4,16 +4,16 @@
 //! last step, `execve`, fails. That failure proves that every earlier step succeeded. The check is not a task: it has no
 //! record, and it takes none of the tasks' id ranges.
 
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use crate::id_range::{CHECK_RANGE, IMAGE_RANGE};
 use crate::sandbox::cgroup::CgroupSet;
-use crate::server::Server;
+use crate::server::LauncherServer;
 use crate::storage::layers;
-use crate::supervisor::protocol::{Assignment, SupervisorMessage};
+use crate::supervisor::protocol::{SupervisorMessage, SupervisorStartMessage};
 use crate::tasks::TaskRecord;
 use crate::{clock, safe_fs};
 use bulkhead_launcher_protocol::message::{
-    LauncherError, LauncherErrorCode, Limits, Options, Sandbox, TaskId, TaskSpec,
+    LauncherError, LauncherErrorCode, ProcessOptions, SandboxMode, TaskId, TaskResourceLimits, TaskSpec,
 };
 use rustix::process::Signal;
 use std::fs::{self, File};
@@ -30,7 +30,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a test sandbox to check that this host can run tasks. Returns `None` on success, or a message that
 /// says what failed and how to fix it. `state` is the launcher's state directory.
-pub(crate) fn find_error(server: &Server, state: &Path) -> Option<String> {
+pub(crate) fn find_error(server: &LauncherServer, state: &Path) -> Option<String> {
     let directory = state.join(NAME);
     let cgroups = server.cgroups.for_task(NAME);
     let result = start_sandbox(server, &directory, &cgroups);
@@ -45,7 +45,11 @@ pub(crate) fn find_error(server: &Server, state: &Path) -> Option<String> {
     Some(error)
 }
 
-fn start_sandbox(server: &Server, directory: &Path, cgroups: &CgroupSet) -> Result<(), LauncherError> {
+fn start_sandbox(
+    server: &LauncherServer,
+    directory: &Path,
+    cgroups: &CgroupSet,
+) -> Result<(), LauncherError> {
     let step = "write to the data directory";
     safe_fs::remove_all(directory).step(step)?;
     layers::create_image_owned_dirs(directory, &["root"], 0o755).step(step)?;
@@ -83,7 +87,7 @@ fn start_sandbox(server: &Server, directory: &Path, cgroups: &CgroupSet) -> Resu
     }
 }
 
-fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
+fn assignment(server: &LauncherServer, cgroups: &CgroupSet) -> SupervisorStartMessage {
     let task = TaskId::try_from("sandbox-check".to_owned()).expect("the id is valid");
     let record = TaskRecord {
         task: task.clone(),
@@ -98,7 +102,7 @@ fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
             IMAGE_RANGE
         },
         groups: cgroups.clone(),
-        requested_limits: Limits::default(),
+        requested_limits: TaskResourceLimits::default(),
         boot_id: server.boot_id.clone(),
         started_at_ms: clock::wall_ms(),
         supervisor: None,
@@ -118,16 +122,16 @@ fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
         bind_mounts: Vec::new(),
         image_mounts: Vec::new(),
         host_network: false,
-        sandbox: Sandbox::Restricted,
+        sandbox: SandboxMode::Restricted,
         writable: false,
-        options: Options::default(),
-        limits: server.allocatable.task_limits(&Limits::default()),
+        options: ProcessOptions::default(),
+        limits: server.allocatable.task_limits(&TaskResourceLimits::default()),
         secrets: Vec::new(),
         stop_signal: 0,
         stop_grace_ms: 0,
         network: None,
     };
-    Assignment {
+    SupervisorStartMessage {
         spec,
         record,
         layers: vec![format!("{NAME}/root")],

@@ -6,25 +6,25 @@
 
 use crate::DaemonError;
 use crate::allocatable::Capacity;
-use crate::child_daemon::{Child, ChildKind, RequestOrigin};
+use crate::child_daemon::{ChildDaemon, ChildDaemonKind, RequestOrigin};
 use crate::clock;
-use crate::error::Context;
-use crate::error::StepContext;
+use crate::error::HostErrorContext;
+use crate::error::LauncherErrorContext;
 use crate::id_range::{IMAGE_RANGE, IdRange, IdRangeAllocator};
-use crate::jobs::{JobQueue, JobRequest, JobTarget};
-use crate::role::HelperSpawner;
+use crate::jobs::{JobQueue, JobRequest, StorageJobTarget};
+use crate::role::HelperProcessSpawner;
 use crate::sandbox::cgroup::{CgroupSet, SharedResource};
 use crate::spec;
 use crate::storage::layers::LayerStore;
 use crate::storage::volumes::{self, VolumeStore};
-use crate::supervisor::protocol::{Assignment, SupervisorMessage};
+use crate::supervisor::protocol::{SupervisorMessage, SupervisorStartMessage};
 use crate::tasks::{ProcessId, TaskRecord, TaskStore};
 use crate::unpack::{JobResult, LayerJob};
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
-    DiffId, Event, ExecSpec, ExitCause, ExitRecord, HostInfo, LIST_PAGE_SIZE, LauncherError,
-    LauncherErrorCode, LauncherMessage, Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer,
-    VolumeId,
+    DiffId, ExecSpec, ExitCause, ExitRecord, HostInfo, LIST_PAGE_SIZE, LauncherError, LauncherErrorCode,
+    LauncherEvent, LauncherMessage, LauncherReply, Request, TaskId, TaskSpec, TaskState, TaskStatus,
+    UnpackLayerRequest, VolumeId,
 };
 use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -57,41 +57,45 @@ mod supervised;
 mod work;
 
 pub(crate) use handover::HandoverDeadlines;
-use pauses::{PausedTime, VolumePause};
+use pauses::{TaskPauseDuration, VolumePause};
 use shutdown::LauncherPhase;
-use starts::PendingStart;
+use starts::PendingTaskStart;
 
 /// The result of handling a request to the launcher. `Ok(None)` means that the reply is deferred or was already sent.
-type HandlerResult = Result<Option<Reply>, LauncherError>;
+type HandlerResult = Result<Option<LauncherReply>, LauncherError>;
 
 /// The launcher's in-memory state of a task.
 #[derive(Debug)]
-pub(crate) struct Task {
+pub(crate) struct TrackedTask {
     record: TaskRecord,
     state: TaskState,
-    control: Option<Connection>,
+    control: Option<SeqpacketConnection>,
     /// The requests that wait for the supervisor's responses, in order. The first is the start request.
     requesters: VecDeque<RequestOrigin>,
     /// The launcher's replies that are held back until the task is fully removed. A non-empty list means that
     /// the removal is in progress.
-    replies_after_removal: Vec<(RequestOrigin, Result<Reply, LauncherError>)>,
+    replies_after_removal: Vec<(RequestOrigin, Result<LauncherReply, LauncherError>)>,
     /// Whether the launcher has sent SIGTERM to the supervisor.
     sigterm_sent: bool,
-    paused: PausedTime,
+    paused: TaskPauseDuration,
     /// The resource that the node had run out of, if the launcher has killed the task for that reason.
     killed_for: Option<SharedResource>,
 }
 
-impl Task {
-    pub(crate) fn new(record: TaskRecord, state: TaskState, control: Option<Connection>) -> Task {
-        Task {
+impl TrackedTask {
+    pub(crate) fn new(
+        record: TaskRecord,
+        state: TaskState,
+        control: Option<SeqpacketConnection>,
+    ) -> TrackedTask {
+        TrackedTask {
             record,
             state,
             control,
             requesters: VecDeque::new(),
             replies_after_removal: Vec::new(),
             sigterm_sent: false,
-            paused: PausedTime::default(),
+            paused: TaskPauseDuration::default(),
             killed_for: None,
         }
     }
@@ -114,8 +118,8 @@ impl Task {
 
 /// The launcher's state. [`crate::reconcile`] restores the existing tasks.
 #[derive(Debug)]
-pub(crate) struct Server {
-    pub(crate) roles: HelperSpawner,
+pub(crate) struct LauncherServer {
+    pub(crate) roles: HelperProcessSpawner,
     /// The launcher's state directory.
     pub(crate) state: OwnedFd,
     pub(crate) directories: TaskStore,
@@ -134,25 +138,25 @@ pub(crate) struct Server {
     pub(crate) ids: Option<IdRangeAllocator>,
     pub(crate) boot_id: String,
     pub(crate) host_info: HostInfo,
-    pub(crate) tasks: BTreeMap<TaskId, Task>,
+    pub(crate) tasks: BTreeMap<TaskId, TrackedTask>,
     pub(crate) jobs: JobQueue,
-    pub(crate) pending_starts: Vec<PendingStart>,
+    pub(crate) pending_starts: Vec<PendingTaskStart>,
     /// The copies in progress during which no task may write to a volume.
     pub(crate) pauses: Vec<VolumePause>,
-    /// The worker and the proxies, in the order of [`ChildKind::ALL`].
-    pub(crate) children: [Child; 3],
+    /// The worker and the proxies, in the order of [`ChildDaemonKind::ALL`].
+    pub(crate) children: [ChildDaemon; 3],
     pub(crate) handover: HandoverDeadlines,
     /// Whether the worker has reported the host's shutdown to the managers.
     pub(crate) shutdown_reported: bool,
 }
 
-impl Server {
+impl LauncherServer {
     /// Serves until a signal requests shutdown and the worker has exited or timed out.
     pub(crate) fn run(&mut self, signals: &SignalFd) -> Result<(), DaemonError> {
         let mut phase = LauncherPhase::Serving;
         loop {
             if phase == LauncherPhase::Serving {
-                for kind in ChildKind::ALL {
+                for kind in ChildDaemonKind::ALL {
                     let is_wanted = self.should_run(kind);
                     self.children[kind as usize].supervise(is_wanted, &self.roles)?;
                 }
@@ -160,7 +164,7 @@ impl Server {
             self.run_once();
             phase = self.advance(phase);
             if phase == LauncherPhase::Done {
-                self.children.iter_mut().for_each(Child::release);
+                self.children.iter_mut().for_each(ChildDaemon::release);
                 return Ok(());
             }
             self.wait(signals, phase).context("could not poll for events")?;
@@ -173,21 +177,25 @@ impl Server {
                 let pid = pid.as_raw().cast_unsigned();
                 self.children.iter_mut().for_each(|child| child.handle_exit(pid));
             }
-            self.children.iter_mut().try_for_each(Child::check_adopted)?;
+            self.children
+                .iter_mut()
+                .try_for_each(ChildDaemon::check_adopted)?;
         }
     }
 
-    fn child(&mut self, kind: ChildKind) -> &mut Child {
+    fn child(&mut self, kind: ChildDaemonKind) -> &mut ChildDaemon {
         &mut self.children[kind as usize]
     }
 
     /// Returns whether a child process of the launcher should be running. The proxy runs only after the worker has
     /// requested it.
-    fn should_run(&self, kind: ChildKind) -> bool {
+    fn should_run(&self, kind: ChildDaemonKind) -> bool {
         match kind {
-            ChildKind::Worker => true,
-            ChildKind::Proxy => self.children[ChildKind::Worker as usize].peer_request.is_some(),
-            ChildKind::PreviousProxy => false,
+            ChildDaemonKind::Worker => true,
+            ChildDaemonKind::Proxy => self.children[ChildDaemonKind::Worker as usize]
+                .peer_request
+                .is_some(),
+            ChildDaemonKind::PreviousProxy => false,
         }
     }
 
@@ -200,7 +208,7 @@ impl Server {
         let cleanup = cleaning.then(|| clock::monotonic() + CLEANUP_INTERVAL);
         let wanted = self.children.iter().filter(|child| self.should_run(child.kind));
         let start_or_stop = match phase {
-            LauncherPhase::Serving => wanted.filter_map(Child::due_at).min(),
+            LauncherPhase::Serving => wanted.filter_map(ChildDaemon::due_at).min(),
             LauncherPhase::StoppingTasks | LauncherPhase::Done => None,
             LauncherPhase::Reporting { deadline } | LauncherPhase::StoppingWorker { deadline } => {
                 Some(deadline)
@@ -210,7 +218,7 @@ impl Server {
             cleanup,
             self.tasks
                 .values()
-                .any(Task::is_alive)
+                .any(TrackedTask::is_alive)
                 .then_some(self.pressure_check_at),
             self.jobs.deadline(),
             start_or_stop,
@@ -221,14 +229,14 @@ impl Server {
         let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
         let others = others.chain(self.pauses.iter().map(AsFd::as_fd));
         let mut sources = vec![PollFd::new(signals, PollFlags::IN)];
-        sources.extend(self.children.iter().filter_map(Child::poll_fd));
+        sources.extend(self.children.iter().filter_map(ChildDaemon::poll_fd));
         sources.extend(others.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
         clock::wait(&mut sources, deadlines.into_iter().flatten().min())
     }
 
     /// Does all work that is possible without blocking.
     fn run_once(&mut self) {
-        for kind in ChildKind::ALL {
+        for kind in ChildDaemonKind::ALL {
             self.handle_requests(kind);
         }
         self.advance_handover();
@@ -238,10 +246,10 @@ impl Server {
         self.advance_pauses();
         self.start_verified_tasks();
         self.clean_up();
-        self.children.iter_mut().for_each(Child::flush);
+        self.children.iter_mut().for_each(ChildDaemon::flush);
     }
 
-    fn handle_requests(&mut self, kind: ChildKind) {
+    fn handle_requests(&mut self, kind: ChildDaemonKind) {
         for _ in 0..REQUEST_BATCH_SIZE {
             let Some((requester, request, descriptors)) = self.child(kind).receive() else {
                 return;
@@ -265,7 +273,7 @@ impl Server {
             Request::Probe => {
                 // The worker sends this request first, after it has opened its local socket.
                 crate::systemd::notify_ready();
-                Ok(Some(Reply::Node(self.host_info.clone())))
+                Ok(Some(LauncherReply::Node(self.host_info.clone())))
             }
             Request::UnpackLayer(layer) => {
                 self.unpack_layer(requester, layer, descriptors.into_iter().next())
@@ -274,7 +282,7 @@ impl Server {
             Request::RemoveVolume { volume } => self.remove_volume(requester, &volume),
             Request::Layers { after } => {
                 let (layers, more) = page(self.layers.records_after(after.as_ref()).cloned());
-                Ok(Some(Reply::Layers { layers, more }))
+                Ok(Some(LauncherReply::Layers { layers, more }))
             }
             Request::Start(spec) => self.request_start(requester, *spec, descriptors.into_iter().next()),
             Request::Exec(spec) => self.exec(*spec, descriptors),
@@ -296,7 +304,7 @@ impl Server {
             | Request::SetDestinations { ref task, .. }
             | Request::DeniedTraffic { ref task } => self.forward_to_supervisor(requester, task, &request),
             Request::ConnectWorkerAndProxy => {
-                if requester.kind == ChildKind::Worker {
+                if requester.kind == ChildDaemonKind::Worker {
                     self.begin_handover();
                 }
                 self.child(requester.kind).peer_request = Some(requester);
@@ -312,25 +320,25 @@ impl Server {
                 Ok(None)
             }
             Request::EndProxy => {
-                for kind in [ChildKind::Proxy, ChildKind::PreviousProxy] {
+                for kind in [ChildDaemonKind::Proxy, ChildDaemonKind::PreviousProxy] {
                     self.child(kind).disconnect();
                     self.child(kind).signal(Signal::KILL);
                 }
-                Ok(Some(Reply::Done))
+                Ok(Some(LauncherReply::Done))
             }
             Request::ShutdownReported => {
                 self.shutdown_reported = true;
-                Ok(Some(Reply::Done))
+                Ok(Some(LauncherReply::Done))
             }
             Request::Logs { task } => {
                 let files = self.logs(&task)?;
-                self.send_reply(requester, Ok(Reply::Logs), files);
+                self.send_reply(requester, Ok(LauncherReply::Logs), files);
                 Ok(None)
             }
             Request::List { after } => {
                 let rest = self.tasks.iter().filter(|(id, _)| Some(*id) > after.as_ref());
                 let (tasks, more) = page(rest.map(|(_, task)| task.status()));
-                Ok(Some(Reply::Tasks { tasks, more }))
+                Ok(Some(LauncherReply::Tasks { tasks, more }))
             }
             Request::Inspect { task } => self.inspect(&task),
             Request::Remove { task } => self.remove(requester, &task),
@@ -346,7 +354,7 @@ impl Server {
         for (requester, end) in [(worker, near), (proxy, far)] {
             self.child(requester.kind).peer_request = None;
             let error = || LauncherError::busy("could not create a socket pair; try again");
-            let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(error);
+            let result = end.as_ref().map(|_| LauncherReply::Sockets).ok_or_else(error);
             self.send_reply(requester, result, end.into_iter().map(Into::into).collect());
         }
     }
@@ -354,7 +362,7 @@ impl Server {
     fn send_reply(
         &mut self,
         requester: RequestOrigin,
-        result: Result<Reply, LauncherError>,
+        result: Result<LauncherReply, LauncherError>,
         descriptors: Vec<OwnedFd>,
     ) {
         let child = self.child(requester.kind);
@@ -367,7 +375,7 @@ impl Server {
 
 /// Returns whether a child may send this request. The proxy may only send those needed to carry the tasks'
 /// traffic. The worker, which starts the tasks, may send any request.
-fn is_permitted(kind: ChildKind, request: &Request) -> bool {
+fn is_permitted(kind: ChildDaemonKind, request: &Request) -> bool {
     let is_proxy_request = matches!(
         request,
         Request::MeshSockets { .. }
@@ -379,10 +387,12 @@ fn is_permitted(kind: ChildKind, request: &Request) -> bool {
             | Request::Successor
     );
     match kind {
-        ChildKind::Worker => true,
-        ChildKind::Proxy => is_proxy_request,
+        ChildDaemonKind::Worker => true,
+        ChildDaemonKind::Proxy => is_proxy_request,
         // The previous proxy must not overwrite the destinations that its successor has set.
-        ChildKind::PreviousProxy => is_proxy_request && !matches!(request, Request::SetDestinations { .. }),
+        ChildDaemonKind::PreviousProxy => {
+            is_proxy_request && !matches!(request, Request::SetDestinations { .. })
+        }
     }
 }
 
@@ -439,13 +449,17 @@ mod tests {
             (Request::EndProxy, false),
             (Request::ShutdownReported, false),
         ] {
-            assert_eq!(is_permitted(ChildKind::Proxy, &request), permitted, "{request:?}");
             assert_eq!(
-                is_permitted(ChildKind::PreviousProxy, &request),
+                is_permitted(ChildDaemonKind::Proxy, &request),
                 permitted,
                 "{request:?}"
             );
-            assert!(is_permitted(ChildKind::Worker, &request), "{request:?}");
+            assert_eq!(
+                is_permitted(ChildDaemonKind::PreviousProxy, &request),
+                permitted,
+                "{request:?}"
+            );
+            assert!(is_permitted(ChildDaemonKind::Worker, &request), "{request:?}");
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Validates the spec of a task. The launcher checks every field before it acts on any.
 
 use crate::id_range::IDS_PER_TASK;
-use crate::sandbox::user::User;
+use crate::sandbox::user::UserSpec;
 use crate::sandbox::{mounts, options, resolver_files};
 use crate::syntax::{is_clean_path, is_name};
 use bulkhead_launcher_protocol::message::{
-    FileOwner, LauncherError, MAX_DESTINATIONS, Network, SecretFile, TaskSpec, WORKLOAD_API_PATH,
+    FileOwner, LauncherError, MAX_DESTINATIONS, SecretFile, TaskNetworkConfig, TaskSpec, WORKLOAD_API_PATH,
 };
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -82,7 +82,7 @@ fn validate_command(spec: &TaskSpec) -> Result<(), LauncherError> {
         "an environment variable is set twice",
     )?;
 
-    User::parse(&spec.user)?.with_groups(&spec.options.groups)?;
+    UserSpec::parse(&spec.user)?.with_groups(&spec.options.groups)?;
     require(
         spec.workdir.is_empty() || is_clean_path(&spec.workdir),
         "the working directory is not a normalized absolute path",
@@ -221,7 +221,7 @@ fn validate_secrets(secrets: &[SecretFile]) -> Result<(), LauncherError> {
 
 /// Validates the mesh configuration. The names and addresses are written to the task's `/etc/hosts`, one per
 /// line.
-fn validate_network(network: &Network) -> Result<(), LauncherError> {
+fn validate_network(network: &TaskNetworkConfig) -> Result<(), LauncherError> {
     let is_usable = |address: &Ipv4Addr| !address.is_loopback() && !address.is_unspecified();
     let mut addresses = network.names.iter().map(|(_, address)| address);
     let fits = network.names.len() <= MAX_DESTINATIONS
@@ -243,7 +243,7 @@ fn is_within(path: &str, directory: &str) -> bool {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use bulkhead_launcher_protocol::message::{DiffId, Limits, SecretFile, TaskId, Tmpfs};
+    use bulkhead_launcher_protocol::message::{DiffId, SecretFile, TaskId, TaskResourceLimits, Tmpfs};
 
     pub(crate) fn valid_spec() -> TaskSpec {
         TaskSpec {
@@ -255,7 +255,7 @@ pub(crate) mod tests {
             user: String::new(),
             workdir: String::new(),
             hostname: "web-1".into(),
-            sandbox: bulkhead_launcher_protocol::message::Sandbox::Restricted,
+            sandbox: bulkhead_launcher_protocol::message::SandboxMode::Restricted,
             writable: false,
             tmpfs: Vec::new(),
             volumes: Vec::new(),
@@ -263,7 +263,7 @@ pub(crate) mod tests {
             image_mounts: Vec::new(),
             host_network: false,
             options: Default::default(),
-            limits: Limits::default(),
+            limits: TaskResourceLimits::default(),
             secrets: Vec::new(),
             stop_signal: 0,
             stop_grace_ms: 10_000,

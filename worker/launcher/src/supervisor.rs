@@ -10,25 +10,25 @@ pub(crate) mod protocol;
 mod watch;
 
 use crate::descriptors::next_descriptor;
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use crate::safe_fs::FsIdGuard;
-use crate::sandbox::cgroup::{CgroupSet, ThawHandle, counter, move_process};
+use crate::sandbox::cgroup::{CgroupSet, CgroupThawHandle, counter, move_process};
 use crate::sandbox::confine::run_task;
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::mounts::{StagedMounts, TaskMounts};
 use crate::sandbox::namespaces;
 use crate::sandbox::network::{self, TaskNetwork};
-use crate::sandbox::process::Process;
+use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child};
 use crate::tasks::socket_path;
-use bulkhead_launcher_protocol::connection::{Connection, listen};
+use bulkhead_launcher_protocol::connection::{SeqpacketConnection, listen};
 use bulkhead_launcher_protocol::log_file::LogWriter;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
 use diagnosis::OutputTail;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use protocol::{Assignment, SupervisorMessage};
+use protocol::{SupervisorMessage, SupervisorStartMessage};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::Mode;
 use rustix::net::SocketType;
@@ -57,9 +57,9 @@ pub(crate) const SYSTEM_CALLS: &str = "accept4 brk clock_gettime close exit exit
 
 /// The supervisor of a running task.
 #[derive(Debug)]
-struct Supervisor {
+struct TaskSupervisor {
     spec: TaskSpec,
-    process: Process,
+    process: PidfdProcess,
     /// The read ends of the task's stdout and stderr. Each is `None` after EOF.
     streams: [Option<PipeReader>; 2],
     log: LogWriter,
@@ -71,11 +71,11 @@ struct Supervisor {
     memory: OomMonitor,
     pids_events: Option<File>,
     /// The task's freezer, if the host has one. Only the launcher freezes a task.
-    freezer: Option<ThawHandle>,
+    freezer: Option<CgroupThawHandle>,
     network: Option<TaskNetwork>,
     /// The supervisor's connections to launchers. There is normally one, but after a launcher restart the old
     /// connection may stay open briefly.
-    connections: Vec<Connection>,
+    connections: Vec<SeqpacketConnection>,
     /// The end of the grace period, once the task has been asked to stop.
     kill_at: Option<Duration>,
     /// The signalfd for SIGTERM. The host sends that signal to the supervisor to stop the task.
@@ -95,8 +95,8 @@ struct OomMonitor {
 }
 
 /// Runs a supervisor: receives the task to run from `channel` and supervises the task until it exits.
-pub(crate) fn run(channel: Connection) -> io::Result<()> {
-    let Some((assignment, descriptors)) = channel.wait::<Assignment>()? else {
+pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
+    let Some((assignment, descriptors)) = channel.wait::<SupervisorStartMessage>()? else {
         return Ok(());
     };
     match start(assignment, descriptors) {
@@ -114,8 +114,11 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
 
 /// Builds the sandbox and starts the task. The order of the steps matters: everything that needs the host's
 /// file system is opened before the supervisor leaves the host's mount namespace.
-fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor, LauncherError> {
-    let Assignment { spec, record, .. } = &assignment;
+fn start(
+    assignment: SupervisorStartMessage,
+    descriptors: Vec<OwnedFd>,
+) -> Result<TaskSupervisor, LauncherError> {
+    let SupervisorStartMessage { spec, record, .. } = &assignment;
     // The task's process clears its signal mask before it executes the application.
     let sigterm = SigSet::from(Signal::SIGTERM);
     sigterm.thread_block().step("block SIGTERM")?;
@@ -171,7 +174,7 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
     let (error, error_end) = io::pipe().step("create the standard streams")?;
     drop(owner);
     let workload_api = stage.workload_api.take();
-    let prepare = |process: &Process| {
+    let prepare = |process: &PidfdProcess| {
         namespaces::map_ids(process, record.range)?;
         enter_groups(process)?;
         // Join the task's network namespace, so that sockets created for the proxy never touch the host's.
@@ -200,7 +203,7 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
 
     capabilities::drop_all_except(CapabilitySet::empty()).step("drop the supervisor's capabilities")?;
     own_filters.load().step("load the supervisor's seccomp filter")?;
-    Ok(Supervisor {
+    Ok(TaskSupervisor {
         process,
         streams: [Some(output), Some(error)],
         log,
@@ -232,7 +235,7 @@ fn open_secret_stream(stream: OwnedFd) -> io::Result<UnixStream> {
 /// Reads the encryption key of each size-limited volume from the start of the secret stream, and pairs the
 /// key with the volume's file system.
 fn receive_disks(
-    assignment: &Assignment,
+    assignment: &SupervisorStartMessage,
     mounts: impl Iterator<Item = OwnedFd>,
     keys: Option<&UnixStream>,
 ) -> io::Result<Vec<EncryptedDisk>> {

@@ -7,8 +7,8 @@
 use crate::id_range::IdRange;
 use crate::safe_fs;
 use crate::sandbox::cgroup::CgroupSet;
-use crate::sandbox::process::Process;
-use bulkhead_launcher_protocol::message::{DiffId, ExitRecord, Limits, TaskId};
+use crate::sandbox::process::PidfdProcess;
+use bulkhead_launcher_protocol::message::{DiffId, ExitRecord, TaskId, TaskResourceLimits};
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::Signal;
@@ -40,7 +40,7 @@ pub(crate) struct TaskRecord {
     pub groups: CgroupSet,
     /// The limits in the request to start the task, without the node's defaults.
     #[serde(default)]
-    pub requested_limits: Limits,
+    pub requested_limits: TaskResourceLimits,
     /// The kernel's boot id at the time the task started. If the current boot id differs, only the task's
     /// directory still exists.
     pub boot_id: String,
@@ -74,8 +74,8 @@ impl ProcessId {
     }
 
     /// Returns a handle to the process, unless it has exited.
-    pub(crate) fn open(self) -> Option<Process> {
-        let process = Process::open(self.pid).ok()?;
+    pub(crate) fn open(self) -> Option<PidfdProcess> {
+        let process = PidfdProcess::open(self.pid).ok()?;
         // A process that is alive after the handle was opened has held the pid throughout, so the handle refers to it.
         (self.is_alive() && !process.exits_within(Duration::ZERO).ok()?).then_some(process)
     }
@@ -88,7 +88,7 @@ impl ProcessId {
 
 impl TaskRecord {
     /// Opens the task's main process, if it is running.
-    pub(crate) fn process(&self) -> Option<Process> {
+    pub(crate) fn process(&self) -> Option<PidfdProcess> {
         self.process.filter(|_| self.is_of_this_boot())?.open()
     }
 
@@ -106,7 +106,7 @@ impl TaskRecord {
 
     /// Sends SIGTERM to the task's supervisor process, which then stops the task. Returns a handle to the
     /// supervisor, or `None` if the supervisor has already exited.
-    pub(crate) fn terminate_supervisor(&self) -> Option<Process> {
+    pub(crate) fn terminate_supervisor(&self) -> Option<PidfdProcess> {
         let supervisor = self.live_supervisor()?.open()?;
         supervisor.signal(Signal::TERM);
         Some(supervisor)
@@ -287,7 +287,7 @@ mod tests {
             read_only_volumes: Vec::new(),
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
-            requested_limits: Limits::default(),
+            requested_limits: TaskResourceLimits::default(),
             boot_id: boot_id().expect("a boot"),
             started_at_ms: 0,
             supervisor: Some(this_process),

@@ -8,7 +8,7 @@
 pub mod extract;
 
 use crate::descriptors::next_descriptor;
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use crate::id_range::IMAGE_RANGE;
 use crate::safe_fs::{open_directory, tree};
 use crate::sandbox::confine::become_namespace_root;
@@ -17,11 +17,11 @@ use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::options::set_limit;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, sys};
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
-    DISK_FULL, LauncherError, LauncherErrorCode, UnpackLayer, is_disk_full,
+    DISK_FULL, LauncherError, LauncherErrorCode, UnpackLayerRequest, is_disk_full,
 };
-use bulkhead_layer::{ArchiveHashing, LayerError, LayerLimits, LayerReader};
+use bulkhead_layer::{ArchiveDigestMode, LayerError, LayerLimits, LayerReader};
 use rustix::fs::{CWD, Mode};
 use rustix::io::Errno;
 use rustix::process::{Resource, Signal};
@@ -47,7 +47,7 @@ const MAX_MEMORY_BYTES: u64 = 1 << 30;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LayerJob {
     /// Extracts an archive into the directory.
-    Unpack(UnpackLayer),
+    Unpack(UnpackLayerRequest),
     /// Computes the directory's tree digest.
     Verify,
     /// Empties the directory.
@@ -72,7 +72,7 @@ pub type JobResult = Result<LayerJobSummary, LauncherError>;
 
 /// Receives and runs one job. The attached descriptors are the layer's directory, the seccomp filters and,
 /// for unpacking, the blob.
-pub(crate) fn run(channel: Connection) -> io::Result<()> {
+pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     match channel.wait::<LayerJob>()? {
         Some((job, descriptors)) => run_isolated(&channel, &job, descriptors)
@@ -84,7 +84,7 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
 /// Runs a layer or volume job in a sandboxed child process. Forks the child, sets its uid and gid maps, and
 /// waits for it to exit.
 fn run_isolated(
-    channel: &Connection,
+    channel: &SeqpacketConnection,
     job: &LayerJob,
     descriptors: Vec<OwnedFd>,
 ) -> Result<(), LauncherError> {
@@ -167,7 +167,7 @@ fn run_job(job: &LayerJob, blob: Option<File>, limits: &LayerLimits) -> JobResul
 
 fn unpack(
     blob: File,
-    request: &UnpackLayer,
+    request: &UnpackLayerRequest,
     [root, mask]: [BorrowedFd<'_>; 2],
     limits: &LayerLimits,
 ) -> JobResult {
@@ -178,7 +178,7 @@ fn unpack(
         }
         _ => LauncherError::new(LauncherErrorCode::HostileLayer, error.to_string()),
     };
-    let layer = LayerReader::open(blob, request.compression, ArchiveHashing::Sha256, limits)
+    let layer = LayerReader::open(blob, request.compression, ArchiveDigestMode::Sha256, limits)
         .map_err(convert_error)?;
     let summary = extract::extract(layer, root, mask).map_err(convert_error)?;
     let found = summary.digest.unwrap_or_default();

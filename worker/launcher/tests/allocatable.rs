@@ -5,33 +5,33 @@
 
 mod support;
 
-use bulkhead_launcher_protocol::message::{ExitCause, Limits, TaskId, TaskSpec, Tmpfs};
+use bulkhead_launcher_protocol::message::{ExitCause, TaskId, TaskResourceLimits, TaskSpec, Tmpfs};
 use std::fs;
-use support::{Layer, Node, is_root, launcher_groups, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, is_root, launcher_groups, rootless};
 
 const ALLOCATABLE_BYTES: u64 = 96 << 20;
 
-fn small_node() -> Node {
+fn small_node() -> TestLauncher {
     let script = r#"exec "$@" --allocatable-memory 96m --allocatable-pids 80"#;
-    Node::start_with(&["sh", "-c", script, "sh"])
+    TestLauncher::start_with(&["sh", "-c", script, "sh"])
 }
 
-fn unlimited(node: &mut Node, name: &str, arguments: &[&str]) -> TaskSpec {
+fn unlimited(node: &mut TestLauncher, name: &str, arguments: &[&str]) -> TaskSpec {
     TaskSpec {
-        limits: Limits::default(),
-        ..node.spec(name, vec![Layer::scratch()], arguments)
+        limits: TaskResourceLimits::default(),
+        ..node.spec(name, vec![LayerArchiveBuilder::scratch()], arguments)
     }
 }
 
 /// Starts a task, and waits until it has written output or has exited.
-fn start_and_settle(node: &mut Node, spec: &TaskSpec) {
+fn start_and_settle(node: &mut TestLauncher, spec: &TaskSpec) {
     node.start_task(spec).unwrap();
     while node.log(&spec.task).0.is_empty() && is_alive(node, &spec.task) {
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
 }
 
-fn is_alive(node: &mut Node, id: &TaskId) -> bool {
+fn is_alive(node: &mut TestLauncher, id: &TaskId) -> bool {
     node.tasks()
         .iter()
         .any(|status| status.task == *id && status.is_alive())

@@ -4,9 +4,10 @@
 
 mod support;
 
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
-    ExecEvent, ExecSpec, ExitCause, LauncherError, LauncherErrorCode, Request, Sandbox, TaskSpec, WindowSize,
+    ExecEvent, ExecSpec, ExitCause, LauncherError, LauncherErrorCode, Request, SandboxMode, TaskSpec,
+    WindowSize,
 };
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::Value;
@@ -15,7 +16,7 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use support::{Layer, Node, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -29,12 +30,12 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
 
 /// A running exec command, as the worker sees it.
 struct ExecSession {
-    events: Connection,
+    events: SeqpacketConnection,
     streams: Vec<File>,
 }
 
 fn start_exec(
-    node: &mut Node,
+    node: &mut TestLauncher,
     spec: &TaskSpec,
     arguments: &[&str],
     terminal: Option<WindowSize>,
@@ -44,7 +45,7 @@ fn start_exec(
         argv: argv.map(|argument| (*argument).to_owned()).collect(),
         ..spec.clone()
     };
-    let (event_socket, far) = Connection::pair().unwrap();
+    let (event_socket, far) = SeqpacketConnection::pair().unwrap();
     let far: OwnedFd = far.into();
     let id = node.send(
         Request::Exec(Box::new(ExecSpec {
@@ -66,7 +67,7 @@ fn start_exec(
     }
 }
 
-fn next_event(event_socket: &Connection) -> (ExecEvent, Vec<OwnedFd>) {
+fn next_event(event_socket: &SeqpacketConnection) -> (ExecEvent, Vec<OwnedFd>) {
     poll(&mut [PollFd::new(event_socket, PollFlags::IN)], None).unwrap();
     event_socket
         .receive()
@@ -86,10 +87,10 @@ impl ExecSession {
     }
 }
 
-fn start_idle_task(node: &mut Node, name: &str, sandbox: Sandbox) -> TaskSpec {
-    let mut spec = node.spec(name, vec![Layer::scratch()], &["sleep"]);
+fn start_idle_task(node: &mut TestLauncher, name: &str, sandbox: SandboxMode) -> TaskSpec {
+    let mut spec = node.spec(name, vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     spec.sandbox = sandbox;
-    spec.writable = sandbox == Sandbox::Baseline;
+    spec.writable = sandbox == SandboxMode::Baseline;
     node.start_task(&spec).unwrap();
     spec
 }
@@ -99,13 +100,13 @@ fn exec_has_same_sandbox_as_main_process() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    for sandbox in [Sandbox::Restricted, Sandbox::Baseline] {
+    let mut node = TestLauncher::start();
+    for sandbox in [SandboxMode::Restricted, SandboxMode::Baseline] {
         let task = start_idle_task(&mut node, &format!("idle-{sandbox:?}"), sandbox);
         for subcommand in ["inspect", "syscalls"] {
             let mut reference_task = node.spec(
                 &format!("{subcommand}-{sandbox:?}"),
-                vec![Layer::scratch()],
+                vec![LayerArchiveBuilder::scratch()],
                 &[subcommand],
             );
             reference_task.sandbox = sandbox;
@@ -149,8 +150,8 @@ fn exec_joins_the_task_network_even_if_the_request_specifies_another() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let mut task = start_idle_task(&mut node, "apart", Sandbox::Restricted);
+    let mut node = TestLauncher::start();
+    let mut task = start_idle_task(&mut node, "apart", SandboxMode::Restricted);
     task.host_network = true;
     let (seen, _) = start_exec(&mut node, &task, &["inspect"], None).unwrap().finish();
     let seen: Value = serde_json::from_str(&seen).unwrap();
@@ -163,7 +164,7 @@ fn exec_joins_the_task_network_even_if_the_request_specifies_another() {
     let address = SocketAddr::from_abstract_name(&name).unwrap();
     let _listener = UnixListener::bind_addr(&address).unwrap();
     UnixStream::connect_addr(&address).unwrap();
-    let mut task = node.spec("with", vec![Layer::scratch()], &["sleep"]);
+    let mut task = node.spec("with", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     task.host_network = true;
     if node.host_info().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
         let error = node.start_task(&task).unwrap_err();
@@ -185,10 +186,10 @@ fn exec_stops_on_disconnect_and_task_keeps_running() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let task = start_idle_task(&mut node, "kept", Sandbox::Restricted);
+    let mut node = TestLauncher::start();
+    let task = start_idle_task(&mut node, "kept", SandboxMode::Restricted);
     let other = start_exec(&mut node, &task, &["sleep"], None).unwrap();
-    let processes = |node: &mut Node| {
+    let processes = |node: &mut TestLauncher| {
         let (seen, _) = start_exec(node, &task, &["inspect"], None).unwrap().finish();
         let seen: Value = serde_json::from_str(&seen).unwrap();
         seen["processes"].as_array().unwrap().len()
@@ -205,8 +206,8 @@ fn exec_terminal_has_size_and_forwards_input() {
         return;
     }
     // Start the launcher like a shell's background job, which ignores SIGINT.
-    let mut node = Node::start_with(&["sh", "-c", "trap '' INT; exec \"$@\"", "sh"]);
-    let task = start_idle_task(&mut node, "typed", Sandbox::Restricted);
+    let mut node = TestLauncher::start_with(&["sh", "-c", "trap '' INT; exec \"$@\"", "sh"]);
+    let task = start_idle_task(&mut node, "typed", SandboxMode::Restricted);
     let window = WindowSize {
         rows: 24,
         columns: 80,
@@ -227,8 +228,8 @@ fn invalid_exec_fails_with_error_code() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let task = start_idle_task(&mut node, "refuses", Sandbox::Restricted);
+    let mut node = TestLauncher::start();
+    let task = start_idle_task(&mut node, "refuses", SandboxMode::Restricted);
     let mut assert_rejected = |change: &dyn Fn(&mut TaskSpec), code: LauncherErrorCode| {
         let mut spec = task.clone();
         change(&mut spec);

@@ -3,9 +3,9 @@
 
 mod support;
 
-use bulkhead_launcher_protocol::message::{ExitCause, Sandbox, TaskSpec};
+use bulkhead_launcher_protocol::message::{ExitCause, SandboxMode, TaskSpec};
 use std::fs;
-use support::{Layer, Node, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -22,17 +22,17 @@ fn main_process_of_a_task_can_create_threads() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("threads", vec![Layer::scratch()], &["threads", "4"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("threads", vec![LayerArchiveBuilder::scratch()], &["threads", "4"]);
     let (exit, output, error) = node.run(&spec);
     assert_eq!(exit.cause, ExitCause::Code(0), "{error}");
     assert_eq!(output, "process 1 ran 4 threads\n");
 }
 
-fn writable_spec(node: &mut Node, arguments: &[&str]) -> TaskSpec {
-    let image = Layer::scratch().file("cache/nested/file", b"content", 0o644);
+fn writable_spec(node: &mut TestLauncher, arguments: &[&str]) -> TaskSpec {
+    let image = LayerArchiveBuilder::scratch().file("cache/nested/file", b"content", 0o644);
     TaskSpec {
-        sandbox: Sandbox::Baseline,
+        sandbox: SandboxMode::Baseline,
         writable: true,
         ..node.spec("writable", vec![image], arguments)
     }
@@ -43,7 +43,7 @@ fn writable_root_allows_replacing_an_image_directory() {
     if !is_root() {
         return;
     }
-    assert_replaces_directory(Node::start());
+    assert_replaces_directory(TestLauncher::start());
 }
 
 #[test]
@@ -51,8 +51,8 @@ fn root_cannot_change_system_directories_of_a_writable_root() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let image = Layer::scratch()
+    let mut node = TestLauncher::start();
+    let image = LayerArchiveBuilder::scratch()
         .file("usr/bin/sh", b"shell", 0o755)
         .file("usr/lib/libc.so", b"library", 0o644)
         .file("usr/share/page", b"page", 0o644)
@@ -63,7 +63,7 @@ fn root_cannot_change_system_directories_of_a_writable_root() {
     let writable = ["/usr/share/page", "/etc/new", "/new"];
     let arguments = [&["tamper"][..], &protected, &writable].concat();
     let mut spec = node.spec("protected", vec![image], &arguments);
-    (spec.sandbox, spec.writable) = (Sandbox::Baseline, true);
+    (spec.sandbox, spec.writable) = (SandboxMode::Baseline, true);
     let denied =
         protected.map(|path| format!("{path}: read-only filesystem or storage medium, 0 parents moved\n"));
     let allowed = writable.map(|path| format!("{path}: written, 0 parents moved\n"));
@@ -85,12 +85,12 @@ fn writable_root_works_without_loop_devices() {
     }
     // The launcher uses no loop device if it cannot see the features of ext4.
     let script = r#"[ ! -d /sys/fs/ext4 ] || mount -t tmpfs tmpfs /sys/fs/ext4; exec "$@""#;
-    let mut node = Node::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
+    let mut node = TestLauncher::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
     assert!(!node.host_info().volume_sizes);
     assert_replaces_directory(node);
 }
 
-fn assert_replaces_directory(mut node: Node) {
+fn assert_replaces_directory(mut node: TestLauncher) {
     let mut spec = writable_spec(&mut node, &["replace-directory", "/cache"]);
     for (name, memory_bytes) in [("large", 1 << 40), ("small", 8 << 20)] {
         spec.task = support::task(name);
@@ -112,7 +112,7 @@ fn writable_root_is_limited_to_half_of_the_memory_limit() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let host_info = node.host_info();
     if !host_info.tmpfs_xattrs && !host_info.volume_sizes {
         eprintln!("SKIPPED: this host cannot limit the size of a writable layer");
@@ -131,8 +131,8 @@ fn task_supervisor_sets_its_own_process_name() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("named", vec![Layer::scratch()], &["sleep"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("named", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     let pid = node.start_task(&spec).unwrap().pid;
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:\t"));
@@ -147,7 +147,7 @@ fn startup_sandbox_check_passes_and_cleans_up_after_itself() {
         return;
     }
     // Dropping the node checks that no cgroup remains.
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     assert_eq!(node.host_info().sandbox_error, None);
     assert_eq!(node.tasks(), []);
     assert!(!node.data().join("launcher/sandbox.check").exists());
@@ -160,7 +160,7 @@ fn startup_check_reports_a_data_directory_that_does_not_support_idmapped_mounts(
     }
     // No kernel supports id-mapped mounts of ramfs. $3 is the value of --data.
     let script = r#"mkdir "$3/launcher" && mount -t ramfs -o mode=700 ramfs "$3/launcher" && exec "$@""#;
-    let mut node = Node::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
+    let mut node = TestLauncher::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
     // The launcher's directories are visible only in its mount namespace, and dropping the node lists this one.
     fs::create_dir(node.data().join("launcher/tasks")).unwrap();
     let error = node.host_info().sandbox_error.expect("the check fails");
@@ -171,6 +171,9 @@ fn startup_check_reports_a_data_directory_that_does_not_support_idmapped_mounts(
 #[test]
 #[ignore = "the root must be an initramfs; tests/guest/kernel-init runs this test"]
 fn startup_sandbox_check_fails_if_the_host_root_is_an_initramfs() {
-    let error = Node::start().host_info().sandbox_error.expect("the check fails");
+    let error = TestLauncher::start()
+        .host_info()
+        .sandbox_error
+        .expect("the check fails");
     assert!(error.contains("the root file system is an initramfs"), "{error}");
 }

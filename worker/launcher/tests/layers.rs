@@ -3,10 +3,12 @@
 
 mod support;
 
-use bulkhead_launcher_protocol::message::{DiffId, LauncherErrorCode, LayerCompression, Reply, Request};
+use bulkhead_launcher_protocol::message::{
+    DiffId, LauncherErrorCode, LauncherReply, LayerCompression, Request,
+};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
-use support::{Layer, Node, diff_id, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, diff_id, is_root, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -22,16 +24,16 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     ]);
 }
 
-fn long_name(name: &[u8]) -> Layer {
+fn long_name(name: &[u8]) -> LayerArchiveBuilder {
     // A GNU long name can contain any bytes.
-    Layer::new()
+    LayerArchiveBuilder::new()
         .raw(b"././@LongLink", name, |header| {
             header.set_entry_type(tar::EntryType::GNULongName)
         })
         .raw(b"x", b"", |_| {})
 }
 
-fn pax(records: &str) -> Layer {
+fn pax(records: &str) -> LayerArchiveBuilder {
     let record = |text: &str| {
         let length = (1..1_000)
             .find(|n| n.to_string().len() + 1 + text.len() + 1 == *n)
@@ -39,7 +41,7 @@ fn pax(records: &str) -> Layer {
         format!("{length} {text}\n")
     };
     let content: String = records.split(';').map(record).collect();
-    Layer::new()
+    LayerArchiveBuilder::new()
         .raw(b"pax", content.as_bytes(), |header| {
             header.set_entry_type(tar::EntryType::XHeader)
         })
@@ -51,32 +53,46 @@ fn hostile_archives_are_rejected_and_cleaned_up() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let deep = vec!["d"; 130].join("/");
-    let kind = |kind: tar::EntryType| Layer::new().raw(b"x", b"", move |header| header.set_entry_type(kind));
-    let between = [&[0; 512][..], &Layer::new().file("a", b"", 0o644).bytes()].concat();
-    let cut = Layer::new().file("a", &[1; 2_000], 0o644).bytes()[..1_024].to_vec();
+    let kind = |kind: tar::EntryType| {
+        LayerArchiveBuilder::new().raw(b"x", b"", move |header| header.set_entry_type(kind))
+    };
+    let between = [
+        &[0; 512][..],
+        &LayerArchiveBuilder::new().file("a", b"", 0o644).bytes(),
+    ]
+    .concat();
+    let cut = LayerArchiveBuilder::new().file("a", &[1; 2_000], 0o644).bytes()[..1_024].to_vec();
     let cases: Vec<(&str, Vec<u8>)> = vec![
-        ("upwards", Layer::new().raw(b"../x", b"", |_| {}).bytes()),
+        (
+            "upwards",
+            LayerArchiveBuilder::new().raw(b"../x", b"", |_| {}).bytes(),
+        ),
         (
             "upwards inside",
-            Layer::new().raw(b"a/../../x", b"", |_| {}).bytes(),
+            LayerArchiveBuilder::new().raw(b"a/../../x", b"", |_| {}).bytes(),
         ),
         (
             "through a dangling symlink",
-            Layer::new().symlink("a", "/etc").file("a/x", b"", 0o644).bytes(),
+            LayerArchiveBuilder::new()
+                .symlink("a", "/etc")
+                .file("a/x", b"", 0o644)
+                .bytes(),
         ),
         (
             "hard link outside",
-            Layer::new().hardlink("a", "../../../etc/passwd").bytes(),
+            LayerArchiveBuilder::new()
+                .hardlink("a", "../../../etc/passwd")
+                .bytes(),
         ),
         (
             "hard link to a missing file",
-            Layer::new().hardlink("a", "b").bytes(),
+            LayerArchiveBuilder::new().hardlink("a", "b").bytes(),
         ),
         (
             "file in a file",
-            Layer::new()
+            LayerArchiveBuilder::new()
                 .file("a", b"1", 0o644)
                 .file("a/b", b"2", 0o644)
                 .bytes(),
@@ -95,19 +111,21 @@ fn hostile_archives_are_rejected_and_cleaned_up() {
         ("sparse", kind(tar::EntryType::GNUSparse).bytes()),
         (
             "whiteout with an empty name",
-            Layer::new().file(".wh.", b"", 0o644).bytes(),
+            LayerArchiveBuilder::new().file(".wh.", b"", 0o644).bytes(),
         ),
         (
             "whiteout upwards",
-            Layer::new().file(".wh...", b"", 0o644).bytes(),
+            LayerArchiveBuilder::new().file(".wh...", b"", 0o644).bytes(),
         ),
         (
             "whiteout of a whiteout",
-            Layer::new().file("a/.wh..wh.x", b"", 0o644).bytes(),
+            LayerArchiveBuilder::new().file("a/.wh..wh.x", b"", 0o644).bytes(),
         ),
         (
             "opaque root",
-            Layer::new().file(".wh..wh..opq", b"", 0o644).bytes(),
+            LayerArchiveBuilder::new()
+                .file(".wh..wh..opq", b"", 0o644)
+                .bytes(),
         ),
         ("an empty block between entries", between),
         ("cut off", cut),
@@ -132,28 +150,39 @@ fn unusual_but_valid_archives_are_unpacked() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let special = |kind| Layer::new().raw(b"a", b"", move |h: &mut tar::Header| h.set_entry_type(kind));
+    let mut node = TestLauncher::start();
+    let special =
+        |kind| LayerArchiveBuilder::new().raw(b"a", b"", move |h: &mut tar::Header| h.set_entry_type(kind));
     let cases = [
-        ("absolute", Layer::new().raw(b"/a", b"22", |_| {}), Some("22")),
+        (
+            "absolute",
+            LayerArchiveBuilder::new().raw(b"/a", b"22", |_| {}),
+            Some("22"),
+        ),
         (
             "twice",
-            Layer::new().file("a", b"1", 0o644).file("a", b"22", 0o644),
+            LayerArchiveBuilder::new()
+                .file("a", b"1", 0o644)
+                .file("a", b"22", 0o644),
             Some("22"),
         ),
         (
             "file over a directory",
-            Layer::new().file("a/b", b"1", 0o644).file("a", b"22", 0o644),
+            LayerArchiveBuilder::new()
+                .file("a/b", b"1", 0o644)
+                .file("a", b"22", 0o644),
             Some("22"),
         ),
         (
             "file over a link",
-            Layer::new().symlink("a", "/x").file("a", b"22", 0o644),
+            LayerArchiveBuilder::new()
+                .symlink("a", "/x")
+                .file("a", b"22", 0o644),
             Some("22"),
         ),
         (
             "directory over a link",
-            Layer::new()
+            LayerArchiveBuilder::new()
                 .symlink("b", "/")
                 .directory("b/", 0o755)
                 .file("a", b"22", 0o644),
@@ -161,22 +190,28 @@ fn unusual_but_valid_archives_are_unpacked() {
         ),
         (
             "through a link to a directory of the layer",
-            Layer::new().symlink("lib", "/").file("lib/a", b"22", 0o644),
+            LayerArchiveBuilder::new()
+                .symlink("lib", "/")
+                .file("lib/a", b"22", 0o644),
             Some("22"),
         ),
         (
             "through a link upwards, which ends at the layer's root",
-            Layer::new().symlink("up", "../..").file("up/a", b"22", 0o644),
+            LayerArchiveBuilder::new()
+                .symlink("up", "../..")
+                .file("up/a", b"22", 0o644),
             Some("22"),
         ),
         (
             "itself",
-            Layer::new().file("a", b"22", 0o644).hardlink("a", "./a"),
+            LayerArchiveBuilder::new()
+                .file("a", b"22", 0o644)
+                .hardlink("a", "./a"),
             Some("22"),
         ),
         (
             "a foreign owner",
-            Layer::new().raw(b"a", b"22", |h| h.set_uid(1_000_060_000)),
+            LayerArchiveBuilder::new().raw(b"a", b"22", |h| h.set_uid(1_000_060_000)),
             Some("22"),
         ),
         ("a device", special(tar::EntryType::Char), None),
@@ -201,8 +236,8 @@ fn archive_with_nonstandard_trailer_is_accepted() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let whole = Layer::new().file("a", b"22", 0o644).bytes();
+    let mut node = TestLauncher::start();
+    let whole = LayerArchiveBuilder::new().file("a", b"22", 0o644).bytes();
     let padded = whole.len() - 1_024;
     let ends: [(&str, &[u8], usize); 5] = [
         ("one empty block", &whole, padded + 512),
@@ -228,7 +263,7 @@ fn decompression_bomb_is_rejected() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let mut header = tar::Header::new_gnu();
     header.set_path("zeros").unwrap();
     header.set_size(1 << 40);
@@ -249,8 +284,8 @@ fn layer_digest_is_verified_for_every_compression() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let tar = Layer::new().file("a", b"content", 0o4755).bytes();
+    let mut node = TestLauncher::start();
+    let tar = LayerArchiveBuilder::new().file("a", b"content", 0o4755).bytes();
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(&tar).unwrap();
     let gzip = gzip.finish().unwrap();
@@ -280,7 +315,7 @@ fn layer_digest_is_verified_for_every_compression() {
             })
             .unwrap()
             .0,
-            Reply::Done
+            LauncherReply::Done
         );
     }
     assert!(digests.iter().all(|digest| *digest == digests[0]));
@@ -291,10 +326,10 @@ fn tampered_layer_is_detected_and_not_used() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let spec = node.spec(
         "changed",
-        vec![Layer::scratch().file("data", b"good", 0o644)],
+        vec![LayerArchiveBuilder::scratch().file("data", b"good", 0o644)],
         &["log", "1"],
     );
     let file = node
@@ -316,14 +351,14 @@ fn upper_image_layers_can_override_and_delete_files_of_lower_layers() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let base = Layer::scratch()
+    let mut node = TestLauncher::start();
+    let base = LayerArchiveBuilder::scratch()
         .directory("etc", 0o755)
         .file("etc/passwd", b"old:x:1:1::/:/\n", 0o644)
         .file("gone", b"", 0o644)
         .directory("opaque", 0o755)
         .file("opaque/below", b"", 0o644);
-    let top = Layer::new()
+    let top = LayerArchiveBuilder::new()
         .directory("etc", 0o755)
         .file("etc/passwd", b"new:x:2:2::/:/\n", 0o644)
         .file(".wh.gone", b"", 0o644)
@@ -351,11 +386,11 @@ fn blob_with_wrong_size_is_rejected() {
     if !is_root() {
         return;
     }
-    use bulkhead_launcher_protocol::message::UnpackLayer;
-    let mut node = Node::start();
+    use bulkhead_launcher_protocol::message::UnpackLayerRequest;
+    let mut node = TestLauncher::start();
     let file = tempfile::tempfile().unwrap();
     let id: DiffId = diff_id(b"");
-    let layer = UnpackLayer {
+    let layer = UnpackLayerRequest {
         diff_id: id,
         compression: LayerCompression::None,
         size: 5,

@@ -3,14 +3,14 @@
 
 mod support;
 
-use bulkhead_launcher_protocol::message::{Event, ExitCause, Request, TaskSignal, TaskStatus};
+use bulkhead_launcher_protocol::message::{ExitCause, LauncherEvent, Request, TaskSignal, TaskStatus};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
-use support::{Layer, Node, is_root};
+use support::{LayerArchiveBuilder, TestLauncher, is_root};
 
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -57,9 +57,9 @@ impl TasksSystemdUnit {
         unit
     }
 
-    fn start_node(&self) -> Node {
+    fn start_node(&self) -> TestLauncher {
         let cgroup_file = self.directory.path().join("cgroup");
-        let node = Node::start_with(&[
+        let node = TestLauncher::start_with(&[
             "sh",
             "-c",
             r#"exec "$@" --task-cgroup "$0""#,
@@ -107,8 +107,12 @@ fn parent_of(pid: u32) -> u32 {
 }
 
 /// Starts a task that exits with code 0 on SIGTERM, and waits until it has installed its signal handler.
-fn start_server(node: &mut Node, name: &str) -> TaskStatus {
-    let mut spec = node.spec(name, vec![Layer::scratch()], &["serve", "--port", "8080"]);
+fn start_server(node: &mut TestLauncher, name: &str) -> TaskStatus {
+    let mut spec = node.spec(
+        name,
+        vec![LayerArchiveBuilder::scratch()],
+        &["serve", "--port", "8080"],
+    );
     spec.stop_grace_ms = 60_000;
     let status = node.start_task(&spec).unwrap();
     while !node.log(&spec.task).0.contains("listening") {
@@ -125,7 +129,7 @@ fn launcher_reports_readiness_after_the_first_request_of_the_worker() {
     let directory = tempfile::tempdir().unwrap();
     let notify_path = directory.path().join("notify");
     let notifications = UnixDatagram::bind(&notify_path).unwrap();
-    let mut node = Node::start_with(&["env", &format!("NOTIFY_SOCKET={}", notify_path.display())]);
+    let mut node = TestLauncher::start_with(&["env", &format!("NOTIFY_SOCKET={}", notify_path.display())]);
     node.request(Request::Probe).unwrap();
     expect_ready(&notifications);
 }
@@ -137,7 +141,7 @@ fn task_and_supervisor_run_outside_the_cgroup_of_the_launcher() {
     }
     let mut unit = TasksSystemdUnit::start();
     let mut node = unit.start_node();
-    let spec = node.spec("separate", vec![Layer::scratch()], &["sleep"]);
+    let spec = node.spec("separate", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     let task = node.start_task(&spec).unwrap();
     assert!(unit.contains(task.pid));
     assert!(unit.contains(parent_of(task.pid)));
@@ -151,7 +155,7 @@ fn sigterm_to_a_supervisor_stops_its_task_with_the_stop_signal() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let task = start_server(&mut node, "graceful");
     send_signal(parent_of(task.pid), Signal::TERM);
     let exit = node.wait_exit(&task.task);
@@ -163,7 +167,7 @@ fn task_that_exits_just_after_its_supervisor_gets_sigterm_counts_as_stopped_by_t
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let task = start_server(&mut node, "first");
     let supervisor = parent_of(task.pid);
     send_signal(supervisor, Signal::STOP);
@@ -185,7 +189,7 @@ fn task_stopped_by_the_worker_is_not_reported_as_stopped_by_the_host() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let task = start_server(&mut node, "requested");
     node.signal(&task.task, TaskSignal::Term).unwrap();
     assert!(!node.wait_exit(&task.task).stopped_by_host);
@@ -199,7 +203,7 @@ fn stopping_the_systemd_unit_for_tasks_waits_for_each_task_up_to_its_grace_perio
     let mut unit = TasksSystemdUnit::start();
     let mut node = unit.start_node();
     let server = start_server(&mut node, "server");
-    let spec = node.spec("stubborn", vec![Layer::scratch()], &["ignore-term"]);
+    let spec = node.spec("stubborn", vec![LayerArchiveBuilder::scratch()], &["ignore-term"]);
     let stubborn = node.start_task(&spec).unwrap();
     unit.stop();
     for (task, cause) in [(server, ExitCause::Code(0)), (stubborn, ExitCause::Signal(9))] {
@@ -214,12 +218,12 @@ fn host_shutdown_stops_tasks_while_the_worker_still_runs() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let task = start_server(&mut node, "reported");
     // bulkhead-worker.service sends both signals, without a pause.
     send_signal(node.launcher_pid(), Signal::USR1);
     send_signal(node.launcher_pid(), Signal::TERM);
-    node.wait_event(&Event::HostShutdown);
+    node.wait_event(&LauncherEvent::HostShutdown);
     let exit = node.wait_exit(&task.task);
     assert_eq!((exit.cause, exit.stopped_by_host), (ExitCause::Code(0), true));
     assert!(node.terminate().success());

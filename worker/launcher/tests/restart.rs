@@ -3,9 +3,9 @@
 
 mod support;
 
-use bulkhead_launcher_protocol::message::{ExitCause, Reply, Request, TaskSignal, TaskState};
+use bulkhead_launcher_protocol::message::{ExitCause, LauncherReply, Request, TaskSignal, TaskState};
 use std::os::unix::fs::MetadataExt;
-use support::{Layer, Node, is_root, launcher_command, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, is_root, launcher_command, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -22,9 +22,9 @@ fn task_survives_launcher_crash_and_is_adopted() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("survivor", vec![Layer::scratch()], &["ignore-term"]);
-    let short = node.spec("short", vec![Layer::scratch()], &["sleep", "1"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("survivor", vec![LayerArchiveBuilder::scratch()], &["ignore-term"]);
+    let short = node.spec("short", vec![LayerArchiveBuilder::scratch()], &["sleep", "1"]);
     let before = node.start_task(&spec).unwrap();
     node.start_task(&short).unwrap();
     node.kill_and_restart();
@@ -38,12 +38,12 @@ fn task_survives_launcher_crash_and_is_adopted() {
             datagrams: false,
         })
         .unwrap();
-    assert_eq!((sockets.0, sockets.1.len()), (Reply::Sockets, 1));
+    assert_eq!((sockets.0, sockets.1.len()), (LauncherReply::Sockets, 1));
     node.signal(&spec.task, TaskSignal::Kill).unwrap();
     assert_eq!(node.wait_exit(&spec.task).cause, ExitCause::Signal(9));
     assert_eq!(node.log(&spec.task).0, "ready\n");
     // A task that exits on its own after the adoption.
-    let has_exited = |node: &mut Node| {
+    let has_exited = |node: &mut TestLauncher| {
         node.tasks()
             .into_iter()
             .any(|t| t.task == short.task && matches!(t.state, TaskState::Exited(_)))
@@ -58,8 +58,8 @@ fn task_exit_is_recorded_while_the_launcher_is_not_running() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("alone", vec![Layer::scratch()], &["ignore-term"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("alone", vec![LayerArchiveBuilder::scratch()], &["ignore-term"]);
     let status = node.start_task(&spec).unwrap();
     assert!(node.terminate().success());
     let pid = rustix::process::Pid::from_raw(status.pid.cast_signed()).unwrap();
@@ -80,8 +80,8 @@ fn worker_is_unprivileged_and_finds_tasks_after_restart() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("kept", vec![Layer::scratch()], &["sleep"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("kept", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     let before = node.start_task(&spec).unwrap();
     let worker = worker_of(node.launcher_pid());
     let status = std::fs::read_to_string(format!("/proc/{worker}/status")).unwrap();
@@ -131,7 +131,7 @@ fn second_launcher_on_same_data_directory_fails() {
     if !is_root() {
         return;
     }
-    let node = Node::start();
+    let node = TestLauncher::start();
     let second = launcher_command(&node.data()).output().unwrap();
     assert!(!second.status.success());
     let error = String::from_utf8_lossy(&second.stderr).into_owned();
@@ -143,8 +143,8 @@ fn launcher_run_with_the_forget_flag_removes_the_tasks_left_by_a_crashed_launche
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("left", vec![Layer::scratch()], &["ignore-term"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("left", vec![LayerArchiveBuilder::scratch()], &["ignore-term"]);
     let task = node.start_task(&spec).unwrap();
     let forget = || launcher_command(&node.data()).arg("--forget").output().unwrap();
     let failed = forget();
@@ -190,14 +190,14 @@ fn running_tasks_have_distinct_host_uid_ranges() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("a", vec![Layer::scratch()], &["sleep"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("a", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     let mut other = spec.clone();
     other.task = support::task("b");
     let mut bases = Vec::new();
     for spec in [&spec, &other] {
         node.start_task(spec).unwrap();
-        let Reply::Profile(profile) = node
+        let LauncherReply::Profile(profile) = node
             .request(Request::Inspect {
                 task: spec.task.clone(),
             })

@@ -4,15 +4,15 @@
 mod support;
 
 use bulkhead_launcher_protocol::message::{
-    ExitCause, FileOwner, LauncherErrorCode, Network, NetworkDestination, Reply, Request, Sandbox,
-    SecretFile, TaskSpec, Tmpfs, Volume, WORKLOAD_API_PATH,
+    ExitCause, FileOwner, LauncherErrorCode, LauncherReply, NetworkDestination, Request, SandboxMode,
+    SecretFile, TaskNetworkConfig, TaskSpec, TaskVolumeMount, Tmpfs, WORKLOAD_API_PATH,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use support::{Layer, Node, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
 
 /// A task under a rootless launcher is isolated from the host's users in the same way.
 #[test]
@@ -40,10 +40,10 @@ fn task_starts_with_exactly_the_specified_environment() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let mut spec = node.spec(
         "view",
-        vec![Layer::scratch().directory("srv", 0o755)],
+        vec![LayerArchiveBuilder::scratch().directory("srv", 0o755)],
         &["inspect"],
     );
     spec.env = vec![("GREETING".into(), "hello world".into())];
@@ -103,8 +103,8 @@ fn mounts_and_devices_leak_no_host_path() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("mounts", vec![Layer::scratch()], &["inspect"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("mounts", vec![LayerArchiveBuilder::scratch()], &["inspect"]);
     let report = node.inspect_inside(&spec);
     let mounts: Vec<String> = report["mounts"]
         .as_array()
@@ -147,10 +147,14 @@ fn only_declared_paths_are_writable() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let mut spec = node.spec(
         "writes",
-        vec![Layer::scratch().directory("etc", 0o777).directory("bin", 0o777)],
+        vec![
+            LayerArchiveBuilder::scratch()
+                .directory("etc", 0o777)
+                .directory("bin", 0o777),
+        ],
         &["inspect"],
     );
     spec.tmpfs = vec![Tmpfs {
@@ -209,10 +213,12 @@ fn root_user_in_a_baseline_sandbox_has_no_privileges_outside_its_container() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let image = Layer::scratch().directory("etc", 0o755).directory("bin", 0o755);
+    let mut node = TestLauncher::start();
+    let image = LayerArchiveBuilder::scratch()
+        .directory("etc", 0o755)
+        .directory("bin", 0o755);
     let mut spec = node.spec("baseline", vec![image], &["inspect"]);
-    (spec.sandbox, spec.writable) = (Sandbox::Baseline, true);
+    (spec.sandbox, spec.writable) = (SandboxMode::Baseline, true);
     let report = node.inspect_inside(&spec);
     // CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, NET_BIND_SERVICE, SYS_CHROOT.
     let sets = ["CapPrm", "CapEff", "CapBnd", "CapInh", "CapAmb"].map(|set| report["status"][set].clone());
@@ -226,8 +232,8 @@ fn root_user_in_a_baseline_sandbox_has_no_privileges_outside_its_container() {
     let writable_paths = [&system[..], &["/tmp", "/dev/shm", "/dev/null"]].concat();
     assert_isolated(&report, &writable_paths);
 
-    spec = node.spec("user", vec![Layer::scratch()], &["inspect"]);
-    (spec.sandbox, spec.user) = (Sandbox::Baseline, "7".into());
+    spec = node.spec("user", vec![LayerArchiveBuilder::scratch()], &["inspect"]);
+    (spec.sandbox, spec.user) = (SandboxMode::Baseline, "7".into());
     assert_eq!(node.inspect_inside(&spec)["status"]["CapPrm"], "0000000000000000");
 }
 
@@ -236,12 +242,12 @@ fn dangerous_system_calls_are_denied_in_every_sandbox() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    for sandbox in [Sandbox::Restricted, Sandbox::Baseline] {
+    let mut node = TestLauncher::start();
+    for sandbox in [SandboxMode::Restricted, SandboxMode::Baseline] {
         // Run as the sandbox's root: a call that is denied to root is denied to every user.
         let mut spec = node.spec(
             &format!("calls-{sandbox:?}"),
-            vec![Layer::scratch()],
+            vec![LayerArchiveBuilder::scratch()],
             &["syscalls"],
         );
         spec.sandbox = sandbox;
@@ -249,7 +255,7 @@ fn dangerous_system_calls_are_denied_in_every_sandbox() {
     }
 }
 
-fn assert_system_calls_denied(node: &mut Node, spec: &TaskSpec) {
+fn assert_system_calls_denied(node: &mut TestLauncher, spec: &TaskSpec) {
     let (_, output, error) = node.run(spec);
     let results: Value = serde_json::from_str(&output).unwrap_or_else(|_| panic!("{output} {error}"));
     for (name, outcome) in results.as_object().unwrap() {
@@ -258,7 +264,7 @@ fn assert_system_calls_denied(node: &mut Node, spec: &TaskSpec) {
             "abi_x32" | "abi_i386" => "signal 31",
             // `chroot` stays within the task's root, and setpriv needs `keep_capabilities` before it changes
             // user.
-            "chroot" | "keep_capabilities" if spec.sandbox == Sandbox::Baseline => "allowed",
+            "chroot" | "keep_capabilities" if spec.sandbox == SandboxMode::Baseline => "allowed",
             _ => "EPERM",
         };
         assert_eq!(outcome, expected, "{name}");
@@ -271,10 +277,10 @@ fn secrets_are_read_only_files_owned_by_task_user() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let mut spec = node.spec(
         "secret",
-        vec![Layer::scratch().symlink("run", "/tmp")],
+        vec![LayerArchiveBuilder::scratch().symlink("run", "/tmp")],
         &["inspect"],
     );
     spec.user = "33:34".into();
@@ -304,7 +310,7 @@ fn secrets_are_read_only_files_owned_by_task_user() {
     // An application that starts as root must be able to read its secrets after switching user.
     spec = TaskSpec {
         task: support::task("root"),
-        sandbox: Sandbox::Baseline,
+        sandbox: SandboxMode::Baseline,
         user: String::new(),
         ..spec
     };
@@ -321,8 +327,8 @@ fn configs_are_mounted_read_only_at_requested_paths() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let layer = Layer::scratch()
+    let mut node = TestLauncher::start();
+    let layer = LayerArchiveBuilder::scratch()
         .directory("run", 0o755)
         .directory("var", 0o755)
         .symlink("var/run", "/run")
@@ -338,7 +344,7 @@ fn configs_are_mounted_read_only_at_requested_paths() {
     arguments.extend(paths);
     let mut spec = node.spec("files", vec![layer], &arguments);
     spec.user = "33:34".into();
-    spec.volumes = vec![Volume {
+    spec.volumes = vec![TaskVolumeMount {
         volume: None,
         bytes: 0,
         must_exist: false,
@@ -381,8 +387,8 @@ fn task_fails_to_start_if_the_launcher_receives_secret_data_of_the_wrong_length(
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("cut", vec![Layer::scratch()], &["inspect"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("cut", vec![LayerArchiveBuilder::scratch()], &["inspect"]);
     for value in [&b"short"[..], b"much too long"] {
         use std::io::Write;
         let spec = TaskSpec {
@@ -407,8 +413,8 @@ fn mounts_cover_symlinks_that_the_image_has_at_their_mount_points() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let image = Layer::scratch()
+    let mut node = TestLauncher::start();
+    let image = LayerArchiveBuilder::scratch()
         .symlink("dev", "/tmp")
         .symlink("proc", "/tmp")
         .symlink("run", "/proc/self/cwd")
@@ -429,11 +435,10 @@ fn user_or_working_directory_that_would_escape_the_sandbox_is_rejected() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let image =
-        Layer::scratch()
-            .symlink("fd", "/proc/self/fd/7")
-            .file("etc/passwd", b"web:x:33:34::/:/\n", 0o644);
+    let mut node = TestLauncher::start();
+    let image = LayerArchiveBuilder::scratch()
+        .symlink("fd", "/proc/self/fd/7")
+        .file("etc/passwd", b"web:x:33:34::/:/\n", 0o644);
     let spec = node.spec("users", vec![image], &["inspect"]);
     let mut assert_rejected = |change: &dyn Fn(&mut TaskSpec)| {
         let mut spec = spec.clone();
@@ -466,15 +471,15 @@ fn memory_and_pids_limits_are_enforced_and_the_exit_message_names_the_flag_to_ra
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let hog = node.spec("hog", vec![Layer::scratch()], &["hog-memory"]);
+    let mut node = TestLauncher::start();
+    let hog = node.spec("hog", vec![LayerArchiveBuilder::scratch()], &["hog-memory"]);
     let (exit, output, _) = node.run(&hog);
     assert!(
         exit.out_of_memory && exit.message.contains("--limit-memory"),
         "{exit:?}"
     );
     assert_eq!(output, "taking memory\n");
-    let bomb = node.spec("bomb", vec![Layer::scratch()], &["fork-bomb"]);
+    let bomb = node.spec("bomb", vec![LayerArchiveBuilder::scratch()], &["fork-bomb"]);
     let (exit, output, error) = node.run(&bomb);
     assert_eq!(exit.cause, ExitCause::Code(3), "{error}");
     assert!(
@@ -489,8 +494,8 @@ fn task_can_reopen_its_standard_streams_and_its_log_stays_within_the_size_limit(
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let mut spec = node.spec("reopen", vec![Layer::scratch()], &["reopen"]);
+    let mut node = TestLauncher::start();
+    let mut spec = node.spec("reopen", vec![LayerArchiveBuilder::scratch()], &["reopen"]);
     spec.user = "1000".into();
     let (exit, output, error) = node.run(&spec);
     assert_eq!(
@@ -498,7 +503,11 @@ fn task_can_reopen_its_standard_streams_and_its_log_stays_within_the_size_limit(
         (ExitCause::Code(0), "reopened\n", "reopened too\n")
     );
 
-    let mut spec = node.spec("chatty", vec![Layer::scratch()], &["lines", "100000", "100"]);
+    let mut spec = node.spec(
+        "chatty",
+        vec![LayerArchiveBuilder::scratch()],
+        &["lines", "100000", "100"],
+    );
     spec.limits.log_bytes = 1 << 20;
     let (exit, output, _) = node.run(&spec);
     assert_eq!(exit.cause, ExitCause::Code(0));
@@ -514,10 +523,10 @@ fn inspect_reports_effective_sandbox_profile() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("profile", vec![Layer::scratch()], &["sleep"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("profile", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     let status = node.start_task(&spec).unwrap();
-    let Reply::Profile(profile) = node
+    let LauncherReply::Profile(profile) = node
         .request(Request::Inspect {
             task: spec.task.clone(),
         })
@@ -564,8 +573,8 @@ fn sockets_from_the_launcher_connect_inside_the_network_namespace_of_the_task() 
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("web", vec![Layer::scratch()], &["serve"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("web", vec![LayerArchiveBuilder::scratch()], &["serve"]);
     node.start_task(&spec).unwrap();
     let mut response = String::new();
     // The application starts listening shortly after `execve`.
@@ -597,7 +606,7 @@ fn task_connects_only_to_allowed_destinations() {
     if !is_root() || rootless::is_rootless() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let at = |last: u8, port: u16| NetworkDestination {
         address: Ipv4Addr::new(10, 72, 0, last),
         port,
@@ -612,9 +621,9 @@ fn task_connects_only_to_allowed_destinations() {
         "api:80",
         WORKLOAD_API_PATH,
     ];
-    let mut spec = node.spec("caller", vec![Layer::scratch()], &calls);
+    let mut spec = node.spec("caller", vec![LayerArchiveBuilder::scratch()], &calls);
     let names = [("api", 1), ("any", 2), ("other", 3)];
-    spec.network = Some(Network {
+    spec.network = Some(TaskNetworkConfig {
         address: Ipv4Addr::new(10, 64, 0, 7),
         dns_server: Ipv4Addr::new(10, 64, 0, 1),
         names: names
@@ -660,7 +669,7 @@ fn task_connects_only_to_allowed_destinations() {
     let (reply, _) = node
         .request(Request::DeniedTraffic { task: task.clone() })
         .unwrap();
-    let Reply::DeniedTraffic(denied) = reply else {
+    let LauncherReply::DeniedTraffic(denied) = reply else {
         panic!("unexpected reply");
     };
     let denied: BTreeSet<_> = denied

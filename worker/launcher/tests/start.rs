@@ -10,9 +10,9 @@ mod support;
 use std::time::{Duration, Instant};
 
 use bulkhead_launcher_protocol::message::{
-    ExitCause, LauncherErrorCode, Reply, Request, TaskSignal, TaskState,
+    ExitCause, LauncherErrorCode, LauncherReply, Request, TaskSignal, TaskState,
 };
-use support::{Layer, Node, is_root, rootless, task};
+use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless, task};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -29,8 +29,8 @@ fn scratch_image_runs_and_output_is_logged() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("t1", vec![Layer::scratch()], &["log", "3"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("t1", vec![LayerArchiveBuilder::scratch()], &["log", "3"]);
     let (exit, output, error) = node.run(&spec);
     assert_eq!(
         (exit.cause, exit.out_of_memory),
@@ -45,8 +45,8 @@ fn exit_codes_and_signals_are_reported() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let layers = node.spec("x", vec![Layer::scratch()], &[]).layers;
+    let mut node = TestLauncher::start();
+    let layers = node.spec("x", vec![LayerArchiveBuilder::scratch()], &[]).layers;
     let mut check = |name: &str, arguments: &[&str], expected: ExitCause| {
         let mut spec = node.spec(name, Vec::new(), arguments);
         spec.layers = layers.clone();
@@ -61,8 +61,8 @@ fn task_is_listed_stopped_and_removed() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let spec = node.spec("s1", vec![Layer::scratch()], &["ignore-term"]);
+    let mut node = TestLauncher::start();
+    let spec = node.spec("s1", vec![LayerArchiveBuilder::scratch()], &["ignore-term"]);
     let status = node.start_task(&spec).unwrap();
     assert_eq!((status.epoch, &status.state), (7, &TaskState::Running));
     assert_eq!(node.tasks(), [status]);
@@ -86,7 +86,7 @@ fn task_is_listed_stopped_and_removed() {
     assert_eq!(node.wait_exit(&spec.task).cause, ExitCause::Signal(9));
     assert!(matches!(node.tasks()[0].state, TaskState::Exited(_)));
     // An exited task keeps its log, but not its layers.
-    assert_eq!(node.request(layer).unwrap().0, Reply::Done);
+    assert_eq!(node.request(layer).unwrap().0, LauncherReply::Done);
     node.remove(&spec.task).unwrap();
     assert!(node.tasks().is_empty());
     assert_eq!(
@@ -100,8 +100,8 @@ fn task_whose_command_cannot_be_executed_gets_an_explanation_and_is_removed() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let image = Layer::scratch()
+    let mut node = TestLauncher::start();
+    let image = LayerArchiveBuilder::scratch()
         .file("text", b"not a program", 0o644)
         .file("script", b"#!/bin/bash -e\necho here\n", 0o755)
         .file("windows", b"#!/probe\r\necho here\r\n", 0o755)
@@ -170,9 +170,9 @@ fn launcher_runs_tasks_with_only_three_linux_capabilities() {
     }
     script +=
         "exec setpriv --no-new-privs --inh-caps=-all --bounding-set=-all,+sys_admin,+setuid,+setgid \"$@\"";
-    let mut node = Node::start_with(&["sh", "-c", &script, "sh"]);
+    let mut node = TestLauncher::start_with(&["sh", "-c", &script, "sh"]);
     // Files that only their owner may read, and a user who is not root of the sandbox.
-    let image = Layer::scratch().directory("private", 0o700);
+    let image = LayerArchiveBuilder::scratch().directory("private", 0o700);
     let mut spec = node.spec("few", vec![image], &["inspect"]);
     spec.workdir = "/private".into();
     spec.hostname = "few".into();
@@ -185,7 +185,7 @@ fn launcher_runs_tasks_with_only_three_linux_capabilities() {
     node.remove(&spec.task).unwrap();
     assert_eq!(
         node.request(Request::RemoveLayer { diff_id }).unwrap().0,
-        Reply::Done
+        LauncherReply::Done
     );
     drop(node);
     // A killed process leaves its cgroup shortly after its exit is reported.

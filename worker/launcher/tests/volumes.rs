@@ -4,11 +4,12 @@
 mod support;
 
 use bulkhead_launcher_protocol::message::{
-    BindMount, ImageMount, LauncherErrorCode, Reply, Request, Sandbox, TaskSpec, Tmpfs, Volume, VolumeId,
+    BindMount, ImageMount, LauncherErrorCode, LauncherReply, Request, SandboxMode, TaskSpec, TaskVolumeMount,
+    Tmpfs, VolumeId,
 };
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
-use support::{Layer, Node, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -26,8 +27,8 @@ fn volume(name: &str) -> VolumeId {
     VolumeId::try_from(name.to_owned()).unwrap()
 }
 
-fn at(name: Option<&str>, path: &str) -> Volume {
-    Volume {
+fn at(name: Option<&str>, path: &str) -> TaskVolumeMount {
+    TaskVolumeMount {
         volume: name.map(volume),
         bytes: 0,
         must_exist: false,
@@ -39,9 +40,9 @@ fn at(name: Option<&str>, path: &str) -> Volume {
 /// Runs a test task that appends a word to a file in a directory. Returns the directory listing that the task
 /// reports.
 fn append_and_list(
-    node: &mut Node,
+    node: &mut TestLauncher,
     task: &str,
-    layers: Vec<Layer>,
+    layers: Vec<LayerArchiveBuilder>,
     line: [&str; 2],
     change: impl FnOnce(&mut TaskSpec),
 ) -> String {
@@ -57,7 +58,7 @@ fn new_volume_is_initialized_from_image_and_persists() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let image = || {
         let owned = |header: &mut tar::Header| {
             header.set_entry_type(tar::EntryType::Directory);
@@ -66,10 +67,12 @@ fn new_volume_is_initialized_from_image_and_persists() {
             header.set_gid(1001);
         };
         vec![
-            Layer::scratch()
-                .raw(b"srv/", b"", owned)
-                .file("srv/first", b"from the image", 0o644),
-            Layer::new()
+            LayerArchiveBuilder::scratch().raw(b"srv/", b"", owned).file(
+                "srv/first",
+                b"from the image",
+                0o644,
+            ),
+            LayerArchiveBuilder::new()
                 .raw(b"srv/", b"", owned)
                 .directory("srv/inner", 0o755)
                 .symlink("srv/inner/link", "../first"),
@@ -86,9 +89,9 @@ fn new_volume_is_initialized_from_image_and_persists() {
     assert!(again.contains("kept 1000:1001 644 one two \n"), "{again}");
 
     // Mount it read-only at another path in another image. That image's content at the path is ignored.
-    let other = || vec![Layer::scratch().file("data/other", b"", 0o644)];
+    let other = || vec![LayerArchiveBuilder::scratch().file("data/other", b"", 0o644)];
     let read_only = |spec: &mut TaskSpec| {
-        spec.volumes = vec![Volume {
+        spec.volumes = vec![TaskVolumeMount {
             read_only: true,
             ..at(Some("data"), "/data")
         }];
@@ -104,9 +107,9 @@ fn volume_can_be_mounted_regardless_of_what_the_image_has_at_its_path() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let mut number = 0;
-    let mut check = |what: &str, image: Vec<Layer>, path: &str, expected: &str| {
+    let mut check = |what: &str, image: Vec<LayerArchiveBuilder>, path: &str, expected: &str| {
         number += 1;
         let name = format!("v{number}");
         let mounts = |spec: &mut TaskSpec| spec.volumes = vec![at(Some(&name), path)];
@@ -116,11 +119,11 @@ fn volume_can_be_mounted_regardless_of_what_the_image_has_at_its_path() {
     let owned_by_task_user = "1000:1001 755\nkept 1000:1001 644 x \n";
     check(
         "no directory in the image: the task's user owns the volume",
-        vec![Layer::scratch()],
+        vec![LayerArchiveBuilder::scratch()],
         "/var/lib/new",
         owned_by_task_user,
     );
-    let linked = Layer::scratch()
+    let linked = LayerArchiveBuilder::scratch()
         .directory("run/app", 0o777)
         .symlink("var/run", "/run");
     let owned_as_in_image = "0:0 777\nkept 1000:1001 644 x \n";
@@ -130,33 +133,36 @@ fn volume_can_be_mounted_regardless_of_what_the_image_has_at_its_path() {
         "/var/run/app",
         owned_as_in_image,
     );
-    let nowhere = Layer::scratch().symlink("var/run", "/nowhere");
+    let nowhere = LayerArchiveBuilder::scratch().symlink("var/run", "/nowhere");
     check(
         "a link to nowhere",
         vec![nowhere],
         "/var/run/app",
         owned_by_task_user,
     );
-    let deleted = Layer::new().file(".wh.data", b"", 0o644);
-    let deletes = vec![Layer::scratch().file("data/old", b"", 0o644), deleted];
+    let deleted = LayerArchiveBuilder::new().file(".wh.data", b"", 0o644);
+    let deletes = vec![
+        LayerArchiveBuilder::scratch().file("data/old", b"", 0o644),
+        deleted,
+    ];
     check(
         "a directory that a later layer deletes",
         deletes,
         "/data",
         owned_by_task_user,
     );
-    let within = Layer::scratch().directory("etc", 0o755);
+    let within = LayerArchiveBuilder::scratch().directory("etc", 0o755);
     check(
         "a directory of the skeleton",
         vec![within],
         "/etc/app",
         owned_by_task_user,
     );
-    let file = Layer::scratch().file("data", b"", 0o644);
+    let file = LayerArchiveBuilder::scratch().file("data", b"", 0o644);
     check("a file", vec![file], "/data", owned_by_task_user);
     check(
         "the path of a default tmpfs",
-        vec![Layer::scratch()],
+        vec![LayerArchiveBuilder::scratch()],
         "/tmp",
         owned_by_task_user,
     );
@@ -167,7 +173,7 @@ fn task_mounts_can_be_nested_inside_each_other() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let mounts = |spec: &mut TaskSpec| {
         spec.tmpfs = vec![Tmpfs {
             path: "/data/fast".into(),
@@ -182,25 +188,37 @@ fn task_mounts_can_be_nested_inside_each_other() {
     append_and_list(
         &mut node,
         "a",
-        vec![Layer::scratch()],
+        vec![LayerArchiveBuilder::scratch()],
         ["/data/fast/kept", "deep"],
         mounts,
     );
     append_and_list(
         &mut node,
         "b",
-        vec![Layer::scratch()],
+        vec![LayerArchiveBuilder::scratch()],
         ["/data/fast", "lost"],
         mounts,
     );
-    let outer = append_and_list(&mut node, "c", vec![Layer::scratch()], ["/data", "wide"], mounts);
+    let outer = append_and_list(
+        &mut node,
+        "c",
+        vec![LayerArchiveBuilder::scratch()],
+        ["/data", "wide"],
+        mounts,
+    );
     assert!(outer.contains("kept 1000:1001 644 wide \n"), "{outer}");
-    let fast = append_and_list(&mut node, "d", vec![Layer::scratch()], ["/data/fast", ""], mounts);
+    let fast = append_and_list(
+        &mut node,
+        "d",
+        vec![LayerArchiveBuilder::scratch()],
+        ["/data/fast", ""],
+        mounts,
+    );
     assert!(!fast.contains("lost"), "{fast}");
     let inner = append_and_list(
         &mut node,
         "e",
-        vec![Layer::scratch()],
+        vec![LayerArchiveBuilder::scratch()],
         ["/data/fast/kept", ""],
         mounts,
     );
@@ -212,17 +230,21 @@ fn volume_is_removed_on_request_unless_in_use() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let directories = |node: &Node| {
+    let mut node = TestLauncher::start();
+    let directories = |node: &TestLauncher| {
         std::fs::read_dir(node.data().join("launcher/volumes"))
             .unwrap()
             .count()
     };
-    let mut deep = node.spec("deep", vec![Layer::scratch()], &["deep", "/data", "5000"]);
-    deep.sandbox = Sandbox::Baseline;
+    let mut deep = node.spec(
+        "deep",
+        vec![LayerArchiveBuilder::scratch()],
+        &["deep", "/data", "5000"],
+    );
+    deep.sandbox = SandboxMode::Baseline;
     deep.volumes = vec![at(Some("data"), "/data"), at(None, "/scratch")];
     node.run(&deep);
-    let mut uses = node.spec("uses", vec![Layer::scratch()], &["sleep"]);
+    let mut uses = node.spec("uses", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     uses.volumes = vec![at(Some("data"), "/data"), at(None, "/scratch")];
     node.start_task(&uses).unwrap();
     let remove = || Request::RemoveVolume {
@@ -230,10 +252,10 @@ fn volume_is_removed_on_request_unless_in_use() {
     };
     assert_eq!(node.request(remove()).unwrap_err().code, LauncherErrorCode::Busy);
     node.clear();
-    assert_eq!(node.request(remove()).unwrap().0, Reply::Done);
+    assert_eq!(node.request(remove()).unwrap().0, LauncherReply::Done);
     assert_eq!(
         node.request(remove()).unwrap().0,
-        Reply::Done,
+        LauncherReply::Done,
         "removal is idempotent"
     );
     // The removal of the anonymous volumes was queued earlier.
@@ -245,12 +267,12 @@ fn image_symlink_cannot_redirect_volume_over_sandbox_mounts() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     for (number, target) in ["/proc", "/proc/self/fd", "/dev", "/sys/fs/cgroup", "../../../.."]
         .into_iter()
         .enumerate()
     {
-        let image = Layer::scratch().symlink("data", target);
+        let image = LayerArchiveBuilder::scratch().symlink("data", target);
         let mut spec = node.spec(&format!("l{number}"), vec![image], &["inspect"]);
         spec.volumes = vec![at(Some("data"), "/data")];
         // Either the task starts and has the normal sandbox mounts, or the start fails.
@@ -270,23 +292,35 @@ fn volume_with_a_size_enforces_that_size_is_encrypted_and_keeps_its_data() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
-    let Reply::Node(host_info) = node.request(Request::Probe).unwrap().0 else {
+    let mut node = TestLauncher::start();
+    let LauncherReply::Node(host_info) = node.request(Request::Probe).unwrap().0 else {
         panic!("Probe returns the host information");
     };
     if !host_info.volume_sizes {
         eprintln!("not run: {:?}", host_info.fallbacks);
         return;
     }
-    let sized = |path| Volume {
+    let sized = |path| TaskVolumeMount {
         bytes: 32 << 20,
         ..at(Some("data"), path)
     };
     let mounts = |spec: &mut TaskSpec| spec.volumes = vec![sized("/data"), sized("/again")];
-    let first = append_and_list(&mut node, "a", vec![Layer::scratch()], ["/data", "one"], mounts);
+    let first = append_and_list(
+        &mut node,
+        "a",
+        vec![LayerArchiveBuilder::scratch()],
+        ["/data", "one"],
+        mounts,
+    );
     assert_eq!(first, "1000:1001 755\nkept 1000:1001 644 one \n");
     node.kill_and_restart();
-    let again = append_and_list(&mut node, "b", vec![Layer::scratch()], ["/again", "two"], mounts);
+    let again = append_and_list(
+        &mut node,
+        "b",
+        vec![LayerArchiveBuilder::scratch()],
+        ["/again", "two"],
+        mounts,
+    );
     assert!(again.contains("kept 1000:1001 644 one two \n"), "{again}");
 
     let file = node.data().join("launcher/volumes/data/disk");
@@ -301,7 +335,11 @@ fn volume_with_a_size_enforces_that_size_is_encrypted_and_keeps_its_data() {
         "it is encrypted"
     );
     node.volume_key += 1;
-    let mut other = node.spec("other", vec![Layer::scratch()], &["keep", "/data", ""]);
+    let mut other = node.spec(
+        "other",
+        vec![LayerArchiveBuilder::scratch()],
+        &["keep", "/data", ""],
+    );
     other.volumes = vec![sized("/data")];
     let key_error = node.start_task(&other).unwrap_err();
     assert!(
@@ -310,7 +348,11 @@ fn volume_with_a_size_enforces_that_size_is_encrypted_and_keeps_its_data() {
     );
     node.volume_key -= 1;
 
-    let mut full = node.spec("full", vec![Layer::scratch()], &["fill", "/data/more"]);
+    let mut full = node.spec(
+        "full",
+        vec![LayerArchiveBuilder::scratch()],
+        &["fill", "/data/more"],
+    );
     full.user = "1000:1001".into();
     full.volumes = vec![sized("/data")];
     let (_, output, error) = node.run(&full);
@@ -326,7 +368,7 @@ fn volume_with_a_size_enforces_that_size_is_encrypted_and_keeps_its_data() {
     let remove = Request::RemoveVolume {
         volume: volume("data"),
     };
-    assert_eq!(node.request(remove).unwrap().0, Reply::Done);
+    assert_eq!(node.request(remove).unwrap().0, LauncherReply::Done);
     assert!(!file.exists());
 }
 
@@ -335,7 +377,7 @@ fn bind_mount_requires_an_allowlisted_path_and_maps_file_ownership_into_the_task
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let root = node.dir.path().canonicalize().unwrap();
     let at = |name: &str| root.join(name);
     for (directory, owner) in [("own", 1000), ("roots", 0), ("own/inner", 1000)] {
@@ -357,7 +399,7 @@ fn bind_mount_requires_an_allowlisted_path_and_maps_file_ownership_into_the_task
         path: "/srv/host".into(),
         read_only,
     };
-    let image = || vec![Layer::scratch()];
+    let image = || vec![LayerArchiveBuilder::scratch()];
     let line = |word| ["/srv/host", word];
 
     let as_owner =
@@ -376,7 +418,7 @@ fn bind_mount_requires_an_allowlisted_path_and_maps_file_ownership_into_the_task
 
     // The task's root maps to `nobody` on the host, and any other user has only the permissions of "others".
     let as_root = |spec: &mut TaskSpec| {
-        (spec.user, spec.sandbox) = (String::new(), Sandbox::Baseline);
+        (spec.user, spec.sandbox) = (String::new(), SandboxMode::Baseline);
         spec.bind_mounts = vec![host("own/inner", false)];
     };
     let seen = append_and_list(&mut node, "b", image(), line("two"), as_root);
@@ -420,16 +462,22 @@ fn image_mount_stays_visible_below_other_mounts_and_can_be_read_only() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let data = |spec: &mut TaskSpec| spec.volumes = vec![at(Some("data"), "/data")];
-    append_and_list(&mut node, "first", vec![Layer::scratch()], ["/data", "one"], data);
+    append_and_list(
+        &mut node,
+        "first",
+        vec![LayerArchiveBuilder::scratch()],
+        ["/data", "one"],
+        data,
+    );
     let files = ["/tmp/a", "/data/conf/b", "/srv/c"];
-    let image = files.iter().fold(Layer::scratch(), |layer, path| {
+    let image = files.iter().fold(LayerArchiveBuilder::scratch(), |layer, path| {
         layer.file(&path[1..], b"text", 0o644)
     });
     let mut spec = node.spec("second", vec![image], &[&["show"][..], &files].concat());
     data(&mut spec);
-    (spec.sandbox, spec.writable) = (Sandbox::Baseline, true);
+    (spec.sandbox, spec.writable) = (SandboxMode::Baseline, true);
     for (path, read_only) in [("/tmp/a", false), ("/data/conf", true), ("/srv", true)] {
         let path = path.to_owned();
         spec.image_mounts.push(ImageMount { path, read_only });
@@ -443,7 +491,7 @@ fn chown_in_a_bind_mount_works_and_never_yields_a_host_account() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let directory = node.dir.path().canonicalize().unwrap().join("shared");
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("file"), "").unwrap();
@@ -459,8 +507,12 @@ fn chown_in_a_bind_mount_works_and_never_yields_a_host_account() {
     let mut number = 0;
     let mut run = |arguments: &[&str]| {
         number += 1;
-        let mut spec = node.spec(&format!("t{number}"), vec![Layer::scratch()], arguments);
-        spec.sandbox = Sandbox::Baseline;
+        let mut spec = node.spec(
+            &format!("t{number}"),
+            vec![LayerArchiveBuilder::scratch()],
+            arguments,
+        );
+        spec.sandbox = SandboxMode::Baseline;
         spec.bind_mounts = vec![BindMount {
             source: directory.display().to_string(),
             path: "/data".into(),
@@ -488,12 +540,12 @@ fn time_zone_of_the_host_is_read_only_and_needs_no_allowlist_entry() {
     // The launcher gets its own /etc/timezone. The other files of /etc stay visible.
     let script = r#"mkdir "$3/etc" && echo Europe/Rome >"$3/etc/timezone" &&
         mount -t overlay -o "lowerdir=$3/etc:/etc" overlay /etc && exec "$@""#;
-    let mut node = Node::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
-    let image = Layer::scratch()
+    let mut node = TestLauncher::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
+    let image = LayerArchiveBuilder::scratch()
         .file("utc", b"UTC", 0o644)
         .symlink("etc/timezone", "/utc");
     let mut spec = node.spec("zone", vec![image], &["show", "/etc/timezone", "/utc"]);
-    (spec.sandbox, spec.writable) = (Sandbox::Baseline, true);
+    (spec.sandbox, spec.writable) = (SandboxMode::Baseline, true);
     spec.bind_mounts = vec![BindMount {
         source: "/etc/timezone".into(),
         path: "/etc/timezone".into(),
@@ -508,7 +560,7 @@ fn mount_inside_bind_mount_does_not_propagate_to_host() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let own_directory = node
         .dir
         .path()
@@ -531,7 +583,7 @@ fn mount_inside_bind_mount_does_not_propagate_to_host() {
             .status();
         assert!(done.unwrap().success());
     }
-    let mut spec = node.spec("h", vec![Layer::scratch()], &["sleep"]);
+    let mut spec = node.spec("h", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     spec.bind_mounts = vec![BindMount {
         source: own_directory.clone(),
         path: "/srv/host".into(),
@@ -553,13 +605,13 @@ fn task_gets_host_devices_and_host_network_only_if_requested_and_allowlisted() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    let mut node = TestLauncher::start();
     let device = |source: &str, path: &str, read_only| BindMount {
         source: source.to_owned(),
         path: path.to_owned(),
         read_only,
     };
-    let mut spec = node.spec("none", vec![Layer::scratch()], &["inspect"]);
+    let mut spec = node.spec("none", vec![LayerArchiveBuilder::scratch()], &["inspect"]);
     spec.host_network = true;
     let error = node.start_task(&spec).unwrap_err();
     assert!(error.message.contains("not in the host's allowlist"), "{error}");
@@ -570,7 +622,7 @@ fn task_gets_host_devices_and_host_network_only_if_requested_and_allowlisted() {
     )
     .unwrap();
     node.kill_and_restart();
-    let mut spec = node.spec("has", vec![Layer::scratch()], &["inspect"]);
+    let mut spec = node.spec("has", vec![LayerArchiveBuilder::scratch()], &["inspect"]);
     spec.bind_mounts = vec![
         device("/dev/null", "/dev/own/nothing", false),
         device("/dev/full", "/dev/other", true),
@@ -589,7 +641,11 @@ fn task_gets_host_devices_and_host_network_only_if_requested_and_allowlisted() {
     assert_eq!(seen["interfaces"], serde_json::json!(["lo"]));
     // The device can be opened and read, which a device node on a file system that the task mounted could
     // not.
-    let mut spec = node.spec("reads", vec![Layer::scratch()], &["show", "/dev/own/nothing"]);
+    let mut spec = node.spec(
+        "reads",
+        vec![LayerArchiveBuilder::scratch()],
+        &["show", "/dev/own/nothing"],
+    );
     spec.bind_mounts = vec![device("/dev/null", "/dev/own/nothing", false)];
     let (exit, output, errors) = node.run(&spec);
     assert!(
@@ -602,13 +658,17 @@ fn task_gets_host_devices_and_host_network_only_if_requested_and_allowlisted() {
         .iter()
         .enumerate()
     {
-        let mut spec = node.spec(&format!("away{number}"), vec![Layer::scratch()], &["inspect"]);
+        let mut spec = node.spec(
+            &format!("away{number}"),
+            vec![LayerArchiveBuilder::scratch()],
+            &["inspect"],
+        );
         spec.bind_mounts = vec![device("/dev/null", target, false)];
         let error = node.start_task(&spec).unwrap_err();
         assert!(error.message.contains("a standard entry in /dev"), "{error}");
     }
 
-    let mut spec = node.spec("beside", vec![Layer::scratch()], &["inspect"]);
+    let mut spec = node.spec("beside", vec![LayerArchiveBuilder::scratch()], &["inspect"]);
     spec.host_network = true;
     if node.host_info().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
         let error = node.start_task(&spec).unwrap_err();

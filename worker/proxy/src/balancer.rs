@@ -32,12 +32,12 @@ const FAILURE_PENALTY_PICKS: u64 = 16;
 
 /// A load balancer that counts the open connections of each replica.
 #[derive(Debug, Default)]
-pub(crate) struct Balancer {
+pub(crate) struct LoadBalancer {
     replicas: Vec<BackendReplica>,
     picks: u64,
 }
 
-impl Balancer {
+impl LoadBalancer {
     /// Replaces the balancer's backends. Those that remain keep their counts of open connections.
     pub(crate) fn set(&mut self, backends: &[Backend]) {
         self.replicas
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn load_balancer_picks_the_least_loaded_replica_and_breaks_ties_round_robin() {
-        let mut balancer = Balancer::default();
+        let mut balancer = LoadBalancer::default();
         assert_eq!(balancer.acquire(&[]), None);
         balancer.set(&[backend(1), backend(2), backend(3)]);
         let mut three: Vec<_> = (0..3).filter_map(|_| balancer.acquire(&[])).collect();
@@ -128,7 +128,7 @@ mod tests {
             node_address: Some(([192, 0, 2, 1], 7_444).into()),
             ..backend(1)
         };
-        let mut balancer = Balancer::default();
+        let mut balancer = LoadBalancer::default();
         balancer.set(&[remote, backend(2)]);
         assert_eq!(
             [balancer.acquire(&[]), balancer.acquire(&[])],
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn balancer_picks_an_already_tried_replica_last() {
-        let mut balancer = Balancer::default();
+        let mut balancer = LoadBalancer::default();
         balancer.set(&[backend(1), backend(2)]);
         let busy = balancer.acquire(&[]).expect("one");
         let idle = balancer.acquire(&[busy]).expect("the other");
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn balancer_temporarily_avoids_replica_after_failed_connection() {
-        let mut balancer = Balancer::default();
+        let mut balancer = LoadBalancer::default();
         balancer.set(&[backend(1), backend(2)]);
         let lost = balancer.acquire(&[]).expect("one");
         balancer.record_failure(lost);
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn replica_keeps_its_connection_count_when_the_backend_list_changes() {
-        let mut balancer = Balancer::default();
+        let mut balancer = LoadBalancer::default();
         balancer.set(&[backend(1)]);
         balancer.acquire(&[]);
         balancer.set(&[backend(1), backend(2)]);
@@ -182,7 +182,7 @@ mod tests {
         /// If no connection closes, the loads of any two replicas differ by at most one.
         #[test]
         fn balancer_spreads_connections_evenly_across_replicas(replicas in 1..6u8, connections in 0..50usize) {
-            let mut balancer = Balancer::default();
+            let mut balancer = LoadBalancer::default();
             balancer.set(&(0..replicas).map(backend).collect::<Vec<_>>());
             for _ in 0..connections {
                 balancer.acquire(&[]);

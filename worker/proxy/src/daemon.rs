@@ -11,9 +11,9 @@ use crate::handover::{self, HandoverError};
 use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
 use crate::ipc::PortErrors;
 use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
-use crate::mesh::Mesh;
-use bulkhead_launcher_client::{Launcher, LauncherClient, RuntimeError};
-use bulkhead_launcher_protocol::connection::Connection;
+use crate::mesh::ServiceMesh;
+use bulkhead_launcher_client::{LauncherClient, LauncherConnection, RuntimeError};
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as From;
 use bulkhead_proto::wire::to_proxy::Message as To;
@@ -61,12 +61,12 @@ pub enum ProxyError {
 ///
 /// # Errors
 /// Fails if the launcher or the worker sends an unexpected message.
-pub async fn run(launcher: Connection, forward_proxy: ForwardProxy) -> Result<(), ProxyError> {
+pub async fn run(launcher: SeqpacketConnection, forward_proxy: ForwardProxy) -> Result<(), ProxyError> {
     // Events are for the worker, so the proxy ignores them.
     let launcher = if launcher.is_listener() {
-        Launcher::reconnecting(launcher)?
+        LauncherConnection::reconnecting(launcher)?
     } else {
-        Launcher::connected(launcher)?
+        LauncherConnection::connected(launcher)?
     };
     tokio::select! {
         result = launcher.driver => Ok(result?),
@@ -83,7 +83,7 @@ async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> Resu
     let node = NodeId::try_from(&member.node_id[..])?;
     let mesh_address = SocketAddr::new(member.publish_address.parse()?, member.mesh_port.try_into()?);
     let (worker, requests) = WorkerClient::new();
-    let mesh = Mesh::new(runtime.clone(), cluster, worker, forward_proxy);
+    let mesh = ServiceMesh::new(runtime.clone(), cluster, worker, forward_proxy);
     mesh.key_ring.send_replace(member.key_ring);
     let (configured, started) = (CancellationToken::new(), CancellationToken::new());
     let mut state = ProxyState {

@@ -3,7 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bulkhead_proto::egress::Host;
+use bulkhead_proto::egress::EgressHost;
 use bulkhead_proto::policy;
 use http::{HeaderValue, Uri};
 use std::io;
@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct ForwardProxy {
     proxy: Option<Result<ProxyServer, InvalidProxyUrlError>>,
-    direct: Vec<Host>,
+    direct: Vec<EgressHost>,
 }
 
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl ForwardProxy {
 
     /// Returns the proxy for a host name or address, or `None` if the host is reached directly.
     fn proxy_for(&self, host: &str) -> io::Result<Option<&ProxyServer>> {
-        let is_match = |pattern: &Host| match host.parse::<Ipv4Addr>() {
+        let is_match = |pattern: &EgressHost| match host.parse::<Ipv4Addr>() {
             Ok(address) => pattern.matches_address(address),
             Err(_) => pattern.matches_name(host),
         };
@@ -83,10 +83,12 @@ impl ForwardProxy {
 }
 
 /// Parses one entry of `NO_PROXY`. A domain also matches its subdomains.
-fn parse_no_proxy_entry(entry: &str) -> Vec<Host> {
+fn parse_no_proxy_entry(entry: &str) -> Vec<EgressHost> {
     let name = entry.trim_start_matches("*.").trim_start_matches('.');
     match name.parse() {
-        Ok(Host::Name(name)) => vec![Host::Subdomains(format!(".{name}")), Host::Name(name)],
+        Ok(EgressHost::Name(name)) => {
+            vec![EgressHost::Subdomains(format!(".{name}")), EgressHost::Name(name)]
+        }
         Ok(other) => vec![other],
         Err(_) => Vec::new(), // for example localhost, which is never an egress destination
     }

@@ -9,7 +9,7 @@
 
 use crate::host_socket::bind_socket;
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::Request;
 use bulkhead_platform::sync::lock;
 use rustix::net::{SocketType, getsockname, sockopt};
@@ -90,12 +90,12 @@ impl HostListeners {
 
     /// Requests the listening sockets of the proxy that this one replaces. That proxy sends one per message, and then
     /// closes the connection.
-    async fn inherit(&self, predecessor: &AsyncFd<Connection>) -> io::Result<()> {
+    async fn inherit(&self, predecessor: &AsyncFd<SeqpacketConnection>) -> io::Result<()> {
         predecessor
             .async_io(Interest::WRITABLE, |connection| connection.send(&(), &[]))
             .await?;
         for _ in 0..MAX_INHERITED_SOCKETS {
-            let message = predecessor.async_io(Interest::READABLE, Connection::receive);
+            let message = predecessor.async_io(Interest::READABLE, SeqpacketConnection::receive);
             let Some(((), sockets)) = message.await? else {
                 break;
             };
@@ -112,11 +112,11 @@ impl HostListeners {
     }
 
     /// Sends the listening sockets to the new proxy that replaces this one, and stops accepting connections.
-    pub(crate) async fn hand_over(&self, successor: AsyncFd<Connection>) {
+    pub(crate) async fn hand_over(&self, successor: AsyncFd<SeqpacketConnection>) {
         let sockets: Vec<_> = lock(&self.open).iter().filter_map(Weak::upgrade).collect();
         let transfer = async {
             for socket in &sockets {
-                let send = |connection: &Connection| connection.send(&(), &[socket.as_fd()]);
+                let send = |connection: &SeqpacketConnection| connection.send(&(), &[socket.as_fd()]);
                 successor.async_io(Interest::WRITABLE, send).await?;
             }
             Ok(())
@@ -178,11 +178,11 @@ pub(crate) async fn take_over(
 /// Waits until a new proxy requests this proxy's sockets, and returns the connection to it.
 pub(crate) async fn wait_for_successor(
     runtime: &LauncherClient,
-) -> Result<AsyncFd<Connection>, HandoverError> {
+) -> Result<AsyncFd<SeqpacketConnection>, HandoverError> {
     loop {
         let successor = runtime.handover_socket(Request::Successor).await?;
         let successor = register(successor.ok_or(RuntimeError::UnexpectedResponse)?)?;
-        let request = successor.async_io(Interest::READABLE, Connection::receive::<()>);
+        let request = successor.async_io(Interest::READABLE, SeqpacketConnection::receive::<()>);
         // A successor that exits before it is ready is restarted by the launcher.
         if let Ok(Some(_)) = request.await {
             return Ok(successor);

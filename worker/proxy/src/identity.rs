@@ -4,9 +4,10 @@
 
 use crate::ipc::WorkerClient;
 use bulkhead_identity::x509::workload::{
-    Svid, TaskCertResolver, TrustedWorkloadIssuers, Workload, WorkloadError, WorkloadPath,
+    SpiffeCredentials, SpiffeIdPath, TaskCertResolver, TrustedWorkloadIssuers, WorkloadIdentity,
+    WorkloadIdentityError,
 };
-use bulkhead_identity::{Key, KeyError};
+use bulkhead_identity::{KeyError, PrivateKey};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::limits::{MAX_TASK_KEYS, WORKLOAD_RENEWAL_INTERVAL};
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
@@ -34,7 +35,7 @@ pub(crate) enum CertificateRequestError {
     #[error("the task is not assigned to this node, or its service does not enable the Workload API")]
     Denied,
     #[error(transparent)]
-    InvalidIssuers(#[from] WorkloadError),
+    InvalidIssuers(#[from] WorkloadIdentityError),
     #[error(transparent)]
     RequestAborted(#[from] tokio::task::JoinError),
 }
@@ -48,12 +49,12 @@ pub(crate) type SourceTask = Option<TaskId>;
 
 #[derive(Debug, Clone)]
 struct CachedSvid {
-    svid: Arc<Svid>,
+    svid: Arc<SpiffeCredentials>,
     renew_at: Instant,
 }
 
 #[derive(Debug, Default)]
-struct IdentityState {
+struct TaskCertificateCache {
     svids: BTreeMap<SourceTask, CachedSvid>,
     /// The tasks that keep their certificates while they do not run.
     restartable: BTreeSet<SourceTask>,
@@ -75,7 +76,7 @@ pub(crate) struct WorkloadIdentityStore {
     /// Serializes certificate requests for the Workload API. It is a separate lock, so that they cannot delay the
     /// proxy's own certificate requests.
     workload_api_requests: RequestLock,
-    inner: Mutex<IdentityState>,
+    inner: Mutex<TaskCertificateCache>,
 }
 
 impl WorkloadIdentityStore {
@@ -90,7 +91,7 @@ impl WorkloadIdentityStore {
         }
     }
 
-    pub(crate) fn svid(&self, caller: SourceTask) -> Option<Arc<Svid>> {
+    pub(crate) fn svid(&self, caller: SourceTask) -> Option<Arc<SpiffeCredentials>> {
         lock(&self.inner)
             .svids
             .get(&caller)
@@ -131,11 +132,11 @@ impl WorkloadIdentityStore {
     /// certificate.
     pub(crate) async fn reconcile(
         &self,
-        wanted: BTreeMap<SourceTask, WorkloadPath>,
+        wanted: BTreeMap<SourceTask, SpiffeIdPath>,
     ) -> Result<bool, CertificateRequestError> {
         let now = Instant::now();
         let callers: Vec<SourceTask> = wanted.keys().copied().collect();
-        let missing: Vec<(SourceTask, WorkloadPath)> = {
+        let missing: Vec<(SourceTask, SpiffeIdPath)> = {
             let mut guard = lock(&self.inner);
             let inner = &mut *guard;
             inner
@@ -168,10 +169,10 @@ impl WorkloadIdentityStore {
     /// not assigned to this node.
     async fn certify(
         &self,
-        identities: &[(SourceTask, WorkloadPath)],
+        identities: &[(SourceTask, SpiffeIdPath)],
         request_lock: &RequestLock,
-    ) -> Result<Vec<Option<Svid>>, CertificateRequestError> {
-        let keys: Result<Vec<Key>, _> = identities.iter().map(|_| Key::generate()).collect();
+    ) -> Result<Vec<Option<SpiffeCredentials>>, CertificateRequestError> {
+        let keys: Result<Vec<PrivateKey>, _> = identities.iter().map(|_| PrivateKey::generate()).collect();
         let keys = keys.map_err(CertificateRequestError::GenerateKey)?;
         let pending = identities
             .iter()
@@ -179,7 +180,7 @@ impl WorkloadIdentityStore {
             .map(|((task, workload_path), key)| TaskKey {
                 task_id: task.map_or_else(Vec::new, TaskId::to_wire),
                 public_key: key.public(),
-                for_application: matches!(workload_path, WorkloadPath::Application { .. }),
+                for_application: matches!(workload_path, SpiffeIdPath::Application { .. }),
             });
         let tasks = pending.collect();
         let request = FromProxy::Certify(CertifyTasksRequest { tasks });
@@ -196,11 +197,11 @@ impl WorkloadIdentityStore {
         self.trust(response.issuers)?;
         let issued = identities.iter().zip(keys).zip(response.certificates);
         let issued = issued.map(|(((_, workload_path), key), certificate)| {
-            let workload = Workload {
+            let workload = WorkloadIdentity {
                 cluster: self.cluster,
                 path: workload_path.clone(),
             };
-            (!certificate.is_empty()).then_some(Svid {
+            (!certificate.is_empty()).then_some(SpiffeCredentials {
                 workload,
                 certificate,
                 key,
@@ -214,8 +215,8 @@ impl WorkloadIdentityStore {
         &self,
         service: String,
         task: TaskId,
-    ) -> Result<Svid, CertificateRequestError> {
-        let workload_path = (Some(task), WorkloadPath::Application { service });
+    ) -> Result<SpiffeCredentials, CertificateRequestError> {
+        let workload_path = (Some(task), SpiffeIdPath::Application { service });
         let issued = self
             .certify(&[workload_path], &self.workload_api_requests)
             .await?
@@ -234,7 +235,7 @@ impl WorkloadIdentityStore {
     }
 
     /// Trusts the given issuing CAs, and keeps trusting the previous ones for a grace period.
-    fn trust(&self, current: Vec<Vec<u8>>) -> Result<(), WorkloadError> {
+    fn trust(&self, current: Vec<Vec<u8>>) -> Result<(), WorkloadIdentityError> {
         let now = Instant::now();
         let mut inner = lock(&self.inner);
         let previous = std::mem::take(&mut inner.issuers).into_iter();

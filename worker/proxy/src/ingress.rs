@@ -4,13 +4,13 @@
 //! A host port belongs to one service on this node. The socket that connects to a replica is created in that
 //! task's network namespace, so the proxy never enters one.
 
-use crate::balancer::{Backend, Balancer};
+use crate::balancer::{Backend, LoadBalancer};
 use crate::handover::ListenerHandle;
 use crate::handshake::PendingClient;
 use crate::host_socket::bind_addresses;
 use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
-use crate::mesh::{Mesh, accept_loop};
+use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table;
 use crate::tunnel::ConnectionOrigin;
 use crate::udp::{FlowTable, SharedSocketClient, read_datagram};
@@ -55,13 +55,13 @@ fn describe_bind_error(error: &io::Error) -> String {
 /// The published ports of this node.
 pub(crate) struct IngressProxy {
     address: IpAddr,
-    pub(crate) mesh: Arc<Mesh>,
+    pub(crate) mesh: Arc<ServiceMesh>,
     ports: BTreeMap<BindAddress, OpenPort>,
 }
 
 #[derive(Debug)]
 struct OpenPort {
-    balancer: Arc<Mutex<Balancer>>,
+    balancer: Arc<Mutex<LoadBalancer>>,
     /// A guard that closes the published port's listener when dropped. Open connections are not closed,
     /// because the service's last replica may still be finishing requests.
     _open: DropGuard,
@@ -70,7 +70,7 @@ struct OpenPort {
 
 impl IngressProxy {
     /// Creates a proxy that listens on `address`.
-    pub(crate) fn new(address: IpAddr, mesh: Arc<Mesh>) -> Self {
+    pub(crate) fn new(address: IpAddr, mesh: Arc<ServiceMesh>) -> Self {
         IngressProxy {
             address,
             mesh,
@@ -115,7 +115,7 @@ impl IngressProxy {
             Some(at) => at,
             None => self.address,
         };
-        let (balancer, open) = (Arc::<Mutex<Balancer>>::default(), CancellationToken::new());
+        let (balancer, open) = (Arc::<Mutex<LoadBalancer>>::default(), CancellationToken::new());
         // An inherited socket has connections in its backlog, so the backends must be known before the first accept.
         lock(&balancer).set(backends);
         // If a later socket cannot be bound, the guard closes the earlier ones.
@@ -223,8 +223,8 @@ fn port_mappings(ports: &[PublishedPort]) -> impl Iterator<Item = (BindAddress, 
 async fn serve(
     listener: TcpListener,
     at: SocketAddr,
-    balancer: Arc<Mutex<Balancer>>,
-    mesh: Arc<Mesh>,
+    balancer: Arc<Mutex<LoadBalancer>>,
+    mesh: Arc<ServiceMesh>,
     closed: CancellationToken,
 ) {
     let mut connections = JoinSet::new();
@@ -253,7 +253,12 @@ async fn serve(
 }
 
 /// Serves a published UDP port that is bound to `at`, until the socket fails.
-async fn serve_udp_port(socket: UdpSocket, at: SocketAddr, balancer: Arc<Mutex<Balancer>>, mesh: Arc<Mesh>) {
+async fn serve_udp_port(
+    socket: UdpSocket,
+    at: SocketAddr,
+    balancer: Arc<Mutex<LoadBalancer>>,
+    mesh: Arc<ServiceMesh>,
+) {
     let (socket, mut flows) = (Arc::new(socket), FlowTable::new());
     loop {
         consume_budget().await;

@@ -10,7 +10,7 @@ pub(crate) mod discovery_cache;
 mod socket_pool;
 mod tunnel_pool;
 
-use crate::balancer::Balancer;
+use crate::balancer::LoadBalancer;
 use crate::forward_proxy::ForwardProxy;
 use crate::handover::HostListeners;
 use crate::identity::WorkloadIdentityStore;
@@ -42,7 +42,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The shared state of one node's service mesh.
-pub(crate) struct Mesh {
+pub(crate) struct ServiceMesh {
     pub(crate) runtime: LauncherClient,
     pub(crate) listeners: HostListeners,
     pub(crate) sockets: SocketPool,
@@ -53,15 +53,15 @@ pub(crate) struct Mesh {
     /// The generation number of the managers' set of cluster keys. It changes when the managers get a new
     /// issuing CA for task certificates.
     pub(crate) key_ring: watch::Sender<u32>,
-    pub(crate) balancers: Mutex<BTreeMap<String, Arc<Mutex<Balancer>>>>,
+    pub(crate) balancers: Mutex<BTreeMap<String, Arc<Mutex<LoadBalancer>>>>,
     /// The load balancers of the published ports that are open on this node.
-    pub(crate) published: Mutex<BTreeMap<BindAddress, Arc<Mutex<Balancer>>>>,
+    pub(crate) published: Mutex<BTreeMap<BindAddress, Arc<Mutex<LoadBalancer>>>>,
     pub(crate) pool: TunnelPool,
     pub(crate) stats: TrafficCounters,
     pub(crate) forward_proxy: ForwardProxy,
 }
 
-impl Mesh {
+impl ServiceMesh {
     /// Creates the mesh of one node. Certificate and discovery requests reach the managers through `worker`.
     pub(crate) fn new(
         runtime: LauncherClient,
@@ -123,16 +123,16 @@ impl Mesh {
 
     /// Returns the load balancer for a destination. For a service address, the balancer chooses among all
     /// replicas. For a slot's address, the slot's task is its only backend.
-    pub(crate) fn balancer(&self, target: &VirtualAddressTarget<'_>) -> Arc<Mutex<Balancer>> {
+    pub(crate) fn balancer(&self, target: &VirtualAddressTarget<'_>) -> Arc<Mutex<LoadBalancer>> {
         let TargetReplicas::Slot(backend) = target.replicas else {
             return self.service_balancer(target.service);
         };
-        let mut balancer = Balancer::default();
+        let mut balancer = LoadBalancer::default();
         balancer.set(backend.as_slice());
         Arc::new(Mutex::new(balancer))
     }
 
-    pub(crate) fn service_balancer(&self, service: &str) -> Arc<Mutex<Balancer>> {
+    pub(crate) fn service_balancer(&self, service: &str) -> Arc<Mutex<LoadBalancer>> {
         lock(&self.balancers)
             .entry(service.to_owned())
             .or_default()

@@ -10,11 +10,11 @@ pub(crate) mod route;
 mod workload_api;
 
 use crate::address::{self, DNS_SERVER};
-use crate::balancer::Balancer;
+use crate::balancer::LoadBalancer;
 use crate::handshake::{self, PendingClient};
 use crate::inbound::authorize::wait_for_table;
 use crate::inbound::connect::{self, ExternalClient};
-use crate::mesh::Mesh;
+use crate::mesh::ServiceMesh;
 use crate::raw_socket::RawSockets;
 use crate::routing_table::{RoutingTable, TaskRoutes};
 use crate::stats::{ConnectError, ServiceGraphEdge};
@@ -43,7 +43,7 @@ const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, bulkhead_proto::dns::POR
 /// The way in which the proxy carries a connection or a UDP flow.
 enum Route {
     /// To a replica of a service, through its virtual address or a published port.
-    Replicas(ConnectionOrigin, Arc<Mutex<Balancer>>),
+    Replicas(ConnectionOrigin, Arc<Mutex<LoadBalancer>>),
     /// From this node's own address.
     Egress(EgressTarget),
 }
@@ -51,7 +51,7 @@ enum Route {
 /// A task on this node whose outbound traffic the proxy handles.
 pub(crate) struct LocalTask {
     pub(crate) id: TaskId,
-    pub(crate) mesh: Arc<Mesh>,
+    pub(crate) mesh: Arc<ServiceMesh>,
     egress: EgressResolver,
     dns_limits: DnsLimits,
     /// Limits the task's concurrent connections to the discovery API.
@@ -59,7 +59,7 @@ pub(crate) struct LocalTask {
 }
 
 impl LocalTask {
-    pub(crate) fn new(id: TaskId, mesh: Arc<Mesh>) -> Arc<Self> {
+    pub(crate) fn new(id: TaskId, mesh: Arc<ServiceMesh>) -> Arc<Self> {
         Arc::new(Self {
             id,
             mesh,

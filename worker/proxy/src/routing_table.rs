@@ -7,7 +7,7 @@ use crate::address;
 use crate::balancer::Backend;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_protocol::message::{MAX_DESTINATIONS, NetworkDestination};
-use bulkhead_proto::egress::{Egress, Host};
+use bulkhead_proto::egress::{EgressDestination, EgressHost};
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::port::HostPort;
@@ -138,7 +138,7 @@ pub struct TaskRoutes {
     /// the task.
     pub(crate) upstreams: Vec<Upstream>,
     /// The task's egress rules.
-    pub(crate) egress: Vec<Egress>,
+    pub(crate) egress: Vec<EgressDestination>,
     /// The task's ports that are published on every worker.
     pub(crate) published: BTreeSet<HostPort>,
     /// Whether the task may use the Workload API.
@@ -163,7 +163,7 @@ impl TaskRoutes {
     /// Builds the routes for a task of `service`. Malformed egress rules are skipped, so they allow nothing.
     pub fn new(service: &str, spec: &ServiceSpec, services: &Services) -> Self {
         // The pattern names every field, so a new field fails to compile until it is either used or listed
-        // here. The worker sends only the fields that `Assignment::proxy_spec` selects.
+        // here. The worker sends only the fields that `TaskAssignment::proxy_spec` selects.
         let ServiceSpec {
             ports,
             upstreams,
@@ -236,10 +236,10 @@ impl TaskRoutes {
         } = spec;
         let mut all_upstreams = upstreams.clone();
         all_upstreams.extend(network_upstreams(service, services));
-        let egress: Vec<Egress> = egress.iter().filter_map(|rule| rule.try_into().ok()).collect();
+        let egress: Vec<EgressDestination> = egress.iter().filter_map(|rule| rule.try_into().ok()).collect();
         let hosts = egress.iter().filter_map(|rule| match &rule.host {
-            Host::Name(name) => Some(name.as_str()),
-            Host::Any | Host::Subdomains(_) | Host::Network(..) => None,
+            EgressHost::Name(name) => Some(name.as_str()),
+            EgressHost::Any | EgressHost::Subdomains(_) | EgressHost::Network(..) => None,
         });
         let discovery = cluster_api.then_some(DISCOVERY_API.0);
         let names = all_upstreams
@@ -289,9 +289,11 @@ impl TaskRoutes {
     pub fn allowed_destinations(&self, services: &Services) -> Vec<NetworkDestination> {
         let at = |address, port| NetworkDestination { address, port };
         let egress = self.egress.iter().map(|rule| match &rule.host {
-            Host::Name(name) => at(self.names[name], rule.port),
-            Host::Network(address, 32) => at(*address, rule.port),
-            Host::Any | Host::Subdomains(_) | Host::Network(..) => at(Ipv4Addr::UNSPECIFIED, rule.port),
+            EgressHost::Name(name) => at(self.names[name], rule.port),
+            EgressHost::Network(address, 32) => at(*address, rule.port),
+            EgressHost::Any | EgressHost::Subdomains(_) | EgressHost::Network(..) => {
+                at(Ipv4Addr::UNSPECIFIED, rule.port)
+            }
         });
         let mut by_name = Vec::new();
         let mut tasks = Vec::new();
@@ -598,7 +600,7 @@ mod tests {
         TaskId::from_bytes([n; 16])
     }
 
-    fn egress_rule(text: &str) -> Egress {
+    fn egress_rule(text: &str) -> EgressDestination {
         text.parse().expect("a valid egress rule")
     }
 

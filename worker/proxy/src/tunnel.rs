@@ -8,10 +8,10 @@
 use crate::address;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient, StreamEndpoint};
-use crate::mesh::{Mesh, accept_loop};
+use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table::RoutingTable;
 use crate::udp::DatagramEndpoint;
-use bulkhead_identity::x509::workload::{self, Workload, WorkloadPath};
+use bulkhead_identity::x509::workload::{self, SpiffeIdPath, WorkloadIdentity};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -94,7 +94,7 @@ impl ConnectionOrigin {
     }
 }
 
-impl Mesh {
+impl ServiceMesh {
     /// Opens a TCP or UDP stream to a port of a task on another node, whose mesh listener is at `at`.
     pub(crate) async fn open_tunnel_stream(
         &self,
@@ -141,8 +141,8 @@ impl Mesh {
 }
 
 async fn connect(
-    mesh: &Mesh,
-    source_svid: &workload::Svid,
+    mesh: &ServiceMesh,
+    source_svid: &workload::SpiffeCredentials,
     task: TaskId,
     at: SocketAddr,
 ) -> io::Result<SendRequest<Bytes>> {
@@ -187,10 +187,10 @@ async fn wait_until_lost(table: watch::Receiver<Arc<RoutingTable>>, task: TaskId
     }
 }
 
-fn window_sizes(caller: &WorkloadPath) -> (u32, u32) {
+fn window_sizes(caller: &SpiffeIdPath) -> (u32, u32) {
     match caller {
-        WorkloadPath::Task { .. } | WorkloadPath::Application { .. } => (STREAM_WINDOW, CONNECTION_WINDOW),
-        WorkloadPath::Ingress(_) => INGRESS_WINDOWS,
+        SpiffeIdPath::Task { .. } | SpiffeIdPath::Application { .. } => (STREAM_WINDOW, CONNECTION_WINDOW),
+        SpiffeIdPath::Ingress(_) => INGRESS_WINDOWS,
     }
 }
 
@@ -207,7 +207,7 @@ fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Accepts tunnels from other nodes.
-pub(crate) async fn serve(listener: TcpListener, mesh: Arc<Mesh>) {
+pub(crate) async fn serve(listener: TcpListener, mesh: Arc<ServiceMesh>) {
     let tunnel_limit = Arc::new(Semaphore::new(MAX_INBOUND_TUNNELS));
     let what = "a tunnel from another node";
     let serve = |stream: TcpStream, from: SocketAddr, handshake_permit: OwnedSemaphorePermit| {
@@ -228,7 +228,7 @@ pub(crate) async fn serve(listener: TcpListener, mesh: Arc<Mesh>) {
 /// Serves one inbound tunnel, which connects one source to one task on this node.
 async fn serve_tunnel(
     stream: TcpStream,
-    mesh: Arc<Mesh>,
+    mesh: Arc<ServiceMesh>,
     handshake_permit: OwnedSemaphorePermit,
     tunnel_limit: Arc<Semaphore>,
 ) -> io::Result<()> {
@@ -239,20 +239,20 @@ async fn serve_tunnel(
     let (_, tls) = stream.get_ref();
     let peer_cert = tls.peer_certificates().and_then(|chain| chain.first());
     let leaf = peer_cert.ok_or(io::ErrorKind::PermissionDenied)?;
-    let mut caller = Workload::from_certificate(leaf).map_err(io::Error::other)?;
+    let mut caller = WorkloadIdentity::from_certificate(leaf).map_err(io::Error::other)?;
     let over = workload::remaining_validity(leaf).unwrap_or_default();
     let name = tls.server_name().and_then(|name| name.strip_suffix(".task"));
     let destination: TaskId = name
         .and_then(|id| id.parse().ok())
         .ok_or(io::ErrorKind::InvalidData)?;
-    if let WorkloadPath::Application { service } = &caller.path {
+    if let SpiffeIdPath::Application { service } = &caller.path {
         if !is_injected(Bug::AcceptsWorkloadCertificateAsTask) {
             tracing::warn!(target: "audit", %caller, "connection denied: Workload API certificates are not accepted by the mesh");
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let service = service.clone();
         let task = destination;
-        caller.path = WorkloadPath::Task { service, task };
+        caller.path = SpiffeIdPath::Task { service, task };
     }
     let caller = Arc::new(caller);
     let (window, windows) = window_sizes(&caller.path);
@@ -299,9 +299,9 @@ async fn serve_tunnel(
 async fn serve_stream(
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
-    caller: Arc<Workload>,
+    caller: Arc<WorkloadIdentity>,
     destination: TaskId,
-    mesh: Arc<Mesh>,
+    mesh: Arc<ServiceMesh>,
 ) {
     let inbound = open_inbound(&request, &caller, destination, &mesh).await;
     let mut response = Response::new(());
@@ -331,9 +331,9 @@ async fn serve_stream(
 /// Authorizes a CONNECT request and opens a TCP or UDP socket to the destination task.
 async fn open_inbound(
     request: &Request<RecvStream>,
-    caller: &Workload,
+    caller: &WorkloadIdentity,
     destination: TaskId,
-    mesh: &Mesh,
+    mesh: &ServiceMesh,
 ) -> io::Result<Either<InboundConnection<TcpStream>, InboundConnection<UdpSocket>>> {
     let port = request.uri().port_u16();
     let port = port.filter(|_| request.method() == Method::CONNECT);
@@ -342,8 +342,8 @@ async fn open_inbound(
     let table = mesh.table();
     let task_routes = table.task_routes(destination)?;
     let (service, client) = match &caller.path {
-        WorkloadPath::Task { task, service } => (Some(&**service), ClientKind::Task(address::of_task(*task))),
-        WorkloadPath::Ingress(_) if task_routes.published.contains(&HostPort::new(port, udp)) => {
+        SpiffeIdPath::Task { task, service } => (Some(&**service), ClientKind::Task(address::of_task(*task))),
+        SpiffeIdPath::Ingress(_) if task_routes.published.contains(&HostPort::new(port, udp)) => {
             let header_value = |header| {
                 request
                     .headers()
@@ -365,7 +365,7 @@ async fn open_inbound(
                 },
             )
         }
-        WorkloadPath::Ingress(_) | WorkloadPath::Application { .. } => {
+        SpiffeIdPath::Ingress(_) | SpiffeIdPath::Application { .. } => {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
     };

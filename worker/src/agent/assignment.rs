@@ -10,7 +10,7 @@ use bulkhead_proto::{Digest, ImageId, NodeId, SecretId, ServiceId, TaskId, Volum
 
 /// A task that is assigned to this node.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Assignment {
+pub struct TaskAssignment {
     /// The task's id.
     pub task: TaskId,
     /// The id of the task's service.
@@ -41,7 +41,7 @@ pub struct Assignment {
     /// not receive these secrets.
     pub tls_secrets: Vec<(SecretId, u32)>,
     /// The volume for each named volume mount in the service spec, in the same order.
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<AssignedTaskVolume>,
     /// The rest of the user's spec, which is read once to build the launcher's task spec.
     pub spec: wire::ServiceSpec,
 }
@@ -80,7 +80,7 @@ fn file_mount(
 
 /// A volume that is assigned to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Volume {
+pub struct AssignedTaskVolume {
     /// The volume's id.
     pub id: VolumeId,
     /// The volume's size limit in bytes and the id of its encryption key, or `None` if the volume has no size
@@ -90,7 +90,7 @@ pub struct Volume {
     pub has_data: bool,
 }
 
-impl Assignment {
+impl TaskAssignment {
     /// Returns the part of the spec that the proxy needs. All other fields are left empty, because the proxy
     /// must not see values such as the task's environment.
     ///
@@ -191,20 +191,20 @@ impl Assignment {
 
 /// An image as the managers describe it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Image {
+pub struct AssignedImage {
     /// The image's id.
     pub id: ImageId,
     /// The image's name, for messages.
     pub name: String,
     /// The layers, base first.
-    pub layers: Vec<Layer>,
+    pub layers: Vec<AssignedImageLayer>,
     /// The defaults for tasks that use the image.
     pub config: wire::ImageConfig,
 }
 
 /// An image layer: the blob that is transferred, and the archive that the blob contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Layer {
+pub struct AssignedImageLayer {
     /// The digest of the blob as it is transferred.
     pub blob: Digest,
     /// The blob's size in bytes.
@@ -240,7 +240,7 @@ fn compression(media_type: &str) -> Result<LayerCompression, MalformedAssignment
 #[error("the manager sent a malformed task assignment: {0}")]
 pub struct MalformedAssignmentError(pub String);
 
-impl TryFrom<wire::AssignedTask> for Assignment {
+impl TryFrom<wire::AssignedTask> for TaskAssignment {
     type Error = MalformedAssignmentError;
 
     fn try_from(assigned: wire::AssignedTask) -> Result<Self, MalformedAssignmentError> {
@@ -307,14 +307,14 @@ impl TryFrom<wire::AssignedTask> for Assignment {
                 };
                 let id = id(volume)?;
                 let has_data = *has_data;
-                Ok(Volume { id, sized, has_data })
+                Ok(AssignedTaskVolume { id, sized, has_data })
             },
         );
         let mut ports = spec.ports.iter().flat_map(|port| [port.host, port.target]);
         if let Some(number) = ports.find(|port| !(1..=u16::MAX.into()).contains(port)) {
             return Err(MalformedAssignmentError(format!("invalid port {number}")));
         }
-        Ok(Assignment {
+        Ok(TaskAssignment {
             task: id(&task.id)?,
             service: id(&task.service_id)?,
             service_name,
@@ -337,7 +337,7 @@ impl TryFrom<wire::AssignedTask> for Assignment {
     }
 }
 
-impl TryFrom<wire::Image> for Image {
+impl TryFrom<wire::Image> for AssignedImage {
     type Error = MalformedAssignmentError;
 
     fn try_from(image: wire::Image) -> Result<Self, MalformedAssignmentError> {
@@ -348,7 +348,7 @@ impl TryFrom<wire::Image> for Image {
             let reason = format!("the image '{name}' has {count} layers; it must have 1 to {max}");
             return Err(MalformedAssignmentError(reason));
         }
-        Ok(Image {
+        Ok(AssignedImage {
             id: id(&image.id)?,
             name: image.name,
             layers: image.layers.iter().map(layer).collect::<Result<_, _>>()?,
@@ -357,14 +357,14 @@ impl TryFrom<wire::Image> for Image {
     }
 }
 
-fn layer(layer: &wire::ImageLayer) -> Result<Layer, MalformedAssignmentError> {
+fn layer(layer: &wire::ImageLayer) -> Result<AssignedImageLayer, MalformedAssignmentError> {
     let size = layer.size;
     let max = limits::MAX_BLOB_BYTES;
     if size > max {
         let reason = format!("a layer has {size} bytes; the limit is {max}");
         return Err(MalformedAssignmentError(reason));
     }
-    Ok(Layer {
+    Ok(AssignedImageLayer {
         blob: digest(&layer.digest)?,
         size,
         compression: compression(&layer.media_type)?,

@@ -1,7 +1,7 @@
 //! This node's assignments. A session sends the full set first and then incremental updates. An update that
 //! is older than the last one seen is rejected.
 
-use super::assignment::{Assignment, Image, MalformedAssignmentError, id};
+use super::assignment::{AssignedImage, MalformedAssignmentError, TaskAssignment, id};
 use crate::agent::secrets::TaskSecretStore;
 use bulkhead_launcher_protocol::message::TaskId as LaunchId;
 use bulkhead_proto::{ImageId, SecretId, TaskId, VolumeId, limits, wire};
@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 /// report an older one. Such a manager has outdated state, and would restart tasks that have moved to other
 /// nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ClusterPosition {
+pub struct EpochAndCommitIndex {
     /// The cluster's epoch, a counter that increases when the cluster is restored or recovered.
     pub epoch: u64,
     /// The commit index within the epoch.
@@ -33,9 +33,9 @@ pub enum AssignmentError {
          already seen index {} of epoch {}", got.index, got.epoch, seen.index, seen.epoch)]
     Stale {
         /// The newest position that this node has seen.
-        seen: ClusterPosition,
+        seen: EpochAndCommitIndex,
         /// The manager's position.
-        got: ClusterPosition,
+        got: EpochAndCommitIndex,
     },
     /// An update was lost, so the session must restart.
     #[error("the manager sent assignment update number {got}, but number {expected} was expected")]
@@ -58,9 +58,9 @@ pub enum AssignmentError {
 
 /// The tasks assigned to this node, with their images and secrets.
 #[derive(Debug, Default)]
-pub struct Assignments {
-    tasks: BTreeMap<TaskId, Assignment>,
-    images: BTreeMap<ImageId, Image>,
+pub struct NodeAssignments {
+    tasks: BTreeMap<TaskId, TaskAssignment>,
+    images: BTreeMap<ImageId, AssignedImage>,
     /// The secrets of the assigned tasks.
     pub(super) secrets: TaskSecretStore,
     /// Volumes of this node that are to be deleted with their content.
@@ -71,7 +71,7 @@ pub struct Assignments {
     pub(super) wire_services: wire::UpstreamServices,
     /// The newest cluster epoch and commit index received from a manager. It is persisted and sent in the first message
     /// of the next session.
-    pub(super) seen: ClusterPosition,
+    pub(super) seen: EpochAndCommitIndex,
     /// Whether the full set of assignments has arrived since the worker started. Until then, the worker must
     /// not stop a running task merely because it has no assignment.
     pub(super) has_full_set: bool,
@@ -84,19 +84,19 @@ pub struct Assignments {
 /// are far smaller.
 const MAX_UPDATE_BYTES: usize = 16 * limits::MAX_MESSAGE_BYTES;
 
-impl Assignments {
+impl NodeAssignments {
     /// Creates an empty set of assignments. `seen` is the newest cluster epoch and commit index received before the
     /// worker restarted.
-    pub fn new(seen: ClusterPosition) -> Self {
-        Assignments {
+    pub fn new(seen: EpochAndCommitIndex) -> Self {
+        NodeAssignments {
             seen,
-            ..Assignments::default()
+            ..NodeAssignments::default()
         }
     }
 
     /// Starts a new session with a manager whose cluster epoch and commit index are `got`. Fails if the manager is
     /// behind what this node has already seen.
-    pub fn start_session(&mut self, got: ClusterPosition) -> Result<(), AssignmentError> {
+    pub fn start_session(&mut self, got: EpochAndCommitIndex) -> Result<(), AssignmentError> {
         self.advance(got)?;
         self.sequence = None;
         self.partial_update = None;
@@ -128,12 +128,12 @@ impl Assignments {
             self.partial_update = Some(update);
             return Ok(());
         }
-        let put = parse_all(update.put, Assignment::try_from)?;
-        let images = parse_all(update.images, Image::try_from)?;
+        let put = parse_all(update.put, TaskAssignment::try_from)?;
+        let images = parse_all(update.images, AssignedImage::try_from)?;
         let secrets = parse_all(update.secrets, secret)?;
         let remove = parse_all(update.remove, |task| id::<TaskId>(&task))?;
         let dropped = parse_all(update.drop, |volume| id::<VolumeId>(&volume))?;
-        self.advance(ClusterPosition {
+        self.advance(EpochAndCommitIndex {
             epoch: self.seen.epoch,
             index: update.index,
         })?;
@@ -164,28 +164,28 @@ impl Assignments {
     }
 
     /// Returns the tasks, ordered by id.
-    pub fn tasks(&self) -> impl Iterator<Item = &Assignment> {
+    pub fn tasks(&self) -> impl Iterator<Item = &TaskAssignment> {
         self.tasks.values()
     }
 
     /// Returns the assignment of a task.
-    pub fn task(&self, task: TaskId) -> Option<&Assignment> {
+    pub fn task(&self, task: TaskId) -> Option<&TaskAssignment> {
         self.tasks.get(&task)
     }
 
     /// Returns one task by its launcher id.
-    pub(super) fn task_by_launcher_id(&self, task: &LaunchId) -> Option<&Assignment> {
+    pub(super) fn task_by_launcher_id(&self, task: &LaunchId) -> Option<&TaskAssignment> {
         self.task(task.as_str().parse().ok()?)
     }
 
     /// Returns an image by id.
-    pub fn image(&self, image: ImageId) -> Option<&Image> {
+    pub fn image(&self, image: ImageId) -> Option<&AssignedImage> {
         self.images.get(&image)
     }
 
     /// Returns a task's image, extended with the layers that hold the extra files uploaded for the task's
     /// service.
-    pub fn merged_image(&self, assignment: &Assignment) -> Option<Image> {
+    pub fn merged_image(&self, assignment: &TaskAssignment) -> Option<AssignedImage> {
         let mut image = self.image(assignment.image)?.clone();
         if let Some(files) = assignment.files {
             image.layers.extend(&self.image(files)?.layers);
@@ -193,7 +193,7 @@ impl Assignments {
         Some(image)
     }
 
-    fn advance(&mut self, got: ClusterPosition) -> Result<(), AssignmentError> {
+    fn advance(&mut self, got: EpochAndCommitIndex) -> Result<(), AssignmentError> {
         if got < self.seen {
             return Err(AssignmentError::Stale { seen: self.seen, got });
         }
@@ -210,7 +210,7 @@ impl Assignments {
         let live = self
             .tasks()
             .filter(|task| task.desired < wire::DesiredState::Shutdown);
-        let needed = live.flat_map(Assignment::required_secrets).collect();
+        let needed = live.flat_map(TaskAssignment::required_secrets).collect();
         self.secrets.keep_only(&needed);
     }
 }
@@ -323,10 +323,10 @@ pub(crate) mod tests {
         }
     }
 
-    fn with_one_task() -> Assignments {
-        let mut assignments = Assignments::default();
+    fn with_one_task() -> NodeAssignments {
+        let mut assignments = NodeAssignments::default();
         assignments
-            .start_session(ClusterPosition { epoch: 1, index: 5 })
+            .start_session(EpochAndCommitIndex { epoch: 1, index: 5 })
             .expect("fresh");
         let update = complete(6, vec![wire_task(1, wire::DesiredState::Running)]);
         assignments.apply(update).expect("complete");
@@ -337,12 +337,12 @@ pub(crate) mod tests {
     fn multipart_assignment_update_is_applied_when_its_last_part_arrives() {
         let mut assignments = with_one_task();
         assignments
-            .start_session(ClusterPosition { epoch: 1, index: 7 })
+            .start_session(EpochAndCommitIndex { epoch: 1, index: 7 })
             .expect("newer");
         let mut first = complete(8, vec![wire_task(2, wire::DesiredState::Running)]);
         first.more = true;
         assignments.apply(first).expect("a first part");
-        let ids = |current: &Assignments| current.tasks().map(|task| task.fence).collect::<Vec<_>>();
+        let ids = |current: &NodeAssignments| current.tasks().map(|task| task.fence).collect::<Vec<_>>();
         assert_eq!(ids(&assignments), [1]);
         let last = wire::Assignments {
             sequence: 2,
@@ -359,8 +359,8 @@ pub(crate) mod tests {
         let mut assignments = with_one_task();
         let seen = assignments.seen;
         for got in [
-            ClusterPosition { epoch: 1, index: 5 },
-            ClusterPosition { epoch: 0, index: 99 },
+            EpochAndCommitIndex { epoch: 1, index: 5 },
+            EpochAndCommitIndex { epoch: 0, index: 99 },
         ] {
             assert_eq!(
                 assignments.start_session(got),
@@ -368,7 +368,7 @@ pub(crate) mod tests {
             );
         }
         assert_eq!(
-            assignments.start_session(ClusterPosition { epoch: 2, index: 0 }),
+            assignments.start_session(EpochAndCommitIndex { epoch: 2, index: 0 }),
             Ok(()),
             "a restored cluster"
         );
@@ -401,7 +401,7 @@ pub(crate) mod tests {
     fn first_assignment_update_of_a_session_must_contain_all_assignments() {
         let mut assignments = with_one_task();
         assignments
-            .start_session(ClusterPosition { epoch: 1, index: 9 })
+            .start_session(EpochAndCommitIndex { epoch: 1, index: 9 })
             .expect("newer");
         let difference = wire::Assignments {
             sequence: 2,
@@ -461,7 +461,7 @@ pub(crate) mod tests {
         for spoil in cases {
             let mut update = complete(1, vec![wire_task(1, wire::DesiredState::Running)]);
             spoil(&mut update);
-            let mut assignments = Assignments::default();
+            let mut assignments = NodeAssignments::default();
             assert!(matches!(
                 assignments.apply(update),
                 Err(AssignmentError::Malformed(_))

@@ -2,9 +2,9 @@
 //! status.
 
 use crate::agent::start::{or_default, task_spec};
-use crate::agent::{Assignment, Image, assignment};
+use crate::agent::{AssignedImage, TaskAssignment, assignment};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
     CopyOperation, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, WindowSize,
 };
@@ -121,7 +121,7 @@ fn key_pipe(mut key: wire::AssignedSecret) -> io::Result<OwnedFd> {
 }
 
 /// Returns a task's launcher spec, from which an exec command in that task takes its default settings.
-pub(crate) fn exec_base_spec(assignment: &Assignment, image: &Image) -> Result<TaskSpec, String> {
+pub(crate) fn exec_base_spec(assignment: &TaskAssignment, image: &AssignedImage) -> Result<TaskSpec, String> {
     let mut spec = task_spec(assignment, image, &Services::default())?;
     spec.secrets.clear(); // already mounted
     Ok(spec)
@@ -144,7 +144,7 @@ pub(crate) struct ExecProcess {
     /// The process's stdout and, if it has no terminal, its stderr.
     outputs: Vec<StdioFd>,
     /// The connection on which the process's lifecycle events arrive.
-    events: AsyncFd<Connection>,
+    events: AsyncFd<SeqpacketConnection>,
 }
 
 /// Starts a command or a file copy, and returns once it is running.
@@ -157,7 +157,7 @@ pub(crate) async fn start(
 ) -> Result<(ExecInput, ExecProcess), RuntimeError> {
     let terminal = matches!(&request, Request::Exec(spec) if spec.terminal.is_some());
     let failed = |_| RuntimeError::Closed;
-    let (worker_end, launcher_end) = Connection::pair().map_err(failed)?;
+    let (worker_end, launcher_end) = SeqpacketConnection::pair().map_err(failed)?;
     let events = register(worker_end).map_err(failed)?;
     let descriptors = std::iter::once(launcher_end.into()).chain(key).collect();
     runtime.execute_with_fds(request, descriptors).await?;
@@ -181,7 +181,7 @@ pub(crate) async fn start(
     Ok((ExecInput { fd: to, terminal }, ExecProcess { outputs, events }))
 }
 
-async fn recv_event(events: &AsyncFd<Connection>) -> Option<(ExecEvent, Vec<OwnedFd>)> {
+async fn recv_event(events: &AsyncFd<SeqpacketConnection>) -> Option<(ExecEvent, Vec<OwnedFd>)> {
     let next = events.async_io(Interest::READABLE, |connection| connection.receive());
     next.await.ok().flatten()
 }
@@ -285,7 +285,7 @@ mod tests {
             (Arc::new(register(reader.into()).expect("a pipe")), writer)
         };
         let ((output, _held), (errors, mut writes)) = (ends(), ends());
-        let (worker_end, launcher_end) = Connection::pair().expect("a pair");
+        let (worker_end, launcher_end) = SeqpacketConnection::pair().expect("a pair");
         let running = ExecProcess {
             outputs: vec![output, errors],
             events: register(worker_end).expect("a socket"),

@@ -1,13 +1,13 @@
 //! The host name of a task, and the other names that it resolves to its own address.
 
-use super::assignment::Assignment;
+use super::assignment::TaskAssignment;
 use super::start::expand_template;
 use bulkhead_launcher_protocol::message::ResolverSettings;
 use bulkhead_proto::{dns, wire};
 use bulkhead_proxy::Services;
 
 /// Returns a task's host name.
-pub(super) fn hostname(assignment: &Assignment) -> String {
+pub(super) fn hostname(assignment: &TaskAssignment) -> String {
     match &*assignment.spec.hostname {
         "" => dns::slot_name(&assignment.service_name, assignment.slot),
         template => expand_template(template, assignment),
@@ -18,7 +18,7 @@ pub(super) fn hostname(assignment: &Assignment) -> String {
 ///
 /// They include the names of its service, unless the task can reach other replicas. As under Docker Compose, a single
 /// replica can then bind to the address of its service's name.
-pub(super) fn own_names(assignment: &Assignment, services: &Services) -> Vec<String> {
+pub(super) fn own_names(assignment: &TaskAssignment, services: &Services) -> Vec<String> {
     let (service, spec) = (&assignment.service_name, &assignment.spec);
     let hostname = hostname(assignment);
     let mut names = Vec::from_iter(dns::qualified_name(&hostname, &spec.domainname));
@@ -51,7 +51,7 @@ pub(super) fn own_names(assignment: &Assignment, services: &Services) -> Vec<Str
 }
 
 /// Returns the additions to a task's `/etc/hosts` and `/etc/resolv.conf`.
-pub(super) fn resolver_settings(assignment: &Assignment, services: &Services) -> ResolverSettings {
+pub(super) fn resolver_settings(assignment: &TaskAssignment, services: &Services) -> ResolverSettings {
     let spec = &assignment.spec;
     let qualified_name = dns::qualified_name(&hostname(assignment), &spec.domainname);
     let host_entry = |host: &wire::ExtraHost| {
@@ -82,7 +82,7 @@ mod tests {
 
     fn names_of(hostname: &str, domainname: &str, replicas_in_network: u32) -> String {
         let mut assignment =
-            Assignment::try_from(wire_task(1, wire::DesiredState::Running)).expect("an assignment");
+            TaskAssignment::try_from(wire_task(1, wire::DesiredState::Running)).expect("an assignment");
         assignment.service_name = "shop_db".into();
         assignment.spec = wire::ServiceSpec {
             name: "shop_db".into(),

@@ -5,11 +5,11 @@
 //! epoch of its assignment is observed as running. Any other task is an orphan, and is killed and removed
 //! before anything is started.
 
-use super::assignment::{Assignment, Layer};
-use super::assignments::Assignments;
+use super::assignment::{AssignedImageLayer, TaskAssignment};
+use super::assignments::NodeAssignments;
 use super::health::{HealthCheckConfig, TaskHealthState};
 use super::restart;
-use crate::agent::task_state::{self, Event, Observed, State};
+use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
 use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState, TaskStatus};
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, TaskId, VolumeId};
@@ -30,9 +30,9 @@ pub enum AgentAction {
     /// Delete a volume that an operator removed, with its content.
     DropVolume(VolumeId),
     /// Fetch a blob from a manager.
-    Fetch(Layer),
+    Fetch(AssignedImageLayer),
     /// Unpack a fetched layer.
-    Unpack(Layer),
+    Unpack(AssignedImageLayer),
     /// Start a task whose layers are unpacked and whose secrets are available.
     Start(TaskId),
     /// Run the next health check of a running task when it is due.
@@ -43,7 +43,7 @@ pub enum AgentAction {
 #[derive(Debug, Default)]
 pub struct AgentState {
     /// The desired state, as sent by the managers.
-    pub assignments: Assignments,
+    pub assignments: NodeAssignments,
     /// The last observed status of each task.
     pub observed: BTreeMap<TaskId, Observed>,
     /// The tasks that the launcher reports. This list must be fetched after the last update of `observed`. In
@@ -79,7 +79,7 @@ impl AgentState {
 
     /// Returns whether an earlier task of the same slot is still stopping. The managers may have replaced that
     /// task without knowing that it runs: it was marked as lost, or this worker restarted it.
-    fn has_stopping_predecessor(&self, assignment: &Assignment) -> bool {
+    fn has_stopping_predecessor(&self, assignment: &TaskAssignment) -> bool {
         let alive = self.launched.iter().filter(|status| status.is_alive());
         let mut tasks = alive.filter_map(|status| find_assignment(&self.assignments, status));
         tasks.any(|other| {
@@ -112,7 +112,7 @@ pub struct AgentPlan {
     /// Actions to perform, in any order.
     pub actions: Vec<AgentAction>,
     /// Events to record and report.
-    pub events: Vec<(TaskId, Event)>,
+    pub events: Vec<(TaskId, TaskLifecycleEvent)>,
     /// The time at which the next restart delay expires and planning must run again.
     pub wake_at_ms: Option<i64>,
 }
@@ -164,7 +164,7 @@ pub fn plan(agent_state: &AgentState) -> AgentPlan {
 
 /// Returns the assignment for a task that the launcher reports. Returns `None` if the task's fencing epoch
 /// differs from the assignment's, because the task is then a stale copy.
-fn find_assignment<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Option<&'a Assignment> {
+fn find_assignment<'a>(assignments: &'a NodeAssignments, status: &TaskStatus) -> Option<&'a TaskAssignment> {
     let assignment = assignments.task_by_launcher_id(&status.task);
     assignment.filter(|assignment| assignment.fence == status.epoch)
 }
@@ -172,7 +172,7 @@ fn find_assignment<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Opt
 /// Plans the restart of a terminated task if no manager is reachable.
 fn plan_restart(
     agent_state: &AgentState,
-    assignment: &Assignment,
+    assignment: &TaskAssignment,
     launched: Option<&TaskStatus>,
     plan: &mut AgentPlan,
 ) {
@@ -183,9 +183,9 @@ fn plan_restart(
     let observed = agent_state.observed.get(&assignment.task);
     match observed.and_then(|observed| restart::decide(assignment, observed, started_at_ms)) {
         Some(restart) if restart.at_ms > agent_state.now_ms => plan.wake_at(restart.at_ms),
-        Some(restart::Restart { restarts, .. }) => plan
+        Some(restart::PlannedRestart { restarts, .. }) => plan
             .events
-            .push((assignment.task, Event::Restarting { restarts })),
+            .push((assignment.task, TaskLifecycleEvent::Restarting { restarts })),
         None => {}
     }
 }
@@ -194,7 +194,7 @@ fn plan_restart(
 /// required.
 fn plan_launched_task(
     agent_state: &AgentState,
-    assignment: &Assignment,
+    assignment: &TaskAssignment,
     status: &TaskStatus,
     plan: &mut AgentPlan,
 ) {
@@ -215,7 +215,8 @@ fn plan_launched_task(
         TaskState::Running if agent_state.in_flight.contains(&AgentAction::Start(task)) => {}
         TaskState::Running => {
             if check.is_none() || health.passed() {
-                plan.events.push((task, Event::Running { pid: status.pid }));
+                plan.events
+                    .push((task, TaskLifecycleEvent::Running { pid: status.pid }));
             }
             match (check, &given_up) {
                 (_, Some(_)) => plan.actions.push(AgentAction::Stop(status.task.clone())),
@@ -232,8 +233,8 @@ fn plan_launched_task(
         }
         TaskState::Exited(exit) => {
             let event = match given_up {
-                Some(reason) if !stop => Event::Unhealthy { reason },
-                _ => Event::Exited {
+                Some(reason) if !stop => TaskLifecycleEvent::Unhealthy { reason },
+                _ => TaskLifecycleEvent::Exited {
                     exit: exit.clone(),
                     stop_requested: stop,
                 },
@@ -251,7 +252,7 @@ fn plan_launched_task(
 /// and started, unless it has been started before.
 fn plan_absent_task(
     agent_state: &AgentState,
-    assignment: &Assignment,
+    assignment: &TaskAssignment,
     has_orphans: bool,
     plan: &mut AgentPlan,
 ) {
@@ -259,9 +260,9 @@ fn plan_absent_task(
     match agent_state.state_of(task) {
         State::Complete | State::Shutdown | State::Failed | State::Rejected | State::Lost => {}
         State::Starting if agent_state.in_flight.contains(&AgentAction::Start(task)) => {}
-        State::Starting | State::Running => plan.events.push((task, Event::Vanished)),
+        State::Starting | State::Running => plan.events.push((task, TaskLifecycleEvent::Vanished)),
         _ if assignment.desired >= DesiredState::Shutdown => {
-            plan.events.push((task, Event::Canceled));
+            plan.events.push((task, TaskLifecycleEvent::Canceled));
         }
         State::Unspecified | State::Pending | State::Assigned | State::Preparing | State::Ready => {
             if prepare_layers(agent_state, assignment, plan)
@@ -276,10 +277,11 @@ fn plan_absent_task(
 }
 
 /// Plans the fetching and unpacking of missing layers. Returns whether all layers are unpacked.
-fn prepare_layers(agent_state: &AgentState, assignment: &Assignment, plan: &mut AgentPlan) -> bool {
+fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentPlan) -> bool {
     let Some(image) = agent_state.assignments.merged_image(assignment) else {
         let reason = "the image was not sent with the assignment; the managers no longer have it".into();
-        plan.events.push((assignment.task, Event::Rejected { reason }));
+        plan.events
+            .push((assignment.task, TaskLifecycleEvent::Rejected { reason }));
         return false;
     };
     let mut ready = true;
@@ -296,14 +298,14 @@ fn prepare_layers(agent_state: &AgentState, assignment: &Assignment, plan: &mut 
         });
     }
     if !ready {
-        plan.events.push((assignment.task, Event::Preparing));
+        plan.events.push((assignment.task, TaskLifecycleEvent::Preparing));
     }
     ready
 }
 
 /// Returns whether the task may start now: its desired state is running, its restart delay has expired, and
 /// its secrets are available. A task that only lacks the managers' permission to start is reported as ready.
-fn can_start(agent_state: &AgentState, assignment: &Assignment, plan: &mut AgentPlan) -> bool {
+fn can_start(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentPlan) -> bool {
     if agent_state.host_shutting_down {
         return false;
     }
@@ -314,7 +316,7 @@ fn can_start(agent_state: &AgentState, assignment: &Assignment, plan: &mut Agent
     let secrets = &agent_state.assignments.secrets;
     let has_secrets = assignment.required_secrets().all(|id| secrets.get(id).is_some());
     if has_secrets && assignment.desired == DesiredState::Ready {
-        plan.events.push((assignment.task, Event::Ready));
+        plan.events.push((assignment.task, TaskLifecycleEvent::Ready));
     }
     has_secrets && assignment.desired == DesiredState::Running
 }

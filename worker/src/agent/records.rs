@@ -5,7 +5,7 @@
 //! launcher's task list and the managers' assignments. Two facts exist nowhere else, so they are in files that
 //! are synced before the worker acts on them: that a task is about to be started, and the managers' epoch.
 
-use crate::agent::ClusterPosition;
+use crate::agent::EpochAndCommitIndex;
 use crate::agent::task_state::{Observed, State};
 use bulkhead_identity::key_file::replace;
 use bulkhead_launcher_protocol::message::is_disk_full;
@@ -33,7 +33,7 @@ pub struct TaskRecords {
     directory: PathBuf,
     statuses: sled::Db,
     /// The highest cluster epoch and commit index received from a manager.
-    pub(crate) seen: ClusterPosition,
+    pub(crate) seen: EpochAndCommitIndex,
 }
 
 impl TaskRecords {
@@ -108,7 +108,7 @@ impl TaskRecords {
     }
 
     /// Stores the highest cluster epoch and commit index received from a manager. A new epoch is synced to disk.
-    pub fn set_seen(&mut self, seen: ClusterPosition) -> io::Result<()> {
+    pub fn set_seen(&mut self, seen: EpochAndCommitIndex) -> io::Result<()> {
         let before = std::mem::replace(&mut self.seen, seen);
         let (path, content) = (self.directory.join(SEEN_FILE), serde_json::to_vec(&seen)?);
         if seen.epoch != before.epoch {
@@ -156,9 +156,9 @@ mod tests {
     fn stored_task_statuses_survive_worker_restart() {
         let directory = tempfile::tempdir().expect("directory");
         let (one, two) = (TaskId::from_bytes([1; 16]), TaskId::from_bytes([2; 16]));
-        let seen = ClusterPosition { epoch: 2, index: 9 };
+        let seen = EpochAndCommitIndex { epoch: 2, index: 9 };
         let mut records = TaskRecords::open(directory.path()).expect("open");
-        assert_eq!(records.seen, ClusterPosition::default());
+        assert_eq!(records.seen, EpochAndCommitIndex::default());
         records.put(one, &assigned(5)).expect("put");
         records.put(two, &assigned(6)).expect("put");
         records.remove(two).expect("remove");

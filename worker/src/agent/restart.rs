@@ -4,7 +4,7 @@
 //! stay valid. The managers therefore see no second task when they return. If they have replaced the task in
 //! the meantime, they tell the worker to stop it.
 
-use super::assignment::Assignment;
+use super::assignment::TaskAssignment;
 use super::task_state::{Observed, State};
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::DesiredState;
@@ -17,7 +17,7 @@ const MIN_DELAY: Duration = Duration::from_secs(1);
 
 /// A restart that the task's restart policy requires.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Restart {
+pub(super) struct PlannedRestart {
     /// The end of the restart delay, in milliseconds since the Unix epoch.
     pub(super) at_ms: i64,
     /// The slot's restart count, including this restart.
@@ -27,10 +27,10 @@ pub(super) struct Restart {
 /// Returns the restart of a task that has terminated, or `None` if the task must not be restarted.
 /// `started_at_ms` is the start time of its last run, or `None` if that run did not start.
 pub(super) fn decide(
-    assignment: &Assignment,
+    assignment: &TaskAssignment,
     status: &Observed,
     started_at_ms: Option<u64>,
-) -> Option<Restart> {
+) -> Option<PlannedRestart> {
     let ended_on_its_own = match status.state() {
         State::Complete | State::Failed | State::Rejected => true,
         State::Unspecified
@@ -58,7 +58,7 @@ pub(super) fn decide(
     let delay = assignment.spec.restart.map_or(limits::RESTART_DELAY, |policy| {
         Duration::from_millis(policy.delay_ms)
     });
-    restart::should_restart(status, restarts, &policy).then(|| Restart {
+    restart::should_restart(status, restarts, &policy).then(|| PlannedRestart {
         at_ms: status.at.saturating_add(millis(delay.max(MIN_DELAY))),
         restarts: restarts.saturating_add(1),
     })
@@ -73,7 +73,8 @@ mod tests {
     /// Returns the restart time and count of a task that ran from 4 s to 10 s. `counts` has the restart counts
     /// of the managers and of the worker.
     fn decision(policy: Option<RestartPolicy>, state: State, counts: (u32, u32)) -> Option<(i64, u32)> {
-        let mut assignment = Assignment::try_from(wire_task(1, DesiredState::Running)).expect("assignment");
+        let mut assignment =
+            TaskAssignment::try_from(wire_task(1, DesiredState::Running)).expect("assignment");
         assignment.spec.restart = policy;
         assignment.restarts = counts.0;
         let status = Observed {

@@ -7,22 +7,21 @@ mod image_gc;
 mod operations;
 
 use super::assignment::{diff_id, volume};
-use super::assignments::{AssignmentError, Assignments, ClusterPosition};
+use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
 use super::names::own_names;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
 use super::start::{expand_template, has_network, task_spec};
-use super::{Assignment, Layer};
+use super::{AssignedImageLayer, TaskAssignment};
 use crate::agent::records::TaskRecords;
-use crate::agent::task_state::{self, Event, Observed, State};
+use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
 use crate::images::{BlobStore, BlobWriter};
 use crate::logs::forward::LogSource;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::{
-    DISK_FULL, Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState,
-    TaskStatus,
+    DISK_FULL, LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState, TaskStatus,
 };
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::sync::send_if_changed;
@@ -53,14 +52,18 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 pub trait BlobFetcher: Send + Sync + 'static {
     /// Downloads an image layer's blob into the writer `ingest`, and returns the writer. The caller must then
     /// call `finish` on the writer to store the blob.
-    fn fetch(&self, layer: Layer, ingest: BlobWriter) -> impl Future<Output = io::Result<BlobWriter>> + Send;
+    fn fetch(
+        &self,
+        layer: AssignedImageLayer,
+        ingest: BlobWriter,
+    ) -> impl Future<Output = io::Result<BlobWriter>> + Send;
 }
 
 /// A message from the manager session to the agent.
 #[derive(Debug)]
 pub enum AgentInput {
     /// A session started with a manager at this cluster epoch and commit index.
-    Welcome(ClusterPosition),
+    Welcome(EpochAndCommitIndex),
     /// An assignment update.
     Assignments(Box<wire::Assignments>),
     /// The complete set of ports that are published on every worker.
@@ -80,7 +83,7 @@ pub type AgentOutput = Result<Up, AssignmentError>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentSummary {
     /// The highest cluster epoch and commit index received from a manager.
-    pub seen: ClusterPosition,
+    pub seen: EpochAndCommitIndex,
     /// Tasks that this node has a record of.
     pub tasks: Vec<TaskId>,
     /// Whether the host is shutting down.
@@ -111,7 +114,7 @@ pub enum AgentError {
 /// The worker component that starts and stops tasks to match this node's assignments, and reports their
 /// status to the managers.
 #[derive(Debug)]
-pub struct Agent<F, N> {
+pub struct WorkerAgent<F, N> {
     runtime: LauncherClient,
     blobs: BlobStore,
     records: TaskRecords,
@@ -138,7 +141,7 @@ pub struct Agent<F, N> {
     health_checks: BTreeMap<TaskId, CancellationToken>,
 }
 
-impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
+impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     /// Creates an agent from the stored records. `port_errors` holds the ports that the proxy failed to bind,
     /// and `now_ms` is the clock.
     pub fn new(
@@ -150,9 +153,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         now_ms: N,
     ) -> io::Result<Self> {
         let images = ImageCollector::open(records.database(), now_ms());
-        let mut agent = Agent {
+        let mut agent = WorkerAgent {
             world: AgentState {
-                assignments: Assignments::new(records.seen),
+                assignments: NodeAssignments::new(records.seen),
                 observed: records.tasks()?,
                 ..AgentState::default()
             },
@@ -350,7 +353,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             port,
             pem: secrets.get(secret).map(<[u8]>::to_vec).unwrap_or_default(), // if empty, the proxy keeps its current certificate
         };
-        let local_task = |assignment: &Assignment| wire::ProxyTask {
+        let local_task = |assignment: &TaskAssignment| wire::ProxyTask {
             certificates: assignment.tls_secrets.iter().map(certificate).collect(),
             task_id: assignment.task.to_wire(),
             service: assignment.service_name.clone(),
@@ -387,7 +390,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
     }
 
     /// Returns the assignments of the launched tasks whose state matches the predicate.
-    fn launched_assignments(&self, predicate: fn(&TaskState) -> bool) -> impl Iterator<Item = &Assignment> {
+    fn launched_assignments(
+        &self,
+        predicate: fn(&TaskState) -> bool,
+    ) -> impl Iterator<Item = &TaskAssignment> {
         let matching = self
             .world
             .launched
@@ -436,14 +442,14 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         gone.try_for_each(|(task, _)| self.records.remove(task))
     }
 
-    fn observe(&mut self, task: TaskId, event: &Event) -> io::Result<()> {
+    fn observe(&mut self, task: TaskId, event: &TaskLifecycleEvent) -> io::Result<()> {
         let now_ms = (self.now_ms)();
         let before = self.world.observed.get(&task).cloned();
         let before = before.unwrap_or_else(|| task_state::assigned(now_ms));
         let Some(status) = task_state::apply_event(&before, event, now_ms) else {
             return Ok(());
         };
-        if let Event::Restarting { restarts } = event {
+        if let TaskLifecycleEvent::Restarting { restarts } = event {
             tracing::warn!(task.id = %task, restarts, reason = before.message, "restarting a task while no manager is reachable");
             self.forget_previous_run(task)?;
         }
@@ -509,10 +515,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             AgentAction::Unpack(layer) => unpack(runtime, blobs, layer).boxed(),
             AgentAction::Start(task) => match self.start_request(task) {
                 Ok((spec, values)) => {
-                    self.observe(task, &Event::Starting)?;
+                    self.observe(task, &TaskLifecycleEvent::Starting)?;
                     start_task(runtime, spec, values).boxed()
                 }
-                Err(reason) => return self.observe(task, &Event::Rejected { reason }),
+                Err(reason) => return self.observe(task, &TaskLifecycleEvent::Rejected { reason }),
             },
             AgentAction::Check(task) => match self.next_health_check(task) {
                 Some(check) => check,
@@ -623,7 +629,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             AgentAction::Fetch(layer) | AgentAction::Unpack(layer) => layer,
             _ => return vec![],
         };
-        let uses = |assignment: &Assignment| {
+        let uses = |assignment: &TaskAssignment| {
             let image = self.world.assignments.merged_image(assignment);
             image.is_some_and(|image| image.layers.contains(layer))
         };
@@ -645,7 +651,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             (Err(AgentActionError::Permanent(reason)), _) => {
                 for task in self.waiting_for(action) {
                     let reason = reason.clone();
-                    self.observe(task, &Event::Rejected { reason })?;
+                    self.observe(task, &TaskLifecycleEvent::Rejected { reason })?;
                 }
             }
             (Ok(AgentActionOutcome::Started { pid, profile }), AgentAction::Start(task)) => {
@@ -681,7 +687,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
     /// the health check passes.
     fn record_started(&mut self, task: TaskId, pid: u32, profile: Vec<u8>) -> io::Result<()> {
         if self.world.check_of(task).is_none() {
-            self.observe(task, &Event::Running { pid })?;
+            self.observe(task, &TaskLifecycleEvent::Running { pid })?;
         }
         let mut status = self.world.observed.get(&task).cloned().unwrap_or_default();
         match status.state() {

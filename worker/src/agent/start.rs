@@ -1,11 +1,11 @@
 //! Translates an assignment and its image into the launcher's task spec.
 
-use super::assignment::{self, Assignment, Image};
+use super::assignment::{self, AssignedImage, TaskAssignment};
 use super::names;
 use bulkhead_launcher_client::launcher_task_id;
 use bulkhead_launcher_protocol::message::{
-    BindMount, ImageMount, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit,
-    Volume, WORKLOAD_API_PATH,
+    BindMount, ImageMount, MAX_DESTINATIONS, ProcessOptions, SandboxMode, TaskNetworkConfig,
+    TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, Ulimit, WORKLOAD_API_PATH,
 };
 use bulkhead_proto::mount::{normalize_path, unmounted_image_volumes};
 use bulkhead_proto::template::TemplateValues;
@@ -20,7 +20,11 @@ const STOP_GRACE_MS: u64 = limits::STOP_GRACE.as_secs() * 1_000;
 ///
 /// # Errors
 /// Returns the reason why the task is rejected, for its status message.
-pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) -> Result<TaskSpec, String> {
+pub fn task_spec(
+    assignment: &TaskAssignment,
+    image: &AssignedImage,
+    services: &Services,
+) -> Result<TaskSpec, String> {
     let spec = &assignment.spec;
     // The pattern names every field, so a new field fails to compile until it is either used or listed here.
     let wire::ServiceSpec {
@@ -95,12 +99,12 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
     } = spec;
     let user = or_default(user.clone(), image.config.user.clone());
     let sandbox = match spec.sandbox() {
-        wire::Sandbox::Restricted => Sandbox::Restricted,
-        wire::Sandbox::Baseline => Sandbox::Baseline,
+        wire::Sandbox::Restricted => SandboxMode::Restricted,
+        wire::Sandbox::Baseline => SandboxMode::Baseline,
         wire::Sandbox::Unspecified if starts_as_root(&user) || !spec.capabilities_added.is_empty() => {
-            Sandbox::Baseline
+            SandboxMode::Baseline
         }
-        wire::Sandbox::Unspecified => Sandbox::Restricted,
+        wire::Sandbox::Unspecified => SandboxMode::Restricted,
     };
     Ok(TaskSpec {
         task: launcher_task_id(assignment.task),
@@ -114,7 +118,7 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         env: environment(assignment, image)?,
         user,
         sandbox,
-        writable: !read_only.unwrap_or(sandbox == Sandbox::Restricted),
+        writable: !read_only.unwrap_or(sandbox == SandboxMode::Restricted),
         workdir: normalize_path(or_default::<&str>(working_dir, &image.config.working_dir)),
         hostname: names::hostname(assignment),
         tmpfs: tmpfs_mounts.iter().map(tmpfs).collect(),
@@ -141,12 +145,12 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
 
 /// Returns whether a task needs more than a loopback interface: it uses the mesh, or it publishes a port and
 /// so sees client addresses.
-pub(super) fn has_network(assignment: &Assignment, services: &Services) -> bool {
+pub(super) fn has_network(assignment: &TaskAssignment, services: &Services) -> bool {
     let spec = &assignment.spec;
     !spec.ports.is_empty() || !spec.networks.is_empty() || requires_mesh(assignment, services)
 }
 
-fn requires_mesh(assignment: &Assignment, services: &Services) -> bool {
+fn requires_mesh(assignment: &TaskAssignment, services: &Services) -> bool {
     let service = services.get(&assignment.service_name);
     let spec = &assignment.spec;
     let has_upstreams = !spec.upstreams.is_empty() || spec.networks.iter().any(|network| !network.optional);
@@ -156,7 +160,7 @@ fn requires_mesh(assignment: &Assignment, services: &Services) -> bool {
     is_client || (has_clients && spec.networks.is_empty())
 }
 
-fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
+fn network(assignment: &TaskAssignment, services: &Services) -> Option<TaskNetworkConfig> {
     let routes = TaskRoutes::new(&assignment.service_name, &assignment.spec, services);
     let own_names = names::own_names(assignment, services);
     // The DNS server resolves external hosts, which may not exist, and the names beyond the limit.
@@ -167,7 +171,7 @@ fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
         .clone()
         .into_iter()
         .filter(|(name, _)| is_listed(name));
-    has_network(assignment, services).then(|| Network {
+    has_network(assignment, services).then(|| TaskNetworkConfig {
         address: task_address(assignment.task),
         dns_server: DNS_SERVER,
         open: routes.allowed_destinations(services),
@@ -180,7 +184,7 @@ fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
 /// Builds a task's argument vector as `docker run` does. The service's command replaces both the image's
 /// `ENTRYPOINT` and its `CMD`, but a single empty word only removes `ENTRYPOINT`. The service's arguments replace
 /// only `CMD`.
-fn argv(assignment: &Assignment, image: &Image) -> Result<Vec<String>, String> {
+fn argv(assignment: &TaskAssignment, image: &AssignedImage) -> Result<Vec<String>, String> {
     let (spec, config) = (&assignment.spec, &image.config);
     let (entrypoint, default_arguments): (&[String], &[String]) = match &spec.command[..] {
         [] => (&config.entrypoint, &config.command),
@@ -201,7 +205,7 @@ fn argv(assignment: &Assignment, image: &Image) -> Result<Vec<String>, String> {
 
 /// Merges the image's environment with the service's. A service variable overrides the image's in place; the
 /// others are appended.
-fn environment(assignment: &Assignment, image: &Image) -> Result<Vec<(String, String)>, String> {
+fn environment(assignment: &TaskAssignment, image: &AssignedImage) -> Result<Vec<(String, String)>, String> {
     let spec = &assignment.spec;
     let api = format!("SPIFFE_ENDPOINT_SOCKET=unix://{WORKLOAD_API_PATH}");
     let docker_host = format!("DOCKER_HOST=tcp://{}:{}", DISCOVERY_API.0, DISCOVERY_API.1);
@@ -236,7 +240,7 @@ fn environment(assignment: &Assignment, image: &Image) -> Result<Vec<(String, St
 }
 
 /// Expands Docker's service template placeholders, such as `{{.Task.Slot}}`, in `text`.
-pub(super) fn expand_template(text: &str, assignment: &Assignment) -> String {
+pub(super) fn expand_template(text: &str, assignment: &TaskAssignment) -> String {
     let node_hostname = crate::host::host_name();
     let values = TemplateValues {
         service_id: Some(assignment.service),
@@ -251,24 +255,28 @@ pub(super) fn expand_template(text: &str, assignment: &Assignment) -> String {
 }
 
 /// Combines the limits of a service with the cluster's defaults. The launcher fills in those that remain 0.
-fn task_limits(requested: wire::Resources, default: wire::Resources, reserved: wire::Resources) -> Limits {
+fn task_limits(
+    requested: wire::Resources,
+    default: wire::Resources,
+    reserved: wire::Resources,
+) -> TaskResourceLimits {
     let wire::Resources {
         cpu_millis,
         memory_bytes,
         pids,
     } = requested;
-    Limits {
+    TaskResourceLimits {
         memory_bytes: or_default(memory_bytes, default.memory_bytes),
         reserved_memory_bytes: reserved.memory_bytes,
         pids: or_default(pids, default.pids),
         // A value above `u32::MAX` millicores exceeds any machine and is treated as unlimited.
         cpu_millis: u32::try_from(cpu_millis).ok().filter(|millis| *millis > 0),
         log_bytes: limits::TASK_LOG_BYTES,
-        ..Limits::default()
+        ..TaskResourceLimits::default()
     }
 }
 
-fn options(assignment: &Assignment, services: &Services) -> Options {
+fn options(assignment: &TaskAssignment, services: &Services) -> ProcessOptions {
     let spec = &assignment.spec;
     let ulimit = |limit: &wire::Ulimit| Ulimit {
         name: limit.name.clone(),
@@ -276,7 +284,7 @@ fn options(assignment: &Assignment, services: &Services) -> Options {
         hard: limit.hard,
     };
     let sysctls = spec.sysctls.iter();
-    Options {
+    ProcessOptions {
         capabilities_added: spec.capabilities_added.clone(),
         capabilities_dropped: spec.capabilities_dropped.clone(),
         init: spec.init,
@@ -314,7 +322,7 @@ fn image_mount(mount: &wire::UploadMount) -> ImageMount {
 }
 
 /// Returns the service's volumes, plus an anonymous volume for each image volume that no other mount covers.
-fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
+fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec<TaskVolumeMount> {
     let spec = &assignment.spec;
     let mut named = assignment.volumes.iter();
     let volumes = spec.volumes.iter().map(|mount| {
@@ -323,7 +331,7 @@ fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
         } else {
             named.next()
         };
-        Volume {
+        TaskVolumeMount {
             volume: named.map(|volume| assignment::volume(volume.id)),
             bytes: named
                 .and_then(|volume| volume.sized)
@@ -335,7 +343,7 @@ fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
     });
     let anonymous = unmounted_image_volumes(spec, &image.config.volumes)
         .into_iter()
-        .map(|path| Volume {
+        .map(|path| TaskVolumeMount {
             volume: None,
             bytes: 0,
             must_exist: false,
@@ -372,8 +380,8 @@ mod tests {
             config: Some(config),
             ..wire_image()
         };
-        let assignment = Assignment::try_from(task).expect("assignment");
-        let image = Image::try_from(image).expect("image");
+        let assignment = TaskAssignment::try_from(task).expect("assignment");
+        let image = AssignedImage::try_from(image).expect("image");
         task_spec(&assignment, &image, &Services::default())
     }
 
@@ -485,14 +493,20 @@ mod tests {
     fn default_sandbox_mode_depends_on_whether_the_task_runs_as_root() {
         use bulkhead_proto::wire::Sandbox::{Baseline, Restricted, Unspecified};
         let cases = [
-            ("", "", Unspecified, None, (Sandbox::Baseline, true)),
-            ("", "root:root", Unspecified, None, (Sandbox::Baseline, true)),
-            ("", "redis", Unspecified, None, (Sandbox::Restricted, false)),
-            ("1000", "", Unspecified, None, (Sandbox::Restricted, false)),
-            ("", "", Restricted, None, (Sandbox::Restricted, false)),
-            ("", "", Unspecified, Some(true), (Sandbox::Baseline, false)),
-            ("", "app", Baseline, None, (Sandbox::Baseline, true)),
-            ("", "app", Unspecified, Some(false), (Sandbox::Restricted, true)),
+            ("", "", Unspecified, None, (SandboxMode::Baseline, true)),
+            ("", "root:root", Unspecified, None, (SandboxMode::Baseline, true)),
+            ("", "redis", Unspecified, None, (SandboxMode::Restricted, false)),
+            ("1000", "", Unspecified, None, (SandboxMode::Restricted, false)),
+            ("", "", Restricted, None, (SandboxMode::Restricted, false)),
+            ("", "", Unspecified, Some(true), (SandboxMode::Baseline, false)),
+            ("", "app", Baseline, None, (SandboxMode::Baseline, true)),
+            (
+                "",
+                "app",
+                Unspecified,
+                Some(false),
+                (SandboxMode::Restricted, true),
+            ),
         ];
         for (user, image_user, sandbox, read_only, expected) in cases {
             let service = wire::ServiceSpec {

@@ -9,13 +9,13 @@ pub(crate) use bulkhead_proto::wire::{TaskState as State, TaskStatus as Observed
 
 /// An event in a task's lifecycle.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum TaskLifecycleEvent {
     /// The download or unpacking of the task's image has started.
     Preparing,
     /// The image is unpacked, and the task waits for the managers to let it start.
     Ready,
     /// The worker is about to ask the launcher to start the task. From this state on, the task may already
-    /// have run, so only [`Event::Restarting`] lets the worker start the same task ID again.
+    /// have run, so only [`TaskLifecycleEvent::Restarting`] lets the worker start the same task ID again.
     Starting,
     /// The launcher reports that the task is running.
     Running {
@@ -61,18 +61,20 @@ pub(crate) fn assigned(now_ms: i64) -> Observed {
 
 /// Returns the state after `event`, or `None` if the event does not advance it. Only a restart
 /// changes a terminal state.
-pub(crate) fn next_state(state: State, event: &Event) -> Option<State> {
+pub(crate) fn next_state(state: State, event: &TaskLifecycleEvent) -> Option<State> {
     let after = match event {
-        Event::Preparing => State::Preparing,
-        Event::Ready => State::Ready,
-        Event::Starting => State::Starting,
-        Event::Running { .. } => State::Running,
-        Event::Exited { exit, stop_requested } => exit_state(exit, *stop_requested),
-        Event::Rejected { .. } => State::Rejected,
+        TaskLifecycleEvent::Preparing => State::Preparing,
+        TaskLifecycleEvent::Ready => State::Ready,
+        TaskLifecycleEvent::Starting => State::Starting,
+        TaskLifecycleEvent::Running { .. } => State::Running,
+        TaskLifecycleEvent::Exited { exit, stop_requested } => exit_state(exit, *stop_requested),
+        TaskLifecycleEvent::Rejected { .. } => State::Rejected,
         // A task vanishes with its host, which is not a failure of the application.
-        Event::Canceled | Event::Vanished => State::Shutdown,
-        Event::Unhealthy { .. } => State::Failed,
-        Event::Restarting { .. } => return (state >= State::Complete).then_some(State::Preparing),
+        TaskLifecycleEvent::Canceled | TaskLifecycleEvent::Vanished => State::Shutdown,
+        TaskLifecycleEvent::Unhealthy { .. } => State::Failed,
+        TaskLifecycleEvent::Restarting { .. } => {
+            return (state >= State::Complete).then_some(State::Preparing);
+        }
     };
     (state < State::Complete && after > state).then_some(after)
 }
@@ -90,7 +92,7 @@ fn exit_state(exit: &ExitRecord, stop_requested: bool) -> State {
 }
 
 /// Returns the status after `event`, or `None` if the event changes nothing.
-pub(crate) fn apply_event(before: &Observed, event: &Event, now_ms: i64) -> Option<Observed> {
+pub(crate) fn apply_event(before: &Observed, event: &TaskLifecycleEvent, now_ms: i64) -> Option<Observed> {
     let state = next_state(before.state(), event)?;
     let mut status = Observed {
         state: state.into(),
@@ -99,15 +101,15 @@ pub(crate) fn apply_event(before: &Observed, event: &Event, now_ms: i64) -> Opti
         ..before.clone()
     };
     match event {
-        Event::Preparing | Event::Ready | Event::Starting => {}
-        Event::Running { pid } => status.pid = *pid,
-        Event::Exited { exit, .. } => record_exit(&mut status, exit),
-        Event::Rejected { reason } => status.message.clone_from(reason),
-        Event::Unhealthy { reason } => {
+        TaskLifecycleEvent::Preparing | TaskLifecycleEvent::Ready | TaskLifecycleEvent::Starting => {}
+        TaskLifecycleEvent::Running { pid } => status.pid = *pid,
+        TaskLifecycleEvent::Exited { exit, .. } => record_exit(&mut status, exit),
+        TaskLifecycleEvent::Rejected { reason } => status.message.clone_from(reason),
+        TaskLifecycleEvent::Unhealthy { reason } => {
             status.message.clone_from(reason);
             status.interrupted = true;
         }
-        Event::Restarting { restarts } => {
+        TaskLifecycleEvent::Restarting { restarts } => {
             // Drop the details of the previous run.
             status = Observed {
                 state: status.state,
@@ -115,8 +117,8 @@ pub(crate) fn apply_event(before: &Observed, event: &Event, now_ms: i64) -> Opti
                 ..assigned(status.at)
             };
         }
-        Event::Canceled => status.message = "stopped before it started".into(),
-        Event::Vanished => {
+        TaskLifecycleEvent::Canceled => status.message = "stopped before it started".into(),
+        TaskLifecycleEvent::Vanished => {
             status.message =
                 "the task's supervisor is gone: the host was restarted, or the task was killed externally"
                     .into();
@@ -163,7 +165,7 @@ mod tests {
 
     #[test]
     fn task_is_interrupted_only_if_its_application_did_not_exit() {
-        let exited = |cause| Event::Exited {
+        let exited = |cause| TaskLifecycleEvent::Exited {
             exit: exit(cause, false),
             stop_requested: false,
         };
@@ -172,7 +174,7 @@ mod tests {
             (exited(ExitCause::Signal(9)), false),
             (exited(ExitCause::Lost), true),
             (
-                Event::Unhealthy {
+                TaskLifecycleEvent::Unhealthy {
                     reason: String::new(),
                 },
                 true,
@@ -195,7 +197,7 @@ mod tests {
             (ExitCause::Lost, false, false, State::Failed),
         ];
         for (cause, out_of_memory, was_stopped, expected) in cases {
-            let event = Event::Exited {
+            let event = TaskLifecycleEvent::Exited {
                 exit: exit(cause.clone(), out_of_memory),
                 stop_requested: was_stopped,
             };
@@ -221,15 +223,15 @@ mod tests {
     #[test]
     fn task_that_vanished_with_its_host_is_shut_down_and_not_failed() {
         assert_eq!(
-            next_state(State::Running, &Event::Vanished),
+            next_state(State::Running, &TaskLifecycleEvent::Vanished),
             Some(State::Shutdown)
         );
     }
 
     #[test]
     fn final_task_status_keeps_exit_details() {
-        let running = apply_event(&assigned(1), &Event::Running { pid: 42 }, 2).expect("runs");
-        let event = Event::Exited {
+        let running = apply_event(&assigned(1), &TaskLifecycleEvent::Running { pid: 42 }, 2).expect("runs");
+        let event = TaskLifecycleEvent::Exited {
             exit: exit(ExitCause::Signal(9), true),
             stop_requested: false,
         };
@@ -240,25 +242,25 @@ mod tests {
         );
         assert_eq!(ended.message, "terminated by signal 9");
         assert_eq!(
-            apply_event(&ended, &Event::Vanished, 10),
+            apply_event(&ended, &TaskLifecycleEvent::Vanished, 10),
             None,
             "a terminal state is final"
         );
     }
 
-    fn any_event() -> impl Strategy<Value = Event> {
+    fn any_event() -> impl Strategy<Value = TaskLifecycleEvent> {
         prop_oneof![
-            Just(Event::Preparing),
-            Just(Event::Ready),
-            Just(Event::Starting),
-            Just(Event::Running { pid: 1 }),
-            (-2..3i32, any::<bool>()).prop_map(|(code, was_stopped)| Event::Exited {
+            Just(TaskLifecycleEvent::Preparing),
+            Just(TaskLifecycleEvent::Ready),
+            Just(TaskLifecycleEvent::Starting),
+            Just(TaskLifecycleEvent::Running { pid: 1 }),
+            (-2..3i32, any::<bool>()).prop_map(|(code, was_stopped)| TaskLifecycleEvent::Exited {
                 exit: exit(ExitCause::Code(code), false),
                 stop_requested: was_stopped
             }),
-            Just(Event::Rejected { reason: "no".into() }),
-            Just(Event::Canceled),
-            Just(Event::Vanished),
+            Just(TaskLifecycleEvent::Rejected { reason: "no".into() }),
+            Just(TaskLifecycleEvent::Canceled),
+            Just(TaskLifecycleEvent::Vanished),
         ]
     }
 

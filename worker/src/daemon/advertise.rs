@@ -1,6 +1,6 @@
 //! The address that a worker advertises to the other nodes. It need not be an address of this host.
 
-use crate::daemon::config::Config;
+use crate::daemon::config::WorkerConfig;
 use bulkhead_identity::key_file::replace;
 use bulkhead_platform::fs::remove_if_exists;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ pub(crate) fn parse(text: &str) -> Result<IpAddr, String> {
 }
 
 /// Parses the advertise address of a join request, which is empty if the request has none.
-pub(super) fn parse_requested(config: &Config, text: &str) -> Result<Option<IpAddr>, String> {
+pub(super) fn parse_requested(config: &WorkerConfig, text: &str) -> Result<Option<IpAddr>, String> {
     let requested = (!text.is_empty()).then(|| parse(text)).transpose()?;
     match (config.advertise, requested) {
         (Some(flag), Some(requested)) if flag != requested => Err(format!(
@@ -26,7 +26,7 @@ pub(super) fn parse_requested(config: &Config, text: &str) -> Result<Option<IpAd
 }
 
 /// Stores the advertise address of a successful join, or removes that of an earlier join.
-pub(super) fn save(config: &Config, requested: Option<IpAddr>) -> io::Result<()> {
+pub(super) fn save(config: &WorkerConfig, requested: Option<IpAddr>) -> io::Result<()> {
     match requested {
         Some(address) => replace(&config.advertise_file(), format!("{address}\n").as_bytes()),
         None => remove_if_exists(&config.advertise_file()),
@@ -34,7 +34,7 @@ pub(super) fn save(config: &Config, requested: Option<IpAddr>) -> io::Result<()>
 }
 
 /// Returns the address to advertise, or `None` if the managers should use the source address of the session.
-pub(super) fn load(config: &Config) -> io::Result<Option<IpAddr>> {
+pub(super) fn load(config: &WorkerConfig) -> io::Result<Option<IpAddr>> {
     if config.advertise.is_some() {
         return Ok(config.advertise);
     }
@@ -52,9 +52,9 @@ mod tests {
     use super::*;
     use clap::Parser as _;
 
-    fn config(data: &tempfile::TempDir, flags: &str) -> Config {
+    fn config(data: &tempfile::TempDir, flags: &str) -> WorkerConfig {
         let line = format!("bulkhead-worker --data {} {flags}", data.path().display());
-        Config::parse_from(line.split_whitespace())
+        WorkerConfig::parse_from(line.split_whitespace())
     }
 
     #[test]

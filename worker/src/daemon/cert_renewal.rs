@@ -3,14 +3,14 @@
 //! node re-enrolls with its key.
 
 use crate::daemon::key_store::{KeyStore, KeyStoreError};
-use crate::daemon::member::Member;
+use crate::daemon::member::JoinedWorker;
 use crate::session::ManagerConnection;
 use bulkhead_identity::Identity;
-use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
+use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll};
 use bulkhead_identity::enrollment::renewal;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
-use bulkhead_identity::root_rotation::{self, AnnouncedRoots, RotationAction};
+use bulkhead_identity::root_rotation::{self, AnnouncedRootCertificates, RotationAction};
 use bulkhead_platform::environment::random;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::Managers;
@@ -35,7 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the next step that this node must take in a root CA rotation, given the managers' latest update.
 pub(crate) fn next_rotation_step(identity: &Identity, announced: &Managers) -> Option<RotationAction> {
-    let announced = AnnouncedRoots {
+    let announced = AnnouncedRootCertificates {
         roots: &announced.roots,
         previous_root: None,
         issuer: &announced.issuer,
@@ -45,7 +45,7 @@ pub(crate) fn next_rotation_step(identity: &Identity, announced: &Managers) -> O
 
 /// Keeps the trusted root CAs up to date, renews the node's certificate, and re-enrolls when needed, for the lifetime
 /// of the worker.
-pub(crate) async fn run(member: Arc<Member>) {
+pub(crate) async fn run(member: Arc<JoinedWorker>) {
     let following = persist_updates(&member.key_store, member.managers.subscribe());
     tokio::join!(following, renew(&member), reenroll_when_disconnected(&member));
 }
@@ -64,7 +64,7 @@ async fn persist_updates(key_store: &KeyStore, mut updates: watch::Receiver<Mana
 }
 
 /// Renews the certificate whenever it is due.
-async fn renew(member: &Member) {
+async fn renew(member: &JoinedWorker) {
     loop {
         wait_until_due(member).await;
         let mut renewal = None;
@@ -78,7 +78,7 @@ async fn renew(member: &Member) {
 
 /// Waits until the node's certificate is due for renewal. That happens when most of its lifetime has passed,
 /// or when the cluster switches to a root CA that did not issue the certificate.
-async fn wait_until_due(member: &Member) {
+async fn wait_until_due(member: &JoinedWorker) {
     // Jitter spreads renewals. Without entropy they merely coincide.
     let jitter = random(&*member.node.entropy).map_or(0, u64::from_le_bytes);
     let identity = &member.key_store.identity;
@@ -107,7 +107,7 @@ async fn wait_until_due(member: &Member) {
 #[derive(Debug, thiserror::Error)]
 enum RenewalAttemptError {
     #[error(transparent)]
-    Request(#[from] RenewError),
+    Request(#[from] CertificateRenewalError),
     #[error(transparent)]
     Store(#[from] KeyStoreError),
 }
@@ -116,7 +116,7 @@ enum RenewalAttemptError {
 /// generated key.
 async fn try_renew(
     renewal: &mut Option<CertificateRenewal>,
-    member: &Member,
+    member: &JoinedWorker,
 ) -> Result<(), RenewalAttemptError> {
     let renewal = match renewal {
         Some(in_progress) => in_progress,
@@ -130,12 +130,12 @@ async fn try_renew(
     };
     let (_guard, credentials) = timeout(RENEWAL_TIMEOUT, request)
         .await
-        .map_err(|_| RenewError::Timeout)?;
+        .map_err(|_| CertificateRenewalError::Timeout)?;
     Ok(member.key_store.renew(credentials?)?)
 }
 
 /// Re-enrolls with the node's key after a period without a session.
-async fn reenroll_when_disconnected(member: &Member) {
+async fn reenroll_when_disconnected(member: &JoinedWorker) {
     let mut connected = member.connected.subscribe();
     let directory = ManagerDirectory::default();
     loop {
@@ -159,7 +159,7 @@ async fn reenroll_when_disconnected(member: &Member) {
 
 /// Requests re-enrollment from each manager in turn. Returns whether any manager accepted or denied the
 /// request.
-async fn reenroll_with_any_manager(member: &Member, directory: &ManagerDirectory) -> bool {
+async fn reenroll_with_any_manager(member: &JoinedWorker, directory: &ManagerDirectory) -> bool {
     let key_store = &member.key_store;
     let entropy = &*member.node.entropy;
     let mut is_decided = false;
@@ -191,7 +191,9 @@ async fn reenroll_with_any_manager(member: &Member, directory: &ManagerDirectory
 mod tests {
     use bulkhead_identity::key_file::KeyFile;
     use bulkhead_identity::x509::csr;
-    use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subject};
+    use bulkhead_identity::{
+        Certificate, CertificateAuthority, CertificateSubject, Credentials, PrivateKey, TrustBundle,
+    };
     use bulkhead_platform::environment::{Clock as _, SystemClock};
     use bulkhead_proto::{ClusterId, NodeId, Role};
 
@@ -199,18 +201,18 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
-    fn authority() -> Authority {
-        Authority::generate(CLUSTER, now_ms() - 60_000).expect("a root")
+    fn authority() -> CertificateAuthority {
+        CertificateAuthority::generate(CLUSTER, now_ms() - 60_000).expect("a root")
     }
 
     fn now_ms() -> i64 {
         i64::try_from(SystemClock::start().wall_millis()).expect("a date")
     }
 
-    fn credentials(authority: &Authority) -> Credentials {
-        let key = Key::generate().expect("a key");
+    fn credentials(authority: &CertificateAuthority) -> Credentials {
+        let key = PrivateKey::generate().expect("a key");
         let public = csr::public_key(&key.csr().expect("a request")).expect("valid test credentials");
-        let subject = Subject {
+        let subject = CertificateSubject {
             cluster: CLUSTER,
             node: NodeId::from_bytes([1; 16]),
             role: Role::Worker,
@@ -222,7 +224,8 @@ mod tests {
             key,
             certificate: Certificate::from_der(&der).expect("valid test credentials"),
             chain: Vec::new(),
-            bundle: Bundle::from_ders(vec![authority.root_der().to_vec()]).expect("valid test credentials"),
+            bundle: TrustBundle::from_ders(vec![authority.root_der().to_vec()])
+                .expect("valid test credentials"),
         }
     }
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 /// Runs the tasks that the cluster assigns to this node; started by bulkhead-launcher
 #[derive(Debug, Clone, Parser)]
 #[command(name = "bulkhead-worker", version)]
-pub struct Config {
+pub struct WorkerConfig {
     /// Directory for the worker's key, task records and images
     #[arg(long, value_name = "DIR")]
     pub data: PathBuf,
@@ -48,7 +48,7 @@ pub struct Config {
     pub name: Option<String>,
 }
 
-impl Config {
+impl WorkerConfig {
     /// Returns the path of the local socket.
     pub fn socket(&self) -> PathBuf {
         self.socket
@@ -81,8 +81,8 @@ impl Config {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Config, clap::Error> {
-        Config::try_parse_from(line.split_whitespace())
+    fn parse(line: &str) -> Result<WorkerConfig, clap::Error> {
+        WorkerConfig::try_parse_from(line.split_whitespace())
     }
 
     #[test]

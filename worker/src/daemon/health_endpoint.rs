@@ -7,7 +7,7 @@
 use crate::agent::AgentSummary;
 use crate::daemon::{NodeContext, WorkerError};
 use bulkhead_identity::tls::PlaintextListener;
-use bulkhead_platform::net::{Listener, Stream};
+use bulkhead_platform::net::{NetworkListener, Stream};
 use bulkhead_proto::wire::Availability;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
@@ -62,7 +62,7 @@ pub(super) async fn bind(node: &NodeContext) -> Result<Option<PlaintextListener>
     let Some(address) = node.config.health_address else {
         return Ok(None);
     };
-    let listener = Listener::bind(&address.to_string()).await;
+    let listener = NetworkListener::bind(&address.to_string()).await;
     let listener = listener.map_err(|error| WorkerError::HealthAddress(address, error))?;
     Ok(Some(PlaintextListener::new(
         listener,

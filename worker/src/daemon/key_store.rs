@@ -3,9 +3,9 @@
 
 use crate::daemon::cert_renewal::next_rotation_step;
 use bulkhead_identity::enrollment::join::JoinOutcome;
-use bulkhead_identity::key_file::{KeyFile, StoreError};
+use bulkhead_identity::key_file::{KeyFile, KeyFileError};
 use bulkhead_identity::root_rotation::RotationAction;
-use bulkhead_identity::{Bundle, BundleError, Credentials, CredentialsError, Identity};
+use bulkhead_identity::{Credentials, CredentialsError, Identity, TrustBundle, TrustBundleError};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::Role;
 use bulkhead_proto::wire::{ManagerAddress, Managers};
@@ -16,13 +16,13 @@ use std::sync::{Arc, Mutex};
 #[derive(Debug, thiserror::Error)]
 pub enum KeyStoreError {
     #[error(transparent)]
-    File(#[from] StoreError),
+    File(#[from] KeyFileError),
     #[error("the key file in this data directory belongs to a {0}, not to a worker")]
     WrongRole(Role),
     #[error("the worker's key or certificate is invalid")]
     InvalidCredentials(#[from] CredentialsError),
     #[error("invalid cluster root certificates")]
-    InvalidRoots(#[from] BundleError),
+    InvalidRoots(#[from] TrustBundleError),
 }
 
 /// The store of the node's key and certificate. It keeps the key file consistent with the credentials in use,
@@ -46,7 +46,7 @@ impl KeyStore {
     pub(crate) fn open(path: &Path) -> Result<Option<KeyStore>, KeyStoreError> {
         match KeyFile::load(path) {
             Ok(file) => KeyStore::new(path, file).map(Some),
-            Err(StoreError::Missing(_)) => Ok(None),
+            Err(KeyFileError::Missing(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
@@ -85,7 +85,7 @@ impl KeyStore {
             known => known.to_vec(),
         };
         if next_rotation_step(&self.identity, update) == Some(RotationAction::Trust) {
-            let bundle = Bundle::from_ders(update.roots.clone())?;
+            let bundle = TrustBundle::from_ders(update.roots.clone())?;
             let trusting = Arc::new(file.credentials.with_bundle(bundle));
             self.install(file, trusting, managers)?;
             tracing::info!(target: "audit", "updated the trusted root CAs of this node");

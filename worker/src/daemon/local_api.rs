@@ -1,7 +1,7 @@
 //! The worker's local API, on a Unix socket. An operator on this host uses it to query the worker's status
 //! and to join or leave a cluster.
 
-use crate::daemon::member::Member;
+use crate::daemon::member::JoinedWorker;
 use bulkhead_platform::grpc::SingleMessageLayer;
 use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_proto::status_error::error_status;
@@ -27,7 +27,7 @@ pub(crate) enum NodePhase {
     /// Joining a cluster, with a description of the progress.
     Joining(String),
     /// In a cluster.
-    Member(Arc<Member>),
+    Member(Arc<JoinedWorker>),
 }
 
 /// A command from the local API to the worker's main loop.

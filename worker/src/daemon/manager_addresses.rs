@@ -1,7 +1,7 @@
 //! Finds the managers after their addresses have changed while the worker had no session. A worker with a session
 //! receives new addresses from its manager.
 
-use crate::daemon::member::Member;
+use crate::daemon::member::JoinedWorker;
 use bulkhead_identity::peers::manager_search::{self, ManagerSearchError};
 use bulkhead_proto::wire::ManagerAddress;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Applies manager addresses that the host's administrator has given. If the worker has a session, or the managers
 /// there have no quorum yet, [`search_while_disconnected`] continues with these addresses.
-pub(super) async fn set(member: &Member, addresses: Vec<String>) -> Result<(), ManagerSearchError> {
+pub(super) async fn set(member: &JoinedWorker, addresses: Vec<String>) -> Result<(), ManagerSearchError> {
     // The request accepts any manager of a trusted root CA. A worker with a session has a better list, and an old join
     // token may name a manager that has since been removed.
     if member.connected.borrow().is_none() {
@@ -32,7 +32,7 @@ pub(super) async fn set(member: &Member, addresses: Vec<String>) -> Result<(), M
 }
 
 /// Looks for the known managers at the candidate addresses whenever the worker has no session.
-pub(super) async fn search_while_disconnected(member: Arc<Member>) {
+pub(super) async fn search_while_disconnected(member: Arc<JoinedWorker>) {
     loop {
         sleep(SEARCH_INTERVAL).await;
         let candidates = member.candidate_addresses.borrow().clone();
@@ -52,7 +52,7 @@ pub(super) async fn search_while_disconnected(member: Arc<Member>) {
     }
 }
 
-fn replace_managers(member: &Member, managers: Vec<ManagerAddress>) {
+fn replace_managers(member: &JoinedWorker, managers: Vec<ManagerAddress>) {
     member.managers.send_modify(|announced| {
         announced.managers = managers;
         // The node may have re-enrolled since its last session, and must not return to that session's root CAs.

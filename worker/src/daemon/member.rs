@@ -1,7 +1,7 @@
 //! The worker as a cluster member. Runs the agent, the session, the proxy client and certificate renewal,
 //! until one of them exits or the node leaves the cluster.
 
-use crate::agent::Agent;
+use crate::agent::WorkerAgent;
 use crate::agent::records::TaskRecords;
 use crate::agent::{AgentError, AgentInput};
 use crate::daemon::advertise;
@@ -14,8 +14,8 @@ use crate::daemon::proxy_client;
 use crate::daemon::{NodeContext, WorkerError, remove_all_tasks};
 use crate::images::BlobStore;
 use crate::logs::forward;
-use crate::session::{ManagerBlobFetcher, ManagerConnection, Session};
-use bulkhead_launcher_protocol::message::Event;
+use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession};
+use bulkhead_launcher_protocol::message::LauncherEvent;
 use bulkhead_platform::environment::random;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -47,7 +47,7 @@ const CHANNEL_CAPACITY: usize = 16;
 
 /// State shared by all components of a worker that is in a cluster.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub(crate) struct JoinedWorker {
     pub(crate) node: NodeContext,
     /// The node's key file.
     pub(crate) key_store: KeyStore,
@@ -65,12 +65,12 @@ pub(crate) struct Member {
 pub(crate) async fn run(
     node: NodeContext,
     key_store: KeyStore,
-    events: mpsc::Receiver<Event>,
+    events: mpsc::Receiver<LauncherEvent>,
     phase: &watch::Sender<NodePhase>,
     commands: &mut mpsc::Receiver<LocalApiCommand>,
     joined: Option<ProgressSender>,
 ) -> Result<(), WorkerError> {
-    let member = Arc::new(Member {
+    let member = Arc::new(JoinedWorker {
         managers: watch::Sender::new(wire::Managers {
             managers: key_store.managers(),
             ..Default::default()
@@ -173,8 +173,8 @@ fn store_advertise_address(node: &NodeContext, address: &str) -> Result<(), Stat
 
 /// Starts all components. If any of them exits, the worker exits.
 async fn spawn_components(
-    member: &Arc<Member>,
-    events: mpsc::Receiver<Event>,
+    member: &Arc<JoinedWorker>,
+    events: mpsc::Receiver<LauncherEvent>,
 ) -> Result<JoinSet<Result<(), AgentError>>, WorkerError> {
     let node = &member.node;
     let health_listener = health_endpoint::bind(node).await?;
@@ -185,12 +185,12 @@ async fn spawn_components(
     let fetch = ManagerBlobFetcher::new(member.connected.subscribe());
     let (port_errors, ports) = watch::channel(bulkhead_proxy::PortErrors::new());
     let now_ms = move || clock.now_ms();
-    let agent =
-        Agent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms).map_err(AgentError::Disk)?;
+    let agent = WorkerAgent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms)
+        .map_err(AgentError::Disk)?;
     let (count, counts) = mpsc::channel(CHANNEL_CAPACITY);
     let (inputs, from_session) = mpsc::channel(CHANNEL_CAPACITY);
     let (to_session, outputs) = mpsc::channel(CHANNEL_CAPACITY);
-    let session = Session {
+    let session = ManagerSession {
         identity: member.key_store.identity.clone(),
         description: node.description.clone(),
         managers: member.managers.clone(),
@@ -210,7 +210,7 @@ async fn spawn_components(
     // Forward logs if the host's administrator has configured a sink.
     if let Some(sink) = node.config.send_logs.clone() {
         let anchor = forward::load_trust_anchors(node.config.send_logs_ca.as_deref())?;
-        let sender = forward::SinkClient::new(sink, anchor);
+        let sender = forward::LogSinkClient::new(sink, anchor);
         let forwarding = forward::run(
             node.runtime.clone(),
             member.key_store.name.clone(),
@@ -245,7 +245,7 @@ async fn spawn_components(
 }
 
 /// Tells the agent each time that the worker has had no session for [`UNREACHABLE_AFTER`].
-async fn report_outages(member: Arc<Member>, agent: mpsc::Sender<AgentInput>) {
+async fn report_outages(member: Arc<JoinedWorker>, agent: mpsc::Sender<AgentInput>) {
     let mut connected = member.connected.subscribe();
     // `member` keeps the sender alive.
     while connected.wait_for(Option::is_none).await.is_ok() {
@@ -260,7 +260,7 @@ async fn report_outages(member: Arc<Member>, agent: mpsc::Sender<AgentInput>) {
 }
 
 /// Reports the last step of a join, which is establishing the first session.
-async fn report_first_session(member: Arc<Member>, steps: ProgressSender) {
+async fn report_first_session(member: Arc<JoinedWorker>, steps: ProgressSender) {
     let report = async |state: wire::StepState, detail: String, hint: &str| {
         let step = wire::JoinProgress {
             step: "stream".into(),
@@ -297,7 +297,7 @@ async fn report_first_session(member: Arc<Member>, steps: ProgressSender) {
 
 /// Tells the managers that this worker exits and leaves its tasks running, so that the managers wait longer for the
 /// node to reconnect.
-pub(super) async fn announce_restart(member: &Member) {
+pub(super) async fn announce_restart(member: &JoinedWorker) {
     let connection = member.connected.borrow().clone();
     let Some(connection) = connection else {
         return;
@@ -312,7 +312,7 @@ pub(super) async fn announce_restart(member: &Member) {
 }
 
 /// Asks a manager to remove this node.
-async fn deregister(member: &Member) -> Result<(), Status> {
+async fn deregister(member: &JoinedWorker) -> Result<(), Status> {
     let unreachable_error = || {
         error_status(
             Code::NoQuorum,
@@ -339,7 +339,7 @@ async fn deregister(member: &Member) -> Result<(), Status> {
 }
 
 /// Fails if any task is running on this node.
-async fn ensure_no_running_tasks(member: &Member) -> Result<(), Status> {
+async fn ensure_no_running_tasks(member: &JoinedWorker) -> Result<(), Status> {
     let name = &member.key_store.name;
     let hint = "see this worker's log";
     let tasks = member.node.runtime.tasks().await;

@@ -2,7 +2,7 @@
 //! depends on it.
 
 use crate::host::host_name;
-use bulkhead_launcher_protocol::message::{AllowedPath, HostInfo, Resource};
+use bulkhead_launcher_protocol::message::{AllowedPath, GenericHostResource, HostInfo};
 use bulkhead_proto::wire;
 
 /// The highest feature version that this worker supports.
@@ -42,7 +42,7 @@ fn allowlist_entry(entry: &AllowedPath) -> wire::AllowedPath {
     }
 }
 
-fn resource(resource: &Resource) -> wire::GenericResource {
+fn resource(resource: &GenericHostResource) -> wire::GenericResource {
     wire::GenericResource {
         name: resource.name.clone(),
         amount: resource.amount,

@@ -4,7 +4,7 @@
 //! The proxy is started for the first task that has a network, or the first published port. While no worker
 //! is running, the proxy keeps its last configuration.
 
-use crate::daemon::member::Member;
+use crate::daemon::member::JoinedWorker;
 use crate::session::{ManagerConnection, StatsReply};
 use bulkhead_launcher_protocol::message::Request;
 use bulkhead_proto::limits;
@@ -39,7 +39,7 @@ const MAX_PENDING_REQUESTS: usize = 64;
 /// Ports that the proxy fails to bind are reported through `port_errors`, so that they appear in task
 /// statuses. Requests for traffic statistics arrive through `stats_requests`.
 pub(crate) async fn run(
-    member: Arc<Member>,
+    member: Arc<JoinedWorker>,
     mut configs: watch::Receiver<Option<Arc<ProxyConfig>>>,
     port_errors: watch::Sender<PortErrors>,
     mut stats_requests: mpsc::Receiver<StatsReply>,
@@ -79,7 +79,7 @@ fn needs_proxy(config: &ProxyConfig) -> bool {
 
 /// Serves one proxy connection until it closes.
 async fn serve_proxy(
-    member: &Member,
+    member: &JoinedWorker,
     socket: std::os::fd::OwnedFd,
     carried: &mut watch::Receiver<Option<Arc<ProxyConfig>>>,
     port_errors: &watch::Sender<PortErrors>,
@@ -140,7 +140,7 @@ async fn serve_proxy(
     }
 }
 
-fn membership(member: &Member) -> Membership {
+fn membership(member: &JoinedWorker) -> Membership {
     let subject = member.key_store.identity.subject();
     let config = &member.node.config;
     Membership {

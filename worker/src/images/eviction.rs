@@ -38,7 +38,7 @@ pub(crate) enum ImageContent {
 
 /// A blob or layer that no task needs. The derived order is least recently used first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct UnusedContent {
+pub(crate) struct UnusedImageContent {
     pub(crate) since_ms: i64,
     pub(crate) content: ImageContent,
     pub(crate) bytes: u64,
@@ -47,7 +47,7 @@ pub(crate) struct UnusedContent {
 /// Returns the content to delete, least recently used first, so that the incoming images fit and the reserve
 /// stays free.
 pub(crate) fn choose(
-    mut unused: Vec<UnusedContent>,
+    mut unused: Vec<UnusedImageContent>,
     pressure: DiskPressure,
     now_ms: i64,
 ) -> Vec<ImageContent> {
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn least_recently_used_layers_are_evicted_until_the_incoming_image_and_the_reserve_fit() {
         // The reserve is 100 bytes. Layer 1 became unused a moment ago, and layer 3 is the oldest.
-        let unused = [(1, 100_000), (2, 2), (3, 1)].map(|(n, since_ms)| UnusedContent {
+        let unused = [(1, 100_000), (2, 2), (3, 1)].map(|(n, since_ms)| UnusedImageContent {
             since_ms,
             content: layer(n),
             bytes: 50,
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn recently_used_layer_is_not_evicted_only_to_restore_the_reserve() {
-        let unused = vec![UnusedContent {
+        let unused = vec![UnusedImageContent {
             since_ms: 0,
             content: layer(1),
             bytes: 50,

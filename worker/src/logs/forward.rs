@@ -15,7 +15,7 @@ use bulkhead_proto::TaskId;
 use checkpoint::LogForwardCheckpoints;
 use format::LogEntry;
 pub use sink::LogSink;
-pub(crate) use sink::{LoadTrustAnchorsError, SinkClient, load_trust_anchors};
+pub(crate) use sink::{LoadTrustAnchorsError, LogSinkClient, load_trust_anchors};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +55,7 @@ pub(crate) async fn run(
     runtime: LauncherClient,
     node_name: String,
     checkpoints_path: PathBuf,
-    mut sender: SinkClient,
+    mut sender: LogSinkClient,
     mut sources: watch::Receiver<Arc<Vec<LogSource>>>,
 ) {
     let (runtime, node) = (&runtime, &node_name);
@@ -110,7 +110,7 @@ fn split_batch(batch: &[LogEntry]) -> impl Iterator<Item = &[LogEntry]> {
 
 /// Sends log entries to the log sink, and retries until the sink accepts or permanently rejects them. Newer
 /// lines wait in the tasks' log files during the retries.
-async fn deliver(sender: &mut SinkClient, node: &str, batch: &[LogEntry]) {
+async fn deliver(sender: &mut LogSinkClient, node: &str, batch: &[LogEntry]) {
     let mut backoff = RETRY_BACKOFF.start();
     loop {
         let Err(error) = sender.send(node, batch).await else {

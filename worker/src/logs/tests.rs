@@ -1,7 +1,7 @@
 use super::*;
 use bulkhead_launcher_client::testing::{FakeLauncher, connected};
 use bulkhead_launcher_protocol::log_file::{LogWriter, MAX_RECORD_BYTES};
-use bulkhead_launcher_protocol::message::{Reply, Request};
+use bulkhead_launcher_protocol::message::{LauncherReply, Request};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
@@ -30,7 +30,7 @@ async fn serve_log_files(launcher: &FakeLauncher, directory: &Path) {
         let (envelope, _) = launcher.next().await;
         assert!(matches!(envelope.request, Request::Logs { .. }));
         let files: Vec<OwnedFd> = open(directory).into_iter().map(OwnedFd::from).collect();
-        launcher.reply(envelope.id, Ok(Reply::Logs), &files);
+        launcher.reply(envelope.id, Ok(LauncherReply::Logs), &files);
     }
 }
 

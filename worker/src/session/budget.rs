@@ -1,7 +1,7 @@
 //! Limits the bytes that all log streams of a node send together, so that logs cannot delay heartbeats and
 //! assignments.
 
-use bulkhead_platform::rate_limit::{Rate, TokenBucket};
+use bulkhead_platform::rate_limit::{RateLimit, TokenBucket};
 use bulkhead_platform::sync::lock;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl LogRateLimiter {
     /// Creates the rate limiter for a new session's log streams. The limiter allows no initial burst, because
     /// the burst allowance accumulates only during idle time.
     pub(super) fn new() -> Self {
-        let mut bucket = TokenBucket::new(Rate::bytes(BURST_BYTES, BYTES_PER_SECOND));
+        let mut bucket = TokenBucket::new(RateLimit::bytes(BURST_BYTES, BYTES_PER_SECOND));
         bucket.spend(BURST_BYTES, Duration::ZERO);
         Self {
             created_at: Instant::now(),

@@ -1,7 +1,7 @@
 //! Downloads blobs from the manager of the current session.
 
 use super::ManagerConnection;
-use crate::agent::{BlobFetcher, Layer};
+use crate::agent::{AssignedImageLayer, BlobFetcher};
 use crate::images::BlobWriter;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{limits, wire};
@@ -40,7 +40,7 @@ impl ManagerBlobFetcher {
 
     /// Makes one attempt to download an image layer. The received data stays in the writer `ingest`, so that
     /// a retry can resume. An `InvalidData` error means that retrying will not help.
-    async fn try_download(&self, layer: Layer, ingest: &mut BlobWriter) -> io::Result<()> {
+    async fn try_download(&self, layer: AssignedImageLayer, ingest: &mut BlobWriter) -> io::Result<()> {
         let session = timeout(SESSION_TIMEOUT, ManagerConnection::wait(self.connected.clone())).await;
         let session = session.map_err(|_| io::Error::other("there is no session with a manager"))?;
         let request = wire::FetchBlobRequest {
@@ -63,7 +63,7 @@ impl ManagerBlobFetcher {
 }
 
 impl BlobFetcher for ManagerBlobFetcher {
-    async fn fetch(&self, layer: Layer, mut ingest: BlobWriter) -> io::Result<BlobWriter> {
+    async fn fetch(&self, layer: AssignedImageLayer, mut ingest: BlobWriter) -> io::Result<BlobWriter> {
         let _permit = self.permits.acquire().await.map_err(io::Error::other)?;
         let mut stalled_attempts = 0;
         while ingest.written() < layer.size {

@@ -81,7 +81,7 @@ impl ReconnectPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bulkhead_proto::timeouts::Timeouts;
+    use bulkhead_proto::timeouts::HeartbeatTimeouts;
 
     #[test]
     fn reconnecting_worker_tries_every_manager() {
@@ -107,9 +107,9 @@ mod tests {
 
     #[test]
     fn node_reconnects_within_timeout_despite_unreachable_manager() {
-        for node_timeout in [Timeouts::SHORTEST.node, Timeouts::DEFAULT.node] {
+        for node_timeout in [HeartbeatTimeouts::SHORTEST.node, HeartbeatTimeouts::DEFAULT.node] {
             let mut retry = ReconnectPolicy::new(1);
-            let took = Timeouts::session(node_timeout)
+            let took = HeartbeatTimeouts::session(node_timeout)
                 + retry.next_delay(true, 3)
                 + retry.open_timeout(3, node_timeout);
             assert!(took < node_timeout, "{took:?}");
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn first_connection_to_a_manager_allows_a_slow_handshake_with_default_timeouts() {
-        let allowed = ReconnectPolicy::new(1).open_timeout(3, Timeouts::DEFAULT.node);
+        let allowed = ReconnectPolicy::new(1).open_timeout(3, HeartbeatTimeouts::DEFAULT.node);
         assert!(allowed >= Duration::from_secs(3), "{allowed:?}");
     }
 

@@ -22,7 +22,7 @@ pub(crate) fn binary_path(name: &str) -> PathBuf {
 }
 
 /// A launcher with its worker. Dropping it kills both, and anything that a failed test left running.
-pub(crate) struct Node {
+pub(crate) struct TestNode {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) launcher: Child,
     pub(crate) port: u16,
@@ -30,15 +30,15 @@ pub(crate) struct Node {
     pub(crate) cgroup_holder: Option<Child>,
 }
 
-impl Node {
-    pub(crate) fn start() -> Node {
-        Node::start_with(|_| None)
+impl TestNode {
+    pub(crate) fn start() -> TestNode {
+        TestNode::start_with(|_| None)
     }
 
     /// Starts a node in the same way as the worker's two systemd units, with a separate cgroup for tasks. The
     /// node runs a copy of the proxy's binary, which the test can modify.
-    pub(crate) fn start_with_task_cgroup() -> Node {
-        Node::start_with(|data| {
+    pub(crate) fn start_with_task_cgroup() -> TestNode {
+        TestNode::start_with(|data| {
             for name in ["bulkhead-worker", "bulkhead-proxy"] {
                 assert!(
                     Command::new("cp")
@@ -65,7 +65,7 @@ impl Node {
         })
     }
 
-    fn start_with(start_holder: impl FnOnce(&Path) -> Option<Child>) -> Node {
+    fn start_with(start_holder: impl FnOnce(&Path) -> Option<Child>) -> TestNode {
         let dir = tempfile::Builder::new()
             .prefix("bulkhead-node-")
             .tempdir()
@@ -75,7 +75,7 @@ impl Node {
         let port = free.local_addr().unwrap().port();
         let cgroup_holder = start_holder(&dir.path().join("node"));
         let launcher = launch(&dir.path().join("node"));
-        Node {
+        TestNode {
             dir,
             launcher,
             port,
@@ -165,7 +165,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for TestNode {
     fn drop(&mut self) {
         let _ = self.launcher.kill();
         let _ = self.launcher.wait();
@@ -260,7 +260,7 @@ pub(crate) fn cgroups(data: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the PIDs of the node's running proxies. The command line of a zombie is empty.
-pub(crate) fn proxies(node: &Node) -> Vec<u32> {
+pub(crate) fn proxies(node: &TestNode) -> Vec<u32> {
     let binary = node.dir.path().join("bulkhead-proxy");
     let pids = fs::read_dir("/proc")
         .unwrap()

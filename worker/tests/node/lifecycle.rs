@@ -7,7 +7,7 @@ fn lines(part: &wire::LogUp) -> Vec<String> {
     part.lines.iter().map(text).collect()
 }
 
-async fn assert_invalid_token_is_rejected(node: &Node, manager: &Manager) {
+async fn assert_invalid_token_is_rejected(node: &TestNode, manager: &FakeManager) {
     let mut client = node.local().await;
     let wrong = wire::JoinRequest {
         join_token: "BULKHEAD-1-x-y".into(),
@@ -26,7 +26,11 @@ async fn assert_invalid_token_is_rejected(node: &Node, manager: &Manager) {
 }
 
 /// Asserts that the task's log can be followed.
-async fn assert_log_can_be_followed(node: &Node, manager: &mut Manager, session: &mut Session) {
+async fn assert_log_can_be_followed(
+    node: &TestNode,
+    manager: &mut FakeManager,
+    session: &mut FakeManagerSession,
+) {
     let request = wire::LogRequest {
         stream: 8,
         task_id: TASK.into(),
@@ -49,7 +53,11 @@ async fn assert_log_can_be_followed(node: &Node, manager: &mut Manager, session:
 
 /// Asserts that the node cannot leave the cluster while it runs a task. Also asserts that the node can leave
 /// once no task runs, and then returns to its initial state.
-async fn assert_leave_requires_no_tasks(node: &Node, image: &wire::Image, session: &mut Session) {
+async fn assert_leave_requires_no_tasks(
+    node: &TestNode,
+    image: &wire::Image,
+    session: &mut FakeManagerSession,
+) {
     let mut client = node.local().await;
     let rejection = client
         .leave(wire::LeaveRequest { force: false })
@@ -88,7 +96,7 @@ async fn assert_leave_requires_no_tasks(node: &Node, image: &wire::Image, sessio
 }
 
 /// Asserts that no task cgroup is left and that the secret is not on disk.
-fn assert_nothing_is_left(node: &Node) {
+fn assert_nothing_is_left(node: &TestNode) {
     for group in cgroups(&node.data()) {
         let inner = fs::read_dir(&group).unwrap().flatten();
         assert_eq!(
@@ -116,9 +124,9 @@ async fn node_joins_and_task_survives_restarts() {
     if !is_root() {
         return;
     }
-    let cluster = Cluster::new();
-    let mut manager = Manager::start(&cluster).await;
-    let mut node = Node::start();
+    let cluster = TestClusterIdentity::new();
+    let mut manager = FakeManager::start(&cluster).await;
+    let mut node = TestNode::start();
     assert_eq!(node.status().await.phase(), wire::Phase::Uninitialized);
 
     assert_invalid_token_is_rejected(&node, &manager).await;
@@ -188,8 +196,8 @@ async fn forced_cluster_leave_kills_all_tasks_before_the_command_returns() {
     if !is_root() {
         return;
     }
-    let mut manager = Manager::start(&Cluster::new()).await;
-    let mut node = Node::start();
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut node = TestNode::start();
     let (_, _session) = Box::pin(start_web_task(&node, &mut manager)).await;
 
     let mut client = node.local().await;

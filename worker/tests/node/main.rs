@@ -29,6 +29,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use support::{Cluster, Manager, Session, with_timeout};
+use support::{FakeManager, FakeManagerSession, TestClusterIdentity, with_timeout};
 use tonic::transport::Channel;
 use workload::*;

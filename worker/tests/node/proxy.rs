@@ -72,8 +72,8 @@ async fn requests_to_a_published_port_keep_succeeding_during_a_launcher_restart(
     if !is_root() {
         return;
     }
-    let mut manager = Manager::start(&Cluster::new()).await;
-    let mut node = Node::start_with_task_cgroup();
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut node = TestNode::start_with_task_cgroup();
     let (running, _session) = Box::pin(start_web_task(&node, &mut manager)).await;
     let proxy = proxies(&node);
     assert_eq!(proxy.len(), 1);
@@ -114,8 +114,8 @@ async fn proxy_upgrade_causes_no_failed_request_and_the_proxy_exits_once_it_is_u
     if !is_root() {
         return;
     }
-    let mut manager = Manager::start(&Cluster::new()).await;
-    let mut node = Node::start_with_task_cgroup();
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut node = TestNode::start_with_task_cgroup();
     let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
     let old_proxy = proxies(&node);
     let mut slow_client = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
@@ -157,8 +157,8 @@ async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
     if !is_root() {
         return;
     }
-    let mut manager = Manager::start(&Cluster::new()).await;
-    let mut node = Node::start_with_task_cgroup();
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut node = TestNode::start_with_task_cgroup();
     let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
     let hung_proxy = proxies(&node)[0];
     signal(hung_proxy, Signal::STOP);

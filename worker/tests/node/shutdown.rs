@@ -7,8 +7,8 @@ async fn worker_reports_itself_not_ready_and_its_task_stopped_before_the_host_sh
     if !is_root() {
         return;
     }
-    let mut manager = Manager::start(&Cluster::new()).await;
-    let mut node = Node::start_with_task_cgroup();
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut node = TestNode::start_with_task_cgroup();
     let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
 
     signal(node.launcher.id(), Signal::USR1);
@@ -24,8 +24,8 @@ async fn host_shutdown_reports_the_task_as_shut_down_and_leaves_no_proxy() {
     if !is_root() {
         return;
     }
-    let mut manager = Manager::start(&Cluster::new()).await;
-    let mut node = Node::start_with_task_cgroup();
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut node = TestNode::start_with_task_cgroup();
     let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
 
     signal(node.launcher.id(), Signal::USR1);

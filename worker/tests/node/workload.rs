@@ -19,7 +19,7 @@ fn layer() -> Vec<u8> {
     tar.into_inner().unwrap()
 }
 
-pub(crate) fn image(manager: &Manager) -> wire::Image {
+pub(crate) fn image(manager: &FakeManager) -> wire::Image {
     let tar = layer();
     let digest = manager.add_blob(&tar).as_bytes().to_vec();
     wire::Image {
@@ -84,7 +84,7 @@ pub(crate) fn assignments(image: &wire::Image, port: u16, desired: wire::Desired
     }
 }
 
-pub(crate) async fn join(node: &Node, manager: &mut Manager) -> (Vec<String>, Session) {
+pub(crate) async fn join(node: &TestNode, manager: &mut FakeManager) -> (Vec<String>, FakeManagerSession) {
     let mut client = node.local().await;
     let request = wire::JoinRequest {
         join_token: manager.join_token(),
@@ -115,7 +115,10 @@ pub(crate) async fn join(node: &Node, manager: &mut Manager) -> (Vec<String>, Se
 }
 
 /// Accepts the session of a restarted worker and sends it the assignments.
-pub(crate) async fn resume_session(manager: &mut Manager, assignments: &wire::Assignments) -> Session {
+pub(crate) async fn resume_session(
+    manager: &mut FakeManager,
+    assignments: &wire::Assignments,
+) -> FakeManagerSession {
     let session = manager.session().await;
     session.welcome(1, 2).await;
     session.send(Down::Published(wire::Published::default())).await;
@@ -125,7 +128,10 @@ pub(crate) async fn resume_session(manager: &mut Manager, assignments: &wire::As
 }
 
 /// Joins the cluster and starts a task with a published port.
-pub(crate) async fn start_web_task(node: &Node, manager: &mut Manager) -> (wire::Assignments, Session) {
+pub(crate) async fn start_web_task(
+    node: &TestNode,
+    manager: &mut FakeManager,
+) -> (wire::Assignments, FakeManagerSession) {
     let (_, mut session) = Box::pin(join(node, manager)).await;
     let running = assignments(&image(manager), node.port, wire::DesiredState::Running);
     session.send(Down::Assignments(running.clone())).await;

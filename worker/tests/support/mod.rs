@@ -10,7 +10,8 @@
 use bulkhead_identity::enrollment::join_token::{JOIN_TOKEN_SECRET_BYTES, JoinToken, JoinTokenSecret};
 use bulkhead_identity::x509::csr;
 use bulkhead_identity::{
-    Authority, Bundle, Certificate, ConnectInfo, Credentials, Identity, Key, Peer, Subject, tls,
+    Certificate, CertificateAuthority, CertificateSubject, ConnectInfo, Credentials, Identity, PeerIdentity,
+    PrivateKey, TrustBundle, tls,
 };
 use bulkhead_platform::environment::{Clock, Entropy, SystemClock, SystemEntropy};
 use bulkhead_proto::wire::dispatcher_server::{Dispatcher, DispatcherServer};
@@ -52,24 +53,24 @@ pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// A test cluster's ID and root CA.
-pub struct Cluster {
-    pub authority: Authority,
+pub struct TestClusterIdentity {
+    pub authority: CertificateAuthority,
     pub id: ClusterId,
 }
 
-impl Cluster {
-    pub fn new() -> Arc<Cluster> {
+impl TestClusterIdentity {
+    pub fn new() -> Arc<TestClusterIdentity> {
         let id = ClusterId::from_bytes(random());
-        let authority = Authority::generate(id, now_ms()).unwrap();
-        Arc::new(Cluster { authority, id })
+        let authority = CertificateAuthority::generate(id, now_ms()).unwrap();
+        Arc::new(TestClusterIdentity { authority, id })
     }
 
-    pub fn bundle(&self) -> Bundle {
-        Bundle::from_ders(vec![self.authority.root_der().to_vec()]).unwrap()
+    pub fn bundle(&self) -> TrustBundle {
+        TrustBundle::from_ders(vec![self.authority.root_der().to_vec()]).unwrap()
     }
 
     pub fn issue(&self, node: NodeId, role: Role, csr_der: &[u8], valid: (i64, i64)) -> Vec<u8> {
-        let subject = Subject {
+        let subject = CertificateSubject {
             cluster: self.id,
             node,
             role,
@@ -79,7 +80,7 @@ impl Cluster {
     }
 
     pub fn identity(&self, node: NodeId, role: Role, valid: (i64, i64)) -> Identity {
-        let key = Key::generate().unwrap();
+        let key = PrivateKey::generate().unwrap();
         let certificate = self.issue(node, role, &key.csr().unwrap(), valid);
         Identity::new(Credentials {
             key,
@@ -97,7 +98,7 @@ pub fn one_day_validity() -> (i64, i64) {
 }
 
 /// The manager's side of a session that a worker has opened.
-pub struct Session {
+pub struct FakeManagerSession {
     pub hello: wire::SessionHello,
     pub key: KeyId,
     pub node: NodeId,
@@ -105,7 +106,7 @@ pub struct Session {
     down: mpsc::Sender<Result<wire::SessionDown, Status>>,
 }
 
-impl Session {
+impl FakeManagerSession {
     pub async fn send(&self, message: Down) {
         let message = wire::SessionDown {
             message: Some(message),
@@ -220,25 +221,25 @@ impl Session {
 }
 
 /// A fake manager, with receivers for the requests that it has received.
-pub struct Manager {
+pub struct FakeManager {
     pub address: SocketAddr,
-    pub cluster: Arc<Cluster>,
+    pub cluster: Arc<TestClusterIdentity>,
     pub node: NodeId,
-    pub sessions: mpsc::Receiver<Session>,
+    pub sessions: mpsc::Receiver<FakeManagerSession>,
     pub logs: mpsc::Receiver<wire::LogUp>,
     pub renewals: mpsc::Receiver<NodeId>,
     pub shared: Arc<FakeManagerState>,
     serving: JoinHandle<()>,
 }
 
-impl Drop for Manager {
+impl Drop for FakeManager {
     fn drop(&mut self) {
         self.serving.abort();
     }
 }
 
 pub struct FakeManagerState {
-    cluster: Arc<Cluster>,
+    cluster: Arc<TestClusterIdentity>,
     node: NodeId,
     address: SocketAddr,
     /// Blobs by digest.
@@ -248,13 +249,13 @@ pub struct FakeManagerState {
     /// If not 0, the fake manager aborts the next blob download after this many bytes.
     pub break_after: Mutex<usize>,
     pub join_token: JoinTokenSecret,
-    sessions: mpsc::Sender<Session>,
+    sessions: mpsc::Sender<FakeManagerSession>,
     logs: mpsc::Sender<wire::LogUp>,
     renewals: mpsc::Sender<NodeId>,
 }
 
-impl Manager {
-    pub async fn start(cluster: &Arc<Cluster>) -> Manager {
+impl FakeManager {
+    pub async fn start(cluster: &Arc<TestClusterIdentity>) -> FakeManager {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let node = NodeId::from_bytes(random());
@@ -282,7 +283,7 @@ impl Manager {
                 Arc::new(SystemClock::start()),
                 |_| true,
             ));
-        Manager {
+        FakeManager {
             address,
             cluster: cluster.clone(),
             node,
@@ -294,7 +295,7 @@ impl Manager {
         }
     }
 
-    pub async fn session(&mut self) -> Session {
+    pub async fn session(&mut self) -> FakeManagerSession {
         with_timeout(self.sessions.recv())
             .await
             .expect("the manager runs")
@@ -321,7 +322,7 @@ impl Manager {
 
 fn caller<T>(request: &Request<T>) -> Result<(NodeId, KeyId), Status> {
     match request.extensions().get::<ConnectInfo>().map(|info| &info.peer) {
-        Some(Peer::Node(certificate)) if certificate.subject().role == Role::Worker => {
+        Some(PeerIdentity::Node(certificate)) if certificate.subject().role == Role::Worker => {
             Ok((certificate.subject().node, certificate.key_id()))
         }
         _ => Err(Status::unauthenticated("no worker certificate")),
@@ -344,7 +345,7 @@ impl Dispatcher for FakeManagerState {
             return Err(Status::invalid_argument("no hello"));
         };
         let (down, out) = mpsc::channel(64);
-        let session = Session {
+        let session = FakeManagerSession {
             hello,
             key,
             node,

@@ -1,11 +1,11 @@
 use std::time::Duration;
 
 use super::*;
-use crate::live::cluster::LiveNode;
+use crate::live::cluster::TargetClusterNode;
 use crate::live::judge::FaultRecord;
-use crate::live::record::LiveRunEvent;
+use crate::live::record::ChaosRunEvent;
 
-const TIMEOUTS: Timeouts = Timeouts {
+const TIMEOUTS: HeartbeatTimeouts = HeartbeatTimeouts {
     election: Duration::from_secs(3),
     node: Duration::from_secs(15),
 };
@@ -14,8 +14,8 @@ const TIMEOUTS: Timeouts = Timeouts {
 type Fault = (&'static str, &'static str, u64, u64);
 
 /// Returns a run with three managers and two workers, in which `m1` is the first leader.
-fn run_with(faults: &[Fault]) -> LiveRunResult {
-    let node = |name: &str| LiveNode {
+fn run_with(faults: &[Fault]) -> ChaosRunResult {
+    let node = |name: &str| TargetClusterNode {
         name: name.to_owned(),
         manager: name.starts_with('m'),
         address: std::net::Ipv4Addr::LOCALHOST,
@@ -23,23 +23,23 @@ fn run_with(faults: &[Fault]) -> LiveRunResult {
     let record = |(fault, node, start_ms, end_ms): &Fault| {
         FaultRecord::for_test(fault, &[*node], start_ms * 1_000, end_ms * 1_000)
     };
-    let mut run = LiveRunResult {
+    let mut run = ChaosRunResult {
         nodes: ["m1", "m2", "m3", "w1", "w2"].map(node).to_vec(),
         faults: faults.iter().map(record).collect(),
-        ..LiveRunResult::default()
+        ..ChaosRunResult::default()
     };
     elect(&mut run, 0, 1, 0);
     run
 }
 
-fn elect(run: &mut LiveRunResult, node: usize, term: u64, at_ms: u64) {
-    let (at_us, what) = (at_ms * 1_000, EventKind::BecameLeader { node, term });
-    run.observed.events.push(LiveRunEvent { at_us, what });
+fn elect(run: &mut ChaosRunResult, node: usize, term: u64, at_ms: u64) {
+    let (at_us, what) = (at_ms * 1_000, ChaosRunEventKind::BecameLeader { node, term });
+    run.observed.events.push(ChaosRunEvent { at_us, what });
 }
 
-fn add_task(run: &mut LiveRunResult, node: &str, start_ms: u64, gone_ms: Option<u64>) {
+fn add_task(run: &mut ChaosRunResult, node: &str, start_ms: u64, gone_ms: Option<u64>) {
     let gone_us = gone_ms.map(|gone_ms| gone_ms * 1_000);
-    let task = TaskRun {
+    let task = ObservedTask {
         service: "web".into(),
         node: node.into(),
         absent_us: start_ms * 1_000,
@@ -70,7 +70,7 @@ fn task_may_stop_only_if_its_worker_crashed_or_was_silent_for_the_node_timeout()
     for (faults, start_ms, gone_ms, is_required) in cases {
         let mut run = run_with(faults);
         add_task(&mut run, "w1", start_ms, Some(gone_ms));
-        let found = RequiredDisruptions::of(&run, TIMEOUTS).needless_task_stops();
+        let found = ExpectedFaultEffects::of(&run, TIMEOUTS).needless_task_stops();
         assert_eq!(found.is_empty(), is_required, "{faults:?} {start_ms} {gone_ms}");
     }
 }
@@ -91,7 +91,7 @@ fn election_is_required_only_after_the_loss_of_the_leader_or_the_quorum() {
     for (faults, is_required) in cases {
         let mut run = run_with(faults);
         elect(&mut run, 1, 2, 23_000);
-        let found = RequiredDisruptions::of(&run, TIMEOUTS).needless_elections();
+        let found = ExpectedFaultEffects::of(&run, TIMEOUTS).needless_elections();
         assert_eq!(found.is_empty(), is_required, "{faults:?}");
     }
 }
@@ -113,7 +113,7 @@ fn manager_may_fail_a_request_only_during_its_own_outage_or_a_failover() {
         (("kill", "w1", 20_000, 30_000), false),
     ] {
         let run = run_with(&[fault]);
-        let found = RequiredDisruptions::of(&run, TIMEOUTS).needless_failures(&request, &[]);
+        let found = ExpectedFaultEffects::of(&run, TIMEOUTS).needless_failures(&request, &[]);
         assert_eq!(found.is_empty(), is_required, "{fault:?}");
     }
 }
@@ -136,7 +136,8 @@ fn request_to_a_service_may_fail_only_until_traffic_can_avoid_the_failed_worker(
             done_us: 21_100_000,
             answered: false,
         });
-        let found = RequiredDisruptions::of(&run, TIMEOUTS).needless_failures(&[], &[Service::probe("web")]);
+        let found =
+            ExpectedFaultEffects::of(&run, TIMEOUTS).needless_failures(&[], &[ScenarioService::probe("web")]);
         assert_eq!(found.is_empty(), is_required, "{fault:?} {replicas:?}");
     }
 }

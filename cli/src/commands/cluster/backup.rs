@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_identity::backup::{BackupDecryptor, BackupError};
 use bulkhead_identity::keys::recovery_key::{RecoveryKey, fingerprint};
-use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_proto::StateDigest;
 use bulkhead_proto::object::{noun, plural};
 use bulkhead_proto::wire::{AuditRecord, BackupHeader, BackupManifest, Object, object::Object as Any};
@@ -264,7 +264,7 @@ fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliErr
 
 /// Returns the short ID of a root certificate.
 pub(super) fn root(der: &[u8]) -> String {
-    Root::from_der(der).map_or_else(|_| "none".into(), |root| ca::root(root.key_id().as_bytes()))
+    RootCertificate::from_der(der).map_or_else(|_| "none".into(), |root| ca::root(root.key_id().as_bytes()))
 }
 
 /// The plural name for objects of the kind "cluster". Every backup has exactly one such object, so the backup

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::lock;
 use crate::app::CliInvocation;
 use crate::args::field::clap_parser;
-use crate::args::input::{self, InputContent};
+use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::duration_in;
 use crate::args::quantity::{in_millis, millis_or_never, size};
 use crate::client::connection::{ApiConnection, Control, RequestTimeouts};
@@ -203,7 +203,7 @@ fn signer(url: &Url, ca: &Path) -> Result<ExternalSigner, CliError> {
 /// Reads a PEM file and parses it with `parse`.
 fn read_pem<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) -> Result<T, CliError> {
     let limit = limits::MAX_PEM_BYTES;
-    let InputContent {
+    let FileOrStdinContent {
         source: subject,
         bytes,
     } = input::read(path, limit, CHECK_PATH_HINT)?;

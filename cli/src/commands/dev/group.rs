@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use super::started::UnitProcesses;
+use super::started::DevClusterProcesses;
 use crate::error::{CliError, Code};
 
 /// Maximum time to wait for killed processes to exit. That usually takes milliseconds, but longer during disk
@@ -25,7 +25,7 @@ pub(super) enum ProcessGroup {
     /// The cgroup at this path.
     Cgroup(PathBuf),
     /// The nodes' supervisor processes and their descendants, for a cluster that has no cgroup.
-    Started(UnitProcesses),
+    Started(DevClusterProcesses),
 }
 
 /// A process that belongs to a node of the local development cluster.
@@ -64,7 +64,7 @@ impl ProcessGroup {
                 std::fs::create_dir_all(path)?;
                 std::fs::write(path.join("cgroup.procs"), "0")
             }
-            Self::Started(_) => UnitProcesses::become_subreaper(),
+            Self::Started(_) => DevClusterProcesses::become_subreaper(),
         }
     }
 

@@ -11,7 +11,7 @@ use nix::fcntl::OFlag;
 use serde::{Deserialize, Serialize};
 
 use super::group::ProcessGroup;
-use super::started::UnitProcesses;
+use super::started::DevClusterProcesses;
 use crate::error::{CliError, Code};
 
 /// The default directory of a development cluster that the root user starts. Every user can traverse the parent
@@ -231,7 +231,7 @@ impl ClusterDir {
     pub(super) fn group(&self, cluster: &DevCluster) -> ProcessGroup {
         match &cluster.group {
             Some(path) => ProcessGroup::Cgroup(path.clone()),
-            None => ProcessGroup::Started(UnitProcesses {
+            None => ProcessGroup::Started(DevClusterProcesses {
                 directory: self.root.clone(),
                 node: None,
             }),
@@ -242,7 +242,7 @@ impl ClusterDir {
     pub(super) fn group_of(&self, cluster: &DevCluster, node: &DevNode) -> ProcessGroup {
         match self.group(cluster) {
             ProcessGroup::Cgroup(path) => ProcessGroup::Cgroup(path.join(&node.name)),
-            ProcessGroup::Started(all) => ProcessGroup::Started(UnitProcesses {
+            ProcessGroup::Started(all) => ProcessGroup::Started(DevClusterProcesses {
                 node: Some(node.name.clone()),
                 ..all
             }),

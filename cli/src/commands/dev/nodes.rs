@@ -13,7 +13,7 @@ use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::client::daemon;
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 
 /// The node name that selects the current leader.
 const LEADER: &str = "leader";
@@ -43,7 +43,7 @@ pub(super) async fn status(
             _ => row(node, is_running, status.as_ref(), &group.processes()),
         });
     }
-    let listing = ObjectListing {
+    let listing = OutputTable {
         headers: &["NODE", "ROLE", "ADDRESS", "STATE", "PROCESSES"],
         keys: &["id", "name", "role", "address", "state", "leader"],
         rows,
@@ -57,7 +57,7 @@ fn row(
     is_running: bool,
     status: Option<&LocalStatus>,
     processes: &[DevNodeProcess],
-) -> ListingRow {
+) -> OutputTableRow {
     let state = match (is_running, status) {
         (false, _) => "killed",
         (true, None) => "starting",
@@ -82,7 +82,7 @@ fn row(
     if !detail.is_empty() {
         cell = format!("{cell}: {detail}");
     }
-    ListingRow {
+    OutputTableRow {
         id: node.name.clone(),
         cells: vec![
             node.name.clone(),

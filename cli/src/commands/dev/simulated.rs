@@ -20,7 +20,7 @@ use super::unit;
 use crate::client::connection::ApiConnection;
 use crate::commands::cluster::join_token;
 use crate::error::CliError;
-use crate::output::{ListingRow, ProgressDisplay};
+use crate::output::{OutputTableRow, ProgressDisplay};
 
 /// Maximum number of simulated workers in one process. Each simulated worker has its own connection and
 /// session with a manager.
@@ -49,14 +49,14 @@ pub(super) fn row(
     cluster: &DevCluster,
     node: &DevNode,
     is_running: bool,
-) -> ListingRow {
+) -> OutputTableRow {
     let state = match (is_running, is_ready(directory, node)) {
         (false, _) => "killed",
         (true, false) => "starting",
         (true, true) => "ready",
     };
     let (id, count) = (node.name.clone(), cluster.simulated);
-    ListingRow {
+    OutputTableRow {
         cells: vec![
             id.clone(),
             "worker".into(),

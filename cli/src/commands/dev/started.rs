@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, getpid, getuid, kill_process, set_child_subre
 /// The processes of one or all nodes of a development cluster: each node's supervisor process and its
 /// descendants.
 #[derive(Debug, Clone)]
-pub(super) struct UnitProcesses {
+pub(super) struct DevClusterProcesses {
     pub(super) directory: PathBuf,
     /// The name of the node, or `None` for all nodes.
     pub(super) node: Option<String>,
@@ -25,7 +25,7 @@ struct ProcessEntry {
     is_zombie: bool,
 }
 
-impl UnitProcesses {
+impl DevClusterProcesses {
     /// Makes this process a subreaper, so that it adopts orphaned descendants.
     pub(super) fn become_subreaper() -> std::io::Result<()> {
         Ok(set_child_subreaper(Some(getpid()))?)

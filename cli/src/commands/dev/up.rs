@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, Role, StepState};
 use clap::Args;
 use futures::future::try_join_all;
@@ -113,9 +113,9 @@ pub(super) async fn run(
     }
     let started = tokio::time::Instant::now();
     let timeouts = if options.fast_failover {
-        Timeouts::SHORTEST
+        HeartbeatTimeouts::SHORTEST
     } else {
-        Timeouts::DEFAULT
+        HeartbeatTimeouts::DEFAULT
     };
     start_cluster(directory, &cluster, timeouts, app).await.inspect_err(|_| {
         app.info("the local cluster did not start completely; see 'bulkhead dev logs NODE' for details, or remove \
@@ -170,7 +170,7 @@ fn check_free(manager: &DevNode) -> Result<(), CliError> {
 async fn start_cluster(
     directory: &ClusterDir,
     cluster: &DevCluster,
-    timeouts: Timeouts,
+    timeouts: HeartbeatTimeouts,
     app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let all = directory.group(cluster);

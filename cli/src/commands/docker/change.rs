@@ -2,13 +2,13 @@
 
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_docker_api::request::{
-    self, Annotations, ConfigSpec, NetworkCreateRequest, NodeSpec, SecretSpec, VolumeCreateOptions,
+    self, ConfigSpec, NameAndLabels, NetworkCreateRequest, NodeSpec, SecretSpec, VolumeCreateOptions,
 };
 use bulkhead_docker_api::response::{
     IdResponse, NetworkCreateResponse, ServiceCreateResponse, ServiceUpdateResponse,
 };
 use bulkhead_docker_api::translate::TranslatedSpec;
-use bulkhead_docker_api::view::{self, NoWorkloadAddresses};
+use bulkhead_docker_api::view::{self, EmptyWorkloadAddresses};
 use bulkhead_docker_api::{
     ApiError, Body, ClusterReader as _, QueryParameters, STACK_LABEL, json_body, kind_for_segment,
     path_segments, url_decode,
@@ -25,7 +25,7 @@ use hyper::body::Incoming;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::OperatorBackend;
+use super::DockerClientSession;
 use super::spec::translator;
 use crate::client::connection::{ApiConnection, Control, removal};
 use crate::commands::{config, image, secret, service};
@@ -52,7 +52,7 @@ fn bad_request(message: impl Into<String>) -> ApiError {
 
 /// Routes a request that changes the cluster to its handler.
 pub(super) async fn handle_change(
-    operator: &OperatorBackend,
+    operator: &DockerClientSession,
     request: Request<Incoming>,
     path: &str,
     query: &QueryParameters,
@@ -97,7 +97,7 @@ pub(super) async fn handle_change(
     }
 }
 
-async fn create_service(operator: &OperatorBackend, body: &Value) -> HandlerResult {
+async fn create_service(operator: &DockerClientSession, body: &Value) -> HandlerResult {
     let networks = operator.list(Kind::Network).await?;
     let TranslatedSpec { spec, warnings } = translator(&networks).translate(body)?;
     let mut connection = operator.connection.lock().await;
@@ -129,7 +129,7 @@ async fn create_service(operator: &OperatorBackend, body: &Value) -> HandlerResu
 }
 
 async fn update_service(
-    operator: &OperatorBackend,
+    operator: &DockerClientSession,
     selector: &str,
     body: &Value,
     query: &QueryParameters,
@@ -147,7 +147,7 @@ async fn update_service(
         let warnings = Vec::new();
         TranslatedSpec { spec, warnings }
     } else {
-        let reported = view::service(&summary, &NoWorkloadAddresses);
+        let reported = view::service(&summary, &EmptyWorkloadAddresses);
         translator(&networks).translate_update(&current, &reported.spec, body)?
     };
     if spec.image_name != current.image_name {
@@ -171,7 +171,7 @@ async fn update_service(
 ///
 /// An update, for which `existing` is set, needs the object to exist. A creation needs the name to be free.
 fn resolve_store_name(
-    annotations: &Annotations,
+    annotations: &NameAndLabels,
     existing: Option<&str>,
     found: Result<String, CliError>,
 ) -> Result<String, ApiError> {
@@ -193,7 +193,7 @@ fn store_response(id: &[u8], existing: Option<&str>) -> HandlerResult {
 /// Creates or updates a secret. Unlike Docker, Bulkhead accepts a new value for an existing secret, and
 /// replaces the tasks that use the secret.
 async fn store_secret(
-    operator: &OperatorBackend,
+    operator: &DockerClientSession,
     body: &SecretSpec,
     existing: Option<&str>,
 ) -> HandlerResult {
@@ -213,7 +213,7 @@ async fn store_secret(
 }
 
 async fn store_config(
-    operator: &OperatorBackend,
+    operator: &DockerClientSession,
     body: &ConfigSpec,
     existing: Option<&str>,
 ) -> HandlerResult {
@@ -235,7 +235,7 @@ async fn store_config(
     store_response(&config::store(&mut connection, request).await?, existing)
 }
 
-async fn create_network(operator: &OperatorBackend, body: &NetworkCreateRequest) -> HandlerResult {
+async fn create_network(operator: &DockerClientSession, body: &NetworkCreateRequest) -> HandlerResult {
     let mut labels = body.annotations.labels();
     let stack_label = labels.iter().position(|label| label.key == STACK_LABEL);
     let stack = stack_label
@@ -255,7 +255,7 @@ async fn create_network(operator: &OperatorBackend, body: &NetworkCreateRequest)
     })
 }
 
-async fn create_volume(operator: &OperatorBackend, body: &VolumeCreateOptions) -> HandlerResult {
+async fn create_volume(operator: &DockerClientSession, body: &VolumeCreateOptions) -> HandlerResult {
     let request = CreateVolumeRequest {
         request_id: text::new_id().to_vec(),
         volume_id: text::new_id().to_vec(),
@@ -276,7 +276,7 @@ async fn create_volume(operator: &OperatorBackend, body: &VolumeCreateOptions) -
     created(&view::volume(&volume))
 }
 
-async fn update_node(operator: &OperatorBackend, selector: &str, body: &NodeSpec) -> HandlerResult {
+async fn update_node(operator: &DockerClientSession, selector: &str, body: &NodeSpec) -> HandlerResult {
     let mut connection = operator.connection.lock().await;
     let node: Node = connection.get(&url_decode(selector)).await?;
     let is_manager = node.role().is_raft_member();
@@ -306,7 +306,7 @@ async fn update_node(operator: &OperatorBackend, selector: &str, body: &NodeSpec
 }
 
 async fn remove(
-    operator: &OperatorBackend,
+    operator: &DockerClientSession,
     kind: &str,
     selector: &str,
     query: &QueryParameters,

@@ -20,7 +20,7 @@ fn load_compose(file: &Value) -> Result<TranslatedSpec, TranslateError> {
 #[cfg(test)]
 mod tests {
     use bulkhead_docker_api::response;
-    use bulkhead_docker_api::view::{self, NoWorkloadAddresses};
+    use bulkhead_docker_api::view::{self, EmptyWorkloadAddresses};
     use bulkhead_proto::object::IntoObject as _;
     use bulkhead_proto::wire::{
         ListItem, PublishedPort, SecretReference, Service, ServiceSpec, ServiceVersion,
@@ -43,11 +43,11 @@ mod tests {
             object: Some(service.into_object()),
             ..Default::default()
         };
-        view::service(&summary, &NoWorkloadAddresses).spec
+        view::service(&summary, &EmptyWorkloadAddresses).spec
     }
 
     fn front_network() -> DockerObject {
-        DockerObject::Network(response::Network {
+        DockerObject::Network(response::DockerNetwork {
             id: "n1".into(),
             name: "front".into(),
             ..Default::default()

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use bulkhead_identity::enrollment::join_token::{JoinHints, JoinToken};
+use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenMetadata};
 use bulkhead_proto::Role;
 use bulkhead_proto::limits::MAX_NAME_CHARS;
 use bulkhead_proto::wire::{self, InitRequest, JoinRequest, LocalStatus, Node, Phase, StepState};
@@ -393,13 +393,13 @@ fn already_member(reason: &str) -> CliError {
 }
 
 /// Reads a join token. Returns the token's text and the connection details that are encoded in it.
-pub(super) fn read_token(path: &Path) -> Result<(Zeroizing<String>, JoinHints), CliError> {
+pub(super) fn read_token(path: &Path) -> Result<(Zeroizing<String>, JoinTokenMetadata), CliError> {
     let text = read_join_token(path)?;
     let hints = token_hints(&text)?;
     Ok((text, hints))
 }
 
-pub(super) fn token_hints(text: &str) -> Result<JoinHints, CliError> {
+pub(super) fn token_hints(text: &str) -> Result<JoinTokenMetadata, CliError> {
     let help = "copy the whole token, or create a new one with 'bulkhead cluster join-token'";
     let token = text
         .parse::<JoinToken>()

@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use bulkhead_proto::selector::Selector;
+use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::{LocalStatus, SetAddressesRequest};
 use clap::Args;
 
@@ -50,7 +50,7 @@ pub(super) async fn update(
     app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let daemons = local_daemons(app).await?;
-    let parsed = Selector::parse(selector);
+    let parsed = ObjectSelector::parse(selector);
     let named = daemons
         .iter()
         .find(|(_, status)| parsed.matches(&status.node_id, Some(&status.name)));

@@ -25,7 +25,7 @@ type DrainedTasks = BTreeMap<String, BTreeMap<u32, Task>>;
 
 /// The progress of one replica that had a task on a drained node.
 #[derive(Debug, PartialEq, Eq)]
-enum MoveProgress {
+enum ReplicaDrainProgress {
     /// The replica runs on another node, or needs no replacement.
     Done(String),
     /// The replica waits until other replicas of its service have moved and are healthy.
@@ -155,13 +155,13 @@ async fn poll_replicas(
             let replica = format!("{}.{slot}", spec.name);
             let attempts = attempts.get(slot).map_or(&[][..], Vec::as_slice);
             let (list, line) = match evaluate(spec, old, attempts) {
-                MoveProgress::Done(line) => (None, line),
-                MoveProgress::Moving(line) => (Some(&mut status.moving), line),
-                MoveProgress::Queued => (
+                ReplicaDrainProgress::Done(line) => (None, line),
+                ReplicaDrainProgress::Moving(line) => (Some(&mut status.moving), line),
+                ReplicaDrainProgress::Queued => (
                     Some(&mut status.queued),
                     "waiting until the service's other replicas are healthy".to_owned(),
                 ),
-                MoveProgress::Stranded(reason) => (
+                ReplicaDrainProgress::Stranded(reason) => (
                     Some(&mut status.stranded),
                     format!("stopped, and runs on no other node: {reason}"),
                 ),
@@ -177,8 +177,8 @@ async fn poll_replicas(
 
 /// Returns the progress of a replica. `old` is its task as it was first seen on the drained node, and `attempts`
 /// are all its tasks now.
-fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> MoveProgress {
-    let stopped = || MoveProgress::Done("stopped".into());
+fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> ReplicaDrainProgress {
+    let stopped = || ReplicaDrainProgress::Done("stopped".into());
     let Some(&(newest, item)) = attempts.iter().max_by_key(|(task, _)| task.attempt) else {
         return stopped();
     };
@@ -187,8 +187,8 @@ fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> 
         .any(|(task, _)| task.id == old.id && task.is_live());
     if old_is_live && newest.id == old.id {
         return match newest.is_serving() {
-            true => MoveProgress::Queued,
-            false => MoveProgress::Moving("stopping".into()),
+            true => ReplicaDrainProgress::Queued,
+            false => ReplicaDrainProgress::Moving("stopping".into()),
         };
     }
     let mut line = task::state(newest.status.as_ref()).to_owned();
@@ -204,20 +204,20 @@ fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> 
     let state = newest.state();
     let has_exited = [TaskState::Complete, TaskState::Failed, TaskState::Rejected].contains(&state);
     if old_is_live {
-        MoveProgress::Moving(line)
+        ReplicaDrainProgress::Moving(line)
     } else if !is_replaced {
         stopped()
     } else if !newest.pending_reasons.is_empty() {
-        MoveProgress::Stranded(reason)
+        ReplicaDrainProgress::Stranded(reason)
     } else if newest.is_serving() || !old.is_serving() {
         // A replica that was not healthy before the drain only has to leave the node.
-        MoveProgress::Done(line)
+        ReplicaDrainProgress::Done(line)
     } else if !has_exited || restart::should_restart(state, newest.restarts, &policy) {
-        MoveProgress::Moving(line)
+        ReplicaDrainProgress::Moving(line)
     } else if state == TaskState::Complete {
-        MoveProgress::Done(line)
+        ReplicaDrainProgress::Done(line)
     } else {
-        MoveProgress::Stranded(line)
+        ReplicaDrainProgress::Stranded(line)
     }
 }
 
@@ -245,7 +245,7 @@ mod tests {
     }
 
     /// Returns the progress of a replica whose first task was serving and whose tasks are now in `states`.
-    fn progress_of(global: bool, states: &[TaskState]) -> MoveProgress {
+    fn progress_of(global: bool, states: &[TaskState]) -> ReplicaDrainProgress {
         let spec = ServiceSpec {
             replicas: 1,
             global,
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn drain_waits_for_a_replica_until_it_runs_elsewhere_or_has_stopped_with_nowhere_to_go() {
-        use MoveProgress::{Done, Moving, Queued, Stranded};
+        use ReplicaDrainProgress::{Done, Moving, Queued, Stranded};
         use TaskState::{Failed, Pending, Running, Shutdown, Starting};
         for (states, expected) in [
             (&[Running][..], Queued),

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::{PauseArgs, create, create_request, find, import_request};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control, removal};
-use crate::commands::cluster::backup::parts::{BackupFile, StoredVolume};
+use crate::commands::cluster::backup::parts::{BackedUpVolume, BackupFile};
 use crate::commands::cluster::recovery_key;
 use crate::commands::copy::{self, CopyRequest, CopyWarnings};
 use crate::error::{CliError, CliResultExt as _, Code};
@@ -117,7 +117,10 @@ pub(super) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArg
 }
 
 /// Returns the volumes of a backup that the command line selects.
-fn choose(mut volumes: Vec<StoredVolume>, args: &RestoreVolumesArgs) -> Result<Vec<StoredVolume>, CliError> {
+fn choose(
+    mut volumes: Vec<BackedUpVolume>,
+    args: &RestoreVolumesArgs,
+) -> Result<Vec<BackedUpVolume>, CliError> {
     let is_missing = |name: &&String| volumes.iter().all(|stored| stored.volume.name != **name);
     let reason = match args.volumes.iter().find(is_missing) {
         Some(name) => format!("the backup does not contain volume {name}"),

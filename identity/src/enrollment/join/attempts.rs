@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 use super::JoinOptions;
-use crate::Key;
+use crate::PrivateKey;
 use crate::key_file;
 use bulkhead_platform::environment::{SystemEntropy, random};
 
@@ -32,7 +32,7 @@ pub struct JoinAttempts {
 pub(super) struct JoinAttempt {
     /// The digest of the join parameters.
     request_digest: [u8; 32],
-    pub(super) key: Key,
+    pub(super) key: PrivateKey,
     pub(super) request_id: RequestId,
 }
 
@@ -115,7 +115,7 @@ impl JoinAttempt {
     fn new(wish: [u8; 32]) -> Option<Self> {
         Some(Self {
             request_digest: wish,
-            key: Key::generate().ok()?,
+            key: PrivateKey::generate().ok()?,
             request_id: RequestId::from_bytes(random(&SystemEntropy).ok()?),
         })
     }
@@ -164,7 +164,7 @@ struct PersistedAttempt {
 fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, JoinAttempt)>, &'static str> {
     let bytes = match key_file::read(file) {
         Ok(bytes) => bytes,
-        Err(key_file::StoreError::Missing(_)) => return Ok(None),
+        Err(key_file::KeyFileError::Missing(_)) => return Ok(None),
         Err(_) => return Err("the file cannot be read, or other users can read it"),
     };
     let mut stored = PersistedAttempt::decode(bytes.as_slice()).map_err(|_| "the file is corrupt")?;
@@ -174,7 +174,7 @@ fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, JoinAttempt)>, &
         .ok_or("the file holds no join request")?;
     let attempt = JoinAttempt {
         request_digest: digest_request(role, &join_request),
-        key: Key::from_pkcs8(&stored.key).map_err(|_| "its private key is not valid")?,
+        key: PrivateKey::from_pkcs8(&stored.key).map_err(|_| "its private key is not valid")?,
         request_id: stored.request_id[..]
             .try_into()
             .map_err(|_| "the request id in the file is malformed")?,

@@ -13,15 +13,15 @@ use super::*;
 use crate::enrollment::join_token::JoinTokenSecret;
 use crate::testing::{HOUR_MS, authority, credentials, now_ms, subject};
 use crate::x509::csr;
-use crate::{Authority, Identity};
+use crate::{CertificateAuthority, Identity};
 use bulkhead_platform::environment::SystemClock;
 
 /// A fake manager that admits nodes and records their requests.
 #[derive(Clone)]
 struct FakeManager {
-    authority: Arc<Authority>,
+    authority: Arc<CertificateAuthority>,
     /// The root CA that signs the new node's certificate. It differs from `authority` after a rotation.
-    issuer: Arc<Authority>,
+    issuer: Arc<CertificateAuthority>,
     role: Role,
     clock_ahead_ms: i64,
     failure: Option<(tonic::Code, Code)>,

@@ -13,7 +13,7 @@ const MAX_ADDRESS_BYTES: usize = 520;
 ///
 /// The encoding is base32 of the 16-byte cluster id, followed by the role and the addresses, separated by commas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JoinHints {
+pub struct JoinTokenMetadata {
     /// The cluster that issued the token.
     pub cluster: ClusterId,
     /// The role that the token grants.
@@ -22,7 +22,7 @@ pub struct JoinHints {
     pub managers: Vec<String>,
 }
 
-impl JoinHints {
+impl JoinTokenMetadata {
     /// Creates the hints for a join token. Addresses at the end of the list are dropped if they do not fit
     /// into the token.
     pub fn new(cluster: ClusterId, role: Role, managers: impl IntoIterator<Item = String>) -> Self {

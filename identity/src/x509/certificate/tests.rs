@@ -10,7 +10,7 @@ use x509_parser::certification_request::X509CertificationRequest;
 use super::*;
 use crate::testing::{CLUSTER, HOUR_MS, authority, bundle, credentials, issue, rsa_request, subject};
 use crate::x509::csr;
-use crate::{Authority, Bundle, BundleError, Key};
+use crate::{CertificateAuthority, PrivateKey, TrustBundle, TrustBundleError};
 
 /// Returns the parameters of a valid leaf, for tests to modify.
 fn leaf(role: Role) -> CertificateParams {
@@ -83,7 +83,7 @@ fn issued_certificates_match_cluster_certificate_profile() {
         ),
     ] {
         let authority = authority();
-        let key = Key::generate().expect("a key");
+        let key = PrivateKey::generate().expect("a key");
         let der = issue(&authority, &key, subject(role, 1), -60_000, HOUR_MS);
         let read = Certificate::from_der(&der).expect("the profile");
         assert_eq!(read.subject(), subject(role, 1), "{text}");
@@ -100,7 +100,7 @@ fn certificate_profile_matches_golden_file() {
     let leaf = |role| {
         issue(
             &authority,
-            &Key::generate().expect("a key"),
+            &PrivateKey::generate().expect("a key"),
             subject(role, 1),
             0,
             HOUR_MS,
@@ -158,7 +158,12 @@ fn describe(kind: &str, der: &[u8]) -> String {
 }
 
 /// A test case: description, role, expected error, and the modification to a valid leaf.
-type InvalidCase = (&'static str, Role, ProfileError, fn(&mut CertificateParams));
+type InvalidCase = (
+    &'static str,
+    Role,
+    CertificateProfileError,
+    fn(&mut CertificateParams),
+);
 
 fn assert_all_rejected(table: &[InvalidCase]) {
     for (why, role, error, change) in table {
@@ -174,7 +179,7 @@ fn assert_all_rejected(table: &[InvalidCase]) {
 
 #[test]
 fn certificate_with_invalid_subject_or_alternative_names_is_rejected() {
-    use ProfileError as E;
+    use CertificateProfileError as E;
     let cluster = CLUSTER.to_string();
     let node = subject(Role::Worker, 1).node.to_string();
     assert_all_rejected(&[
@@ -267,7 +272,7 @@ fn certificate_with_invalid_subject_or_alternative_names_is_rejected() {
 
 #[test]
 fn certificate_with_invalid_key_usage_or_fields_is_rejected() {
-    use ProfileError as E;
+    use CertificateProfileError as E;
     assert_all_rejected(&[
         ("a worker with serverAuth", Role::Worker, E::KeyUsage, |p| {
             p.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -322,11 +327,11 @@ fn certificate_with_unsupported_key_or_signature_algorithm_is_rejected() {
         let params = leaf(Role::Worker);
         assert_eq!(
             Certificate::from_der(&sign(&params, &other, &p256())),
-            Err(ProfileError::Key)
+            Err(CertificateProfileError::Key)
         );
         assert_eq!(
             Certificate::from_der(&sign(&params, &p256(), &other)),
-            Err(ProfileError::Signature)
+            Err(CertificateProfileError::Signature)
         );
     }
     let request = rsa_request();
@@ -339,7 +344,7 @@ fn certificate_with_unsupported_key_or_signature_algorithm_is_rejected() {
     );
     assert_eq!(
         Certificate::from_der(der.expect("signed").der()),
-        Err(ProfileError::Key),
+        Err(CertificateProfileError::Key),
         "RSA"
     );
     // ecdsa-with-SHA1 (RFC 3279 §2.2.3) in place of ecdsa-with-SHA256, inside and outside.
@@ -351,22 +356,29 @@ fn certificate_with_unsupported_key_or_signature_algorithm_is_rejected() {
     while let Some(at) = der.windows(12).position(|bytes| bytes == sha256) {
         der[at + 4..at + 12].copy_from_slice(&sha1);
     }
-    assert_eq!(Certificate::from_der(&der), Err(ProfileError::Signature));
+    assert_eq!(
+        Certificate::from_der(&der),
+        Err(CertificateProfileError::Signature)
+    );
     let mut longer = sign(&leaf(Role::Worker), &p256(), &p256());
     longer.push(0);
-    assert_eq!(Certificate::from_der(&longer), Err(ProfileError::Encoding));
+    assert_eq!(
+        Certificate::from_der(&longer),
+        Err(CertificateProfileError::Encoding)
+    );
 }
 
 #[test]
 fn ca_loaded_from_storage_signs_certificates_only_for_its_own_cluster() {
     let authority = authority();
-    let again = Authority::from_parts(authority.root_der(), authority.key_pkcs8()).expect("our own root");
-    let key = Key::generate().expect("a key");
+    let again =
+        CertificateAuthority::from_parts(authority.root_der(), authority.key_pkcs8()).expect("our own root");
+    let key = PrivateKey::generate().expect("a key");
     let public = csr::public_key(&key.csr().expect("a request")).expect("our own request");
     again
         .issue(&subject(Role::Worker, 1), &public, 0, 1_000)
         .expect("a leaf");
-    let foreign = Subject {
+    let foreign = CertificateSubject {
         cluster: bulkhead_proto::ClusterId::from_bytes([8; 16]),
         ..subject(Role::Worker, 1)
     };
@@ -378,12 +390,12 @@ fn ca_loaded_from_storage_signs_certificates_only_for_its_own_cluster() {
         );
     }
     assert!(
-        Authority::from_parts(authority.root_der(), key.pkcs8()).is_err(),
+        CertificateAuthority::from_parts(authority.root_der(), key.pkcs8()).is_err(),
         "another key"
     );
     let leaf = credentials(&authority, Role::Manager, 1);
     assert!(
-        Authority::from_parts(leaf.certificate.der(), leaf.key.pkcs8()).is_err(),
+        CertificateAuthority::from_parts(leaf.certificate.der(), leaf.key.pkcs8()).is_err(),
         "a leaf is no root"
     );
 }
@@ -392,9 +404,16 @@ fn ca_loaded_from_storage_signs_certificates_only_for_its_own_cluster() {
 fn trust_bundle_requires_one_to_four_root_cas_of_one_cluster() {
     let (one, two) = (authority(), authority());
     let ders = |count: usize| vec![one.root_der().to_vec(); count];
-    assert_eq!(Bundle::from_ders(ders(0)).expect_err("none"), BundleError::Count);
-    assert_eq!(Bundle::from_ders(ders(5)).expect_err("five"), BundleError::Count);
-    let both = Bundle::from_ders(vec![one.root_der().to_vec(), two.root_der().to_vec()]).expect("a rotation");
+    assert_eq!(
+        TrustBundle::from_ders(ders(0)).expect_err("none"),
+        TrustBundleError::Count
+    );
+    assert_eq!(
+        TrustBundle::from_ders(ders(5)).expect_err("five"),
+        TrustBundleError::Count
+    );
+    let both =
+        TrustBundle::from_ders(vec![one.root_der().to_vec(), two.root_der().to_vec()]).expect("a rotation");
     let now = rustls_pki_types::UnixTime::now();
     for authority in [&one, &two] {
         let leaf = credentials(authority, Role::Worker, 1);
@@ -403,17 +422,18 @@ fn trust_bundle_requires_one_to_four_root_cas_of_one_cluster() {
         assert!(both.verify_manager(&der, &[], now).is_err(), "a worker");
         assert!(bundle(&one).verify_client(&der, &[], now).is_ok() == std::ptr::eq(authority, &one));
     }
-    let foreign = Authority::generate(bulkhead_proto::ClusterId::from_bytes([8; 16]), 0).expect("a root");
-    let mixed = Bundle::from_ders(vec![one.root_der().to_vec(), foreign.root_der().to_vec()]);
-    assert_eq!(mixed.expect_err("two clusters"), BundleError::Clusters);
+    let foreign =
+        CertificateAuthority::generate(bulkhead_proto::ClusterId::from_bytes([8; 16]), 0).expect("a root");
+    let mixed = TrustBundle::from_ders(vec![one.root_der().to_vec(), foreign.root_der().to_vec()]);
+    assert_eq!(mixed.expect_err("two clusters"), TrustBundleError::Clusters);
     let leaf = credentials(&one, Role::Manager, 1);
     assert!(
-        Bundle::from_ders(vec![leaf.certificate.der().to_vec()]).is_err(),
+        TrustBundle::from_ders(vec![leaf.certificate.der().to_vec()]).is_err(),
         "a leaf is no root"
     );
     let mut forged = one.root_der().to_vec();
     *forged.last_mut().expect("bytes") ^= 1;
-    assert!(Bundle::from_ders(vec![forged]).is_err(), "its own signature");
+    assert!(TrustBundle::from_ders(vec![forged]).is_err(), "its own signature");
 }
 
 proptest! {
@@ -426,16 +446,16 @@ proptest! {
             der[at] = byte;
             der.truncate(cut.index(der.len()) + 1);
             let _ = Certificate::from_der(&der); // must not panic
-            let _ = Bundle::from_ders(vec![der.clone()]);
+            let _ = TrustBundle::from_ders(vec![der.clone()]);
             let _ = csr::public_key(&der);
-            let _ = Key::from_pkcs8(&der);
+            let _ = PrivateKey::from_pkcs8(&der);
         }
     }
 
     #[test]
     fn x509_parsers_never_panic_on_arbitrary_bytes(der in proptest::collection::vec(any::<u8>(), 0..300)) {
         let _ = Certificate::from_der(&der); // must not panic
-        let _ = Bundle::from_ders(vec![der.clone()]);
+        let _ = TrustBundle::from_ders(vec![der.clone()]);
         let _ = csr::public_key(&der);
     }
 }

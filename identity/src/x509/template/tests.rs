@@ -4,21 +4,21 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyUsagePurpose, 
 use super::*;
 use crate::testing::{CLUSTER, HOUR_MS, authority, now_ms, subject};
 use crate::x509::csr;
-use crate::{Authority, Key};
+use crate::{CertificateAuthority, PrivateKey};
 
 const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
 
-fn public(key: &Key) -> PublicKey {
+fn public(key: &PrivateKey) -> PublicKey {
     csr::public_key(&key.csr().expect("a request")).expect("our own")
 }
 
-fn root(authority: &Authority) -> Root {
-    Root::from_der(authority.root_der()).expect("a root")
+fn root(authority: &CertificateAuthority) -> RootCertificate {
+    RootCertificate::from_der(authority.root_der()).expect("a root")
 }
 
 /// Returns a root CA with the given common name.
-fn named(name: &str) -> Authority {
-    let key = Key::generate().expect("a key");
+fn named(name: &str) -> CertificateAuthority {
+    let key = PrivateKey::generate().expect("a key");
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params
@@ -29,7 +29,7 @@ fn named(name: &str) -> Authority {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let der = params.self_signed(&key).expect("signed").der().to_vec();
-    Authority::from_parts(&der, key.pkcs8()).expect("its own key")
+    CertificateAuthority::from_parts(&der, key.pkcs8()).expect("its own key")
 }
 
 /// Returns a modified copy of `requested`.
@@ -46,9 +46,9 @@ fn with(
 fn each_difference_between_an_issued_certificate_and_the_requested_one_is_reported() {
     use TemplateMismatchError as D;
     let signer = named("a root");
-    let (root, key) = (root(&signer), public(&Key::generate().expect("a key")));
+    let (root, key) = (root(&signer), public(&PrivateKey::generate().expect("a key")));
     let now = now_ms();
-    let leaf = |subject: Subject, key: &PublicKey| CertificateKind::Leaf {
+    let leaf = |subject: CertificateSubject, key: &PublicKey| CertificateKind::Leaf {
         subject,
         key: key.clone(),
     };
@@ -57,7 +57,7 @@ fn each_difference_between_an_issued_certificate_and_the_requested_one_is_report
     let sent = |other: &CertificateTemplate| signer.sign(other).expect("signed");
     assert_eq!(requested.check(&root, &sent(&requested)), Ok(()));
 
-    let other_key = public(&Key::generate().expect("a key"));
+    let other_key = public(&PrivateKey::generate().expect("a key"));
     let differs = |change: &dyn Fn(&mut CertificateTemplate)| {
         let der = sent(&with(&requested, change));
         requested
@@ -103,7 +103,7 @@ fn each_difference_between_an_issued_certificate_and_the_requested_one_is_report
         assert!(matches!(requested.check(&root, &der), Err(D::Profile(_))));
     }
     // Another root, with another name, or with the same.
-    let by = |authority: &Authority| authority.sign(&requested).expect("signed");
+    let by = |authority: &CertificateAuthority| authority.sign(&requested).expect("signed");
     assert_eq!(requested.check(&root, &by(&named("another"))), Err(D::Issuer));
     assert_eq!(requested.check(&root, &by(&named("a root"))), Err(D::Signature));
     let mut corrupted = sent(&requested);
@@ -137,9 +137,9 @@ fn cross_certificate_is_rejected_if_its_name_key_or_path_length_is_not_as_reques
     // A root's path length is one more than a cross-certificate's.
     assert_eq!(
         requested.check(&root, next.root_der()),
-        Err(D::Cross(RootError::CrossPathLength))
+        Err(D::Cross(RootCertificateError::CrossPathLength))
     );
-    let key = public(&Key::generate().expect("a key"));
+    let key = public(&PrivateKey::generate().expect("a key"));
     let leaf = signer.issue(&subject(Role::Manager, 1), &key, now, now + HOUR_MS);
     let leaf = leaf.expect("signed");
     assert!(matches!(requested.check(&root, &leaf), Err(D::Cross(_))));
@@ -154,10 +154,10 @@ fn cross_certificate_is_rejected_if_its_name_key_or_path_length_is_not_as_reques
 #[test]
 fn certificate_of_other_cluster_is_rejected() {
     let elsewhere = ClusterId::from_bytes([8; 16]);
-    let other = Authority::generate(elsewhere, now_ms() - HOUR_MS).expect("a root");
-    let key = public(&Key::generate().expect("a key"));
+    let other = CertificateAuthority::generate(elsewhere, now_ms() - HOUR_MS).expect("a root");
+    let key = public(&PrivateKey::generate().expect("a key"));
     let requested = |cluster| {
-        let subject = Subject {
+        let subject = CertificateSubject {
             cluster,
             node: NodeId::from_bytes([1; 16]),
             role: Role::Worker,

@@ -8,7 +8,7 @@ use futures::stream::{self, BoxStream};
 use tonic::Status;
 
 use super::{check, cluster};
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::recovery::backup::{CreateBackupError, create_backup};
 use crate::status_error::{failed_precondition, internal};
 
@@ -46,7 +46,7 @@ pub(super) fn set_key(
 
 /// Streams a backup of the latest state. `volumes` is the number of volumes that the client appends to it.
 pub(super) fn create(
-    context: &Context,
+    context: &ManagerContext,
     actor: &str,
     volumes: u32,
 ) -> Result<BoxStream<'static, Result<BackupChunk, Status>>, Status> {

@@ -3,7 +3,7 @@
 
 use bulkhead_proto::wire::{Change, Cluster, Kind, Meta, ObjectRef, Precondition, Rejection, RejectionCode};
 use bulkhead_proto::{Code, RequestId};
-use bulkhead_raft::state::{Key, State, create, delete, replace, unchanged};
+use bulkhead_raft::state::{ObjectKey, State, create, delete, replace, unchanged};
 use tonic::Status;
 
 use super::object::{StateObject, id_text};
@@ -32,29 +32,29 @@ pub(super) fn plan_if_retry(
     kind: Kind,
     id: &[u8],
     request: &[u8],
-) -> Result<Option<Plan>, Status> {
+) -> Result<Option<PlannedTransaction>, Status> {
     let meta = meta(state, kind, &new_id(id)?);
     Ok(meta
         .filter(|meta| meta.last_request == request)
-        .map(|_| Plan::about(id)))
+        .map(|_| PlannedTransaction::about(id)))
 }
 
 /// Returns the metadata of the object with this kind and id.
 pub(super) fn meta<'a>(state: &'a State, kind: Kind, id: &[u8]) -> Option<&'a Meta> {
-    state.get(Key::parse(kind, id)?)?.object.as_ref()?.meta()
+    state.get(ObjectKey::parse(kind, id)?)?.object.as_ref()?.meta()
 }
 
 /// The changes that one API request commits atomically, computed from one snapshot of the cluster state. The
 /// plan is empty if the request was already applied or changes nothing.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(super) struct PlannedTransaction {
     /// The id of the object, for the response.
     pub(super) id: Vec<u8>,
     pub(super) preconditions: Vec<Precondition>,
     pub(super) changes: Vec<Change>,
 }
 
-impl Plan {
+impl PlannedTransaction {
     pub(super) fn about(id: &[u8]) -> Self {
         Self {
             id: id.to_vec(),
@@ -77,7 +77,7 @@ impl Plan {
         }
     }
 
-    /// Like [`Plan::change`], with the new object produced by editing a copy of `old`.
+    /// Like [`PlannedTransaction::change`], with the new object produced by editing a copy of `old`.
     pub(super) fn edit<T: StateObject + PartialEq>(old: &T, edit: impl FnOnce(&mut T)) -> Self {
         let mut new = old.clone();
         edit(&mut new);
@@ -130,7 +130,7 @@ pub(super) fn rejected(state: &State, rejection: &Rejection) -> Status {
     match rejection.code() {
         RejectionCode::Stale => conflict_error(&what),
         RejectionCode::Referenced => {
-            let users = object.and_then(Key::from_wire).map(|key| users(state, key));
+            let users = object.and_then(ObjectKey::from_wire).map(|key| users(state, key));
             in_use(&what, &users.unwrap_or_default())
         }
         RejectionCode::NameTaken => Code::NameTaken.to_status(
@@ -168,7 +168,7 @@ pub(super) fn conflict_error(what: &str) -> Status {
 }
 
 fn describe(state: &State, object: &ObjectRef) -> String {
-    let found = Key::from_wire(object).and_then(|key| state.get(key));
+    let found = ObjectKey::from_wire(object).and_then(|key| state.get(key));
     let found = found.and_then(|stored| stored.object.as_ref());
     found.map_or_else(|| format!("object {}", id_text(&object.id)), describe_object)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bulkhead_platform::error::error_chain;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
     Autolock, Cluster, ExternalSigner, GetUnlockKeyResponse, KeyRingEpoch, RotateRootRequest,
     UpdateClusterRequest,
@@ -12,11 +12,11 @@ use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::{Plan, cluster};
+use super::change::{PlannedTransaction, cluster};
 use super::{check, default_limits};
 use crate::ca::CaError;
 use crate::ca::import::{self, ImportRootError};
-use crate::ca::rotation::{self, CancelRotationError, NextRoot, RotationOptions};
+use crate::ca::rotation::{self, CancelRotationError, NewRootCa, RotationOptions};
 use crate::ca::{external_signer, signing_error_status};
 use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring::{KeyRing, KeyRingError};
@@ -33,12 +33,12 @@ pub(super) fn change(
     state: &State,
     request: &[u8],
     new: impl FnOnce(&Cluster) -> Result<Cluster, Status>,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     let old = cluster(state)?;
     if is_retry(old, request) {
-        Ok(Plan::done(old))
+        Ok(PlannedTransaction::done(old))
     } else {
-        Ok(Plan::change(old, new(old)?))
+        Ok(PlannedTransaction::change(old, new(old)?))
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) fn update(
         check_image_retention("loaded_image_retention_ms", retention)?;
         new.settings.get_or_insert_default().loaded_image_retention_ms = retention;
     }
-    let current = Timeouts::of(Some(cluster));
+    let current = HeartbeatTimeouts::of(Some(cluster));
     let timeouts = current.updated(request.election_timeout_ms, request.node_timeout_ms);
     let timeouts = timeouts.map_err(|error| check::invalid("timeout", &error.to_string()))?;
     if timeouts != current {
@@ -259,7 +259,7 @@ pub(super) fn next_root(
     request: &RotateRootRequest,
     key: &[u8],
     now_ms: i64,
-) -> Result<NextRoot, Status> {
+) -> Result<NewRootCa, Status> {
     let rejected = |error: ImportRootError| {
         Code::BadRoot.to_status(
             format!(
@@ -274,10 +274,10 @@ pub(super) fn next_root(
     }
     let Some(signer) = &request.external_signer else {
         if request.root.is_empty() && key.is_empty() {
-            return NextRoot::generate(cluster, now_ms).map_err(|error| root_creation_error(&error));
+            return NewRootCa::generate(cluster, now_ms).map_err(|error| root_creation_error(&error));
         }
         let imported = import::import_root(cluster, &request.root, key, now_ms).map_err(rejected)?;
-        return Ok(NextRoot::Local(Box::new(imported)));
+        return Ok(NewRootCa::Local(Box::new(imported)));
     };
     if !key.is_empty() {
         return Err(check::invalid(
@@ -287,7 +287,7 @@ pub(super) fn next_root(
     }
     import::validate_root(cluster, &request.root, now_ms).map_err(rejected)?;
     check_signer(signer)?;
-    Ok(NextRoot::External {
+    Ok(NewRootCa::External {
         root: request.root.clone(),
         signer: signer.clone(),
     })
@@ -367,7 +367,7 @@ pub(super) fn cancel(cluster: &Cluster, most_renewed: impl FnOnce() -> bool) -> 
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::Authority;
+    use bulkhead_identity::CertificateAuthority;
     use bulkhead_proto::ClusterId;
     use bulkhead_proto::wire::{Rotation, RotationPhase};
 
@@ -500,8 +500,8 @@ mod tests {
         assert_error(&root_creation_error(&CaError::NoRoot), Code::Internal, "", "");
     }
 
-    fn cluster_with_root() -> (Cluster, Authority) {
-        let authority = Authority::generate(ClusterId::from_bytes([9; 16]), NOW).expect("a root");
+    fn cluster_with_root() -> (Cluster, CertificateAuthority) {
+        let authority = CertificateAuthority::generate(ClusterId::from_bytes([9; 16]), NOW).expect("a root");
         let cluster = Cluster {
             root_certificate: authority.root_der().to_vec(),
             ..cluster()
@@ -547,7 +547,7 @@ mod tests {
         };
         let good = request(signer("https://signer.example:8443/sign"));
         let next = next_root(&cluster, &good, &[], NOW).expect("good");
-        assert!(matches!(next, NextRoot::External { .. }) && next.root() == external.root_der());
+        assert!(matches!(next, NewRootCa::External { .. }) && next.root() == external.root_der());
         let status = next_root(&cluster, &good, external.key_pkcs8(), NOW).expect_err("its key");
         assert_error(&status, Code::BadField, "stays with the signer", "");
         for url in ["http://signer.example:8443", "https://a:b@signer.example:1", ""] {

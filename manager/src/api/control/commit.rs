@@ -10,10 +10,12 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::State;
 use tonic::{Request, Response, Status};
 
-use super::change::{MAX_PLAN_ATTEMPTS, Plan, conflict_error, meta, plan_if_retry, rejected, request_id};
+use super::change::{
+    MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, meta, plan_if_retry, rejected, request_id,
+};
 use super::object::id_text;
-use super::{Control, ControlResult, cluster, split};
-use crate::plan::Step;
+use super::{ControlResult, ControlService, cluster, split};
+use crate::plan::AtomicChangeSet;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::internal;
 
@@ -38,13 +40,13 @@ writes! {
     CancelRotationRequest, SetRecoveryKeyRequest, ReplaceVolumeRequest
 }
 
-impl Control {
+impl ControlService {
     /// Handles a request by committing the plan that `decide` computes from it and the latest state.
     pub(super) async fn change<R: WriteRequest>(
         &self,
         request: Request<R>,
         kind: Kind,
-        decide: impl Fn(&State, &R) -> Result<Plan, Status>,
+        decide: impl Fn(&State, &R) -> Result<PlannedTransaction, Status>,
     ) -> ControlResult<ChangeResponse> {
         let (actor, request) = split(request)?;
         let decide = |state| ready(decide(&state, &request));
@@ -61,7 +63,7 @@ impl Control {
         request: Request<R>,
         kind: Kind,
         id: impl Fn(&R) -> &[u8],
-        plan_new: impl Fn(&State, &R) -> Result<Plan, Status>,
+        plan_new: impl Fn(&State, &R) -> Result<PlannedTransaction, Status>,
     ) -> ControlResult<ChangeResponse> {
         let decide = |state: &State, request: &R| {
             let retry = plan_if_retry(state, kind, id(request), request.request_id())?;
@@ -84,7 +86,7 @@ impl Control {
 
     /// Computes a request's changes and commits them. Starts over if they conflict with a concurrent change.
     /// Computing the changes is async because it may call an external certificate signer.
-    pub(super) async fn plan_and_commit<F: Future<Output = Result<Plan, Status>>>(
+    pub(super) async fn plan_and_commit<F: Future<Output = Result<PlannedTransaction, Status>>>(
         &self,
         actor: &str,
         request: &[u8],
@@ -116,12 +118,12 @@ impl Control {
         actor: &str,
         request: RequestId,
         kind: Kind,
-        plan: Plan,
+        plan: PlannedTransaction,
     ) -> Result<Option<u64>, Status> {
         if plan.changes.is_empty() {
             return Ok(Some(self.state().index()));
         }
-        let step = Step {
+        let step = AtomicChangeSet {
             preconditions: plan.preconditions,
             changes: plan.changes,
         };
@@ -150,7 +152,7 @@ impl Control {
         action: AuditAction,
         detail: String,
     ) -> Result<(), Status> {
-        let plan = Plan::default().with(Change::Note(AuditNote {
+        let plan = PlannedTransaction::default().with(Change::Note(AuditNote {
             action: action.into(),
             actor: actor.to_owned(),
             detail,

@@ -6,11 +6,11 @@ use bulkhead_proto::wire::{Config, CreateConfigRequest};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::Plan;
+use super::change::PlannedTransaction;
 use super::{check, values};
 
 /// Plans a new config, or a new value for an existing one.
-pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Plan, Status> {
+pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<PlannedTransaction, Status> {
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
     values::check_size("config", request.value.len(), limits::MAX_CONFIG_BYTES)?;
@@ -36,7 +36,7 @@ pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Pla
     };
     let old = state.named::<Config>(&request.name).filter(|_| request.replace);
     if let Some(old) = old.filter(|old| (&old.value, old.template) == (&new.value, new.template)) {
-        return Ok(Plan::edit(old, |config| config.labels = new.labels));
+        return Ok(PlannedTransaction::edit(old, |config| config.labels = new.labels));
     }
     values::check_combined_size(old.map_or(0, |config| config.value.len()), new.value.len())?;
     values::store(state, old, new, |config| &mut config.successor)
@@ -77,7 +77,7 @@ mod tests {
             ..request(2, "a")
         };
         assert!(
-            matches!(create(&state, &again), Ok(Plan { id, changes, .. }) if id == [1; 16] && changes.is_empty())
+            matches!(create(&state, &again), Ok(PlannedTransaction { id, changes, .. }) if id == [1; 16] && changes.is_empty())
         );
 
         let second = CreateConfigRequest {

@@ -6,12 +6,12 @@ use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_raft::state::create as creation;
 use tonic::Status;
 
-use super::change::{Plan, malformed};
+use super::change::{PlannedTransaction, malformed};
 use super::networks;
 
 /// Plans the creation of an object. The state machine later checks that the name is free and that the
 /// referenced objects exist.
-pub(super) fn create(object: &Any) -> Result<Plan, Status> {
+pub(super) fn create(object: &Any) -> Result<PlannedTransaction, Status> {
     match object {
         Any::Network(network) => networks::check(network)?,
         other => {
@@ -21,7 +21,7 @@ pub(super) fn create(object: &Any) -> Result<Plan, Status> {
             )));
         }
     }
-    Ok(Plan::about(object.id()).with(creation(object.clone())))
+    Ok(PlannedTransaction::about(object.id()).with(creation(object.clone())))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use bulkhead_raft::state::State;
 use tonic::{Request, Response, Status};
 
 use super::list::list;
-use super::{Control, ControlResult, check, status};
+use super::{ControlResult, ControlService, check, status};
 use crate::auth::authz::Principal;
 use crate::queries;
 use crate::workers::assignments::may_still_run;
@@ -92,7 +92,7 @@ fn may_discover(state: &State, node: NodeId, task: &[u8]) -> bool {
     spec.is_some_and(|spec| spec.cluster_api)
 }
 
-impl Control {
+impl ControlService {
     /// Returns the gRPC server that workers call for their tasks.
     pub(crate) fn into_discovery_server(self) -> DiscoveryServer<Self> {
         DiscoveryServer::new(self).max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
@@ -114,7 +114,7 @@ impl Control {
 }
 
 #[tonic::async_trait]
-impl Discovery for Control {
+impl Discovery for ControlService {
     async fn status(&self, request: Request<DiscoveryRequest>) -> ControlResult<ClusterStatus> {
         let state = self.authorized_state(&request)?;
         let whole = status::status(&self.context, &state, None);

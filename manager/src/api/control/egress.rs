@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bulkhead_proto::Code;
-use bulkhead_proto::egress::{Egress, EgressError, Host, OWN_HOST};
+use bulkhead_proto::egress::{EgressDestination, EgressError, EgressHost, OWN_HOST};
 use bulkhead_proto::grant::{covers_egress, host_port_command};
 use bulkhead_proto::wire::{DenialReason, Grant, Node, PublishedPort, Service, ServiceSpec, TrafficStats};
 use bulkhead_raft::state::State;
@@ -52,15 +52,15 @@ pub(super) fn missing_grants(
     spec: &ServiceSpec,
     current: Option<&ServiceSpec>,
     stack_ports: &BTreeSet<u32>,
-) -> Vec<(Egress, String)> {
+) -> Vec<(EgressDestination, String)> {
     let mut missing = Vec::new();
     let new_rules = spec
         .egress
         .iter()
         .filter(|rule| current.is_none_or(|old| !old.egress.contains(rule)));
-    for rule in new_rules.filter_map(|rule| Egress::try_from(rule).ok()) {
+    for rule in new_rules.filter_map(|rule| EgressDestination::try_from(rule).ok()) {
         let node = node_at(state, &rule.host);
-        if node.is_none() && rule.host != Host::Name(OWN_HOST.into()) {
+        if node.is_none() && rule.host != EgressHost::Name(OWN_HOST.into()) {
             continue;
         }
         let port = u32::from(rule.port);
@@ -77,11 +77,11 @@ pub(super) fn missing_grants(
 }
 
 /// Returns the node that `host` names, by its address or by its name.
-fn node_at<'a>(state: &'a State, host: &Host) -> Option<&'a Node> {
+fn node_at<'a>(state: &'a State, host: &EgressHost) -> Option<&'a Node> {
     state.nodes().find(|node| match host {
-        Host::Network(address, 32) => host_address(node) == Some((*address).into()),
-        Host::Name(name) => node.name.eq_ignore_ascii_case(name),
-        Host::Any | Host::Subdomains(_) | Host::Network(..) => false,
+        EgressHost::Network(address, 32) => host_address(node) == Some((*address).into()),
+        EgressHost::Name(name) => node.name.eq_ignore_ascii_case(name),
+        EgressHost::Any | EgressHost::Subdomains(_) | EgressHost::Network(..) => false,
     })
 }
 
@@ -117,7 +117,7 @@ pub(super) fn denial_hint(state: &State, stats: &TrafficStats) -> Option<String>
         return Some("there is no such service".into());
     }
     // A task chooses the name, so only a valid host may become part of a command.
-    let host = match stats.destination.parse::<Host>() {
+    let host = match stats.destination.parse::<EgressHost>() {
         Ok(host) => host,
         Err(EgressError::Blocked(_)) => return Some(BLOCKED_HINT.into()),
         Err(EgressError::Host(_) | EgressError::Port(_)) => return None,
@@ -164,13 +164,16 @@ fn upstream_hint(state: &State, client: &ServiceSpec, upstream: &ServiceSpec, po
 }
 
 /// Returns the egress rule to add. A DNS query has the port 0.
-fn egress_hint(spec: &ServiceSpec, host: &Host, port: u32) -> Option<String> {
-    let mut rules = spec.egress.iter().filter_map(|rule| Egress::try_from(rule).ok());
-    let allows = |rule: Egress| {
+fn egress_hint(spec: &ServiceSpec, host: &EgressHost, port: u32) -> Option<String> {
+    let mut rules = spec
+        .egress
+        .iter()
+        .filter_map(|rule| EgressDestination::try_from(rule).ok());
+    let allows = |rule: EgressDestination| {
         let is_same_host = match host {
-            Host::Name(name) => rule.host.matches_name(name),
-            Host::Network(address, _) => rule.host.matches_address(*address),
-            Host::Any | Host::Subdomains(_) => false,
+            EgressHost::Name(name) => rule.host.matches_name(name),
+            EgressHost::Network(address, _) => rule.host.matches_address(*address),
+            EgressHost::Any | EgressHost::Subdomains(_) => false,
         };
         is_same_host && (rule.port == 0 || port == 0 || u32::from(rule.port) == port)
     };
@@ -206,7 +209,7 @@ mod tests {
     use bulkhead_raft::state::create;
 
     fn rules(texts: &[&str]) -> Vec<bulkhead_proto::wire::Egress> {
-        let parse = |text: &&str| text.parse::<Egress>().expect("a valid rule").into();
+        let parse = |text: &&str| text.parse::<EgressDestination>().expect("a valid rule").into();
         texts.iter().map(parse).collect()
     }
 

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::Control;
+use super::ControlService;
 use super::check;
 use super::object::{StateObject as _, find, id_text, node_name};
 use super::{volume_replacement, volumes};
@@ -157,12 +157,12 @@ fn audit_detail(state: &State, target: ExecTarget<'_>, command: &ExecCommand) ->
 }
 
 /// The manager to which a worker is connected.
-enum SessionOwner {
+enum WorkerSessionLocation {
     Local,
     Remote(PeerClient<Channel>),
 }
 
-impl Control {
+impl ControlService {
     /// Runs an operator's command on a worker, through the manager that has the worker's session.
     pub(super) async fn run_exec(
         &self,
@@ -176,7 +176,7 @@ impl Control {
         serving()?; // do not audit a command that cannot run
         self.record(actor, AuditAction::Exec, audit_detail(&state, target, &command))
             .await?;
-        let SessionOwner::Remote(mut manager) = serving()? else {
+        let WorkerSessionLocation::Remote(mut manager) = serving()? else {
             let opener = (&state, &self.context.key_ring);
             return self.context.sessions.exec(opener, target, command, input).await;
         };
@@ -195,14 +195,14 @@ impl Control {
         Ok(with_guard(response.into_inner(), input_guard))
     }
 
-    fn session_owner(&self, state: &State, target: ExecTarget<'_>) -> Option<SessionOwner> {
+    fn session_owner(&self, state: &State, target: ExecTarget<'_>) -> Option<WorkerSessionLocation> {
         let node = state.by_id::<Node>(target.node_id())?;
         if self.context.sessions.has(node.id().try_into().ok()?) {
-            return Some(SessionOwner::Local);
+            return Some(WorkerSessionLocation::Local);
         }
         let member = node.session.as_ref()?.member_id;
         let other = Some(member).filter(|id| *id != self.context.replica.member())?;
-        self.peers.client(other).map(SessionOwner::Remote)
+        self.peers.client(other).map(WorkerSessionLocation::Remote)
     }
 }
 

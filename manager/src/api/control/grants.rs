@@ -8,7 +8,7 @@ use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::Plan;
+use super::change::PlannedTransaction;
 use super::check;
 use super::object::{current_spec, find_if_named};
 use crate::api::validate::is_host_path;
@@ -20,7 +20,11 @@ pub(super) fn id(request: &CreateGrantRequest) -> &[u8] {
 
 /// Plans the creation of a grant, which permits access to a host path, the host network or a host port. The caller becomes
 /// the owner of the grant.
-pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -> Result<Plan, Status> {
+pub(super) fn create(
+    state: &State,
+    request: &CreateGrantRequest,
+    now_ms: i64,
+) -> Result<PlannedTransaction, Status> {
     let requested = request.grant.clone().unwrap_or_default();
     check_resource(&requested)?;
     match (&*requested.stack, &*requested.service) {
@@ -56,7 +60,7 @@ pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -
         expires_at: if ttl == 0 { 0 } else { now_ms.saturating_add(ttl) },
         ..requested
     };
-    Ok(Plan::about(&grant.id).create(grant.clone()))
+    Ok(PlannedTransaction::about(&grant.id).create(grant.clone()))
 }
 
 /// Checks that a grant names exactly one valid resource.

@@ -7,9 +7,9 @@ use bulkhead_proto::{Code, Digest};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::{Plan, new_id, plan_if_retry};
+use super::change::{PlannedTransaction, new_id, plan_if_retry};
 use super::object::{StateObject, untagged};
-use super::{Control, check};
+use super::{ControlService, check};
 use crate::images::{self, ImageError};
 use crate::status_error::error_status;
 
@@ -44,7 +44,12 @@ pub(super) fn check_name(
 
 /// Plans to store `image` under its name. An image that already has this content and name is reused, so that the
 /// services that are pinned to it are not restarted. Storing an image again restarts its retention period.
-fn plan_store(state: &State, image: &Image, origin: ImageOrigin, now_ms: i64) -> Result<Plan, Status> {
+fn plan_store(
+    state: &State,
+    image: &Image,
+    origin: ImageOrigin,
+    now_ms: i64,
+) -> Result<PlannedTransaction, Status> {
     check_name(
         state,
         &image.name,
@@ -70,7 +75,7 @@ fn plan_store(state: &State, image: &Image, origin: ImageOrigin, now_ms: i64) ->
         ImageOrigin::Pulled => (current.is_none_or(|current| current.pulled), now_ms),
         ImageOrigin::ForcePulled => (true, now_ms),
     };
-    let mut plan = Plan::about(&new.id);
+    let mut plan = PlannedTransaction::about(&new.id);
     if let Some(old) = current.filter(|current| current.id != new.id) {
         plan = plan.unless_changed(old).replace(Image {
             superseded: true,
@@ -123,7 +128,7 @@ pub(super) enum ImageOrigin {
     Loaded,
 }
 
-impl Control {
+impl ControlService {
     /// Creates an image from blobs on this manager, after replicating them to a majority of the managers.
     pub(super) async fn add_image(
         &self,
@@ -163,7 +168,7 @@ impl Control {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{Kind, RemoveRequest};
-    use bulkhead_raft::Members;
+    use bulkhead_raft::RaftMembership;
 
     use super::super::object::find;
     use super::super::remove::remove;
@@ -224,7 +229,7 @@ mod tests {
         apply_plan(
             &mut state,
             &[7; 16],
-            Plan::edit(&pulled, |image| image.unused_since = 7),
+            PlannedTransaction::edit(&pulled, |image| image.unused_since = 7),
         );
         let image = store(&mut state, 2, 1, ImageOrigin::Loaded).expect("the same content");
         assert_eq!(
@@ -268,15 +273,15 @@ mod tests {
             selector: "web:1".into(),
             ..Default::default()
         };
-        let status = remove(&state, &request, &Members::default(), 0).expect_err("in use");
+        let status = remove(&state, &request, &RaftMembership::default(), 0).expect_err("in use");
         assert_error(&status, Code::InUse, "service shop", "");
         let other = image(3, "old:1");
         apply_plan(
             &mut state,
             &[1; 16],
-            Plan::default().create(Image::of(&other).expect("an image").clone()),
+            PlannedTransaction::default().create(Image::of(&other).expect("an image").clone()),
         );
         request.selector = "old:1".into();
-        assert!(remove(&state, &request, &Members::default(), 0).is_ok());
+        assert!(remove(&state, &request, &RaftMembership::default(), 0).is_ok());
     }
 }

@@ -2,7 +2,7 @@
 //! secret.
 
 use bulkhead_identity::enrollment::join_token::{
-    JOIN_TOKEN_SECRET_BYTES, JoinHints, JoinToken as JoinTokenText, JoinTokenSecret,
+    JOIN_TOKEN_SECRET_BYTES, JoinToken as JoinTokenText, JoinTokenMetadata, JoinTokenSecret,
 };
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::{CreateJoinTokenRequest, CreateJoinTokenResponse, JoinToken, Kind, Node, Role};
@@ -11,9 +11,9 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 use zeroize::Zeroizing;
 
-use super::change::{MAX_PLAN_ATTEMPTS, Plan, conflict_error, new_id, request_id};
+use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, new_id, request_id};
 use super::object::{StateObject, find_if_named};
-use super::{Control, check, cluster};
+use super::{ControlService, check, cluster};
 use crate::ca;
 use crate::status_error::internal;
 
@@ -27,13 +27,15 @@ pub(super) fn create(
     secret: &JoinTokenSecret,
     actor: &str,
     now_ms: i64,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     let id = new_id(&request.join_token_id)?;
     let own = |token: &&JoinToken| token.meta().is_some_and(|meta| meta.last_actor == actor);
     if let Some(existing) = state.by_id::<JoinToken>(&id).filter(own) {
         let mut updated = existing.clone();
         updated.secret_hash = secret.hash().to_vec();
-        return Ok(Plan::about(&id).unless_changed(existing).replace(updated));
+        return Ok(PlannedTransaction::about(&id)
+            .unless_changed(existing)
+            .replace(updated));
     }
     let role = Role::try_from(request.role).unwrap_or_default();
     if !role.is_specified() {
@@ -90,7 +92,7 @@ pub(super) fn create(
         return Err(check::invalid("add_to_node", why));
     }
     let replaced = ca::takeover::node_to_replace(state, &request.for_node, role);
-    Ok(Plan::about(&id).create(JoinToken {
+    Ok(PlannedTransaction::about(&id).create(JoinToken {
         replaces_id: replaced.map(|node| node.id.clone()).unwrap_or_default(),
         companion_id: machine.map(|node| node.id.clone()).unwrap_or_default(),
         id: id.to_vec(),
@@ -107,26 +109,30 @@ pub(super) fn create(
 
 /// Returns a plan that revokes all join tokens, and the ids of those tokens. If there are more tokens than
 /// one transaction can change, only that many are revoked.
-pub(super) fn revoke_all(state: &State) -> (Plan, Vec<Vec<u8>>) {
+pub(super) fn revoke_all(state: &State) -> (PlannedTransaction, Vec<Vec<u8>>) {
     let all = || state.join_tokens().take(limits::MAX_CHANGES);
     (
-        all().fold(Plan::default(), Plan::delete),
+        all().fold(PlannedTransaction::default(), PlannedTransaction::delete),
         all().map(|token| token.id.clone()).collect(),
     )
 }
 
 /// Returns the values that are encoded in a join token string besides its secret: the cluster id, the role
 /// and the managers' addresses.
-fn hints(state: &State, token: &JoinToken) -> Result<JoinHints, Status> {
+fn hints(state: &State, token: &JoinToken) -> Result<JoinTokenMetadata, Status> {
     let id = ClusterId::try_from(&*cluster(state)?.id);
     let id = id.map_err(|error| internal("has a malformed cluster id", &error))?;
     let role = bulkhead_proto::Role::from_wire(token.role());
     let role = role.ok_or_else(|| check::invalid("role", "the join token has no role"))?;
     let managers = ca::manager_addresses(state).into_iter();
-    Ok(JoinHints::new(id, role, managers.map(|manager| manager.address)))
+    Ok(JoinTokenMetadata::new(
+        id,
+        role,
+        managers.map(|manager| manager.address),
+    ))
 }
 
-impl Control {
+impl ControlService {
     pub(super) async fn create_join_token_with_retry(
         &self,
         actor: &str,
@@ -215,7 +221,7 @@ mod tests {
             "a retry does not extend the expiry"
         );
         let other = create(&state, &request(), &secret(3), "operator/x", 3_000).expect("planned");
-        let creates = |plan: &Plan| format!("{:?}", plan.changes).contains("Create(");
+        let creates = |plan: &PlannedTransaction| format!("{:?}", plan.changes).contains("Create(");
         assert!(
             creates(&other),
             "another actor cannot replace the secret; apply rejects the duplicate id"

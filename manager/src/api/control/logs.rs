@@ -16,8 +16,8 @@ use tonic::Status;
 
 use super::log_merge::merged;
 use super::object::{StateObject as _, find, id_text};
-use super::{Control, check};
-use crate::images::Peers as _;
+use super::{ControlService, check};
+use crate::images::PeerManagerChannels as _;
 use crate::queries;
 use crate::replication::peers;
 use crate::workers::assignments::may_still_run;
@@ -46,7 +46,7 @@ pub(super) trait WorkerLogClient: Clone + Send + Sync + 'static {
     fn may_write(&self, task: &[u8]) -> bool;
 }
 
-impl WorkerLogClient for Control {
+impl WorkerLogClient for ControlService {
     async fn open(&self, node: NodeId, request: &LogRequest) -> Option<LogStream> {
         if let Some(parts) = self.context.sessions.logs(node, request.clone()) {
             return Some(parts.map(Ok).boxed());

@@ -5,14 +5,14 @@ use bulkhead_proto::wire::{
     Availability, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Task, UpdateNodeRequest, Volume,
 };
 use bulkhead_proto::{Code, NodeId};
-use bulkhead_raft::Members;
+use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::Plan;
+use super::change::PlannedTransaction;
 use super::object::{StateObject, companion, find, label};
 use super::{check, pending_joins};
-use crate::ca::Ca;
+use crate::ca::ClusterCa;
 use crate::controllers::orchestrator::removal;
 use crate::replication::membership;
 use crate::status_error::failed_precondition;
@@ -34,7 +34,7 @@ fn manager_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
 
 /// Plans an update of a node's availability or labels, or clears its clone alarm (the record that a copy of
 /// its key was used).
-pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan, Status> {
+pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<PlannedTransaction, Status> {
     let node = match find::<Node>(state, &request.selector)? {
         node if request.clear_alarm => manager_record(state, node),
         node => worker_record(state, node),
@@ -47,7 +47,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan,
         ));
     }
     if node.was_last_changed_by(&request.request_id) {
-        return Ok(Plan::done(node));
+        return Ok(PlannedTransaction::done(node));
     }
     let availability = Availability::try_from(request.availability)
         .map_err(|_| check::invalid("availability", "must be active, pause or drain"))?;
@@ -94,17 +94,17 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan,
     if !request.label_add.is_empty() {
         check::labels(&new.labels)?;
     }
-    Ok(Plan::change(node, new))
+    Ok(PlannedTransaction::change(node, new))
 }
 
 /// Plans an operator's action on a node.
 pub(super) async fn change(
     state: State,
     request: &NodeRequest,
-    raft: &Members,
-    ca: &Ca,
+    raft: &RaftMembership,
+    ca: &ClusterCa,
     now_ms: i64,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     match request.change() {
         NodeChange::Quarantine => quarantine(&state, request, raft, now_ms),
         NodeChange::Approve => pending_joins::approve(&state, request, ca, now_ms).await,
@@ -120,11 +120,11 @@ pub(super) async fn change(
 
 /// Plans the promotion of a standby node to a manager. The promotion takes effect when the standby learns of
 /// it. If the node is a manager whose demotion has not started yet, cancels the demotion instead.
-pub(super) fn promote(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
+pub(super) fn promote(state: &State, request: &NodeRequest) -> Result<PlannedTransaction, Status> {
     let node = manager_record(state, find(state, &request.selector)?);
     let wanted = match node.role() {
         Role::Standby => Role::Manager,
-        Role::Manager if !node.is_demotion_requested() => return Ok(Plan::done(node)),
+        Role::Manager if !node.is_demotion_requested() => return Ok(PlannedTransaction::done(node)),
         Role::Manager if node.availability() == Availability::Drain => return Err(leaving_error(node)),
         Role::Manager => Role::Unspecified,
         Role::Worker | Role::Operator | Role::Unspecified => return Err(not_a_manager_error(node)),
@@ -136,11 +136,11 @@ pub(super) fn promote(state: &State, request: &NodeRequest) -> Result<Plan, Stat
 }
 
 /// Plans a manager's demotion to a standby. Cancels a promotion that has not happened yet.
-pub(super) fn demote(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
+pub(super) fn demote(state: &State, request: &NodeRequest) -> Result<PlannedTransaction, Status> {
     let node = manager_record(state, find(state, &request.selector)?);
     match node.role() {
         Role::Standby => return Ok(request_role(node, Role::Unspecified, false)),
-        Role::Manager if node.is_demotion_requested() => return Ok(Plan::done(node)),
+        Role::Manager if node.is_demotion_requested() => return Ok(PlannedTransaction::done(node)),
         Role::Manager if node.availability() == Availability::Drain => return Err(leaving_error(node)),
         Role::Manager => {}
         Role::Worker | Role::Operator | Role::Unspecified => return Err(not_a_manager_error(node)),
@@ -175,11 +175,11 @@ fn quarantined_error(node: &Node, hint: &str) -> Status {
     failed_precondition(Code::Invalid, why, hint)
 }
 
-fn request_role(node: &Node, wanted: Role, clean: bool) -> Plan {
+fn request_role(node: &Node, wanted: Role, clean: bool) -> PlannedTransaction {
     if node.wanted_role() == wanted {
-        return Plan::done(node);
+        return PlannedTransaction::done(node);
     }
-    Plan::edit(node, |record| {
+    PlannedTransaction::edit(node, |record| {
         (record.wanted_role, record.skip_key_rotation) = (wanted.into(), clean)
     })
 }
@@ -211,9 +211,9 @@ pub(super) fn remove(
     state: &State,
     node: &Node,
     request: &RemoveRequest,
-    raft: &Members,
+    raft: &RaftMembership,
     now_ms: i64,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     each_record(state, node, &request.selector, |record| {
         remove_record(state, record, request, raft, now_ms)
     })
@@ -226,8 +226,8 @@ fn each_record(
     state: &State,
     node: &Node,
     selector: &str,
-    plan: impl Fn(&Node) -> Result<Plan, Status>,
-) -> Result<Plan, Status> {
+    plan: impl Fn(&Node) -> Result<PlannedTransaction, Status>,
+) -> Result<PlannedTransaction, Status> {
     let mut combined = plan(node)?;
     let other = companion(state, node).filter(|_| !selects_worker_only(node, selector));
     if let Some(other) = other.map(&plan).transpose()? {
@@ -243,9 +243,9 @@ fn remove_record(
     state: &State,
     node: &Node,
     request: &RemoveRequest,
-    raft: &Members,
+    raft: &RaftMembership,
     now_ms: i64,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     check_not_needed_for_quorum(node, request.force, raft)?;
     let tasks = state.users_of::<Task>(node).filter(|task| task.is_live()).count();
     let is_drained = node.availability() == Availability::Drain && tasks == 0;
@@ -296,16 +296,16 @@ fn remove_record(
 pub(super) fn quarantine(
     state: &State,
     request: &NodeRequest,
-    raft: &Members,
+    raft: &RaftMembership,
     now_ms: i64,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     let node = find::<Node>(state, &request.selector)?;
     each_record(state, node, &request.selector, |record| {
         if record.quarantined_at != 0 {
-            return Ok(Plan::done(record));
+            return Ok(PlannedTransaction::done(record));
         }
         check_not_needed_for_quorum(record, request.force, raft)?;
-        let mut plan = Plan::about(&record.id).unless_changed(record);
+        let mut plan = PlannedTransaction::about(&record.id).unless_changed(record);
         plan.changes = removal::quarantine(state, id(record)?, record, now_ms);
         Ok(plan)
     })
@@ -313,7 +313,7 @@ pub(super) fn quarantine(
 
 /// Fails if the node to remove is still a Raft member. With `force`, fails only if the remaining voters would
 /// have no quorum.
-fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &Members) -> Result<(), Status> {
+fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &RaftMembership) -> Result<(), Status> {
     let is_member = node.role().is_raft_member() && raft.nodes.contains_key(&node.member_id);
     if is_member
         && force
@@ -360,8 +360,8 @@ fn selects_worker_only(node: &Node, selector: &str) -> bool {
 
 /// Plans the removal of a node and of everything that belongs to it. Operators are stored as nodes, and
 /// removing one revokes the operator's certificates.
-pub(super) fn plan_removal(state: &State, node: &Node, now_ms: i64) -> Result<Plan, Status> {
-    let mut plan = Plan::about(&node.id).unless_changed(node);
+pub(super) fn plan_removal(state: &State, node: &Node, now_ms: i64) -> Result<PlannedTransaction, Status> {
+    let mut plan = PlannedTransaction::about(&node.id).unless_changed(node);
     plan.changes = removal::remove_node(state, id(node)?, now_ms);
     Ok(plan)
 }
@@ -459,7 +459,11 @@ mod tests {
             desired_voters: voters,
             ..cluster.clone()
         };
-        apply_plan(&mut state, &[77; 16], Plan::about(&cluster.id).replace(wanted));
+        apply_plan(
+            &mut state,
+            &[77; 16],
+            PlannedTransaction::about(&cluster.id).replace(wanted),
+        );
         state
     }
 
@@ -497,7 +501,7 @@ mod tests {
     #[test]
     fn node_promotion_or_demotion_can_be_requested_and_canceled() {
         let mut state = cluster_of(&[(1, NodeStatus::Ready), (2, NodeStatus::Ready)]);
-        let step = |state: &mut State, id: u8, decided: Result<Plan, Status>| {
+        let step = |state: &mut State, id: u8, decided: Result<PlannedTransaction, Status>| {
             apply_plan(state, &[id; 16], plan(decided.expect("planned")));
             find::<Node>(state, "m2").expect("there").wanted_role()
         };
@@ -556,10 +560,11 @@ mod tests {
     #[test]
     fn removing_active_worker_requires_force() {
         let mut state = state([with_key(node(1, "one", Role::Worker))]);
-        let status = remove(&state, &removal_of("one", false), &Members::default(), 7).expect_err("ready");
+        let status =
+            remove(&state, &removal_of("one", false), &RaftMembership::default(), 7).expect_err("ready");
         assert_error(&status, Code::InUse, "node one", "bulkhead node drain one");
         let request = removal_of("one", true);
-        let decided = plan(remove(&state, &request, &Members::default(), 7).expect("planned"));
+        let decided = plan(remove(&state, &request, &RaftMembership::default(), 7).expect("planned"));
         apply_plan(&mut state, &request.request_id, decided);
         assert!(find::<Node>(&state, "one").is_err());
     }
@@ -606,12 +611,12 @@ mod tests {
             with_key(node(2, "boss", Role::Manager)),
         ]);
         let request = request_for("one");
-        let decided = plan(quarantine(&state, &request, &Members::default(), 7).expect("planned"));
+        let decided = plan(quarantine(&state, &request, &RaftMembership::default(), 7).expect("planned"));
         apply_plan(&mut state, &request.request_id, decided);
         let kept = find::<Node>(&state, "one").expect("the record is kept").clone();
         assert_eq!((kept.quarantined_at, kept.keys.len()), (7, 0));
         assert_eq!(kept.availability(), Availability::Drain);
-        let again = quarantine(&state, &request, &Members::default(), 8).expect("done");
+        let again = quarantine(&state, &request, &RaftMembership::default(), 8).expect("done");
         assert!(again.changes.is_empty());
         let mut reactivate = update_of("one");
         reactivate.request_id = vec![8; 16];
@@ -619,18 +624,19 @@ mod tests {
         let status = update(&state, &reactivate).expect_err("quarantine is permanent");
         assert_error(&status, Code::Invalid, "in quarantine", "node rm one");
         let member = find::<Node>(&state, "boss").expect("there").member_id;
-        let at = bulkhead_raft::Member {
+        let at = bulkhead_raft::RaftMemberInfo {
             node: NodeId::from_bytes([2; 16]),
             address: String::new(),
         };
-        let raft = Members {
+        let raft = RaftMembership {
             nodes: [(member, at)].into(),
             ..Default::default()
         };
         let status = quarantine(&state, &request_for("boss"), &raft, 7).expect_err("a member");
         assert_error(&status, Code::Unsafe, "quorum", "cluster leave");
         // `rm` removes the record.
-        let gone = plan(remove(&state, &removal_of("one", true), &Members::default(), 9).expect("planned"));
+        let gone =
+            plan(remove(&state, &removal_of("one", true), &RaftMembership::default(), 9).expect("planned"));
         apply_plan(&mut state, &[6; 16], gone);
         assert!(find::<Node>(&state, "one").is_err());
     }
@@ -641,7 +647,7 @@ mod tests {
             with_key(node(1, "boss", Role::Manager)),
             node(2, "ops", Role::Operator),
         ]);
-        let member = bulkhead_raft::Member {
+        let member = bulkhead_raft::RaftMemberInfo {
             node: NodeId::from_bytes([1; 16]),
             address: String::new(),
         };
@@ -655,7 +661,7 @@ mod tests {
             (vec![91], true, false),
             (vec![], true, false),
         ] {
-            let raft = Members {
+            let raft = RaftMembership {
                 voters: [boss, 91, 92].into(),
                 nodes: [(boss, member.clone())].into(),
                 alive: alive.iter().copied().collect(),
@@ -669,7 +675,7 @@ mod tests {
                 }
             }
         }
-        let leads = Members {
+        let leads = RaftMembership {
             leader: Some(boss),
             voters: [boss, 91, 92].into(),
             nodes: [(boss, member)].into(),
@@ -679,13 +685,13 @@ mod tests {
         let status =
             remove(&state, &removal_of("boss", true), &leads, 7).expect_err("the manager is the leader");
         assert_error(&status, Code::Unsafe, "is the leader", "node demote boss");
-        assert!(remove(&state, &removal_of("boss", true), &Members::default(), 7).is_ok());
-        assert!(remove(&state, &removal_of("ops", true), &Members::default(), 7).is_err());
+        assert!(remove(&state, &removal_of("boss", true), &RaftMembership::default(), 7).is_ok());
+        assert!(remove(&state, &removal_of("ops", true), &RaftMembership::default(), 7).is_err());
         let revocation = |selector: &str| RemoveRequest {
             operators: true,
             ..removal_of(selector, true)
         };
-        assert!(remove(&state, &revocation("boss"), &Members::default(), 7).is_err());
-        assert!(remove(&state, &revocation("ops"), &Members::default(), 7).is_ok());
+        assert!(remove(&state, &revocation("boss"), &RaftMembership::default(), 7).is_err());
+        assert!(remove(&state, &revocation("ops"), &RaftMembership::default(), 7).is_ok());
     }
 }

@@ -1,11 +1,11 @@
 //! Finds the object that a request names, by its name, its id or a prefix of its id.
 
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::object::{KindInfo, OPERATOR, kind_info};
-use bulkhead_proto::selector::{SHORT_ID_CHARS, Selector};
+use bulkhead_proto::object::{OPERATOR, ObjectKindInfo, kind_info};
+use bulkhead_proto::selector::{ObjectSelector, SHORT_ID_CHARS};
 use bulkhead_proto::wire::{Kind, Node, object::Object as Any};
 use bulkhead_proto::{Code, limits};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::state::{ObjectKey, State};
 pub(super) use bulkhead_raft::state::{StateObject, current_spec};
 use tonic::Status;
 
@@ -31,17 +31,17 @@ pub(super) fn node_name(state: &State, id: &[u8]) -> String {
 
 /// Resolves the kind of object that a request is about. Operators are stored as nodes but presented as a
 /// separate kind.
-pub(super) fn resolve_kind(kind: Kind, operators: bool) -> Result<KindInfo, Status> {
+pub(super) fn resolve_kind(kind: Kind, operators: bool) -> Result<ObjectKindInfo, Status> {
     kind_info(kind, operators).ok_or_else(|| check::invalid("kind", "unknown object kind"))
 }
 
 /// Returns all objects of this kind, ordered by id and starting at `id`.
 pub(super) fn all_from<'a>(
     state: &'a State,
-    what: KindInfo,
+    what: ObjectKindInfo,
     id: &[u8],
 ) -> impl Iterator<Item = &'a Any> + use<'a> {
-    let first = Key::parse(what.kind, id).unwrap_or(Key::first(what.kind));
+    let first = ObjectKey::parse(what.kind, id).unwrap_or(ObjectKey::first(what.kind));
     let objects = state.list_from(first).filter_map(|stored| stored.object.as_ref());
     objects.filter(move |object| match object {
         Any::Node(node) => node.role().is_user() == (what == OPERATOR),
@@ -59,7 +59,7 @@ pub(super) fn companion<'a>(state: &'a State, node: &Node) -> Option<&'a Node> {
     state.by_id(&node.companion_id)
 }
 
-/// Finds the object of kind `T` that `selector` names, by the rules of [`Selector`].
+/// Finds the object of kind `T` that `selector` names, by the rules of [`ObjectSelector`].
 pub(super) fn find<'a, T: StateObject>(state: &'a State, selector: &str) -> Result<&'a T, Status> {
     let found = find_any(state, T::ABOUT, selector)?;
     Ok(T::of_any(found).expect("only objects of this kind were searched"))
@@ -74,8 +74,12 @@ pub(super) fn find_if_named<'a, T: StateObject>(
 }
 
 /// Finds the object that `selector` names, for a kind that is only known at run time.
-pub(super) fn find_any<'a>(state: &'a State, what: KindInfo, selector: &str) -> Result<&'a Any, Status> {
-    let KindInfo {
+pub(super) fn find_any<'a>(
+    state: &'a State,
+    what: ObjectKindInfo,
+    selector: &str,
+) -> Result<&'a Any, Status> {
+    let ObjectKindInfo {
         noun,
         list_command: listing,
         ..
@@ -86,7 +90,7 @@ pub(super) fn find_any<'a>(state: &'a State, what: KindInfo, selector: &str) -> 
             format!("use the name or id that `bulkhead {listing}` shows"),
         ));
     }
-    let parsed = Selector::parse(untagged(what.kind, selector));
+    let parsed = ObjectSelector::parse(untagged(what.kind, selector));
     let found: Vec<&Any> = all_from(state, what, &[])
         .filter(|object| {
             parsed.matches(
@@ -109,7 +113,7 @@ pub(super) fn find_any<'a>(state: &'a State, what: KindInfo, selector: &str) -> 
 }
 
 /// Returns the hint for a "not found" error, which suggests objects with similar names.
-fn not_found_hint(state: &State, what: KindInfo, selector: &str) -> String {
+fn not_found_hint(state: &State, what: ObjectKindInfo, selector: &str) -> String {
     let listing = what.list_command;
     let all = || all_from(state, what, &[]);
     if let Some(named) =

@@ -8,9 +8,9 @@ use bulkhead_proto::{Code, NodeId, Role, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::{Plan, cluster, new_id, plan_if_retry};
+use super::change::{PlannedTransaction, cluster, new_id, plan_if_retry};
 use super::check;
-use crate::ca::{self, Ca, CertificateValidity, bootstrap};
+use crate::ca::{self, CertificateValidity, ClusterCa, bootstrap};
 
 /// Returns the public key of the certificate signing request.
 pub(super) fn key(request: &IssueOperatorRequest) -> Result<PublicKey, Status> {
@@ -27,9 +27,9 @@ pub(super) async fn issue(
     state: State,
     request: &IssueOperatorRequest,
     key: &PublicKey,
-    ca: &Ca,
+    ca: &ClusterCa,
     now_ms: i64,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     if let Some(done) = plan_if_retry(&state, Kind::Node, &request.node_id, &request.request_id)? {
         return Ok(done);
     }
@@ -54,7 +54,9 @@ pub(super) async fn issue(
     let signed = signed.map_err(|error| ca::signing_error_status("cannot sign certificates", &error))?;
     let record = bootstrap::record(node, Role::Operator, request.name.clone(), signed, now_ms);
     // Ensures that no certificate is committed after its root was retired.
-    Ok(Plan::about(&id).unless_changed(cluster).create(record))
+    Ok(PlannedTransaction::about(&id)
+        .unless_changed(cluster)
+        .create(record))
 }
 
 /// Builds the response to a request for an operator certificate. It uses the certificate in the cluster

@@ -2,7 +2,7 @@
 
 use bulkhead_identity::x509::csr;
 use bulkhead_proto::Code;
-use bulkhead_proto::selector::{Selector, is_id_prefix};
+use bulkhead_proto::selector::{ObjectSelector, is_id_prefix};
 use bulkhead_proto::wire::{
     DecidePendingJoin, JoinToken, Node, NodeRequest, PendingJoin, change::Change as Step,
 };
@@ -10,22 +10,22 @@ use bulkhead_raft::state::State;
 use data_encoding::HEXLOWER;
 use tonic::Status;
 
-use super::change::{Plan, cluster};
+use super::change::{PlannedTransaction, cluster};
 use super::object::{ambiguous, labelled, machines};
-use crate::ca::{Ca, CertificateValidity, admission, signing_error_status};
+use crate::ca::{CertificateValidity, ClusterCa, admission, signing_error_status};
 use crate::status_error::{failed_precondition, internal};
 
 /// Approves a pending join: issues a certificate and plans the creation of the node.
 pub(super) async fn approve(
     state: &State,
     request: &NodeRequest,
-    ca: &Ca,
+    ca: &ClusterCa,
     now_ms: i64,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     let cluster = cluster(state)?;
     let (join_token, pending) = match find(state, &request.selector)? {
         JoinRequestMatch::Pending(join_token, pending) => (join_token, pending),
-        JoinRequestMatch::Node(node) => return Ok(Plan::done(node)),
+        JoinRequestMatch::Node(node) => return Ok(PlannedTransaction::done(node)),
     };
     let new = admission::approve(state, join_token, pending, now_ms);
     let new = new.map_err(|error| failed_precondition(error.code(), error.to_string(), error.hint()))?;
@@ -37,7 +37,7 @@ pub(super) async fn approve(
         .await
         .map_err(|error| signing_error_status("cannot sign certificates", &error))?;
     // Require an unchanged cluster, so that a certificate is never committed after its root was removed.
-    let mut plan = Plan::about(&pending.node_id)
+    let mut plan = PlannedTransaction::about(&pending.node_id)
         .unless_changed(join_token)
         .unless_changed(cluster);
     let step = new.step(signed, now_ms);
@@ -48,7 +48,7 @@ pub(super) async fn approve(
 
 /// Rejects a node that is waiting for approval to join. The node's key can never join with the same join
 /// token again.
-pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
+pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<PlannedTransaction, Status> {
     let (join_token, pending) = match find(state, &request.selector)? {
         JoinRequestMatch::Pending(join_token, pending) => (join_token, pending),
         JoinRequestMatch::Node(node) => {
@@ -64,7 +64,7 @@ pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Plan, Statu
         key_id: pending.key_id.clone(),
         admit: false,
     });
-    Ok(Plan::about(&pending.node_id).with(decision))
+    Ok(PlannedTransaction::about(&pending.node_id).with(decision))
 }
 
 #[derive(Clone, Copy)]
@@ -78,7 +78,7 @@ enum JoinRequestMatch<'a> {
 /// joined are searched too. Otherwise a repeated approval could admit a different machine that requested the
 /// same name.
 fn find<'a>(state: &'a State, selector: &str) -> Result<JoinRequestMatch<'a>, Status> {
-    let parsed = Selector::parse(selector);
+    let parsed = ObjectSelector::parse(selector);
     let is_match = |pending: &PendingJoin| {
         parsed.matches(&pending.node_id, Some(&pending.name))
             || is_id_prefix(selector, &HEXLOWER.encode(&pending.key_id))

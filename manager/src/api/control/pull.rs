@@ -15,7 +15,7 @@ use tonic::Status;
 use super::change::request_id;
 use super::images::ImageOrigin;
 use super::object::find;
-use super::{Control, check, cluster, images, registries};
+use super::{ControlService, check, cluster, images, registries};
 use crate::images::registry_client::{ImageTransfer, RemoteRegistryError, TransferProgress};
 
 /// Interval between progress reports.
@@ -26,7 +26,7 @@ type ProgressStream = BoxStream<'static, Result<PullImageResponse, Status>>;
 
 /// Pulls an image from its registry and stores it.
 pub(super) fn pull(
-    control: Control,
+    control: ControlService,
     actor: String,
     request: PullImageRequest,
 ) -> Result<ProgressStream, Status> {
@@ -62,7 +62,7 @@ pub(super) fn pull(
 }
 
 /// Pushes a stored image to a registry.
-pub(super) fn push(control: Control, request: &PushImageRequest) -> Result<ProgressStream, Status> {
+pub(super) fn push(control: ControlService, request: &PushImageRequest) -> Result<ProgressStream, Status> {
     let image = find::<Image>(&control.state(), &request.image)?.clone();
     let exchange = if request.reference.is_empty() {
         exchange(&control, &image.name)?
@@ -82,7 +82,7 @@ pub(super) fn push(control: Control, request: &PushImageRequest) -> Result<Progr
 
 /// Prepares an image pull or push with the registry that `reference` names, using the credentials that the
 /// cluster stores for that registry.
-fn exchange(control: &Control, reference: &str) -> Result<ImageTransfer, Status> {
+fn exchange(control: &ControlService, reference: &str) -> Result<ImageTransfer, Status> {
     let reference = reference.parse::<ImageReference>();
     let reference = reference.map_err(|error| check::invalid("image", &error.to_string()))?;
     let state = control.state();

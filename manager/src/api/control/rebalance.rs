@@ -6,7 +6,7 @@ use bulkhead_proto::wire::{self, RebalanceServicesRequest, Service, Task};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::Plan;
+use super::change::PlannedTransaction;
 use super::object::{StateObject, current_spec, find, node_name};
 use crate::controllers::orchestrator::update::parallelism;
 use crate::controllers::scheduler::{SchedulerCache, rebalance};
@@ -21,7 +21,7 @@ pub(super) fn plan(
     state: &State,
     request: &RebalanceServicesRequest,
     now_ms: i64,
-) -> Result<(Plan, Vec<wire::Move>), Status> {
+) -> Result<(PlannedTransaction, Vec<wire::Move>), Status> {
     let services: Vec<&Service> = match &*request.service {
         "" => state.services().collect(),
         name => vec![find::<Service>(state, name)?],
@@ -29,7 +29,7 @@ pub(super) fn plan(
     let cache = SchedulerCache::of(state.clone());
     let moves = rebalance::plan(&cache, services.into_iter(), now_ms);
     let mut left: BTreeMap<&[u8], usize> = BTreeMap::new();
-    let (mut plan, mut shown) = (Plan::default(), Vec::new());
+    let (mut plan, mut shown) = (PlannedTransaction::default(), Vec::new());
     for planned_move in &moves {
         let Some(service) = state.by_id::<Service>(&planned_move.task.service_id) else {
             continue;

@@ -8,7 +8,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 use zeroize::Zeroizing;
 
-use super::change::{Plan, new_id};
+use super::change::{PlannedTransaction, new_id};
 use super::object::StateObject;
 use super::{check, secrets};
 use crate::images::registry_client::{RegistryCredentials, RemoteRegistry, RemoteRegistryError};
@@ -51,13 +51,13 @@ pub(super) fn set(
     password: &[u8],
     cluster: &Cluster,
     ring: &KeyRing,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     let old = state.named::<Registry>(&request.name);
     if let Some(existing) = old.filter(|registry| registry.was_last_changed_by(&request.request_id)) {
-        return Ok(Plan::done(existing));
+        return Ok(PlannedTransaction::done(existing));
     }
     let id = new_id(old.map_or(&request.registry_id, |old| &old.id))?;
-    let mut plan = Plan::about(&id);
+    let mut plan = PlannedTransaction::about(&id);
     let mut secret_id = Vec::new();
     if !password.is_empty() {
         let id = new_id(&request.secret_id)?;
@@ -83,8 +83,8 @@ pub(super) fn set(
 }
 
 /// Plans the removal of a registry and its password.
-pub(super) fn remove(state: &State, registry: &Registry) -> Plan {
-    let plan = Plan::about(&registry.id)
+pub(super) fn remove(state: &State, registry: &Registry) -> PlannedTransaction {
+    let plan = PlannedTransaction::about(&registry.id)
         .unless_changed(registry)
         .delete(registry);
     secrets::delete_owned_secret(plan, state, &registry.secret_id)

@@ -3,11 +3,11 @@
 use bulkhead_proto::Code;
 use bulkhead_proto::object::{KINDS, OPERATOR, noun};
 use bulkhead_proto::wire::{RemoveRequest, change::Change as Step, object::Object as Any};
-use bulkhead_raft::Members;
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::RaftMembership;
+use bulkhead_raft::state::{ObjectKey, State};
 use tonic::Status;
 
-use super::change::{Plan, conflict_error};
+use super::change::{PlannedTransaction, conflict_error};
 use super::object::{find_any, labelled, resolve_kind};
 use super::{nodes, registries, services, volumes};
 
@@ -16,9 +16,9 @@ use super::{nodes, registries, services, volumes};
 pub(super) fn remove(
     state: &State,
     request: &RemoveRequest,
-    raft: &Members,
+    raft: &RaftMembership,
     now_ms: i64,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     let what = resolve_kind(request.kind(), request.operators)?;
     match find_any(state, what, &request.selector)? {
         Any::Service(service) => Ok(services::remove(service)),
@@ -37,10 +37,12 @@ pub(super) fn remove(
     }
 }
 
-fn remove_unused(state: &State, object: &Any) -> Result<Plan, Status> {
+fn remove_unused(state: &State, object: &Any) -> Result<PlannedTransaction, Status> {
     let key = object.key().ok_or_else(|| conflict_error("the object"))?;
     match users(state, key) {
-        users if users.is_empty() => Ok(Plan::about(object.id()).with(Step::Delete(key.to_wire()))),
+        users if users.is_empty() => {
+            Ok(PlannedTransaction::about(object.id()).with(Step::Delete(key.to_wire())))
+        }
         users => Err(in_use(&describe_object(object), &users)),
     }
 }
@@ -51,7 +53,7 @@ pub(super) fn describe_object(object: &Any) -> String {
 }
 
 /// Returns descriptions of the objects that refer to `key`.
-pub(super) fn users(state: &State, key: Key) -> Vec<String> {
+pub(super) fn users(state: &State, key: ObjectKey) -> Vec<String> {
     let all = KINDS.iter().flat_map(|about| state.referrers(key, about.kind));
     let user = |object: &Any| match object {
         Any::Registry(registry) => format!("the login for registry {}", registry.name),

@@ -5,12 +5,12 @@ use bulkhead_proto::wire::{MoveSignerRequest, RotateRootRequest};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::Plan;
-use super::{Control, cluster};
-use crate::ca::rotation::NextRoot;
+use super::change::PlannedTransaction;
+use super::{ControlService, cluster};
+use crate::ca::rotation::NewRootCa;
 use crate::ca::{self, CaError};
 
-impl Control {
+impl ControlService {
     /// Plans a root CA rotation. The rotation is not stored until a test signature has shown that the new
     /// root CA's key is usable.
     pub(super) async fn decide_rotation(
@@ -18,17 +18,17 @@ impl Control {
         state: State,
         request: &RotateRootRequest,
         key: &[u8],
-    ) -> Result<Plan, Status> {
+    ) -> Result<PlannedTransaction, Status> {
         let old = cluster(&state)?;
         let ca = &self.ca;
         let now = self.now();
         if cluster::is_retry(old, &request.request_id) {
-            return Ok(Plan::done(old));
+            return Ok(PlannedTransaction::done(old));
         }
         let behind = ca::rotation::find_lagging_manager(&state).map(|node| node.name.as_str());
         let options = cluster::validate_rotation(old, request, behind)?;
         let next = cluster::next_root(old, request, key, now)?;
-        if let NextRoot::External { root, signer } = &next {
+        if let NewRootCa::External { root, signer } = &next {
             let proved = ca.probe(root, signer).await;
             proved.map_err(|error| cluster::root_creation_error(&error))?;
         }
@@ -40,7 +40,10 @@ impl Control {
         };
         let rotation = ca::rotation::new_rotation(old, options, &next, cross, ca.ring(), now);
         let rotation = rotation.map_err(|error| cluster::root_creation_error(&error))?;
-        Ok(Plan::change(old, ca::rotation::with_rotation(old, rotation)))
+        Ok(PlannedTransaction::change(
+            old,
+            ca::rotation::with_rotation(old, rotation),
+        ))
     }
 
     /// Plans a change of an external signer's address. A test signing request first determines which root
@@ -49,16 +52,21 @@ impl Control {
         &self,
         state: State,
         request: &MoveSignerRequest,
-    ) -> Result<Plan, Status> {
+    ) -> Result<PlannedTransaction, Status> {
         let old = cluster(&state)?;
         if cluster::is_retry(old, &request.request_id) {
-            return Ok(Plan::done(old));
+            return Ok(PlannedTransaction::done(old));
         }
         let signer = cluster::validate_signer_update(old, request.external_signer.as_ref())?;
         let mut failed = None;
         for (_, root, _) in ca::external_signer::external_signers(old) {
             match self.ca.probe(root, &signer).await {
-                Ok(()) => return Ok(Plan::change(old, cluster::with_signer(old, root, signer))),
+                Ok(()) => {
+                    return Ok(PlannedTransaction::change(
+                        old,
+                        cluster::with_signer(old, root, signer),
+                    ));
+                }
                 Err(error) => failed = Some(error),
             }
         }

@@ -2,11 +2,11 @@
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{Cluster, CreateSecretRequest, Kind, Label, Secret};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::state::{ObjectKey, State};
 use subtle::ConstantTimeEq as _;
 use tonic::Status;
 
-use super::change::{Plan, cluster, new_id};
+use super::change::{PlannedTransaction, cluster, new_id};
 use super::object::{StateObject, id_text};
 use super::{check, values};
 use crate::keys::key_ring::KeyRing;
@@ -19,7 +19,7 @@ pub(super) fn create(
     request: &CreateSecretRequest,
     value: &[u8],
     ring: &KeyRing,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     let cluster = cluster(state)?;
     let id = new_id(&request.secret_id)?;
     check::file_name(&request.name)?;
@@ -29,7 +29,7 @@ pub(super) fn create(
     if let Some(old) = old
         && has_value(old, value, cluster, ring)?
     {
-        return Ok(Plan::edit(old, |secret| {
+        return Ok(PlannedTransaction::edit(old, |secret| {
             secret.labels.clone_from(&request.labels)
         }));
     }
@@ -52,7 +52,7 @@ fn has_value(secret: &Secret, value: &[u8], cluster: &Cluster, ring: &KeyRing) -
 /// Returns a secret with the encrypted value, and no name or labels yet.
 fn encrypted_secret(id: [u8; 16], value: &[u8], cluster: &Cluster, ring: &KeyRing) -> Result<Secret, Status> {
     let sealed = ring
-        .seal(cluster, Key::new(Kind::Secret, id), value)
+        .seal(cluster, ObjectKey::new(Kind::Secret, id), value)
         .map_err(|error| internal("cannot encrypt secrets", &error))?;
     Ok(Secret {
         id: id.to_vec(),
@@ -81,7 +81,11 @@ pub(super) fn owned_secret(
 }
 
 /// Adds the deletion of an object's secret to `plan`, if the secret exists.
-pub(super) fn delete_owned_secret(plan: Plan, state: &State, secret_id: &[u8]) -> Plan {
+pub(super) fn delete_owned_secret(
+    plan: PlannedTransaction,
+    state: &State,
+    secret_id: &[u8],
+) -> PlannedTransaction {
     match state.by_id::<Secret>(secret_id) {
         Some(secret) => plan.delete(secret),
         None => plan,

@@ -10,11 +10,11 @@ use bulkhead_proto::wire::{
     RestartCondition, Secret, Service, ServiceSpec, Task, TaskState, UpdateServiceRequest,
 };
 use bulkhead_proto::{Code, ServiceId, limits};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::state::{ObjectKey, State};
 use prost::Message as _;
 use tonic::Status;
 
-use super::change::{Plan, conflict_error, new_id};
+use super::change::{PlannedTransaction, conflict_error, new_id};
 use super::object::{StateObject, current_spec, find, label, untagged};
 use super::{check, default_limits, egress, grants, networks};
 use crate::controllers::orchestrator::cron;
@@ -23,18 +23,26 @@ use crate::queries::{find_port_conflict, is_on_down_node};
 use crate::status_error::failed_precondition;
 
 /// Plans a new service.
-pub(super) fn create(state: &State, request: &CreateServiceRequest, now_ms: i64) -> Result<Plan, Status> {
+pub(super) fn create(
+    state: &State,
+    request: &CreateServiceRequest,
+    now_ms: i64,
+) -> Result<PlannedTransaction, Status> {
     let id = new_id(&request.service_id)?;
     let spec = resolve_one(state, request.spec.as_ref(), None)?;
     let service = revision::create(ServiceId::from_bytes(id), spec, now_ms);
-    Ok(Plan::about(&id).create(service))
+    Ok(PlannedTransaction::about(&id).create(service))
 }
 
 /// Plans an update of a service's spec.
-pub(super) fn update(state: &State, request: &UpdateServiceRequest, now_ms: i64) -> Result<Plan, Status> {
+pub(super) fn update(
+    state: &State,
+    request: &UpdateServiceRequest,
+    now_ms: i64,
+) -> Result<PlannedTransaction, Status> {
     let service = find::<Service>(state, &request.selector)?;
     if service.was_last_changed_by(&request.request_id) {
-        return Ok(Plan::done(service));
+        return Ok(PlannedTransaction::done(service));
     }
     if request.version != service.version() {
         return Err(conflict_error(&format!("service {}", label(service))));
@@ -45,7 +53,7 @@ pub(super) fn update(state: &State, request: &UpdateServiceRequest, now_ms: i64)
         let hint = format!("`bulkhead service ps {name}` shows its tasks");
         failed_precondition(Code::Invalid, error.to_string(), hint)
     })?;
-    Ok(Plan::change(service, new))
+    Ok(PlannedTransaction::change(service, new))
 }
 
 /// Returns the service with `spec` as its newest spec version. If the service is at its limit of spec
@@ -76,8 +84,8 @@ pub(super) fn in_use(state: &State, service: &Service) -> BTreeSet<u64> {
 }
 
 /// Marks a service for removal. The leader stops its tasks and then deletes it.
-pub(super) fn remove(service: &Service) -> Plan {
-    Plan::change(service, revision::remove(service))
+pub(super) fn remove(service: &Service) -> PlannedTransaction {
+    PlannedTransaction::change(service, revision::remove(service))
 }
 
 /// Validates and resolves the spec of a single service, outside of a stack deployment.
@@ -184,7 +192,7 @@ pub(super) fn resolve(
                 secret.name.clone_from(&found.name);
             }
         }
-        let key = Key::parse(Secret::KIND, &secret.secret_id);
+        let key = ObjectKey::parse(Secret::KIND, &secret.secret_id);
         if key.is_some_and(|key| state.users::<Registry>(key).next().is_some()) {
             return Err(Code::Denied.to_status(
                 format!(

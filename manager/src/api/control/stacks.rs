@@ -9,7 +9,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::change::{Plan, conflict_error};
+use super::change::{PlannedTransaction, conflict_error};
 use super::check;
 use super::object::{StateObject, current_spec};
 use super::services::{self, SpecResolutionContext, check_port_conflicts, in_use, revised};
@@ -26,7 +26,7 @@ const MAX_PROBLEMS: usize = 200;
 #[derive(Debug)]
 pub(super) struct StackDeploymentPlan {
     /// The changes to commit. Empty if the deployed stack already matches the request.
-    pub(super) plan: Plan,
+    pub(super) plan: PlannedTransaction,
     pub(super) changes: Vec<StackChange>,
     /// All reasons why a real deployment would fail. Only a dry run has any.
     pub(super) problems: Vec<StackProblem>,
@@ -184,8 +184,14 @@ fn take_problems(with: &SpecResolutionContext, service: &str) -> Vec<StackProble
 }
 
 /// Returns a plan that creates `networks` and creates or replaces each service.
-fn build_plan(state: &State, networks: Vec<Network>, services: Vec<(Option<&Service>, Service)>) -> Plan {
-    let mut plan = networks.into_iter().fold(Plan::default(), Plan::create);
+fn build_plan(
+    state: &State,
+    networks: Vec<Network>,
+    services: Vec<(Option<&Service>, Service)>,
+) -> PlannedTransaction {
+    let mut plan = networks
+        .into_iter()
+        .fold(PlannedTransaction::default(), PlannedTransaction::create);
     // Trim the version history if the services would not otherwise fit in one transaction.
     let bytes: usize = services.iter().map(|(_, new)| new.encoded_len()).sum();
     for (old, mut new) in services {

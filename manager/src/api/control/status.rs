@@ -10,13 +10,17 @@ use bulkhead_raft::state::State;
 
 use super::object::machines;
 use crate::ca::external_signer::SignerClient;
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::controllers::key_ring_renewal;
 use crate::keys::autolock;
 use crate::{ca, queries};
 
 /// Returns the cluster status according to Raft and the local replica.
-pub(super) fn status(context: &Context, state: &State, signers: Option<&SignerClient>) -> ClusterStatus {
+pub(super) fn status(
+    context: &ManagerContext,
+    state: &State,
+    signers: Option<&SignerClient>,
+) -> ClusterStatus {
     let raft = context.replica.members();
     let cluster = state.cluster().cloned().unwrap_or_default();
     let managers: Vec<&Node> = queries::managers(state).collect();

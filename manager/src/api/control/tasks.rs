@@ -4,7 +4,7 @@ use bulkhead_proto::wire::{
     DesiredState, ExplainRequest, ExplainResponse, Image, Kind, ListItem, ListRequest, Node, Service, Task,
     object::Object as Any,
 };
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::state::{ObjectKey, State};
 use tonic::Status;
 
 use super::check;
@@ -21,7 +21,7 @@ pub(super) fn matching_tasks<'a>(
 ) -> Result<impl Iterator<Item = &'a Any>, Status> {
     let service = find_if_named::<Service>(state, &request.service)?.and_then(StateObject::key);
     let node = find_if_named::<Node>(state, &request.node)?.and_then(StateObject::key);
-    let first = Key::parse(Kind::Task, &request.after).unwrap_or(Key::first(Kind::Task));
+    let first = ObjectKey::parse(Kind::Task, &request.after).unwrap_or(ObjectKey::first(Kind::Task));
     let tasks: Box<dyn Iterator<Item = _>> = match service.or(node) {
         Some(of) => Box::new(state.referrers_from(of, first)),
         None => Box::new(state.list_from(first)),

@@ -9,7 +9,7 @@ use bulkhead_raft::state::{FEATURE_VERSION, State};
 use prost::Message as _;
 use tonic::Status;
 
-use super::change::Plan;
+use super::change::PlannedTransaction;
 
 fn wrap(any: Any) -> Object {
     Object { object: Some(any) }
@@ -88,14 +88,14 @@ pub(super) fn state(objects: impl IntoIterator<Item = Object>) -> State {
     })));
     let mut state = State::default();
     for object in [cluster].into_iter().chain(objects) {
-        let plan = Plan::default().with(change::Change::Create(object));
+        let plan = PlannedTransaction::default().with(change::Change::Create(object));
         apply_plan(&mut state, &[0xEE; 16], plan);
     }
     state
 }
 
 /// Commits `plan` under the given request id. Panics if it is rejected.
-pub(super) fn apply_plan(state: &mut State, request: &[u8], plan: Plan) {
+pub(super) fn apply_plan(state: &mut State, request: &[u8], plan: PlannedTransaction) {
     let transaction = Transaction {
         feature_version: FEATURE_VERSION,
         request_id: request.to_vec(),
@@ -112,7 +112,7 @@ pub(super) fn apply_plan(state: &mut State, request: &[u8], plan: Plan) {
 }
 
 /// Asserts that `plan` has changes, and returns it.
-pub(super) fn plan(plan: Plan) -> Plan {
+pub(super) fn plan(plan: PlannedTransaction) -> PlannedTransaction {
     assert!(!plan.changes.is_empty(), "a change was expected");
     plan
 }

@@ -1,7 +1,7 @@
 //! Tests of the control API over mTLS against a real Raft replica.
 
 use bulkhead_identity::enrollment::join_token::JoinToken as JoinTokenText;
-use bulkhead_oci::{Descriptor, HOST_ARCHITECTURE, Manifest, media_type};
+use bulkhead_oci::{ContentDescriptor, HOST_ARCHITECTURE, OciManifest, media_type};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{
     self, BlobHeader, CreateImageRequest, CreateJoinTokenRequest, CreateSecretRequest, CreateServiceRequest,
@@ -9,17 +9,17 @@ use bulkhead_proto::wire::{
     object::Object as Any, push_blob_request,
 };
 use bulkhead_proto::{Code, Digest};
-use bulkhead_raft::state::Key;
+use bulkhead_raft::state::ObjectKey;
 use prost::Message as _;
 use tonic::transport::Channel;
 
 use super::testing::assert_error;
 use super::*;
-use crate::testing::{Manager, generate_key, identity, wait_until};
+use crate::testing::{TestManager, generate_key, identity, wait_until};
 
 const CANARY: &[u8] = b"canary-7f3a91c2";
 
-fn client(manager: &Manager) -> ControlClient<Channel> {
+fn client(manager: &TestManager) -> ControlClient<Channel> {
     ControlClient::new(manager.channel(&manager.operator))
 }
 
@@ -62,12 +62,12 @@ async fn push_image(client: &mut ControlClient<Channel>, name: &str) -> CreateIm
     });
     let config = config.to_string();
     let named = push(client, config.as_bytes()).await;
-    let config = Descriptor::new(media_type::CONFIG, named, config.len() as u64);
-    let layer = Descriptor::for_content(media_type::LAYER, b"a layer");
+    let config = ContentDescriptor::new(media_type::CONFIG, named, config.len() as u64);
+    let layer = ContentDescriptor::for_content(media_type::LAYER, b"a layer");
     // Older OCI tools omit the media type.
-    let manifest = Manifest {
+    let manifest = OciManifest {
         media_type: None,
-        ..Manifest::new(config, vec![layer])
+        ..OciManifest::new(config, vec![layer])
     };
     let manifest = manifest.to_json();
     CreateImageRequest {
@@ -96,7 +96,7 @@ fn contains_canary(bytes: &[u8]) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn creation_is_idempotent_and_objects_in_use_cannot_be_removed() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let mut client = client(&manager);
     let request = push_image(&mut client, "web:1").await;
     let created = client
@@ -169,7 +169,7 @@ async fn creation_is_idempotent_and_objects_in_use_cannot_be_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secret_is_encrypted_in_state_and_never_returned() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let mut client = client(&manager);
     let mut watch = client
         .watch(WatchRequest::default())
@@ -204,7 +204,7 @@ async fn secret_is_encrypted_in_state_and_never_returned() {
     let state = manager.replica.state();
     let stored = state.by_id::<wire::Secret>(&[4; 16]).expect("committed");
     assert!(!contains_canary(&stored.encode_to_vec()));
-    let secret_key = Key::new(Kind::Secret, [4; 16]);
+    let secret_key = ObjectKey::new(Kind::Secret, [4; 16]);
     let sealed = stored.value.as_ref().expect("a value");
     let opened = manager
         .key_ring
@@ -224,7 +224,7 @@ async fn secret_is_encrypted_in_state_and_never_returned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retried_join_token_creation_returns_valid_token_whose_secret_is_not_stored() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let mut client = client(&manager);
     let request = CreateJoinTokenRequest {
         request_id: vec![1; 16],
@@ -267,7 +267,7 @@ async fn retried_join_token_creation_returns_valid_token_whose_secret_is_not_sto
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operator_certificate_is_authorized_from_issuance_until_revocation() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let mut client = client(&manager);
     let (key, _) = generate_key();
     let request = wire::IssueOperatorRequest {
@@ -322,7 +322,7 @@ async fn operator_certificate_is_authorized_from_issuance_until_revocation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_reports_cluster_members_and_key_ring() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let request = wire::GetClusterStatusRequest {};
     wait_until(|| manager.replica.leadership().borrow().leading.is_some()).await;
     let status = client(&manager)

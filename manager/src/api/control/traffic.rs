@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::logs::{LogQuery, WORKER_UNREACHABLE, WorkerLogClient as _};
 use super::object::{StateObject, find_if_named};
-use super::{Control, egress};
+use super::{ControlService, egress};
 use crate::queries;
 
 /// Number of workers that are queried concurrently.
@@ -50,7 +50,7 @@ fn queries(state: &State, only: Option<&str>) -> Vec<LogQuery> {
 }
 
 /// Returns a node's counters, or the reason why they are unavailable.
-async fn query_node(query: LogQuery, workers: &Control) -> Result<Vec<TrafficStats>, String> {
+async fn query_node(query: LogQuery, workers: &ControlService) -> Result<Vec<TrafficStats>, String> {
     let response = async {
         let parts = workers.open(query.node, &query.request).await;
         match parts.ok_or(WORKER_UNREACHABLE)?.next().await {
@@ -68,7 +68,7 @@ async fn query_node(query: LogQuery, workers: &Control) -> Result<Vec<TrafficSta
 pub(super) async fn list(
     state: &State,
     service: &str,
-    workers: &Control,
+    workers: &ControlService,
 ) -> Result<GetTrafficStatsResponse, Status> {
     let only = find_if_named::<Service>(state, service)?.and_then(StateObject::name);
     let responses = queries(state, only)

@@ -8,7 +8,7 @@ use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::Plan;
+use super::change::PlannedTransaction;
 use super::object::StateObject;
 use crate::status_error::failed_precondition;
 
@@ -19,8 +19,8 @@ pub(super) fn store<T: StateObject>(
     old: Option<&T>,
     new: T,
     successor: fn(&mut T) -> &mut Vec<u8>,
-) -> Result<Plan, Status> {
-    let plan = Plan::about(new.id());
+) -> Result<PlannedTransaction, Status> {
+    let plan = PlannedTransaction::about(new.id());
     let Some(old) = old else {
         return Ok(plan.create(new));
     };

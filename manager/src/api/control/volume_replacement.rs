@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{Node, ReplaceVolumeRequest, Volume};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::Plan;
+use super::change::PlannedTransaction;
 use super::object::id_text;
 use super::secrets;
 use super::volumes::check_no_live_tasks;
@@ -19,11 +19,11 @@ use crate::status_error::failed_precondition;
 /// Extends the plan that creates `replacement`: links it to the original, and removes the replacements that
 /// interrupted attempts have left.
 pub(super) fn begin(
-    mut plan: Plan,
+    mut plan: PlannedTransaction,
     state: &State,
     replacement: &mut Volume,
     original_id: &[u8],
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     let original = existing(state, original_id)?;
     check_no_live_tasks(state, original)?;
     let is_abandoned = |volume: &&Volume| volume.replaces == original.id && !volume.removing;
@@ -57,10 +57,10 @@ pub(super) fn check_import(state: &State, volume: &Volume) -> Result<(), Status>
 }
 
 /// Plans to give a replacement the name and the labels of its original, and to remove the original.
-pub(super) fn finish(state: &State, request: &ReplaceVolumeRequest) -> Result<Plan, Status> {
+pub(super) fn finish(state: &State, request: &ReplaceVolumeRequest) -> Result<PlannedTransaction, Status> {
     let replacement = existing(state, &request.replacement_id)?;
     if replacement.replaces.is_empty() {
-        return Ok(Plan::done(replacement)); // an earlier attempt of this request has succeeded
+        return Ok(PlannedTransaction::done(replacement)); // an earlier attempt of this request has succeeded
     }
     let original = existing(state, &replacement.replaces)?;
     check_no_live_tasks(state, original)?;
@@ -84,7 +84,7 @@ pub(super) fn finish(state: &State, request: &ReplaceVolumeRequest) -> Result<Pl
             "repeat the command with another node",
         ));
     };
-    let plan = Plan::about(&replacement.id)
+    let plan = PlannedTransaction::about(&replacement.id)
         .unless_changed(replacement)
         .unless_changed(node);
     // The original must release its name first.
@@ -107,7 +107,7 @@ fn existing<'a>(state: &'a State, id: &[u8]) -> Result<&'a Volume, Status> {
 }
 
 /// Extends a plan with the removal of a volume. The volume's name becomes free immediately.
-fn discard(plan: Plan, state: &State, volume: &Volume) -> Plan {
+fn discard(plan: PlannedTransaction, state: &State, volume: &Volume) -> PlannedTransaction {
     let plan = plan.unless_changed(volume);
     if state.by_id::<Node>(&volume.node_id).is_none() {
         return secrets::delete_owned_secret(plan.delete(volume), state, &volume.secret_id);
@@ -184,7 +184,9 @@ mod tests {
     fn move_is_rejected_if_a_task_used_the_volume_during_the_copy() {
         let mut state = cluster();
         let request = begin_move(&mut state, 21);
-        let used = plan(Plan::edit(data(&state), |volume| volume.replacement.clear()));
+        let used = plan(PlannedTransaction::edit(data(&state), |volume| {
+            volume.replacement.clear()
+        }));
         apply_plan(&mut state, &[9; 16], used);
         let error = finish(&state, &request).expect_err("the replacement is outdated");
         assert_error(&error, Code::Conflict, "a task used it", "repeat");

@@ -7,7 +7,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 use zeroize::Zeroizing;
 
-use super::change::Plan;
+use super::change::PlannedTransaction;
 use super::object::{current_spec, find_if_named, label};
 use super::remove::in_use;
 use super::{check, secrets, volume_replacement};
@@ -43,7 +43,7 @@ pub(super) fn create(
     state: &State,
     request: &CreateVolumeRequest,
     key: impl Fn() -> Result<Secret, Status>,
-) -> Result<Plan, Status> {
+) -> Result<PlannedTransaction, Status> {
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
     let sizes = limits::VOLUME_BYTES_MIN..=limits::VOLUME_BYTES_MAX;
@@ -60,7 +60,7 @@ pub(super) fn create(
         size_bytes: request.size_bytes,
         ..Default::default()
     };
-    let mut plan = Plan::about(&volume.id);
+    let mut plan = PlannedTransaction::about(&volume.id);
     if let Some(node) = find_if_named::<Node>(state, &request.node)? {
         if !node.role().runs_tasks() {
             return Err(Code::Invalid.to_status(
@@ -99,7 +99,7 @@ pub(super) fn create(
 
 /// Plans the removal of an unused volume. The record remains until its node confirms that the content is
 /// deleted. With `force`, or if the node has left the cluster, the record is deleted immediately.
-pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan, Status> {
+pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<PlannedTransaction, Status> {
     // A service that mounts the volume counts as a user even with zero replicas.
     let services = mounting_services(state, volume).map(|service| format!("service {}", label(service)));
     let tasks = live_tasks(state, volume).map(|task| format!("task {}", label(task)));
@@ -108,10 +108,12 @@ pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan
         return Err(in_use(&format!("volume {}", label(volume)), &users));
     }
     if force || state.by_id::<Node>(&volume.node_id).is_none() {
-        let plan = Plan::about(&volume.id).unless_changed(volume).delete(volume);
+        let plan = PlannedTransaction::about(&volume.id)
+            .unless_changed(volume)
+            .delete(volume);
         return Ok(secrets::delete_owned_secret(plan, state, &volume.secret_id));
     }
-    Ok(Plan::edit(volume, |volume| volume.removing = true))
+    Ok(PlannedTransaction::edit(volume, |volume| volume.removing = true))
 }
 
 /// Fails if a non-terminal task uses the volume.
@@ -152,7 +154,7 @@ mod tests {
     use super::*;
 
     /// Plans the removal of the volume with this name.
-    fn remove_by_name(state: &State, name: &str, force: bool) -> Result<Plan, Status> {
+    fn remove_by_name(state: &State, name: &str, force: bool) -> Result<PlannedTransaction, Status> {
         remove(state, find(state, name)?, force)
     }
 

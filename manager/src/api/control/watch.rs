@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bulkhead_proto::wire::{Kind, WatchRequest, WatchResponse};
 use bulkhead_proto::{Code, limits};
-use bulkhead_raft::Replica;
-use bulkhead_raft::state::{CompactedError, Event};
+use bulkhead_raft::RaftReplica;
+use bulkhead_raft::state::{EventsCompactedError, ObjectEvent};
 use futures::stream::{BoxStream, iter, try_unfold};
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
@@ -21,7 +21,7 @@ const MAX_BATCH_BYTES: usize = limits::MAX_MESSAGE_BYTES / 4;
 
 /// Streams the state changes after the request's Raft log index: first the past ones, then new ones as they commit.
 pub(super) fn watch(
-    replica: Replica,
+    replica: RaftReplica,
     request: &WatchRequest,
 ) -> Result<BoxStream<'static, Result<WatchResponse, Status>>, Status> {
     let kinds = request.kinds.iter().map(|kind| match Kind::try_from(*kind) {
@@ -63,7 +63,7 @@ pub(super) fn watch(
     Ok(iter([Ok(first)]).chain(batches.try_flatten()).boxed())
 }
 
-fn compacted_error(error: &CompactedError) -> Status {
+fn compacted_error(error: &EventsCompactedError) -> Status {
     error_status(
         Code::Compacted,
         tonic::Code::OutOfRange,
@@ -75,7 +75,7 @@ fn compacted_error(error: &CompactedError) -> Status {
 /// Splits the watch events of the given kinds into messages of limited size. Each message states the Raft log
 /// index up to which all events have been sent. If a message ends in the middle of a transaction, it states
 /// the index before that transaction.
-fn batches(events: &[Arc<Event>], kinds: &[Kind], reached: u64) -> Vec<WatchResponse> {
+fn batches(events: &[Arc<ObjectEvent>], kinds: &[Kind], reached: u64) -> Vec<WatchResponse> {
     let mut messages = Vec::new();
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for event in events
@@ -104,13 +104,13 @@ fn batches(events: &[Arc<Event>], kinds: &[Kind], reached: u64) -> Vec<WatchResp
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{Secret, Service};
-    use bulkhead_raft::state::{IntoObject, Key, ObjectChange, StateObject};
+    use bulkhead_raft::state::{IntoObject, ObjectChange, ObjectKey, StateObject};
 
     use super::*;
 
-    fn put<T: StateObject>(index: u64, object: T) -> Arc<Event> {
-        let key = Key::new(T::KIND, [1; 16]);
-        Arc::new(Event {
+    fn put<T: StateObject>(index: u64, object: T) -> Arc<ObjectEvent> {
+        let key = ObjectKey::new(T::KIND, [1; 16]);
+        Arc::new(ObjectEvent {
             index,
             at: 0,
             actor: "".into(),
@@ -118,7 +118,7 @@ mod tests {
         })
     }
 
-    fn secret(index: u64, size: usize) -> Arc<Event> {
+    fn secret(index: u64, size: usize) -> Arc<ObjectEvent> {
         let name = "x".repeat(size);
         put(
             index,

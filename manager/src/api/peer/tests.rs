@@ -6,13 +6,13 @@ use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{ForwardRequest, ReadIndexRequest, RegisterEnvelopeKeyRequest};
 use bulkhead_proto::wire::{NodeDescription, Role as WireRole};
 use bulkhead_proto::{CODE_KEY, MemberId, Role};
-use bulkhead_raft::state::Key;
+use bulkhead_raft::state::ObjectKey;
 use bulkhead_raft::state::replace;
 use tokio::sync::mpsc;
 
 use super::*;
 use crate::keys::key_ring::{EnvelopeKey, KeyRingError};
-use crate::testing::Manager;
+use crate::testing::TestManager;
 
 fn transaction(change: impl FnOnce(&mut Transaction)) -> Vec<u8> {
     let mut transaction = Transaction {
@@ -44,7 +44,7 @@ fn leader_accepts_a_forwarded_transaction_only_if_it_is_a_valid_client_transacti
 
 /// Enrolls a manager as the daemon does, over TLS with a join token.
 async fn enroll_manager(
-    manager: &Manager,
+    manager: &TestManager,
     role: WireRole,
 ) -> bulkhead_identity::enrollment::join::JoinOutcome {
     let secret = manager.join_token(role, 1).await;
@@ -72,7 +72,7 @@ async fn enroll_manager(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joining_manager_receives_the_key_ring_encrypted_only_to_its_own_public_key() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let enrolled = Box::pin(enroll_manager(&manager, WireRole::Manager)).await;
     assert!(enrolled.member.is_some_and(|member| member > MemberId(1)));
     let identity = bulkhead_identity::Identity::new(enrolled.credentials).expect("its own");
@@ -80,7 +80,7 @@ async fn joining_manager_receives_the_key_ring_encrypted_only_to_its_own_public_
     let envelope = EnvelopeKey::new([5; 32]);
     let ring = KeyRing::new(node, envelope, Arc::new(SystemEntropy));
     let public = ring.public().to_vec();
-    let cluster = |manager: &Manager| manager.replica.state().cluster().expect("initialized").clone();
+    let cluster = |manager: &TestManager| manager.replica.state().cluster().expect("initialized").clone();
     assert_eq!(ring.newest(&cluster(&manager)), Err(KeyRingError::NoEnvelope(1)));
 
     let mut client = PeerClient::new(manager.channel(&identity));
@@ -95,7 +95,7 @@ async fn joining_manager_receives_the_key_ring_encrypted_only_to_its_own_public_
     let opened = cluster(&manager);
     assert_eq!(ring.newest(&opened), Ok(1));
     let sealed = opened.root_key.as_ref().expect("sealed");
-    let object = Key::new(Kind::Cluster, opened.id.as_slice().try_into().expect("an id"));
+    let object = ObjectKey::new(Kind::Cluster, opened.id.as_slice().try_into().expect("an id"));
     assert!(ring.open(&opened, object, sealed).is_ok());
 
     let other = client
@@ -155,7 +155,7 @@ async fn joining_manager_receives_the_key_ring_encrypted_only_to_its_own_public_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manager_cannot_forward_a_transaction_by_withholding_it_until_after_its_removal() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let enrolled = Box::pin(enroll_manager(&manager, WireRole::Manager)).await;
     let identity = bulkhead_identity::Identity::new(enrolled.credentials).expect("valid credentials");
     let channel = manager.channel(&identity);
@@ -177,7 +177,7 @@ async fn manager_cannot_forward_a_transaction_by_withholding_it_until_after_its_
         response.expect("the caller is still a manager");
         let node = manager.replica.state().node(identity.subject().node).cloned();
         manager
-            .commit(Step::deleting(&node.expect("admitted")).changes)
+            .commit(AtomicChangeSet::deleting(&node.expect("admitted")).changes)
             .await;
         let transaction = transaction(|tx| tx.at = now).into();
         body.send(ForwardRequest { transaction })
@@ -195,7 +195,7 @@ async fn manager_cannot_forward_a_transaction_by_withholding_it_until_after_its_
 /// Two other managers agree that the leader's clock is a minute behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_skewed_clock_refuses_requests_that_depend_on_expiry_times() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let others = [
         manager.add_node(Role::Manager, "manager-2").await,
         manager.add_node(Role::Manager, "manager-3").await,

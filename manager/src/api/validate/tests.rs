@@ -74,7 +74,7 @@ fn dns_server_that_no_egress_rule_allows_is_rejected() {
         (&["api.example.com:443"], &["dns"]),
         (&["api.example.com:443", "192.0.2.53:53"], &[]),
     ] {
-        let rule = |text: &&str| text.parse::<Egress>().expect("a valid rule").into();
+        let rule = |text: &&str| text.parse::<EgressDestination>().expect("a valid rule").into();
         let change = |spec: &mut ServiceSpec| {
             spec.dns = words(&["127.0.0.11", "192.0.2.53"]);
             spec.egress = rules.iter().map(rule).collect();

@@ -4,7 +4,7 @@
 //! It runs after the TLS handshake has authenticated the key and `identity` has parsed the certificate, and
 //! repeats neither.
 
-use bulkhead_proto::{Caller, CallerKeyCheck, Method};
+use bulkhead_proto::{CallerClass, CallerKeyCheck, Method};
 
 /// The status of the caller's public key among the keys that the cluster state lists for the caller's node
 /// and role.
@@ -49,14 +49,14 @@ pub enum AuthzDecision {
 /// Authorizes one RPC. A caller on the local socket has no key, because the kernel authenticates it.
 pub fn decide(
     method: Method,
-    caller: Caller,
+    caller: CallerClass,
     key: CallerKeyStatus,
     age: RaftReplicaFreshness,
 ) -> AuthzDecision {
     if !method.callers().contains(caller) {
         return AuthzDecision::Denied;
     }
-    let keyless = caller == Caller::Local;
+    let keyless = caller == CallerClass::Local;
     match (method.key_check(), key, age) {
         (CallerKeyCheck::None | CallerKeyCheck::Member, _, _) => AuthzDecision::Allowed,
         (CallerKeyCheck::Listed, _, RaftReplicaFreshness::Stale) => AuthzDecision::Unavailable,
@@ -90,9 +90,11 @@ mod tests {
     ];
     const AGES: [RaftReplicaFreshness; 2] = [RaftReplicaFreshness::Fresh, RaftReplicaFreshness::Stale];
 
-    fn each(mut check: impl FnMut(Method, Caller, CallerKeyStatus, RaftReplicaFreshness, AuthzDecision)) {
+    fn each(
+        mut check: impl FnMut(Method, CallerClass, CallerKeyStatus, RaftReplicaFreshness, AuthzDecision),
+    ) {
         for &method in Method::ALL {
-            for caller in Caller::ALL {
+            for caller in CallerClass::ALL {
                 for key in KEYS {
                     for age in AGES {
                         check(method, caller, key, age, decide(method, caller, key, age));
@@ -123,7 +125,7 @@ mod tests {
                 method.key_check(),
                 CallerKeyCheck::Listed | CallerKeyCheck::ListedMaybeStale
             );
-            if listed && caller != Caller::Local && key != CallerKeyStatus::Listed {
+            if listed && caller != CallerClass::Local && key != CallerKeyStatus::Listed {
                 assert_ne!(
                     got,
                     AuthzDecision::Allowed,
@@ -156,7 +158,7 @@ mod tests {
                 method.key_check(),
                 CallerKeyCheck::Listed | CallerKeyCheck::ListedMaybeStale
             );
-            let applies = method.callers().contains(caller) && listed && caller != Caller::Local;
+            let applies = method.callers().contains(caller) && listed && caller != CallerClass::Local;
             let known = key == CallerKeyStatus::Superseded && age == RaftReplicaFreshness::Fresh;
             assert_eq!(
                 got == AuthzDecision::Clone,
@@ -171,7 +173,7 @@ mod tests {
     fn request_from_a_registered_key_with_a_permitted_role_is_allowed() {
         each(|method, caller, key, age, got| {
             let called_rightly = method.callers().contains(caller);
-            let proven = key == CallerKeyStatus::Listed || caller == Caller::Local;
+            let proven = key == CallerKeyStatus::Listed || caller == CallerClass::Local;
             if called_rightly && proven && age == RaftReplicaFreshness::Fresh {
                 assert_eq!(got, AuthzDecision::Allowed, "{} {caller} {key:?}", method.path());
             }
@@ -189,15 +191,15 @@ mod tests {
             )
         };
         assert_eq!(
-            decide_stale(Caller::Operator, CallerKeyStatus::Listed),
+            decide_stale(CallerClass::Operator, CallerKeyStatus::Listed),
             AuthzDecision::Allowed
         );
         assert_eq!(
-            decide_stale(Caller::Operator, CallerKeyStatus::Unknown),
+            decide_stale(CallerClass::Operator, CallerKeyStatus::Unknown),
             AuthzDecision::Unavailable
         );
         assert_eq!(
-            decide_stale(Caller::Local, CallerKeyStatus::Unknown),
+            decide_stale(CallerClass::Local, CallerKeyStatus::Unknown),
             AuthzDecision::Allowed
         );
     }

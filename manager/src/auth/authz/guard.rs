@@ -26,7 +26,7 @@ use super::{
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A response body that ends the stream as soon as the caller is no longer authorized.
-pub(super) struct GuardedBody {
+pub(super) struct AuthorizedResponseBody {
     body: Body,
     /// The conditions under which the stream may stay open. `None` if the method does not require a key that
     /// the cluster state lists.
@@ -41,7 +41,7 @@ pub(super) struct GuardedBody {
     closed: bool,
 }
 
-impl GuardedBody {
+impl AuthorizedResponseBody {
     pub(super) fn new(
         body: Body,
         authorization: Option<StreamAuthorization>,
@@ -81,7 +81,7 @@ async fn until_ended(authorization: Option<Arc<StreamAuthorization>>, stop: Canc
     }
 }
 
-impl HttpBody for GuardedBody {
+impl HttpBody for AuthorizedResponseBody {
     type Data = bytes::Bytes;
     type Error = Status;
 

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bulkhead_identity::{ConnectInfo, Peer};
+use bulkhead_identity::{ConnectInfo, PeerIdentity};
 use bulkhead_platform::environment::Clock;
-use bulkhead_proto::{Caller, CallerKeyCheck, ClusterId, Code, Method};
+use bulkhead_proto::{CallerClass, CallerKeyCheck, ClusterId, Code, Method};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -15,15 +15,15 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::guard::{GuardedBody, GuardedRequestBody, StreamAuthorization};
+use super::guard::{AuthorizedResponseBody, GuardedRequestBody, StreamAuthorization};
 use super::{
     AuthzDecision, CallerKeyStatus, KeyRegistry, Principal, RaftReplicaFreshness, decide, denied,
     root_rotated_error, stale_replica_error, unlisted_key_error,
 };
 use crate::auth::audit::AuditBuffer;
-use crate::ca::clone_detection::{self, CloneReport};
+use crate::ca::clone_detection::{self, ClonedNodeReport};
 use crate::replication::freshness::FreshnessMonitor;
-use crate::replication::peers::Peers;
+use crate::replication::peers::PeerManagers;
 use crate::status_error::error_status;
 
 /// Path prefix of the health service. It only reports whether this manager is serving, so any authenticated
@@ -40,7 +40,7 @@ pub(crate) struct RpcAuthorizer {
     pub(crate) cluster: ClusterId,
     pub(crate) listing: KeyRegistry,
     pub(crate) fresh: FreshnessMonitor,
-    pub(crate) peers: Peers,
+    pub(crate) peers: PeerManagers,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) notes: AuditBuffer,
     /// Closes all open streams when cancelled.
@@ -87,7 +87,7 @@ where
             // Without connection information, the caller is anonymous.
             let principal = match request.extensions().get::<ConnectInfo>() {
                 Some(info) => Principal::new(&info.peer, info.address, info.opened_ms),
-                None => Principal::new(&Peer::Anonymous, None, 0),
+                None => Principal::new(&PeerIdentity::Anonymous, None, 0),
             };
             let path = request.uri().path().to_owned();
             let method = Method::from_path(&path);
@@ -107,7 +107,7 @@ where
             }
             let response = ready.call(request).await?;
             let authorization = authorization.filter(|_| !method.is_some_and(may_remove_callers_key));
-            Ok(response.map(|body| Body::new(GuardedBody::new(body, authorization, stop))))
+            Ok(response.map(|body| Body::new(AuthorizedResponseBody::new(body, authorization, stop))))
         }
         .boxed()
     }
@@ -155,7 +155,7 @@ impl RpcAuthorizer {
                 AuthzDecision::Denied => denied(principal.caller),
                 AuthzDecision::Unlisted => unlisted_key_error(principal.caller),
             },
-            None if path.starts_with(HEALTH_PATH_PREFIX) && principal.caller != Caller::Anonymous => {
+            None if path.starts_with(HEALTH_PATH_PREFIX) && principal.caller != CallerClass::Anonymous => {
                 return Ok(());
             }
             None => error_status(
@@ -180,7 +180,7 @@ impl RpcAuthorizer {
             && self.fresh.is_fresh()
             && self.key(principal) == CallerKeyStatus::Superseded
         {
-            self.notes.report_clone(CloneReport {
+            self.notes.report_clone(ClonedNodeReport {
                 node: certificate.subject().node,
                 key: certificate.key_id(),
                 address: principal.ip(),

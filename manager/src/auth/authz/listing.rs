@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use bulkhead_identity::x509::bundle::Root;
-use bulkhead_identity::{Certificate, Subject};
+use bulkhead_identity::x509::bundle::RootCertificate;
+use bulkhead_identity::{Certificate, CertificateSubject};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::Node;
 use bulkhead_proto::{KeyId, NodeId};
-use bulkhead_raft::Replica;
+use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{State, StateObject};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -20,11 +20,11 @@ use crate::ticker::watch_state;
 /// Looks up callers' keys among the node keys in the replicated state. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct KeyRegistry {
-    replica: Replica,
+    replica: RaftReplica,
     streams: Arc<Mutex<StreamWakers>>,
     /// Cache of the root CAs that were rotated out, with the version of the cluster object that it was computed
     /// from.
-    dropped: Arc<Mutex<(u64, Vec<Root>)>>,
+    dropped: Arc<Mutex<(u64, Vec<RootCertificate>)>>,
 }
 
 /// The channels that wake open streams to check their authorization again, keyed by the caller's node. The
@@ -34,7 +34,7 @@ type StreamWakers = BTreeMap<Option<NodeId>, watch::Sender<()>>;
 impl KeyRegistry {
     /// Creates a key registry that reads from the Raft replica `replica`. [`KeyRegistry::run`] must be
     /// running, or streams stay open after the caller's key is removed.
-    pub fn new(replica: Replica) -> Self {
+    pub fn new(replica: RaftReplica) -> Self {
         Self {
             replica,
             streams: Arc::default(),
@@ -64,7 +64,7 @@ impl KeyRegistry {
     }
 
     /// Returns the current status of the key of a connection that was opened at `opened_ms`.
-    pub fn lookup(&self, subject: &Subject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
+    pub fn lookup(&self, subject: &CertificateSubject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
         key_state(&self.replica.state(), subject, key, opened_ms)
     }
 
@@ -102,7 +102,7 @@ impl KeyRegistry {
     }
 }
 
-fn key_state(state: &State, subject: &Subject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
+fn key_state(state: &State, subject: &CertificateSubject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
     let Some(node) = state.node(subject.node) else {
         return CallerKeyStatus::Unknown;
     };
@@ -160,7 +160,7 @@ mod tests {
                 applied.expect("a supported feature version").outcome.rejection,
                 None
             );
-            let subject = Subject {
+            let subject = CertificateSubject {
                 cluster: ClusterId::from_bytes([9; 16]),
                 node: NodeId::from_bytes([1; 16]),
                 role,

@@ -5,30 +5,30 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
+use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll};
 use bulkhead_identity::tls::ExpectedServer;
-use bulkhead_identity::{ConnectInfo, Peer};
+use bulkhead_identity::{ConnectInfo, PeerIdentity};
 use bulkhead_platform::environment::{Clock, SystemEntropy};
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::{
     AuditAction, FetchBlobRequest, GetRootRequest, NodeKey, ReenrollRequest, RenewRequest, SupersededKey,
 };
-use bulkhead_proto::{Caller, Method, Role, limits};
+use bulkhead_proto::{CallerClass, Method, Role, limits};
 use http::{Request, Response};
 use http_body::Body as _;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::{Layer as _, Service as _, ServiceExt as _, service_fn};
 
-use super::guard::{GuardedBody, StreamAuthorization};
+use super::guard::{AuthorizedResponseBody, StreamAuthorization};
 use super::*;
 use crate::auth::audit::AuditBuffer;
 use crate::replication::freshness::FreshnessMonitor;
-use crate::testing::{Manager, wait_until};
+use crate::testing::{TestManager, wait_until};
 
 /// Sends a request through the layer. Returns `None` if it reached the service, and the gRPC code otherwise.
-async fn send_request(layer: &AuthzLayer, peer: Peer, path: &str) -> Option<tonic::Code> {
+async fn send_request(layer: &AuthzLayer, peer: PeerIdentity, path: &str) -> Option<tonic::Code> {
     let reached = service_fn(|request: Request<Body>| async move {
         assert!(
             request.extensions().get::<Principal>().is_some(),
@@ -56,7 +56,11 @@ async fn send_request(layer: &AuthzLayer, peer: Peer, path: &str) -> Option<toni
 }
 
 /// Returns the manager's authorizer with a different freshness tracker or shutdown token.
-fn authorizer(manager: &Manager, fresh: FreshnessMonitor, stop: &CancellationToken) -> Arc<RpcAuthorizer> {
+fn authorizer(
+    manager: &TestManager,
+    fresh: FreshnessMonitor,
+    stop: &CancellationToken,
+) -> Arc<RpcAuthorizer> {
     Arc::new(RpcAuthorizer {
         cluster: manager.cluster,
         listing: manager.listing.clone(),
@@ -68,13 +72,13 @@ fn authorizer(manager: &Manager, fresh: FreshnessMonitor, stop: &CancellationTok
     })
 }
 
-fn peer(identity: &bulkhead_identity::Identity) -> Peer {
-    Peer::Node(Arc::new(identity.current().certificate.clone()))
+fn peer(identity: &bulkhead_identity::Identity) -> PeerIdentity {
+    PeerIdentity::Node(Arc::new(identity.current().certificate.clone()))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_rpc_method_allows_only_the_caller_roles_declared_for_it() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let worker = manager.add_node(Role::Worker, "worker-1").await;
     let layer = |fresh| AuthzLayer(authorizer(&manager, fresh, &manager.stop));
     let fresh = layer(manager.fresh.clone());
@@ -83,11 +87,11 @@ async fn every_rpc_method_allows_only_the_caller_roles_declared_for_it() {
         manager.clock.clone(),
     ));
     let callers = [
-        (Caller::Anonymous, Peer::Anonymous),
-        (Caller::Worker, peer(&worker)),
-        (Caller::Manager, peer(&manager.own)),
-        (Caller::Operator, peer(&manager.operator)),
-        (Caller::Local, Peer::Local { uid: 0 }),
+        (CallerClass::Anonymous, PeerIdentity::Anonymous),
+        (CallerClass::Worker, peer(&worker)),
+        (CallerClass::Manager, peer(&manager.own)),
+        (CallerClass::Operator, peer(&manager.operator)),
+        (CallerClass::Local, PeerIdentity::Local { uid: 0 }),
     ];
     for &method in Method::ALL {
         for (caller, peer) in &callers {
@@ -110,7 +114,7 @@ async fn every_rpc_method_allows_only_the_caller_roles_declared_for_it() {
     manager.remove(worker.subject().node).await;
     for &method in Method::ALL {
         let open = method.key_check() == bulkhead_proto::CallerKeyCheck::None;
-        if method.callers().contains(Caller::Worker) && !open {
+        if method.callers().contains(CallerClass::Worker) && !open {
             let got = send_request(&fresh, peer(&worker), method.path()).await;
             assert_eq!(
                 got,
@@ -131,9 +135,9 @@ fn rpc_to_stale_raft_replica_fails_with_retryable_code() {
 }
 
 /// A body that never yields a frame.
-struct PendingBody;
+struct NeverReadyResponseBody;
 
-impl http_body::Body for PendingBody {
+impl http_body::Body for NeverReadyResponseBody {
     type Data = bytes::Bytes;
     type Error = tonic::Status;
 
@@ -147,11 +151,11 @@ impl http_body::Body for PendingBody {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manager_shutdown_closes_every_open_grpc_stream() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let stop = CancellationToken::new();
     let layer = AuthzLayer(authorizer(&manager, manager.fresh.clone(), &stop));
     let service = layer.layer(service_fn(|_: Request<Body>| async {
-        Ok::<_, Infallible>(Response::new(Body::new(PendingBody)))
+        Ok::<_, Infallible>(Response::new(Body::new(NeverReadyResponseBody)))
     }));
     let mut open = Vec::new();
     let health = "/grpc.health.v1.Health/Watch";
@@ -182,9 +186,9 @@ async fn manager_shutdown_closes_every_open_grpc_stream() {
 
 /// A clock that makes the Raft replica appear an hour stale.
 #[derive(Debug)]
-struct HourLaterClock;
+struct OneHourAheadClock;
 
-impl Clock for HourLaterClock {
+impl Clock for OneHourAheadClock {
     fn wall_millis(&self) -> u64 {
         0
     }
@@ -199,21 +203,21 @@ async fn manager_shutdown_delivers_finished_responses_and_reports_unknown_outcom
     let done = || {
         let mut trailers = http::HeaderMap::new();
         tonic::Status::ok("").add_header(&mut trailers).expect("a status");
-        Body::new(CompletedBody(Some(trailers)))
+        Body::new(TrailersOnlyResponseBody(Some(trailers)))
     };
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let authorization = |fresh: &FreshnessMonitor| StreamAuthorization {
         authorizer: authorizer(&manager, fresh.clone(), &manager.stop),
-        principal: Principal::new(&Peer::Local { uid: 0 }, None, 0),
+        principal: Principal::new(&PeerIdentity::Local { uid: 0 }, None, 0),
     };
     let (ended, lost) = (
         CancellationToken::new(),
-        FreshnessMonitor::new(manager.replica.clone(), Arc::new(HourLaterClock)),
+        FreshnessMonitor::new(manager.replica.clone(), Arc::new(OneHourAheadClock)),
     );
     ended.cancel();
-    let answered = GuardedBody::new(done(), Some(authorization(&manager.fresh)), ended.clone());
+    let answered = AuthorizedResponseBody::new(done(), Some(authorization(&manager.fresh)), ended.clone());
     assert_eq!(last_status(Body::new(answered)).await.code(), tonic::Code::Ok);
-    let lost = GuardedBody::new(done(), Some(authorization(&lost)), CancellationToken::new());
+    let lost = AuthorizedResponseBody::new(done(), Some(authorization(&lost)), CancellationToken::new());
     let lost = last_status(Body::new(lost)).await;
     assert_eq!(
         code(&lost),
@@ -227,22 +231,31 @@ async fn manager_shutdown_delivers_finished_responses_and_reports_unknown_outcom
         principal: Principal::new(&peer(&removed), None, 0),
         ..authorization(&manager.fresh)
     };
-    let withheld = GuardedBody::new(done(), Some(gone()), CancellationToken::new());
+    let withheld = AuthorizedResponseBody::new(done(), Some(gone()), CancellationToken::new());
     let withheld = last_status(Body::new(withheld)).await;
     assert_eq!(code(&withheld), Code::OutcomeUnknown.as_str());
     assert!(withheld.message().contains("removed"), "{withheld}");
     // An idle stream has no response to withhold.
-    let closed = GuardedBody::new(Body::new(PendingBody), Some(gone()), CancellationToken::new());
+    let closed = AuthorizedResponseBody::new(
+        Body::new(NeverReadyResponseBody),
+        Some(gone()),
+        CancellationToken::new(),
+    );
     let closed = last_status(Body::new(closed)).await;
     assert_eq!(code(&closed), Code::UnknownCaller.as_str());
-    let waits = last_status(Body::new(GuardedBody::new(Body::new(PendingBody), None, ended))).await;
+    let waits = last_status(Body::new(AuthorizedResponseBody::new(
+        Body::new(NeverReadyResponseBody),
+        None,
+        ended,
+    )))
+    .await;
     assert_eq!(waits.code(), tonic::Code::Unavailable);
 }
 
 /// A completed response body that consists of its trailers.
-struct CompletedBody(Option<http::HeaderMap>);
+struct TrailersOnlyResponseBody(Option<http::HeaderMap>);
 
-impl http_body::Body for CompletedBody {
+impl http_body::Body for TrailersOnlyResponseBody {
     type Data = bytes::Bytes;
     type Error = tonic::Status;
 
@@ -265,7 +278,7 @@ async fn last_status(mut body: Body) -> tonic::Status {
 }
 
 /// Marks the worker's key as superseded at `at` by a newer key.
-async fn supersede(manager: &Manager, worker: &bulkhead_identity::Identity, at: i64) {
+async fn supersede(manager: &TestManager, worker: &bulkhead_identity::Identity, at: i64) {
     let state = manager.replica.state();
     let mut record = state.node(worker.subject().node).expect("listed").clone();
     record.keys.push(NodeKey {
@@ -287,12 +300,12 @@ fn code(status: &tonic::Status) -> &str {
         .map_or("", |value| value.to_str().expect("text"))
 }
 
-fn now(manager: &Manager) -> i64 {
+fn now(manager: &TestManager) -> i64 {
     i64::try_from(manager.clock.wall_millis()).expect("the time fits in i64")
 }
 
 /// Returns the number of audit records with this action.
-fn audit_count(manager: &Manager, action: AuditAction) -> usize {
+fn audit_count(manager: &TestManager, action: AuditAction) -> usize {
     let state = manager.replica.state();
     state
         .audit()
@@ -303,7 +316,7 @@ fn audit_count(manager: &Manager, action: AuditAction) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_with_a_replaced_node_key_is_denied_and_audited_once() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let worker = manager.add_node(Role::Worker, "worker-1").await;
     let grace = i64::try_from(limits::SUPERSEDED_GRACE.as_millis()).expect("short");
     let mut before = DispatcherClient::new(manager.channel(&worker));
@@ -359,7 +372,7 @@ async fn request_with_a_replaced_node_key_is_denied_and_audited_once() {
     let error = try_reenroll()
         .await
         .expect_err("a superseded key cannot re-enroll");
-    let RenewError::Rpc(status) = error else {
+    let CertificateRenewalError::Rpc(status) = error else {
         panic!("{error}")
     };
     assert_eq!(code(&status), Code::SupersededKey.as_str());
@@ -380,7 +393,7 @@ async fn request_with_a_replaced_node_key_is_denied_and_audited_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reenrollment_with_a_replaced_key_raises_an_alarm_only_if_the_caller_proves_possession() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let worker = manager.add_node(Role::Worker, "worker-1").await;
     let grace = i64::try_from(limits::SUPERSEDED_GRACE.as_millis()).expect("short");
     supersede(&manager, &worker, now(&manager) - 2 * grace).await;
@@ -412,7 +425,7 @@ async fn reenrollment_with_a_replaced_key_raises_an_alarm_only_if_the_caller_pro
     )
     .await;
     assert!(
-        matches!(error, Err(RenewError::Rpc(ref status)) if code(status) == Code::SupersededKey.as_str())
+        matches!(error, Err(CertificateRenewalError::Rpc(ref status)) if code(status) == Code::SupersededKey.as_str())
     );
     wait_until(|| audit_count(&manager, AuditAction::Clone) > 0).await;
     // The request with the invalid signature came first, so it would already have been recorded.

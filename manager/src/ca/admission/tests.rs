@@ -1,6 +1,6 @@
 use super::*;
 use crate::testing;
-use bulkhead_identity::Key as IdentityKey;
+use bulkhead_identity::PrivateKey;
 use bulkhead_proto::wire::Role as WireRole;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{Availability, NodeStatus, Volume};
@@ -76,7 +76,7 @@ fn simulated() -> EnrollRequest {
 }
 
 fn csr() -> Vec<u8> {
-    IdentityKey::generate().expect("random").csr().expect("signed")
+    PrivateKey::generate().expect("random").csr().expect("signed")
 }
 
 fn decide(state: &State, request: EnrollRequest) -> Result<AdmissionDecision, AdmissionError> {

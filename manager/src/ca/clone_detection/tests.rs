@@ -1,6 +1,6 @@
 use super::*;
-use bulkhead_identity::Subject;
-use bulkhead_identity::x509::authority::Authority;
+use bulkhead_identity::CertificateSubject;
+use bulkhead_identity::x509::authority::CertificateAuthority;
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{Availability, NodeStatus, Role as WireRole};
 use bulkhead_raft::state::{State, create};
@@ -15,10 +15,10 @@ const NODE: NodeId = NodeId::from_bytes([5; 16]);
 /// Returns keys of one node, with certificates for these roles.
 fn keys(roles: &[Role]) -> Vec<NodeKey> {
     let cluster = ClusterId::from_bytes([9; 16]);
-    let authority = Authority::generate(cluster, 0).expect("a root");
+    let authority = CertificateAuthority::generate(cluster, 0).expect("a root");
     let listed = roles.iter().map(|&role| {
         let (_, public) = generate_key();
-        let subject = Subject {
+        let subject = CertificateSubject {
             cluster,
             node: NODE,
             role,
@@ -140,7 +140,7 @@ fn connection_with_a_replaced_key_raises_a_key_copy_alarm_only_after_the_grace_p
 }
 
 /// Returns a node whose key was superseded at `AT`, and a report of that key's use well after that.
-fn cloned(role: WireRole) -> (State, CloneReport) {
+fn cloned(role: WireRole) -> (State, ClonedNodeReport) {
     let listed = keys(&[Role::Worker; 2]);
     let mut record = Node {
         id: NODE.to_wire(),
@@ -159,7 +159,7 @@ fn cloned(role: WireRole) -> (State, CloneReport) {
     });
     let mut initial = InitialCluster::new(AT);
     apply(&mut initial.state, 9, vec![create(record)]);
-    let report = CloneReport {
+    let report = ClonedNodeReport {
         node: NODE,
         key: id(&listed[0]),
         address: Some([10, 0, 0, 9].into()),
@@ -194,7 +194,7 @@ fn copied_key_quarantines_a_worker_but_only_raises_an_alarm_for_a_manager() {
             );
         }
         // Further requests from any address produce no second record for the node.
-        let elsewhere = CloneReport {
+        let elsewhere = ClonedNodeReport {
             address: Some([10, 0, 0, 10].into()),
             opened_ms: report.opened_ms + HOUR,
             ..report
@@ -206,33 +206,33 @@ fn copied_key_quarantines_a_worker_but_only_raises_an_alarm_for_a_manager() {
 #[test]
 fn report_of_a_copied_node_key_is_ignored_unless_the_cluster_state_confirms_it() {
     let (state, report) = cloned(WireRole::Worker);
-    let raises_alarm = |state: &State, report: CloneReport| alarm(state, &report, AT + HOUR).is_some();
+    let raises_alarm = |state: &State, report: ClonedNodeReport| alarm(state, &report, AT + HOUR).is_some();
     assert!(raises_alarm(&state, report.clone()));
     for (what, report) in [
         (
             "an earlier connection",
-            CloneReport {
+            ClonedNodeReport {
                 opened_ms: AT,
                 ..report.clone()
             },
         ),
         (
             "a key that is in use",
-            CloneReport {
+            ClonedNodeReport {
                 key: id(&state.node(NODE).expect("there").keys[1]),
                 ..report.clone()
             },
         ),
         (
             "an unknown key",
-            CloneReport {
+            ClonedNodeReport {
                 key: KeyId::from_bytes([1; 32]),
                 ..report.clone()
             },
         ),
         (
             "a removed node",
-            CloneReport {
+            ClonedNodeReport {
                 node: NodeId::from_bytes([6; 16]),
                 ..report.clone()
             },

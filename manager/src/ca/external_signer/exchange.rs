@@ -1,7 +1,7 @@
 //! A single request to an external signer: one connection, one POST, one response.
 
 use bulkhead_identity::Identity;
-use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::x509::template::{CertificateKind, CertificateTemplate};
 use bulkhead_platform::external_tls::{self, TrustAnchor, Url};
 use bulkhead_platform::http_client;
@@ -69,7 +69,7 @@ struct ErrorResponseBody {
     error: String,
 }
 
-fn request_body(root: &Root, template: &CertificateTemplate) -> SignRequestBody {
+fn request_body(root: &RootCertificate, template: &CertificateTemplate) -> SignRequestBody {
     let what = match template.kind() {
         CertificateKind::Leaf { subject, key } => RequestedCertificate::Leaf {
             node: subject.node.to_string(),
@@ -96,7 +96,7 @@ fn request_body(root: &Root, template: &CertificateTemplate) -> SignRequestBody 
 pub(super) async fn exchange(
     identity: &Identity,
     signer: &ExternalSigner,
-    root: &Root,
+    root: &RootCertificate,
     template: &CertificateTemplate,
 ) -> Result<Vec<u8>, SignerError> {
     let url: Url = signer.url.parse()?;

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use bulkhead_proto::KeyId;
 use bulkhead_proto::wire::{Cluster, ExternalSigner, RotationPhase};
-use bulkhead_raft::Replica;
+use bulkhead_raft::RaftReplica;
 use tokio_util::sync::CancellationToken;
 
-use super::SignerUrgency;
-use crate::ca::{Ca, trust};
+use super::CertificateSigningUrgency;
+use crate::ca::{ClusterCa, trust};
 use crate::ticker::Ticker;
 
 /// Interval between checks for new signers and due probes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Probes the signers until `stop` is cancelled.
-pub(crate) async fn watch(replica: Replica, ca: Ca, stop: CancellationToken) {
+pub(crate) async fn watch(replica: RaftReplica, ca: ClusterCa, stop: CancellationToken) {
     let signers = ca.signers();
     let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
     while ticker.next().await {
@@ -41,12 +41,12 @@ pub(crate) async fn watch(replica: Replica, ca: Ca, stop: CancellationToken) {
 }
 
 /// Returns how soon the signer of this root CA will be needed.
-fn urgency(cluster: &Cluster, root: &[u8]) -> SignerUrgency {
+fn urgency(cluster: &Cluster, root: &[u8]) -> CertificateSigningUrgency {
     let rotation = cluster.rotation.as_ref();
     match rotation.is_some_and(|rotation| rotation.phase() == RotationPhase::Bundle && rotation.root == root)
     {
-        true => SignerUrgency::Soon,
-        false => SignerUrgency::Later,
+        true => CertificateSigningUrgency::Soon,
+        false => CertificateSigningUrgency::Later,
     }
 }
 

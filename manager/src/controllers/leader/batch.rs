@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bulkhead_proto::limits;
 use prost::Message as _;
 
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 
 /// Maximum number of changes per transaction. Applying a transaction blocks consensus. This many changes
 /// take about 20 ms, and the Raft heartbeat interval is 50 ms.
@@ -15,9 +15,9 @@ const ENVELOPE_BYTES: usize = 4 << 10;
 
 /// Combines groups of changes (steps) into as few transactions as possible, in order. A step is never split
 /// across transactions. Duplicate preconditions are removed.
-pub fn pack(steps: Vec<Step>) -> Vec<Step> {
+pub fn pack(steps: Vec<AtomicChangeSet>) -> Vec<AtomicChangeSet> {
     let mut batches = Vec::new();
-    let mut open = UnproposedBatch::default();
+    let mut open = PendingProposalBatch::default();
     for step in steps {
         let conditions: Vec<_> = step
             .preconditions
@@ -48,14 +48,14 @@ pub fn pack(steps: Vec<Step>) -> Vec<Step> {
 }
 
 #[derive(Default)]
-struct UnproposedBatch {
-    batch: Step,
+struct PendingProposalBatch {
+    batch: AtomicChangeSet,
     seen_preconditions: BTreeSet<Vec<u8>>,
     bytes: usize,
 }
 
-impl UnproposedBatch {
-    fn fits(&self, step: &Step, bytes: usize) -> bool {
+impl PendingProposalBatch {
+    fn fits(&self, step: &AtomicChangeSet, bytes: usize) -> bool {
         self.batch.changes.len() + step.changes.len() <= MAX_CHANGES
             && self.batch.preconditions.len() + step.preconditions.len() <= limits::MAX_PRECONDITIONS
             && self.bytes + bytes <= limits::MAX_TRANSACTION_BYTES - ENVELOPE_BYTES
@@ -68,13 +68,13 @@ mod tests {
 
     use super::*;
 
-    fn step(task: u8, message_bytes: usize) -> Step {
+    fn step(task: u8, message_bytes: usize) -> AtomicChangeSet {
         let task = wire::Task {
             id: vec![task; 16],
             pending_reasons: vec!["x".repeat(message_bytes)],
             ..Default::default()
         };
-        let mut step = Step::default();
+        let mut step = AtomicChangeSet::default();
         step.unless_changed(&wire::Service {
             id: vec![9; 16],
             ..Default::default()
@@ -121,6 +121,6 @@ mod tests {
     #[test]
     fn leader_proposes_no_transaction_if_its_plan_contains_no_changes() {
         assert_eq!(pack(Vec::new()), []);
-        assert_eq!(pack(vec![Step::default()]), []);
+        assert_eq!(pack(vec![AtomicChangeSet::default()]), []);
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bulkhead_platform::error::error_chain;
 use tokio_util::sync::CancellationToken;
 
-use crate::ca::Ca;
+use crate::ca::ClusterCa;
 use crate::ca::rotation::{self, SignerReadiness};
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::controllers::key_ring_renewal;
 use crate::keys::autolock;
 use crate::ticker::Ticker;
@@ -19,7 +19,7 @@ use crate::ticker::Ticker;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs the maintenance loop until `stop` is canceled. Acts only while this manager is the leader.
-pub(crate) async fn run_maintenance(context: Arc<Context>, ca: Ca, stop: CancellationToken) {
+pub(crate) async fn run_maintenance(context: Arc<ManagerContext>, ca: ClusterCa, stop: CancellationToken) {
     let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
     while ticker.next().await {
         while step(&context, &ca).await && !stop.is_cancelled() {}
@@ -27,7 +27,7 @@ pub(crate) async fn run_maintenance(context: Arc<Context>, ca: Ca, stop: Cancell
 }
 
 /// Commits the next due step of a root CA or key rotation. Returns `false` if no step is due or the commit failed.
-async fn step(context: &Context, ca: &Ca) -> bool {
+async fn step(context: &ManagerContext, ca: &ClusterCa) -> bool {
     let Some(term) = context.leading() else {
         return false;
     };

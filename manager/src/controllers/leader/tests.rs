@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{
     change::Change as Any,
 };
 use bulkhead_proto::{ClusterId, RequestId, ServiceId};
-use bulkhead_raft::Member;
+use bulkhead_raft::RaftMemberInfo;
 use bulkhead_raft::state::create;
 use bulkhead_raft::transport::{DialError, MemberDialer, MemberIdentity};
 use tokio::task::JoinHandle;
@@ -17,15 +17,15 @@ use tonic::transport::Channel;
 use super::*;
 use crate::auth::audit;
 use crate::controllers::orchestrator::revision;
-use crate::replication::peers::{ManagerDialer, Peers};
+use crate::replication::peers::{ManagerDialer, PeerManagers};
 use crate::workers::{self, WorkerHeartbeats, WorkerSessionTable};
-use crate::{FreshnessMonitor, Proposer, testing};
+use crate::{FreshnessMonitor, RaftProposer, testing};
 use bulkhead_proto::wire::Role;
 
-struct NoPeers;
+struct AlwaysFailingDialer;
 
-impl MemberDialer for NoPeers {
-    fn channel(&self, _: u64, _: &Member) -> Result<Channel, DialError> {
+impl MemberDialer for AlwaysFailingDialer {
+    fn channel(&self, _: u64, _: &RaftMemberInfo) -> Result<Channel, DialError> {
         Err(DialError("there is no other member".into()))
     }
 }
@@ -45,7 +45,7 @@ impl Clock for ManualClock {
 }
 
 struct TestLeader {
-    context: Arc<Context>,
+    context: Arc<ManagerContext>,
     clock: Arc<ManualClock>,
     stop: CancellationToken,
     leader: JoinHandle<()>,
@@ -62,9 +62,9 @@ impl TestLeader {
             epoch: 1,
             member: 1,
         };
-        let replica = testing::replica(directory.path(), NoPeers, binding).await;
+        let replica = testing::replica(directory.path(), AlwaysFailingDialer, binding).await;
         let node = NodeId::from_bytes([8; 16]);
-        let me = Member {
+        let me = RaftMemberInfo {
             node,
             address: "127.0.0.1:1".into(),
         };
@@ -75,13 +75,13 @@ impl TestLeader {
             testing::foreign_manager(),
             bulkhead_identity::PinnedKeys::from_list(Vec::new()),
         );
-        let proposer = Proposer::new(
-            Peers::new(replica.clone(), dialer),
+        let proposer = RaftProposer::new(
+            PeerManagers::new(replica.clone(), dialer),
             clock.clone(),
             entropy.clone(),
             node,
         );
-        let context = Arc::new(Context {
+        let context = Arc::new(ManagerContext {
             node,
             fresh: FreshnessMonitor::new(replica.clone(), clock.clone()),
             key_ring: testing::ring(8),
@@ -115,7 +115,7 @@ impl TestLeader {
 
     async fn commit(&self, change: Change) {
         let request = RequestId::from_bytes(random(&SystemEntropy).expect("random"));
-        let step = Step {
+        let step = AtomicChangeSet {
             changes: vec![change],
             ..Default::default()
         };

@@ -9,12 +9,12 @@ use std::ops::Bound;
 
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::wire::{Cluster, DesiredState, Grant, Kind, Node, Service, Task, Volume};
-use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _, current_spec};
+use bulkhead_raft::state::{ObjectDifference, ObjectKey, State, StateObject as _, current_spec};
 
 use crate::controllers::orchestrator::update::{is_in_progress, policy};
-use crate::controllers::orchestrator::{self, DirtySlots};
+use crate::controllers::orchestrator::{self, SlotsToReconcile};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
-use crate::plan::Plan;
+use crate::plan::ControllerPlan;
 
 /// Maximum number of steps (atomic groups of changes) that one reconciliation pass collects before it defers
 /// the remaining services. It limits the pass's memory use and how long the pass blocks the leader's loop.
@@ -32,12 +32,12 @@ pub struct WorkQueue {
     cache: SchedulerCache,
     changes: PendingChanges,
     /// The services in the last plan.
-    planned: BTreeSet<Key>,
+    planned: BTreeSet<ObjectKey>,
     /// The service that was reconciled last. The next pass starts with the service after it, so that a large
     /// service cannot starve the others.
-    last: Option<Key>,
+    last: Option<ObjectKey>,
     /// Times at which services must be reconciled again, in Unix milliseconds.
-    wake_times: BTreeMap<Key, i64>,
+    wake_times: BTreeMap<ObjectKey, i64>,
     next_sweep_ms: i64,
 }
 
@@ -45,7 +45,7 @@ pub struct WorkQueue {
 #[derive(Debug, Default)]
 struct PendingChanges {
     /// The services to reconcile, each with the slots (replica positions) that need reconciliation.
-    services: BTreeMap<Key, DirtySlots>,
+    services: BTreeMap<ObjectKey, SlotsToReconcile>,
     /// There are pending tasks that the scheduler has not tried to place yet.
     has_new_pending: bool,
     /// Whether node capacity has changed, so that a pending task that did not fit before may fit now.
@@ -55,7 +55,7 @@ struct PendingChanges {
     /// Whether a grant (a stored permission) was added or removed since the last plan.
     grants_changed: bool,
     /// Secrets and configs that have been replaced.
-    replaced_values: BTreeSet<Key>,
+    replaced_values: BTreeSet<ObjectKey>,
     /// Whether the leader must check again for services that still use a replaced secret or config. It is set
     /// when such a secret or config changes, or a service or task that uses one.
     rotation_due: bool,
@@ -77,12 +77,12 @@ impl WorkQueue {
     }
 
     /// Reconciles the services that are marked as changed (dirty), and returns the changes to commit.
-    pub fn plan(&mut self, now_ms: i64) -> Plan {
+    pub fn plan(&mut self, now_ms: i64) -> ControllerPlan {
         let due = self.wake_times.extract_if(.., |_, at| *at <= now_ms);
         self.changes.mark_services_dirty(due.map(|(service, _)| service));
         self.planned.clear();
         let state = self.cache.state();
-        let mut plan = Plan::default();
+        let mut plan = ControllerPlan::default();
         // Also sweep if the next sweep is too far in the future, which means that the clock was set back.
         let is_sweep_scheduled =
             (now_ms + 1..=now_ms + EXPIRY_SWEEP_INTERVAL_MS).contains(&self.next_sweep_ms);
@@ -125,10 +125,10 @@ impl WorkQueue {
     }
 
     /// Schedules pending tasks, if there are new ones or the capacity has changed.
-    pub fn schedule(&mut self, now_ms: i64) -> Plan {
+    pub fn schedule(&mut self, now_ms: i64) -> ControllerPlan {
         let capacity_changed = std::mem::take(&mut self.changes.capacity_changed);
         if !std::mem::take(&mut self.changes.has_new_pending) && !capacity_changed {
-            return Plan::default();
+            return ControllerPlan::default();
         }
         let plan = scheduler::plan(&self.cache, now_ms);
         self.changes.has_new_pending = plan.is_partial;
@@ -165,7 +165,7 @@ impl WorkQueue {
 
 impl PendingChanges {
     /// Removes and returns the next service after `last` that needs reconciliation, wrapping around.
-    fn next_service(&mut self, last: Option<Key>) -> Option<(Key, DirtySlots)> {
+    fn next_service(&mut self, last: Option<ObjectKey>) -> Option<(ObjectKey, SlotsToReconcile)> {
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         let after = self.services.range((from, Bound::Unbounded)).next();
         let (next, _) = after.or(self.services.first_key_value())?;
@@ -176,7 +176,7 @@ impl PendingChanges {
     /// Marks a task's slot (replica position) as needing reconciliation. If the task has an old spec version,
     /// marks all slots of the service, because any slot may still need that version.
     fn mark_slot_dirty(&mut self, state: &State, task: &Task) {
-        let Some(key) = Key::parse(Kind::Service, &task.service_id) else {
+        let Some(key) = ObjectKey::parse(Kind::Service, &task.service_id) else {
             return;
         };
         let newest = state
@@ -208,10 +208,10 @@ impl PendingChanges {
         }
     }
 
-    fn mark_services_dirty(&mut self, services: impl IntoIterator<Item = Key>) {
+    fn mark_services_dirty(&mut self, services: impl IntoIterator<Item = ObjectKey>) {
         let services = services.into_iter();
         self.services
-            .extend(services.map(|service| (service, DirtySlots::all())));
+            .extend(services.map(|service| (service, SlotsToReconcile::all())));
     }
 
     fn mark_matching_dirty(&mut self, state: &State, predicate: impl Fn(&&Service) -> bool) {

@@ -5,29 +5,30 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{Grant, Network, Service};
 use bulkhead_raft::state::State;
 
-use crate::plan::{Plan, Step};
+use crate::plan::{AtomicChangeSet, ControllerPlan};
 
 /// Plans the deletion of expired grants, which revokes their permissions, and of join tokens whose retention
 /// period has passed. Nodes that joined with a deleted token are not affected. The plan requests another pass
 /// when the next grant expires.
-pub(crate) fn delete_expired(state: &State, now_ms: i64) -> Plan {
+pub(crate) fn delete_expired(state: &State, now_ms: i64) -> ControllerPlan {
     let retention_ms = millis(limits::JOIN_TOKEN_RETENTION);
     let join_tokens = state.join_tokens();
     let join_tokens =
         join_tokens.filter(|join_token| join_token.expires_at.saturating_add(retention_ms) <= now_ms);
     let grants = state.all::<Grant>().filter(|grant| grant.expires_at > 0);
     let (expired, live): (Vec<&Grant>, Vec<&Grant>) = grants.partition(|grant| grant.expires_at <= now_ms);
-    let mut plan: Plan = join_tokens.map(Step::deleting).collect();
-    plan.steps.extend(expired.into_iter().map(Step::deleting));
+    let mut plan: ControllerPlan = join_tokens.map(AtomicChangeSet::deleting).collect();
+    plan.steps
+        .extend(expired.into_iter().map(AtomicChangeSet::deleting));
     plan.wake_at_ms = live.iter().map(|grant| grant.expires_at).min();
     plan
 }
 
 /// Deletes stack networks that no service uses anymore. Networks that an operator created are kept.
-pub(crate) fn delete_unused_networks(state: &State) -> Plan {
+pub(crate) fn delete_unused_networks(state: &State) -> ControllerPlan {
     let stack_networks = state.all::<Network>().filter(|network| !network.stack.is_empty());
     let unused = stack_networks.filter(|network| state.users_of::<Service>(*network).next().is_none());
-    unused.map(Step::deleting).collect()
+    unused.map(AtomicChangeSet::deleting).collect()
 }
 
 #[cfg(test)]

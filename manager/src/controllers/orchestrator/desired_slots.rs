@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::State;
 
-use super::DirtySlots;
+use super::SlotsToReconcile;
 use super::replicated::Slots;
 use crate::controllers::scheduler::PlacementRequest;
 
@@ -56,13 +56,13 @@ impl DesiredSlots {
     }
 
     /// Removes and returns the next desired slot that must be reconciled.
-    pub(super) fn next(&mut self, dirty: &mut DirtySlots) -> Option<u32> {
+    pub(super) fn next(&mut self, dirty: &mut SlotsToReconcile) -> Option<u32> {
         match self {
             DesiredSlots::Replicated(count) => dirty.next(*count),
             DesiredSlots::Global(slots) => {
                 let next = slots.pop_first();
                 if next.is_none() {
-                    *dirty = DirtySlots::default();
+                    *dirty = SlotsToReconcile::default();
                 }
                 next
             }

@@ -8,11 +8,11 @@ use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::{ClusterSettings, Image, Service};
 use bulkhead_raft::state::State;
 
-use crate::plan::{Plan, Step};
+use crate::plan::{AtomicChangeSet, ControllerPlan};
 
 /// Plans to record the time at which each image became unused, and to delete the images whose retention
 /// period has passed.
-pub(crate) fn plan(state: &State, now_ms: i64) -> Plan {
+pub(crate) fn plan(state: &State, now_ms: i64) -> ControllerPlan {
     let settings = state.cluster().and_then(|cluster| cluster.settings);
     let settings = settings.unwrap_or_default();
     let step = |image: &Image| {
@@ -20,11 +20,12 @@ pub(crate) fn plan(state: &State, now_ms: i64) -> Plan {
         let retention_ms = retention_ms(image, &settings).filter(|_| is_unused);
         match (retention_ms, image.unused_since) {
             (None, 0) => None,
-            (None, _) => Some(Step::editing(image, |image| image.unused_since = 0)),
-            (Some(_), 0) => Some(Step::editing(image, |image| image.unused_since = now_ms)),
-            (Some(retention_ms), since) => {
-                (since.saturating_add_unsigned(retention_ms) <= now_ms).then(|| Step::deleting(image))
-            }
+            (None, _) => Some(AtomicChangeSet::editing(image, |image| image.unused_since = 0)),
+            (Some(_), 0) => Some(AtomicChangeSet::editing(image, |image| {
+                image.unused_since = now_ms
+            })),
+            (Some(retention_ms), since) => (since.saturating_add_unsigned(retention_ms) <= now_ms)
+                .then(|| AtomicChangeSet::deleting(image)),
         }
     };
     state.all::<Image>().filter_map(step).collect()
@@ -85,8 +86,8 @@ mod tests {
         );
         let now_ms = WEEK_MS + 1;
         let expected = [
-            Step::editing(stored(&state, 1), |image| image.unused_since = now_ms),
-            Step::deleting(stored(&state, 2)),
+            AtomicChangeSet::editing(stored(&state, 1), |image| image.unused_since = now_ms),
+            AtomicChangeSet::deleting(stored(&state, 2)),
         ];
         assert_eq!(plan(&state, now_ms).steps, expected);
     }
@@ -113,7 +114,7 @@ mod tests {
         };
         let images = [superseded, image(2, true, 0)].map(create);
         let state = state(images.into_iter().chain([create(service)]));
-        let reset = Step::editing(stored(&state, 1), |image| image.unused_since = 0);
+        let reset = AtomicChangeSet::editing(stored(&state, 1), |image| image.unused_since = 0);
         assert_eq!(plan(&state, 2 * WEEK_MS).steps, [reset]);
     }
 

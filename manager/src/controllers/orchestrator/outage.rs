@@ -13,16 +13,16 @@ use bulkhead_raft::state::State;
 
 use super::replicated::Slots;
 use super::task;
-use crate::plan::{Plan, Step};
+use crate::plan::{AtomicChangeSet, ControllerPlan};
 
 /// A live task on a node that is down.
 #[derive(Clone, Copy)]
-pub(crate) struct StrandedTask<'a> {
+pub(crate) struct TaskOnDownNode<'a> {
     task: &'a Task,
     node: &'a Node,
 }
 
-impl<'a> StrandedTask<'a> {
+impl<'a> TaskOnDownNode<'a> {
     fn of(state: &'a State, task: &'a Task) -> Option<Self> {
         let node = task.is_live().then(|| state.by_id::<Node>(&task.node_id))??;
         let is_down = node.status() == NodeStatus::Down
@@ -37,14 +37,14 @@ impl<'a> StrandedTask<'a> {
     }
 
     /// Adds the changes that mark the task as lost to `step`.
-    pub(crate) fn mark_lost(self, step: &mut Step, now_ms: i64) {
+    pub(crate) fn mark_lost(self, step: &mut AtomicChangeSet, now_ms: i64) {
         self.require_unchanged(step);
         let reason = format!("node {} is down: {}", self.node.name, self.node.status_reason);
         step.replace(task::lost(self.task, &reason, now_ms));
     }
 
     /// Makes `step` fail if the node has reconnected in the meantime.
-    fn require_unchanged(self, step: &mut Step) {
+    fn require_unchanged(self, step: &mut AtomicChangeSet) {
         step.unless_changed(self.node);
         step.unless_changed(self.task);
     }
@@ -82,12 +82,12 @@ pub(crate) fn is_pending_replacement(task: &Task) -> bool {
 }
 
 /// Plans the changes to the stranded tasks in `slots` and to their pending replacements.
-pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: i64) -> Plan {
-    let mut plan = Plan::default();
+pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: i64) -> ControllerPlan {
+    let mut plan = ControllerPlan::default();
     let Some(spec) = current_spec(service) else {
         return plan;
     };
-    let is_due = |stranded: StrandedTask<'_>| {
+    let is_due = |stranded: TaskOnDownNode<'_>| {
         stranded
             .replaceable_at(state, spec)
             .is_some_and(|at| at <= now_ms)
@@ -95,12 +95,12 @@ pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: 
     for (slot, tasks) in slots {
         if let Some(replacement) = tasks.last().filter(|task| is_pending_replacement(task)) {
             // No worker has seen the replacement, so its attempt number can be used again.
-            if !StrandedTask::replaced_by(state, replacement).is_some_and(is_due) {
-                plan.steps.push(Step::deleting(*replacement));
+            if !TaskOnDownNode::replaced_by(state, replacement).is_some_and(is_due) {
+                plan.steps.push(AtomicChangeSet::deleting(*replacement));
             }
             continue;
         }
-        for stranded in tasks.iter().filter_map(|task| StrandedTask::of(state, task)) {
+        for stranded in tasks.iter().filter_map(|task| TaskOnDownNode::of(state, task)) {
             let desired = stranded.task.desired();
             if desired < DesiredState::Remove && !is_due(stranded) {
                 let due_at = stranded.replaceable_at(state, spec);
@@ -112,7 +112,7 @@ pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: 
             let runs_once = spec.restart.is_some_and(|policy| policy.once);
             // The run of a scheduled job must end, because it would hold up all later runs.
             let blocks_schedule = runs_once && spec.schedule.is_some();
-            let mut step = Step::default();
+            let mut step = AtomicChangeSet::default();
             step.unless_changed(service);
             if desired >= DesiredState::Shutdown || !is_alone || blocks_schedule {
                 stranded.mark_lost(&mut step, now_ms);

@@ -2,7 +2,7 @@
 
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{self, change::Change};
-use bulkhead_raft::state::{Key, State, replace};
+use bulkhead_raft::state::{ObjectKey, State, replace};
 
 use super::task;
 use crate::queries;
@@ -10,7 +10,7 @@ use crate::queries;
 /// Returns the changes that remove a node: mark its tasks as lost and delete its record, which revokes its
 /// keys.
 pub(crate) fn remove_node(state: &State, id: NodeId, now_ms: i64) -> Vec<wire::Change> {
-    let deletion = Change::Delete(Key::new(wire::Kind::Node, *id.as_bytes()).to_wire());
+    let deletion = Change::Delete(ObjectKey::new(wire::Kind::Node, *id.as_bytes()).to_wire());
     lost_tasks(state, id, now_ms).chain([deletion.into()]).collect()
 }
 

@@ -8,14 +8,14 @@ use bulkhead_proto::object::{self, current_spec, with_task_template};
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
 use bulkhead_raft::state::State;
 
-use super::DirtySlots;
+use super::SlotsToReconcile;
 use super::cron::DueCronRuns;
 use super::desired_slots::{DesiredSlots, next_dependency_check};
 use super::enforcer::{EvictionDecision, PlacementRules};
 use super::restart::{self, RestartDecision};
 use super::{drain, outage, revision, task, update};
 use crate::controllers::scheduler::SchedulerCache;
-use crate::plan::{Plan, Step};
+use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::find_port_conflict;
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
@@ -36,12 +36,12 @@ const MAX_DELETIONS_PER_PASS: usize = 500;
 fn collect_slots<'a>(
     cache: &'a SchedulerCache,
     service: &wire::Service,
-    dirty: &mut DirtySlots,
+    dirty: &mut SlotsToReconcile,
 ) -> Slots<'a> {
     let updating = update::is_in_progress(service);
     let latest = current_spec(service);
     if service.removing || updating || latest.is_some_and(|spec| spec.global) {
-        *dirty = DirtySlots::all();
+        *dirty = SlotsToReconcile::all();
     }
     let surplus = latest.map_or(0, |spec| spec.replicas).saturating_add(1);
     let from = dirty.from().map_or(surplus, |from| from.min(surplus));
@@ -52,7 +52,7 @@ fn collect_slots<'a>(
         slots.entry(task.slot).or_default().push(task);
     }
     if !dirty.is_all() && has_task_to_move(cache.state(), &slots) {
-        *dirty = DirtySlots::all();
+        *dirty = SlotsToReconcile::all();
         return collect_slots(cache, service, dirty);
     }
     slots
@@ -69,9 +69,9 @@ fn has_task_to_move(state: &State, slots: &Slots<'_>) -> bool {
 pub(crate) fn plan(
     cache: &SchedulerCache,
     service: &wire::Service,
-    dirty: &mut DirtySlots,
+    dirty: &mut SlotsToReconcile,
     now_ms: i64,
-) -> Plan {
+) -> ControllerPlan {
     let state = cache.state();
     let slots = collect_slots(cache, service, dirty);
     let mut plan = outage::plan(state, service, &slots, now_ms);
@@ -80,7 +80,7 @@ pub(crate) fn plan(
     }
     match ReconcilePass::new(state, service, now_ms) {
         Some(pass) => plan.append(pass.run(&slots, dirty)),
-        None => *dirty = DirtySlots::default(), // the service has no spec
+        None => *dirty = SlotsToReconcile::default(), // the service has no spec
     }
     plan
 }
@@ -121,11 +121,11 @@ impl<'a> ReconcilePass<'a> {
         })
     }
 
-    fn run(&self, slots: &Slots<'_>, dirty: &mut DirtySlots) -> Plan {
-        let mut plan = Plan::default();
+    fn run(&self, slots: &Slots<'_>, dirty: &mut SlotsToReconcile) -> ControllerPlan {
+        let mut plan = ControllerPlan::default();
         if self.service.removing && slots.is_empty() {
-            plan.steps.push(Step::deleting(self.service));
-            *dirty = DirtySlots::default();
+            plan.steps.push(AtomicChangeSet::deleting(self.service));
+            *dirty = SlotsToReconcile::default();
             return plan;
         }
         let is_new = slots.is_empty() && self.service.attempt_floor == 0;
@@ -134,7 +134,7 @@ impl<'a> ReconcilePass<'a> {
             && let Some(at) = next_dependency_check(self.state, self.service, self.spec, self.now_ms)
         {
             plan.wake_at(at);
-            *dirty = DirtySlots::default();
+            *dirty = SlotsToReconcile::default();
             return plan;
         }
         let mut desired = DesiredSlots::of(self.state, self.service, self.spec, slots);
@@ -232,14 +232,14 @@ impl<'a> ReconcilePass<'a> {
     }
 
     /// Returns a plan step with no changes yet, whose precondition is that the service has not been modified.
-    fn step(&self) -> Step {
-        let mut step = Step::default();
+    fn step(&self) -> AtomicChangeSet {
+        let mut step = AtomicChangeSet::default();
         step.unless_changed(self.service);
         step
     }
 
     /// Returns the plan step that creates the first task of a slot (replica position) that has none.
-    fn fill_slot(&self, slot: u32) -> Step {
+    fn fill_slot(&self, slot: u32) -> AtomicChangeSet {
         let mut step = self.step();
         step.create(self.task(slot, self.service.attempt_floor + 1, self.latest_version));
         step
@@ -259,7 +259,7 @@ impl<'a> ReconcilePass<'a> {
     /// Marks for removal the tasks of a slot (replica position) that the service no longer needs. The slot's
     /// latest task is marked even if it has terminated. If the service scales up again, the slot then starts
     /// afresh.
-    fn retire_slot(&self, tasks: &[&wire::Task], to_delete: &TasksToDelete<'_>) -> Option<Step> {
+    fn retire_slot(&self, tasks: &[&wire::Task], to_delete: &TasksToDelete<'_>) -> Option<AtomicChangeSet> {
         let mut step = self.step();
         let (newest, older) = tasks.split_last()?;
         let live = older.iter().filter(|task| !task::is_over(task));
@@ -274,7 +274,12 @@ impl<'a> ReconcilePass<'a> {
     /// Reconciles a slot (replica position) that should have a task. Keeps, stops or replaces the slot's
     /// latest task, and deletes terminated tasks beyond the history limit. `waits_to_move` delays a graceful
     /// eviction.
-    fn reconcile_slot(&self, tasks: &[&wire::Task], renew: bool, waits_to_move: bool) -> Option<Step> {
+    fn reconcile_slot(
+        &self,
+        tasks: &[&wire::Task],
+        renew: bool,
+        waits_to_move: bool,
+    ) -> Option<AtomicChangeSet> {
         let (latest_task, older) = tasks.split_last()?;
         let mut step = self.step();
         if outage::is_pending_replacement(latest_task) {
@@ -370,7 +375,7 @@ impl<'a> ReconcilePass<'a> {
         tasks: &[&wire::Task],
         predecessors: &[&wire::Task],
         renew: bool,
-        step: &mut Step,
+        step: &mut AtomicChangeSet,
     ) {
         let is_obsolete = renew || self.eviction(replacement) != EvictionDecision::No;
         if is_obsolete || predecessors.is_empty() {
@@ -405,7 +410,7 @@ impl<'a> ReconcilePass<'a> {
         tasks: &[&wire::Task],
         predecessors: &[&wire::Task],
         renew: bool,
-        step: &mut Step,
+        step: &mut AtomicChangeSet,
     ) {
         let predecessor_runs = predecessors
             .iter()
@@ -456,7 +461,7 @@ impl<'a> ReconcilePass<'a> {
         self.service.update_state() == UpdateState::Paused
     }
 
-    fn shut_down(&self, task: &wire::Task, step: &mut Step) {
+    fn shut_down(&self, task: &wire::Task, step: &mut AtomicChangeSet) {
         if task.desired() < DesiredState::Shutdown {
             step.replace(task::with_desired_state(
                 task,
@@ -500,7 +505,7 @@ impl<'a> ReconcilePass<'a> {
         template: &wire::Task,
         renew: bool,
         desired: DesiredState,
-        step: &mut Step,
+        step: &mut AtomicChangeSet,
     ) {
         let mut next = self.next_attempt(latest_task, self.latest_version);
         next.set_desired(desired);
@@ -542,7 +547,7 @@ impl<'a> ReconcilePass<'a> {
         status: Option<wire::UpdateStatus>,
         replicas: Option<u32>,
         rollback: Option<wire::ServiceSpec>,
-    ) -> Option<Step> {
+    ) -> Option<AtomicChangeSet> {
         // Never reuse an attempt number, because workers remember task ids.
         let used = to_delete.values().map(|task| task.attempt).max().unwrap_or(0);
         let floor = used.max(self.service.attempt_floor);

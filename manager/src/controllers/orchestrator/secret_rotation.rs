@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 
 use bulkhead_proto::object::{current_spec, rollback_target};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::state::{ObjectKey, State};
 
 use super::{revision, update};
-use crate::plan::{Plan, Step};
+use crate::plan::{AtomicChangeSet, ControllerPlan};
 
 /// A replaced secret or config, and the id of its successor.
 #[derive(Debug, Clone, Copy)]
 struct ReplacedSecretOrConfig<'a> {
-    key: Key,
+    key: ObjectKey,
     successor: &'a [u8],
     /// Time of the replacement, in Unix milliseconds.
     since: i64,
 }
 
 impl<'a> ReplacedSecretOrConfig<'a> {
-    fn of(state: &'a State, key: Key) -> Option<Self> {
+    fn of(state: &'a State, key: ObjectKey) -> Option<Self> {
         let (successor, meta) = match key.kind() {
             Kind::Config => state
                 .one::<Config>(key)
@@ -41,20 +41,20 @@ impl<'a> ReplacedSecretOrConfig<'a> {
     /// Follows the chain of replacements that starts at this secret or config, and returns the last value
     /// that was replaced. The value that replaced it is the current one.
     fn last(self, state: &'a State) -> Self {
-        let next = Key::parse(self.key.kind(), self.successor).and_then(|key| Self::of(state, key));
+        let next = ObjectKey::parse(self.key.kind(), self.successor).and_then(|key| Self::of(state, key));
         next.map_or(self, |next| next.last(state))
     }
 }
 
 /// Returns whether `key` is a secret or config that has been replaced.
-pub(crate) fn is_replaced(state: &State, key: Key) -> bool {
+pub(crate) fn is_replaced(state: &State, key: ObjectKey) -> bool {
     ReplacedSecretOrConfig::of(state, key).is_some()
 }
 
 /// Plans to switch services from the replaced secrets and configs in `old` to their new values. Also plans to
 /// delete each replaced secret or config that is no longer used.
-pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i64) -> Plan {
-    let mut plan = Plan::default();
+pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = ObjectKey>, now_ms: i64) -> ControllerPlan {
+    let mut plan = ControllerPlan::default();
     for old in old
         .into_iter()
         .filter_map(|key| ReplacedSecretOrConfig::of(state, key))
@@ -64,15 +64,15 @@ pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i6
         let has_predecessor = state.referrers(old.key, old.key.kind()).next().is_some();
         if users.is_empty() && !has_predecessor {
             plan.steps
-                .extend(state.one::<Config>(old.key).map(Step::deleting));
+                .extend(state.one::<Config>(old.key).map(AtomicChangeSet::deleting));
             plan.steps
-                .extend(state.one::<Secret>(old.key).map(Step::deleting));
+                .extend(state.one::<Secret>(old.key).map(AtomicChangeSet::deleting));
         }
         let last = old.last(state);
         for service in users {
             let updated = with_new_value(state, service, old, last, now_ms);
             plan.steps
-                .extend(updated.map(|new| Step::replacing(service, new)));
+                .extend(updated.map(|new| AtomicChangeSet::replacing(service, new)));
         }
     }
     plan
@@ -204,7 +204,7 @@ mod tests {
 
     /// Commits the plan. Returns each version of the service with the first byte of its secret's id.
     fn pass(state: &mut State) -> Vec<(u64, u8)> {
-        let keys: Vec<Key> = state.secrets().filter_map(|secret| secret.key()).collect();
+        let keys: Vec<ObjectKey> = state.secrets().filter_map(|secret| secret.key()).collect();
         let plan = plan(state, keys, 2_000);
         let changes = plan.steps.into_iter().flat_map(|step| step.changes).collect();
         commit(state, changes);

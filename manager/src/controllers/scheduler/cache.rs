@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, Task, TaskState};
-use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _};
+use bulkhead_raft::state::{ObjectDifference, ObjectKey, State, StateObject as _};
 use imbl::OrdMap;
 
 use super::node_info::{Id, NodeUsageAdjustment};
@@ -133,7 +133,7 @@ impl SchedulerCache {
     ) -> impl Iterator<Item = &Task> {
         let ranges = id(&service.id).map(|id| (id, *slots.start(), 0)..=(id, *slots.end(), u32::MAX));
         let tasks = ranges.into_iter().flat_map(|range| self.slots.range(range));
-        tasks.filter_map(|(_, task)| self.state.one(Key::new(Kind::Task, task.to_be_bytes())))
+        tasks.filter_map(|(_, task)| self.state.one(ObjectKey::new(Kind::Task, task.to_be_bytes())))
     }
 
     /// Returns the live task that must stop before `task` may start, if `task` is a stop-first replacement.

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bulkhead_proto::constraint::{Constraint, NodeAttribute, SecretExposure};
+use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint, SecretExposure};
 use bulkhead_proto::{platform, policy, wire};
 use bulkhead_raft::state::State;
 
 use super::cache;
 use super::filter_reason::FilterReason;
 use super::grants::{self, HostAccessRequest};
-use super::node_info::{Id, NodeClass, NodeInfo};
+use super::node_info::{Id, NodeEquivalenceClass, NodeInfo};
 use super::volumes::VolumeConstraint;
 
 /// The requirements that a service's task places on a node.
@@ -32,7 +32,7 @@ pub(crate) struct PlacementRequest<'a> {
 #[derive(Debug, Clone)]
 struct ParsedConstraint {
     text: Arc<str>,
-    constraint: Option<Constraint>,
+    constraint: Option<PlacementConstraint>,
 }
 
 impl<'a> PlacementRequest<'a> {
@@ -96,7 +96,7 @@ impl ParsedConstraint {
     /// Parses a placement constraint. An invalid constraint matches no node, because ignoring it would allow
     /// nodes that the user meant to exclude.
     fn of(wire: &wire::Constraint) -> Self {
-        let parsed = Constraint::try_from(wire);
+        let parsed = PlacementConstraint::try_from(wire);
         let text = parsed
             .as_ref()
             .map_or_else(ToString::to_string, ToString::to_string);
@@ -138,7 +138,7 @@ pub(crate) fn is_equivalent_for_scheduling(old: &wire::Node, new: &wire::Node) -
 pub(super) fn fits(
     info: &NodeInfo,
     request: &PlacementRequest<'_>,
-    suits: &mut BTreeMap<NodeClass, bool>,
+    suits: &mut BTreeMap<NodeEquivalenceClass, bool>,
 ) -> bool {
     let check_static = || request.suits(info.node());
     dynamic_reasons(info, request).next().is_none()

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bulkhead_proto::constraint::{Constraint, ConstraintOperator, NodeAttribute};
+use bulkhead_proto::constraint::{ConstraintOperator, NodeAttribute, PlacementConstraint};
 use bulkhead_proto::port::HostPort;
 
 /// The user-facing text of one filter reason.
@@ -270,7 +270,7 @@ fn allowlist_advice(what: &str, node: &str) -> String {
 
 /// Returns the command that makes a node satisfy a label constraint.
 fn label_command(constraint: &str, node: &str) -> Option<String> {
-    let constraint: Constraint = constraint.parse().ok()?;
+    let constraint: PlacementConstraint = constraint.parse().ok()?;
     let NodeAttribute::Label(key) = &constraint.attribute else {
         return None;
     };

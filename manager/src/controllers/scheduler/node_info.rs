@@ -31,7 +31,7 @@ pub(super) struct NodeSummary {
     pub(super) availability: wire::Availability,
     cpu_millis: u64,
     memory_bytes: u64,
-    pub(super) class: NodeClass,
+    pub(super) class: NodeEquivalenceClass,
     /// The version of the node record.
     pub(super) version: u64,
 }
@@ -40,7 +40,7 @@ pub(super) struct NodeSummary {
 /// same features and satisfy the same placement constraints, except for constraints on the node id or
 /// hostname.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct NodeClass([u8; 32]);
+pub(super) struct NodeEquivalenceClass([u8; 32]);
 
 impl NodeSummary {
     pub(super) fn from_node(node: &wire::Node) -> Self {
@@ -71,7 +71,7 @@ impl NodeSummary {
             availability: node.availability(),
             cpu_millis,
             memory_bytes,
-            class: NodeClass(Sha256::digest(shared_fields.encode_to_vec()).into()),
+            class: NodeEquivalenceClass(Sha256::digest(shared_fields.encode_to_vec()).into()),
             version: node.version(),
         }
     }

@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{self, Kind};
-use bulkhead_raft::state::{Key, unchanged_since};
+use bulkhead_raft::state::{ObjectKey, unchanged_since};
 
 use super::PlacementRequest;
 use super::cache::{self, SchedulerCache};
 use super::filter::fits;
-use super::node_info::{NodeClass, NodeInfo, NodeUsageAdjustment};
+use super::node_info::{NodeEquivalenceClass, NodeInfo, NodeUsageAdjustment};
 use super::preemption::{self, PreemptionCandidate, PreemptionPlanner};
 use super::ranking::NodeRanking;
 use super::reservations::{NodeIndex, TentativeReservations};
 use super::volumes::{VolumeConstraint, VolumePlacements, has_volumes};
 use crate::controllers::orchestrator::can_overlap_when_moved;
-use crate::controllers::orchestrator::outage::{StrandedTask, is_pending_replacement};
-use crate::plan::{Plan, Step};
+use crate::controllers::orchestrator::outage::{TaskOnDownNode, is_pending_replacement};
+use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::spec_of;
 
 /// Maximum number of tasks that one scheduling pass changes, in several transactions. The next pass handles the rest,
@@ -45,8 +45,8 @@ const MAX_EXPLAIN_CHECKS: usize = 100_000;
 /// Workers are ordered by load, so the best node is among the first ones checked. The result is the same as
 /// if every task checked every node. A node that is rejected for one task is not checked again for the
 /// following tasks of the same spec.
-pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
-    let mut plan = Plan::default();
+pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
+    let mut plan = ControllerPlan::default();
     if !cache.has_pending_tasks() {
         return plan;
     }
@@ -66,7 +66,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
             plan.is_partial = true;
             break;
         }
-        let replaced = StrandedTask::replaced_by(cache.state(), task);
+        let replaced = TaskOnDownNode::replaced_by(cache.state(), task);
         if replaced.is_none() && is_pending_replacement(task) {
             continue; // it is no longer needed, and the orchestrator deletes it
         }
@@ -80,7 +80,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
         if group.has_volumes {
             group.set_volumes(volumes.constraints(group.request.spec, Some(task.slot)));
         }
-        let mut step = Step::default();
+        let mut step = AtomicChangeSet::default();
         // If the task or the node has changed in the meantime, the step fails and is planned again.
         step.unless_changed(task);
         // A stop-first replacement never runs together with its predecessor, so it may use the same resources.
@@ -95,7 +95,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
             replacements += usize::from(predecessor.is_some());
             let node_index = candidate.node_index;
             let node = reservations.id(node_index).to_be_bytes();
-            let record = Key::new(Kind::Node, node);
+            let record = ObjectKey::new(Kind::Node, node);
             let version = reservations.node_info(node_index).summary().version;
             step.preconditions
                 .push(unchanged_since(record.to_wire(), version));
@@ -142,7 +142,7 @@ fn plan_moves_to_free_nodes(
     cache: &SchedulerCache,
     reservations: &mut TentativeReservations<'_>,
     now_ms: i64,
-) -> Vec<Step> {
+) -> Vec<AtomicChangeSet> {
     let mut steps = Vec::new();
     let waits = |task: &&wire::Task| {
         task.desired() == wire::DesiredState::Running
@@ -159,7 +159,7 @@ fn plan_moves_to_free_nodes(
             .flatten();
         if node_index.is_some_and(|node_index| cache::id(&task.node_id) != Some(reservations.id(node_index)))
         {
-            steps.push(Step::editing(task, |task| {
+            steps.push(AtomicChangeSet::editing(task, |task| {
                 task.eviction_reason = "another node now has capacity for the task".into()
             }));
         }
@@ -187,7 +187,7 @@ struct TaskGroup<'a> {
     spec_version: u64,
     has_volumes: bool,
     /// For each group of equivalent nodes, the cached result of whether those nodes can run the service.
-    class_matches: BTreeMap<NodeClass, bool>,
+    class_matches: BTreeMap<NodeEquivalenceClass, bool>,
     ranking: Option<NodeRanking>,
     /// The reasons why no node fits, once computed. They stay valid because no other task is placed in the
     /// meantime.

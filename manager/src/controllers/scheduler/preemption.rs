@@ -14,7 +14,7 @@ use super::filter::{PlacementRequest, dynamic_reasons, filter_reasons};
 use super::node_info::{Id, NodeInfo, NodeUsageAdjustment};
 use super::reservations::{NodeIndex, TentativeReservations};
 use crate::controllers::orchestrator::task;
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 use crate::queries::spec_of;
 
 /// Maximum number of tasks that preempt others in one pass. The next pass continues and sees the results.
@@ -37,11 +37,11 @@ pub(super) fn victims_have_stopped(state: &State, preempting: &Task) -> bool {
 }
 
 /// Returns the plan steps that let waiting tasks start, once all the tasks that they preempted have stopped.
-pub(super) fn release_steps(cache: &SchedulerCache) -> impl Iterator<Item = Step> {
+pub(super) fn release_steps(cache: &SchedulerCache) -> impl Iterator<Item = AtomicChangeSet> {
     let free = cache
         .preempting_tasks()
         .filter(|task| victims_have_stopped(cache.state(), task));
-    free.map(|preempting| Step::editing(preempting, |task| task.preempted_task_ids.clear()))
+    free.map(|preempting| AtomicChangeSet::editing(preempting, |task| task.preempted_task_ids.clear()))
 }
 
 /// Preemption state of one scheduling pass.
@@ -229,7 +229,7 @@ fn lacks_only_capacity(info: &NodeInfo, request: &PlacementRequest<'_>) -> bool 
 }
 
 /// Adds a change to `step` that stops `victim` and records the service that preempts it.
-pub(super) fn preempt_task(spec: &ServiceSpec, victim: &Task, now_ms: i64, step: &mut Step) {
+pub(super) fn preempt_task(spec: &ServiceSpec, victim: &Task, now_ms: i64, step: &mut AtomicChangeSet) {
     step.unless_changed(victim);
     let reason = format!("preempted by {} (priority {})", spec.name, spec.priority);
     step.replace(Task {

@@ -17,7 +17,7 @@ const MAX_MOVES: usize = 1_000;
 
 /// A task to move, and its expected destination.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct PlannedMove<'a> {
+pub(crate) struct PlannedTaskMove<'a> {
     /// The task in its current state.
     pub(crate) task: &'a Task,
     /// The name of the node that would be chosen in the current state.
@@ -36,7 +36,7 @@ pub(crate) fn plan<'a>(
     cache: &'a SchedulerCache,
     services: impl Iterator<Item = &'a Service>,
     now_ms: i64,
-) -> Vec<PlannedMove<'a>> {
+) -> Vec<PlannedTaskMove<'a>> {
     let mut reservations = TentativeReservations::of(&cache.nodes);
     let node_indexes = reservations.all();
     let mut moved_away = BTreeMap::new();
@@ -65,7 +65,7 @@ fn plan_for_service<'a>(
     node_indexes: &[NodeIndex],
     moved_away: &mut BTreeMap<NodeIndex, u64>,
     now_ms: i64,
-) -> Vec<PlannedMove<'a>> {
+) -> Vec<PlannedTaskMove<'a>> {
     let movable = current_spec(service).filter(|spec| {
         let has_placement_strategy = spec.global || spec.pack || !spec.spread.is_empty();
         !has_placement_strategy && !service.removing && can_overlap_when_moved(spec) && !has_volumes(spec)
@@ -133,10 +133,10 @@ fn plan_for_service<'a>(
         reservations.place(to, request.service, request.spec);
         *moved_away.entry(from).or_default() += 1;
         tasks_by_node.entry(to).or_default().insert(0, task);
-        moves.push(PlannedMove { task, to: name });
+        moves.push(PlannedTaskMove { task, to: name });
     }
     // A task that was moved more than once is reported once, with its final node.
-    let mut last: BTreeMap<&[u8], PlannedMove<'a>> = BTreeMap::new();
+    let mut last: BTreeMap<&[u8], PlannedTaskMove<'a>> = BTreeMap::new();
     last.extend(moves.into_iter().map(|planned| (&planned.task.id[..], planned)));
     last.into_values().collect()
 }

@@ -7,7 +7,7 @@ use bulkhead_proto::wire;
 use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
 
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 
 /// The placeholder for the slot number in a volume name, as in Docker.
 pub(crate) const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
@@ -93,7 +93,7 @@ impl<'a> VolumePlacements<'a> {
         spec: &wire::ServiceSpec,
         task: &wire::Task,
         node: &[u8],
-        step: &mut Step,
+        step: &mut AtomicChangeSet,
     ) -> Vec<Vec<u8>> {
         let mut ids = Vec::new();
         for name in volume_names(spec, Some(task.slot)) {

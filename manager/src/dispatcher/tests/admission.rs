@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_renewal_does_not_extend_operator_expiry() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let operator = manager
         .add_node_with_validity(Role::Operator, "an-hour", Duration::from_secs(3_600))
         .await;
@@ -39,7 +39,7 @@ async fn certificate_renewal_does_not_extend_operator_expiry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_whose_key_is_newer_than_the_backup_can_reenroll_in_the_restored_cluster() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let one = manager.add_node(Role::Worker, "one").await;
     let listed = one.current().certificate.clone();
     let state = manager.replica.state();
@@ -108,7 +108,7 @@ async fn worker_whose_key_is_newer_than_the_backup_can_reenroll_in_the_restored_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reenrollment_requires_the_key_that_the_cluster_recorded_for_the_node() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let (one, two) = (
         manager.add_node(Role::Worker, "one").await,
         manager.add_node(Role::Worker, "two").await,
@@ -134,7 +134,7 @@ async fn reenrollment_requires_the_key_that_the_cluster_recorded_for_the_node() 
         chain: Vec::new(),
         bundle: manager.bundle.clone(),
     };
-    let of_one = bulkhead_identity::Key::from_pkcs8(one.current().key.pkcs8()).expect("a key");
+    let of_one = bulkhead_identity::PrivateKey::from_pkcs8(one.current().key.pkcs8()).expect("a key");
     for forged in [as_two(unknown_key), as_two(of_one)] {
         let error = reenroll(&forged).await.expect_err("not that node's key");
         assert!(is_rejected_with(&error, "BH-E0046"), "{error:?}");
@@ -166,13 +166,13 @@ async fn reenrollment_requires_the_key_that_the_cluster_recorded_for_the_node() 
     }
 }
 
-fn is_rejected_with(error: &RenewError, wanted: &str) -> bool {
-    matches!(error, RenewError::Rpc(status) if code(status) == wanted)
+fn is_rejected_with(error: &CertificateRenewalError, wanted: &str) -> bool {
+    matches!(error, CertificateRenewalError::Rpc(status) if code(status) == wanted)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_use_join_token_admits_only_one_key_but_allows_that_key_to_retry() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let join_token = manager.join_token(WireRole::Worker, 1).await;
     let mut client = EnrollmentClient::new(manager.anonymous());
     let (node_key, _) = generate_key();
@@ -260,7 +260,7 @@ async fn single_use_join_token_admits_only_one_key_but_allows_that_key_to_retry(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_renewals_are_rate_limited_but_retries_are_not() {
-    let manager = Manager::start().await;
+    let manager = TestManager::start().await;
     let identity = manager.add_node(Role::Worker, "worker-1").await;
     let mut client = DispatcherClient::new(manager.channel(&identity));
     let request = |id: u8| RenewRequest {

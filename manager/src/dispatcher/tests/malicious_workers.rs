@@ -11,8 +11,12 @@ const ATTACKER_TASK: u8 = 7;
 const FOREIGN_TASK: u8 = 8;
 
 /// Starts a manager and two workers with one task each. The first worker is the malicious one.
-async fn start_cluster() -> (Manager, bulkhead_identity::Identity, bulkhead_identity::Identity) {
-    let manager = Manager::start().await;
+async fn start_cluster() -> (
+    TestManager,
+    bulkhead_identity::Identity,
+    bulkhead_identity::Identity,
+) {
+    let manager = TestManager::start().await;
     let attacker = manager.add_node(Role::Worker, "liar").await;
     let other = manager.add_node(Role::Worker, "other").await;
     let mut objects: Vec<Any> = service(ATTACKER_TASK, vec![]).into();
@@ -41,7 +45,7 @@ fn line(task: u8, at: i64) -> LogLine {
 /// Requests the log of the worker's own task, responds with `parts`, and returns the push result and what the
 /// operator received.
 async fn push_log_lines(
-    manager: &Manager,
+    manager: &TestManager,
     attacker: &bulkhead_identity::Identity,
     parts: Vec<Vec<LogLine>>,
 ) -> (Result<(), Status>, Vec<LogsResponse>) {

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::http::{HttpUrl, RegistryResponse, RequestBody, RequestOptions};
 use super::{MIN_BYTES_PER_SECOND, RemoteRegistry, RemoteRegistryError};
 use crate::images::store::IncomingBlob;
-use crate::images::{BlobError, ImageError, Registry, image, index};
+use crate::images::{BlobError, ImageError, ImageRegistry, image, index};
 
 /// The media types in the `Accept` header of a manifest request.
 const ACCEPTED_MANIFEST_TYPES: [&str; 4] = [
@@ -59,7 +59,7 @@ impl TransferProgress {
 
 /// The transfer of one image between this manager's store and an external registry.
 pub(crate) struct ImageTransfer {
-    pub(crate) local: Registry,
+    pub(crate) local: ImageRegistry,
     pub(crate) remote: RemoteRegistry,
     pub(crate) reference: ImageReference,
     pub(crate) progress: TransferProgress,

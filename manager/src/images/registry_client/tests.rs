@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ::http::header::{AUTHORIZATION, RANGE};
 use ::http::{Request, Response};
 use bulkhead_oci::layout::SingleLayerImage;
-use bulkhead_oci::{Descriptor, Index, Manifest, media_type};
+use bulkhead_oci::{ContentDescriptor, OciImageIndex, OciManifest, media_type};
 use bulkhead_proto::limits;
 use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::wire::Image;
@@ -18,12 +18,12 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use super::super::{Peers, Registry, index};
+use super::super::{ImageRegistry, PeerManagerChannels, index};
 use super::*;
 
-struct NoPeers;
+struct EmptyPeerList;
 
-impl Peers for NoPeers {
+impl PeerManagerChannels for EmptyPeerList {
     fn others(&self) -> Vec<(bulkhead_proto::MemberId, tonic::transport::Channel)> {
         Vec::new()
     }
@@ -69,11 +69,11 @@ const LAYER: &[u8] = b"a layer of some bytes";
 const CONFIG: &[u8] = b"{}";
 
 fn manifest() -> Vec<u8> {
-    let config = Descriptor::for_content(media_type::DOCKER_CONFIG, CONFIG);
-    let layer = Descriptor::for_content(media_type::DOCKER_LAYER_GZIP, LAYER);
-    let manifest = Manifest {
+    let config = ContentDescriptor::for_content(media_type::DOCKER_CONFIG, CONFIG);
+    let layer = ContentDescriptor::for_content(media_type::DOCKER_LAYER_GZIP, LAYER);
+    let manifest = OciManifest {
         media_type: Some(media_type::DOCKER_MANIFEST.into()),
-        ..Manifest::new(config, vec![layer])
+        ..OciManifest::new(config, vec![layer])
     };
     manifest.to_json().into_bytes()
 }
@@ -87,7 +87,7 @@ fn has_authorization(request: &Request<Body>, value: &str) -> bool {
 
 fn transfer(remote: RemoteRegistry, directory: &tempfile::TempDir) -> ImageTransfer {
     ImageTransfer {
-        local: Registry::open(directory.path(), Arc::new(NoPeers)).expect("a store"),
+        local: ImageRegistry::open(directory.path(), Arc::new(EmptyPeerList)).expect("a store"),
         remote,
         reference: "a/web:1".parse().expect("a reference"),
         progress: TransferProgress::default(),
@@ -122,7 +122,7 @@ async fn serve_index(
             ]);
         }
     }
-    let root = Index { manifests }.to_json().into_bytes();
+    let root = OciImageIndex { manifests }.to_json().into_bytes();
     let root_digest = Digest::of(&root).to_string();
     contents.push(root);
     let downloads = Arc::new(Mutex::new(0));
@@ -277,7 +277,7 @@ async fn image_index_nesting_depth_is_limited() {
     ] {
         let mut contents = vec![LAYER.to_vec(), CONFIG.to_vec(), manifest()];
         for _ in 0..depth {
-            let inner = Descriptor::for_content("", contents.last().expect("a manifest"));
+            let inner = ContentDescriptor::for_content("", contents.last().expect("a manifest"));
             let index = serde_json::json!({ "manifests": [inner] });
             contents.push(index.to_string().into_bytes());
         }

@@ -77,7 +77,7 @@ impl ClockSamples {
 
 /// The leader's evaluation of the clock sample in a manager's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SkewCheck {
+pub struct ClockSkewCheck {
     /// Offset of the requesting manager's clock from the median, or `None` if it is not known yet.
     pub peer_ahead_ms: Option<i64>,
     /// Set if this manager should transfer leadership because its clock is skewed. The value is how far the
@@ -100,7 +100,7 @@ impl ClockMonitor {
         ahead_ms: i64,
         all: BTreeSet<NodeId>,
         now: Duration,
-    ) -> SkewCheck {
+    ) -> ClockSkewCheck {
         let mut inner = self.lock_and_prune(now);
         if inner.managers.is_empty() {
             inner.listening_since = now;
@@ -110,7 +110,7 @@ impl ClockMonitor {
         let median = inner.median_from(0);
         let transfer_leadership =
             (is_skewed(median) && check_interval(&mut inner.last_transfer, now)).then_some(median);
-        SkewCheck {
+        ClockSkewCheck {
             peer_ahead_ms: inner.offset_from_median(ahead_ms, now),
             transfer_leadership,
         }

@@ -8,7 +8,7 @@ use bulkhead_platform::environment::Clock;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::{ReadIndexRequest, ReadIndexResponse};
-use bulkhead_raft::Replica;
+use bulkhead_raft::RaftReplica;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::clocks::is_skewed;
 use super::{ClockMonitor, ReplicaFreshnessTracker};
-use crate::replication::peers::Peers;
+use crate::replication::peers::PeerManagers;
 use crate::status_error;
 
 /// Maximum interval between read index requests. They also carry clock readings, which expire after two
@@ -29,7 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone)]
 pub struct FreshnessMonitor {
     state: Arc<Mutex<ReplicaFreshnessTracker>>,
-    replica: Replica,
+    replica: RaftReplica,
     clock: Arc<dyn Clock>,
     clocks: Arc<ClockMonitor>,
     dropped: Arc<Notify>,
@@ -37,7 +37,7 @@ pub struct FreshnessMonitor {
 
 impl FreshnessMonitor {
     /// Creates a monitor. The Raft replica counts as out of date until `follow` gets a response from the leader.
-    pub fn new(replica: Replica, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(replica: RaftReplica, clock: Arc<dyn Clock>) -> Self {
         FreshnessMonitor {
             state: Arc::new(Mutex::new(ReplicaFreshnessTracker::new(replica.freshness()))),
             replica,
@@ -90,7 +90,7 @@ impl FreshnessMonitor {
 
     /// Requests a read index and waits until it is applied, so that the replica reflects everything committed
     /// before the call. Returns `false` on failure or timeout.
-    pub(crate) async fn catch_up(&self, peers: &Peers) -> bool {
+    pub(crate) async fn catch_up(&self, peers: &PeerManagers) -> bool {
         let caught_up = async {
             let index = self.read_index(peers).await?.index;
             self.replica.wait_applied(index).await;
@@ -100,7 +100,7 @@ impl FreshnessMonitor {
     }
 
     /// Like [`FreshnessMonitor::catch_up`], but retries long enough to outlast a leader election.
-    pub(crate) async fn catch_up_with_retry(&self, peers: &Peers) -> bool {
+    pub(crate) async fn catch_up_with_retry(&self, peers: &PeerManagers) -> bool {
         let end = Instant::now() + self.replica.freshness();
         while !self.catch_up(peers).await {
             if Instant::now() + RETRY_INTERVAL >= end {
@@ -112,7 +112,7 @@ impl FreshnessMonitor {
     }
 
     /// Polls the leader for read indexes until `stop` is canceled.
-    pub(crate) async fn follow(self, peers: Peers, stop: CancellationToken) {
+    pub(crate) async fn follow(self, peers: PeerManagers, stop: CancellationToken) {
         let mut ticks = interval(MAX_REQUEST_INTERVAL.min(self.replica.freshness() / 4));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // Requests run concurrently, so that a slow response does not delay the next request.
@@ -135,7 +135,7 @@ impl FreshnessMonitor {
         }
     }
 
-    async fn poll_leader(&self, peers: &Peers) {
+    async fn poll_leader(&self, peers: &PeerManagers) {
         let sent_at = self.clock.monotonic();
         let Ok(Some(response)) = timeout(self.replica.freshness(), self.read_index(peers)).await else {
             return;
@@ -155,7 +155,7 @@ impl FreshnessMonitor {
 
     /// Returns the read index and this manager's clock offset from the median. A leader with a skewed clock
     /// keeps responding until it has transferred leadership, so that the cluster stays available.
-    async fn read_index(&self, peers: &Peers) -> Option<ReadIndexResponse> {
+    async fn read_index(&self, peers: &PeerManagers) -> Option<ReadIndexResponse> {
         let leader = self.replica.leadership().borrow().leader?;
         if leader == self.replica.member() {
             let index = self.replica.read_index().await.ok()?;

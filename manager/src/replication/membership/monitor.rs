@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use bulkhead_proto::wire::{Node, NodeStatus};
-use bulkhead_raft::Members;
+use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
 
 use super::{is_leaving, leave, managers};
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 
 /// Number of consecutive checks in which a manager must be unreachable before it is marked as down. One check
 /// is not enough, because a new leader has no heartbeats from any manager yet.
@@ -41,7 +41,7 @@ pub(crate) struct ManagerMonitor {
 
 impl ManagerMonitor {
     /// Records which voters are unreachable and which managers are being demoted in this check.
-    pub(crate) fn observe(&mut self, state: &State, members: &Members) {
+    pub(crate) fn observe(&mut self, state: &State, members: &RaftMembership) {
         self.silent
             .count(members.voters.difference(&members.alive).copied());
         let demoted = managers(state).into_iter();
@@ -51,7 +51,7 @@ impl ManagerMonitor {
 
     /// Returns a status update for the first manager whose stored status no longer matches its reachability.
     /// The status has no effect on how Raft counts votes.
-    pub(crate) fn status(&self, state: &State, members: &Members) -> Option<Step> {
+    pub(crate) fn status(&self, state: &State, members: &RaftMembership) -> Option<AtomicChangeSet> {
         let voters = managers(state).into_iter();
         let mut voters = voters.filter(|(member, _)| members.voters.contains(member));
         voters.find_map(|(member, node)| {
@@ -67,14 +67,19 @@ impl ManagerMonitor {
                 status_reason: reason.to_owned(),
                 ..node.clone()
             };
-            (node.status() != status).then(|| Step::replacing(node, updated))
+            (node.status() != status).then(|| AtomicChangeSet::replacing(node, updated))
         })
     }
 
     /// Plans the forced removal of the first demoted manager that has not left Raft in time. Plans nothing if
     /// the other managers would lose their quorum. Never removes `leader`, which must transfer leadership
     /// first.
-    pub(crate) fn evict_overdue(&self, state: &State, leader: u64, members: &Members) -> Option<Step> {
+    pub(crate) fn evict_overdue(
+        &self,
+        state: &State,
+        leader: u64,
+        members: &RaftMembership,
+    ) -> Option<AtomicChangeSet> {
         let mut late = self.demoting.0.iter();
         late.find_map(|(member, checks)| {
             let late = *checks >= MAX_DEMOTION_CHECKS && *member != leader;
@@ -120,11 +125,11 @@ mod tests {
         state
     }
 
-    fn members(alive: &[u64]) -> Members {
-        Members {
+    fn members(alive: &[u64]) -> RaftMembership {
+        RaftMembership {
             voters: [1, 2, 3].into(),
             alive: alive.iter().copied().collect(),
-            ..Members::default()
+            ..RaftMembership::default()
         }
     }
 

@@ -11,8 +11,8 @@ use futures::executor::block_on;
 use proptest::prelude::*;
 
 use super::*;
-use crate::encryption::{Frame, RaftStoreSection};
-use crate::file_system::Fault;
+use crate::encryption::{EncryptedFrame, RaftStoreSection};
+use crate::file_system::DiskFault;
 use crate::file_system::tests::seeded_chooser;
 
 /// An operation on the Raft log, in the model-based test.
@@ -70,7 +70,7 @@ impl RaftLogModel {
 }
 
 /// A Raft store, its model, and the states that the store may have after a crash.
-struct ModelRun {
+struct LogStoreModelTest {
     fs: SimFileSystem,
     store: Option<LogStore>,
     model: RaftLogModel,
@@ -119,7 +119,7 @@ impl KeyFileContents {
     }
 }
 
-impl ModelRun {
+impl LogStoreModelTest {
     fn start(fs: SimFileSystem) -> Self {
         let mut keys = KeyFileContents::first();
         Self {
@@ -307,15 +307,15 @@ fn rekeyed() -> Vec<LogOperation> {
 
 /// Runs the test scenario on a disk that fails after `changes` writes and syncs. Returns the run, and whether
 /// the fault interrupted the scenario.
-fn run_until_fault(changes: u64, fault: Fault) -> (ModelRun, bool) {
+fn run_until_fault(changes: u64, fault: DiskFault) -> (LogStoreModelTest, bool) {
     run_scenario(&rekeyed(), changes, fault)
 }
 
-fn run_scenario(scenario: &[LogOperation], changes: u64, fault: Fault) -> (ModelRun, bool) {
+fn run_scenario(scenario: &[LogOperation], changes: u64, fault: DiskFault) -> (LogStoreModelTest, bool) {
     let fs = SimFileSystem::new();
     fs.create_directory(&directory()).expect("a directory");
     fs.set_fault_after(changes, fault);
-    let mut run = ModelRun::start(fs);
+    let mut run = LogStoreModelTest::start(fs);
     let cut = !scenario.iter().all(|step| run.step(*step));
     (run, cut)
 }
@@ -326,9 +326,9 @@ fn raft_log_crash_at_any_point_loses_nothing_acknowledged() {
     let (next, points, states) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let try_points = || {
         loop {
-            let (mut run, cut) = run_until_fault(next.fetch_add(1, Relaxed), Fault::WriteError);
+            let (mut run, cut) = run_until_fault(next.fetch_add(1, Relaxed), DiskFault::WriteError);
             run.store = None;
-            let mut choices = crate::file_system::tests::ExhaustiveChooser::default();
+            let mut choices = crate::file_system::tests::CrashOutcomeEnumerator::default();
             loop {
                 let fs = run.fs.fork();
                 run.crash(&fs, &mut |below| choices.pick(below));
@@ -356,11 +356,11 @@ fn crash_while_opening_raft_log_loses_nothing_acknowledged() {
     let mut opens = 0;
     for seed in 0..150 {
         let mut choose = seeded_chooser(seed);
-        let (mut run, _) = run_until_fault(choose(90) as u64, Fault::WriteError);
+        let (mut run, _) = run_until_fault(choose(90) as u64, DiskFault::WriteError);
         run.store = None;
         run.fs.crash(&mut choose);
         for _ in 0..3 {
-            run.fs.set_fault_after(choose(12) as u64, Fault::WriteError);
+            run.fs.set_fault_after(choose(12) as u64, DiskFault::WriteError);
             if try_open(&run.fs, &mut run.keys).is_ok() {
                 opens += 1;
             }
@@ -380,9 +380,9 @@ fn raft_log_write_recovered_after_process_kill_survives_power_loss() {
     // building on it.
     let mut kept = 0;
     for changes in 0..90 {
-        let (mut run, _) = run_until_fault(changes, Fault::WriteError);
+        let (mut run, _) = run_until_fault(changes, DiskFault::WriteError);
         run.store = None; // killed: the kernel keeps what was written
-        run.fs.set_fault(Fault::None);
+        run.fs.set_fault(DiskFault::None);
         let Ok(mut store) = try_open(&run.fs, &mut run.keys) else {
             panic!("a kill must not look like corruption")
         };
@@ -402,7 +402,7 @@ fn raft_log_write_recovered_after_process_kill_survives_power_loss() {
 
 #[test]
 fn disk_write_failure_stops_the_raft_log_and_acknowledged_entries_survive_a_restart() {
-    for fault in [Fault::Full, Fault::WriteError] {
+    for fault in [DiskFault::Full, DiskFault::WriteError] {
         let mut failures = 0;
         for changes in 20..90 {
             let (mut run, cut) = run_until_fault(changes, fault);
@@ -411,16 +411,19 @@ fn disk_write_failure_stops_the_raft_log_and_acknowledged_entries_survive_a_rest
             }
             if let Some(mut store) = run.store.take() {
                 failures += 1;
-                run.fs.set_fault(Fault::None); // repaired, but the disk's state is unknown, so writes still fail
+                run.fs.set_fault(DiskFault::None); // repaired, but the disk's state is unknown, so writes still fail
                 let rejected = block_on(append(&mut store, vec![entry(9, run.model.last_index() + 1, 1)]));
                 let error = rejected.expect_err("nothing is accepted after a failed write");
                 let inner = error.get_ref().expect("a reason");
                 assert!(inner.downcast_ref::<WriteError>().is_some(), "{error}");
-                assert_eq!(error.kind() == io::ErrorKind::StorageFull, fault == Fault::Full);
+                assert_eq!(
+                    error.kind() == io::ErrorKind::StorageFull,
+                    fault == DiskFault::Full
+                );
                 assert!(block_on(store.save_vote(&vote(99))).is_err());
                 assert!(block_on(store.save_committed(None)).is_err());
             }
-            run.fs.set_fault(Fault::None);
+            run.fs.set_fault(DiskFault::None);
             let mut store = try_open(&run.fs, &mut run.keys).expect("nothing is corrupt");
             let found = read_model(&mut store);
             assert!(run.possible.contains(&found), "{found:?}");
@@ -431,7 +434,7 @@ fn disk_write_failure_stops_the_raft_log_and_acknowledged_entries_survive_a_rest
 
 /// Returns the disk and the expected state after the whole scenario and a clean shutdown.
 fn completed_scenario() -> (SimFileSystem, RaftLogModel) {
-    let (mut run, cut) = run_scenario(&SCENARIO, u64::MAX, Fault::WriteError);
+    let (mut run, cut) = run_scenario(&SCENARIO, u64::MAX, DiskFault::WriteError);
     assert!(!cut, "the scenario ran to completion");
     run.store = None;
     let expected = run.possible.pop().expect("the last state");
@@ -490,7 +493,7 @@ fn raft_log_corruption_error_names_file_and_offset() {
     let starts: Vec<usize> = (0..content.len())
         .step_by(files::BLOCK_BYTES)
         .filter(|at| {
-            Frame::read(RaftStoreSection::Log, &content[*at..])
+            EncryptedFrame::read(RaftStoreSection::Log, &content[*at..])
                 .is_ok_and(|frame| frame.position.number >= files::segment_of(&last).expect("its name"))
         })
         .collect();
@@ -507,7 +510,7 @@ fn raft_log_corruption_error_names_file_and_offset() {
     }
     // Without the marker, a later frame still proves the acknowledgment of all but the last one.
     let copy = fs.fork();
-    StaleAckMarker::write(&copy, 0);
+    AckFileRewinder::write(&copy, 0);
     let tail = *starts.last().expect("a frame");
     for at in &starts {
         let copy = copy.fork();
@@ -524,11 +527,11 @@ fn raft_log_corruption_error_names_file_and_offset() {
 }
 
 /// A helper that rewinds the acknowledgment marker, as if its last update had not reached the disk.
-struct StaleAckMarker;
+struct AckFileRewinder;
 
-impl StaleAckMarker {
+impl AckFileRewinder {
     fn write(fs: &SimFileSystem, sequence: u64) {
-        let (mark, _) = files::AckMarker::open(&store(fs, sealing())).expect("a mark");
+        let (mark, _) = files::LastAckedWriteFile::open(&store(fs, sealing())).expect("a mark");
         mark.set(sequence).and_then(|()| mark.sync()).expect("a write");
     }
 }
@@ -569,8 +572,8 @@ proptest! {
     fn raft_log_store_matches_an_in_memory_model_after_random_operations(operations in steps(), end in 0..400_u64, seed in any::<u64>()) {
         let fs = SimFileSystem::new();
         fs.create_directory(&directory()).expect("a directory");
-        fs.set_fault_after(end, Fault::WriteError);
-        let mut run = ModelRun::start(fs.clone());
+        fs.set_fault_after(end, DiskFault::WriteError);
+        let mut run = LogStoreModelTest::start(fs.clone());
         for step in operations {
             if !run.step(step) {
                 break;

@@ -8,13 +8,13 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftSnapshotBuilder, StorageError};
 
 use super::*;
-use crate::type_config::{ApplyResponse, Member, StoredMembership};
+use crate::type_config::{ApplyResponse, RaftMemberInfo, StoredMembership};
 
 type Meta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, ()>;
 
 /// A Raft member without an address, which openraft's test suite needs to create memberships.
-impl Default for Member {
+impl Default for RaftMemberInfo {
     fn default() -> Self {
         Self {
             node: bulkhead_proto::NodeId::from_bytes([0; 16]),

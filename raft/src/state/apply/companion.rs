@@ -6,12 +6,12 @@
 use bulkhead_proto::wire::{JoinToken, Node, Rejection, RejectionCode, Role};
 
 use super::{TransactionApplier, reject};
-use crate::state::{IntoObject as _, Key, State, StateObject as _};
+use crate::state::{IntoObject as _, ObjectKey, State, StateObject as _};
 
 impl TransactionApplier<'_> {
     /// Creates `node` for a machine that already has a node object. A machine that runs two daemons has one
     /// node object for each, linked by `companion_id`.
-    pub(super) fn create_companion(&mut self, key: Key, mut node: Node) -> Result<(), Rejection> {
+    pub(super) fn create_companion(&mut self, key: ObjectKey, mut node: Node) -> Result<(), Rejection> {
         let token = self.state.by_id::<JoinToken>(&node.join_token_id);
         // A recovery creates the record of the surviving manager again, in the transaction that raises the epoch.
         let epoch = |state: &State| state.cluster().map(|cluster| cluster.epoch);

@@ -12,7 +12,7 @@ use bulkhead_proto::wire::{
 use proptest::prelude::*;
 use prost::Message as _;
 
-use super::super::{IntoObject, Key, SnapshotDecoder, State, chunks};
+use super::super::{IntoObject, ObjectKey, SnapshotDecoder, State, chunks};
 
 const HOUR: i64 = 3_600_000;
 
@@ -36,7 +36,7 @@ fn replace(object: impl IntoObject) -> Step {
 }
 
 fn delete(kind: Kind, n: u8) -> Step {
-    Step::Delete(Key::new(kind, [n; 16]).to_wire())
+    Step::Delete(ObjectKey::new(kind, [n; 16]).to_wire())
 }
 
 fn actor(n: u8) -> String {

@@ -33,7 +33,7 @@ fn valid_raft_messages_pass_the_term_and_index_limits_at_any_wall_clock_time() {
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
     for wall_ms in [0, NOW_MS, u64::MAX] {
-        let bounds = PlausibilityLimits::at(wall_ms);
+        let bounds = TermAndIndexLimits::at(wall_ms);
         let appended = [
             append(leads, None, &[]),
             append(leads, None, &[log_id(0, 0), log_id(1, 1)]),
@@ -66,7 +66,7 @@ fn valid_raft_messages_pass_the_term_and_index_limits_at_any_wall_clock_time() {
 
 #[test]
 fn raft_messages_that_no_honest_member_would_send_are_rejected() {
-    let bounds = PlausibilityLimits::at(NOW_MS);
+    let bounds = TermAndIndexLimits::at(NOW_MS);
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
     let far = Err(InvalidMessageError::Term {
@@ -141,9 +141,9 @@ fn raft_messages_that_no_honest_member_would_send_are_rejected() {
 fn limits_on_incoming_raft_messages_always_allow_the_next_term_and_index() {
     let mut now_ms = NOW_MS;
     for _ in 0..1_000 {
-        let highest = PlausibilityLimits::at(now_ms);
+        let highest = TermAndIndexLimits::at(now_ms);
         now_ms += 1;
-        let next = PlausibilityLimits::at(now_ms);
+        let next = TermAndIndexLimits::at(now_ms);
         let elected = append(
             Vote::new_committed(highest.term + 1, 2),
             Some(log_id(highest.term, highest.index)),
@@ -151,6 +151,6 @@ fn limits_on_incoming_raft_messages_always_allow_the_next_term_and_index() {
         );
         assert_eq!(next.check_append(2, &elected), Ok(()));
     }
-    let last = PlausibilityLimits::at(u64::MAX);
+    let last = TermAndIndexLimits::at(u64::MAX);
     assert!(last.term < u64::MAX / 1_000 && last.index < u64::MAX / 1_000);
 }

@@ -4,8 +4,8 @@ use crate::log_store::tests::log_state_with;
 
 const SECRET: [u8; 32] = [3; 32];
 
-fn key(id: u64) -> WatermarkKey {
-    WatermarkKey::new(&SECRET, &[5; 16], 1, id)
+fn key(id: u64) -> WatermarkHmacKey {
+    WatermarkHmacKey::new(&SECRET, &[5; 16], 1, id)
 }
 
 fn new_detector(id: u64) -> RollbackDetector {
@@ -106,8 +106,8 @@ fn detection_of_reverted_raft_stores_ignores_forged_log_positions() {
     let ahead = mark(2, 9, (9, 1_000));
     let (earlier, later) = (key(2), mark(2, 5, (5, 901)));
     let others_key = key(3);
-    let another_store = WatermarkKey::new(&SECRET, &[6; 16], 1, 2);
-    let another_epoch = WatermarkKey::new(&SECRET, &[5; 16], 2, 2);
+    let another_store = WatermarkHmacKey::new(&SECRET, &[6; 16], 1, 2);
+    let another_epoch = WatermarkHmacKey::new(&SECRET, &[5; 16], 2, 2);
     let invented = [
         ahead,
         Watermark {

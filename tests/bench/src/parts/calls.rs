@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::work::{IMAGE, TaskWatch, remove, service};
+use super::work::{IMAGE, TaskChangeStream, remove, service};
 use super::{BenchmarkRun, connections};
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use bulkhead_harness::client::poll_until;
@@ -46,7 +46,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
             node.address.clone(),
         ));
     }
-    let mut watch = TaskWatch::begin(&mut control).await?;
+    let mut watch = TaskChangeStream::begin(&mut control).await?;
     for (name, node, arguments) in [("near", 0, "echo"), ("far", 1, "echo"), ("pace", 0, "serve")] {
         let mut request = service(name, 1, Some(at[node].0.clone()))?;
         let spec = request.spec.get_or_insert_default();

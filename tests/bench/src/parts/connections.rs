@@ -7,7 +7,7 @@ use bulkhead_proto::limits::MAX_SPEC_LIST_ENTRIES;
 use bulkhead_proto::wire::{Kind, RemoveRequest, Upstream};
 
 use super::calls::query_probe;
-use super::work::{TaskWatch, remove, service};
+use super::work::{TaskChangeStream, remove, service};
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::system::memory;
 
@@ -35,7 +35,7 @@ pub(super) async fn measure(
     for name in &names {
         control.create_service(service(name, 0, None)?).await?;
     }
-    let mut watch = TaskWatch::begin(control).await?;
+    let mut watch = TaskChangeStream::begin(control).await?;
     let groups: Vec<&[String]> = names.chunks(MAX_SPEC_LIST_ENTRIES).collect();
     for (number, group) in groups.iter().enumerate() {
         let mut request = service(&format!("knows-{number}"), 1, Some(nodes[0].0.clone()))?;

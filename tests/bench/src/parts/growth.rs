@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use tokio::time::Instant;
 
 use super::BenchmarkRun;
-use super::work::{IMAGE, TaskWatch, remove, service};
+use super::work::{IMAGE, TaskChangeStream, remove, service};
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
@@ -25,7 +25,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let tasks = fleet.len() * TASKS_PER_WORKER;
     let mut times = Vec::new();
     for _ in 0..runs {
-        let mut watch = TaskWatch::begin(&mut control).await?;
+        let mut watch = TaskChangeStream::begin(&mut control).await?;
         let start = Instant::now();
         control
             .create_service(service("many", u32::try_from(tasks)?, None)?)

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use super::BenchmarkRun;
-use super::work::{TaskWatch, remove, service};
+use super::work::{TaskChangeStream, remove, service};
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
 use crate::system::peak_memory;
@@ -99,7 +99,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
 /// Loads the image and waits until `replicas` tasks are running. The scheduler spreads them over the workers.
 async fn run(cluster: &TestCluster, archive: &Path, name: &str, replicas: u32) -> anyhow::Result<Duration> {
     let mut control = cluster.operator()?.control(&cluster.managers[0].address)?;
-    let mut watch = TaskWatch::begin(&mut control).await?;
+    let mut watch = TaskChangeStream::begin(&mut control).await?;
     let start = Instant::now();
     cluster
         .bulkhead(&["image", "load", &archive.to_string_lossy()])

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_harness::TestCluster;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_simulated_worker::SimulatedWorker;
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -39,7 +39,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let times = timeout(RECONNECT_TIMEOUT, try_join_all(back))
         .await
         .context("not all workers reconnected")??;
-    sleep(Timeouts::SHORTEST.node * 2).await; // by then, any worker that missed its heartbeats is marked down
+    sleep(HeartbeatTimeouts::SHORTEST.node * 2).await; // by then, any worker that missed its heartbeats is marked down
     drop(all_back);
     let downs = downs.await??;
     let summary = SampleStatistics::of_times(&times)

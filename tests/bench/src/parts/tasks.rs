@@ -7,7 +7,7 @@ use bulkhead_proto::NodeId;
 use tokio::time::Instant;
 
 use super::BenchmarkRun;
-use super::work::{IMAGE, TaskWatch, remove, service};
+use super::work::{IMAGE, TaskChangeStream, remove, service};
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
 use crate::system::{cpu_of, cpu_of_tree};
@@ -77,7 +77,7 @@ async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<TaskBenchma
     for manager in &cluster.managers {
         managers.push(manager.pid()?);
     }
-    let mut watch = TaskWatch::begin(&mut control).await?;
+    let mut watch = TaskChangeStream::begin(&mut control).await?;
     let launcher = worker.pid()?;
     let (worker_before, managers_before) = (cpu_of_tree(launcher), cpu_of(&managers));
     let start = Instant::now();

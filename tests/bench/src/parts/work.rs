@@ -84,9 +84,9 @@ pub(super) async fn remove(control: &mut Control, service: &str) -> anyhow::Resu
 
 /// A stream of committed task changes.
 #[derive(Debug)]
-pub(super) struct TaskWatch(Streaming<WatchResponse>);
+pub(super) struct TaskChangeStream(Streaming<WatchResponse>);
 
-impl TaskWatch {
+impl TaskChangeStream {
     /// Starts watching from the current state.
     pub(super) async fn begin(control: &mut Control) -> anyhow::Result<Self> {
         let request = WatchRequest {

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{Role, Task};
 use tokio::time::{Instant, sleep};
 
 use super::BenchmarkRun;
-use super::work::{IMAGE, TaskWatch, is_running, remove, service, tasks};
+use super::work::{IMAGE, TaskChangeStream, is_running, remove, service, tasks};
 use crate::outage;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
@@ -82,7 +82,7 @@ async fn kill_worker(cluster: &mut TestCluster, at: usize) -> anyhow::Result<(Du
     anyhow::ensure!(lost > 0, "no task runs on {name}, so there is nothing to measure");
     let known: BTreeSet<Vec<u8>> = before.into_iter().map(|task| task.id).collect();
 
-    let mut watch = TaskWatch::begin(&mut control).await?;
+    let mut watch = TaskChangeStream::begin(&mut control).await?;
     let start = Instant::now();
     cluster.workers[at].kill()?;
     watch

@@ -9,10 +9,10 @@ pub mod startup;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
-    DeniedTraffic, Event, HostInfo, LauncherError, LauncherMessage, LayerRecord, Profile, Reply, Request,
-    RequestEnvelope, TaskId, TaskSpec, TaskStatus,
+    DeniedTraffic, HostInfo, LauncherError, LauncherEvent, LauncherMessage, LauncherReply, LayerRecord,
+    Request, RequestEnvelope, SandboxProfile, TaskId, TaskSpec, TaskStatus,
 };
 use bulkhead_platform::sync::lock;
 use futures::future::BoxFuture;
@@ -67,37 +67,39 @@ pub struct LauncherCall {
 }
 
 /// A reply and the file descriptors that were sent with it.
-pub type LauncherResponse = (Reply, Vec<OwnedFd>);
+pub type LauncherResponse = (LauncherReply, Vec<OwnedFd>);
 
 /// A connection to the launcher: the client, the future that drives its I/O, and the launcher's events.
-pub struct Launcher {
+pub struct LauncherConnection {
     /// The client for sending requests.
     pub runtime: LauncherClient,
     /// Drives the connection. Completes when the launcher disconnects, and the worker then exits.
     pub driver: BoxFuture<'static, io::Result<()>>,
     /// Events from the launcher.
-    pub events: mpsc::Receiver<Event>,
+    pub events: mpsc::Receiver<LauncherEvent>,
 }
 
-impl std::fmt::Debug for Launcher {
+impl std::fmt::Debug for LauncherConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Launcher").finish_non_exhaustive()
+        f.debug_struct("LauncherConnection").finish_non_exhaustive()
     }
 }
 
-impl Launcher {
+impl LauncherConnection {
     /// Creates a client for the launcher at the other end of `connection`.
     ///
     /// # Errors
     /// Fails if the socket cannot be registered with the async runtime.
-    pub fn connected(connection: Connection) -> io::Result<Self> {
+    pub fn connected(connection: SeqpacketConnection) -> io::Result<Self> {
         let socket = register(connection)?;
         Ok(Self::in_process(|calls, events| drive(socket, calls, events)))
     }
 
     /// Creates an in-process launcher for simulations. `serve` responds to requests and may send events until
     /// it returns.
-    pub fn in_process<F>(serve: impl FnOnce(mpsc::Receiver<LauncherCall>, mpsc::Sender<Event>) -> F) -> Self
+    pub fn in_process<F>(
+        serve: impl FnOnce(mpsc::Receiver<LauncherCall>, mpsc::Sender<LauncherEvent>) -> F,
+    ) -> Self
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
@@ -136,7 +138,7 @@ impl LauncherClient {
     /// Returns the capabilities and resources of this host.
     pub async fn probe(&self) -> Result<HostInfo, RuntimeError> {
         match self.call(Request::Probe, vec![]).await?.0 {
-            Reply::Node(host_info) => Ok(host_info),
+            LauncherReply::Node(host_info) => Ok(host_info),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
@@ -146,7 +148,9 @@ impl LauncherClient {
         let mut all: Vec<LayerRecord> = Vec::new();
         for _ in 0..MAX_PAGES {
             let after = all.last().map(|record| record.diff_id.clone());
-            let Reply::Layers { layers, more } = self.call(Request::Layers { after }, vec![]).await?.0 else {
+            let LauncherReply::Layers { layers, more } =
+                self.call(Request::Layers { after }, vec![]).await?.0
+            else {
                 return Err(RuntimeError::UnexpectedResponse);
             };
             all.extend(layers);
@@ -183,7 +187,7 @@ impl LauncherClient {
         let pending = self.call(request, far.into_iter().map(Into::into).collect());
         let (response, _handed) = tokio::join!(pending, hand_over);
         match response?.0 {
-            Reply::Started(status) => Ok(status),
+            LauncherReply::Started(status) => Ok(status),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
@@ -200,7 +204,7 @@ impl LauncherClient {
         descriptors: Vec<OwnedFd>,
     ) -> Result<(), RuntimeError> {
         match self.call(request, descriptors).await?.0 {
-            Reply::Done | Reply::Layer(_) => Ok(()),
+            LauncherReply::Done | LauncherReply::Layer(_) => Ok(()),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
@@ -218,7 +222,7 @@ impl LauncherClient {
             datagrams,
         };
         match self.call(request, vec![]).await? {
-            (Reply::Sockets, sockets) if u32::try_from(sockets.len()) == Ok(count) => Ok(sockets),
+            (LauncherReply::Sockets, sockets) if u32::try_from(sockets.len()) == Ok(count) => Ok(sockets),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
@@ -233,7 +237,7 @@ impl LauncherClient {
     /// describes.
     pub async fn outbound_sockets(&self, task: TaskId) -> Result<Vec<OwnedFd>, RuntimeError> {
         match self.call(Request::MeshSockets { task }, vec![]).await? {
-            (Reply::Sockets, sockets) => Ok(sockets),
+            (LauncherReply::Sockets, sockets) => Ok(sockets),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
@@ -241,7 +245,7 @@ impl LauncherClient {
     /// Returns the connections that the kernel has denied to the task since it started.
     pub async fn denied_connections(&self, task: TaskId) -> Result<Vec<DeniedTraffic>, RuntimeError> {
         match self.call(Request::DeniedTraffic { task }, vec![]).await?.0 {
-            Reply::DeniedTraffic(denied_traffic) => Ok(denied_traffic),
+            LauncherReply::DeniedTraffic(denied_traffic) => Ok(denied_traffic),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
@@ -250,17 +254,23 @@ impl LauncherClient {
     /// both processes have sent this request.
     pub async fn connect_peer(&self) -> Result<OwnedFd, RuntimeError> {
         match self.call(Request::ConnectWorkerAndProxy, vec![]).await? {
-            (Reply::Sockets, mut sockets) if sockets.len() == 1 => Ok(sockets.remove(0)),
+            (LauncherReply::Sockets, mut sockets) if sockets.len() == 1 => Ok(sockets.remove(0)),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
     /// Returns a connection to another proxy process during a proxy upgrade, or `None` if there is no such
     /// process. [`Request::Predecessor`] asks for the old proxy, and [`Request::Successor`] for the new one.
-    pub async fn handover_socket(&self, request: Request) -> Result<Option<Connection>, RuntimeError> {
+    pub async fn handover_socket(
+        &self,
+        request: Request,
+    ) -> Result<Option<SeqpacketConnection>, RuntimeError> {
         match self.call(request, vec![]).await? {
-            (Reply::Sockets, mut sockets) => {
-                let connection = sockets.pop().map(Connection::from_descriptor).transpose();
+            (LauncherReply::Sockets, mut sockets) => {
+                let connection = sockets
+                    .pop()
+                    .map(SeqpacketConnection::from_descriptor)
+                    .transpose();
                 connection.map_err(|_| RuntimeError::UnexpectedResponse)
             }
             _ => Err(RuntimeError::UnexpectedResponse),
@@ -268,9 +278,9 @@ impl LauncherClient {
     }
 
     /// Returns the sandbox profile of a running task, as the kernel reports it.
-    pub async fn inspect(&self, task: TaskId) -> Result<Profile, RuntimeError> {
+    pub async fn inspect(&self, task: TaskId) -> Result<SandboxProfile, RuntimeError> {
         match self.call(Request::Inspect { task }, vec![]).await?.0 {
-            Reply::Profile(profile) => Ok(*profile),
+            LauncherReply::Profile(profile) => Ok(*profile),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
@@ -278,7 +288,7 @@ impl LauncherClient {
     /// Opens the task's log files, oldest first.
     pub async fn logs(&self, task: TaskId) -> Result<Vec<OwnedFd>, RuntimeError> {
         match self.call(Request::Logs { task }, vec![]).await? {
-            (Reply::Logs, files) if !files.is_empty() && files.len() <= 2 => Ok(files),
+            (LauncherReply::Logs, files) if !files.is_empty() && files.len() <= 2 => Ok(files),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
@@ -288,7 +298,8 @@ impl LauncherClient {
         let mut all: Vec<TaskStatus> = Vec::new();
         for _ in 0..MAX_PAGES {
             let after = all.last().map(|status| status.task.clone());
-            let Reply::Tasks { tasks, more } = self.call(Request::List { after }, vec![]).await?.0 else {
+            let LauncherReply::Tasks { tasks, more } = self.call(Request::List { after }, vec![]).await?.0
+            else {
                 return Err(RuntimeError::UnexpectedResponse);
             };
             all.extend(tasks);
@@ -318,9 +329,9 @@ impl LauncherClient {
 /// Sends requests to the launcher and dispatches its responses and events. Returns `Ok` when the launcher disconnects
 /// or every handle is dropped; in-flight requests then fail with [`RuntimeError::Closed`].
 async fn drive(
-    socket: AsyncFd<Connection>,
+    socket: AsyncFd<SeqpacketConnection>,
     mut calls: mpsc::Receiver<LauncherCall>,
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<LauncherEvent>,
 ) -> io::Result<()> {
     let permits = Semaphore::new(MAX_IN_FLIGHT);
     let in_flight = Mutex::new(BTreeMap::<u64, oneshot::Sender<_>>::new());
@@ -336,8 +347,9 @@ async fn drive(
             ),
         };
     let receiving = async {
-        while let Some((message, descriptors)) =
-            socket.async_io(Interest::READABLE, Connection::receive).await?
+        while let Some((message, descriptors)) = socket
+            .async_io(Interest::READABLE, SeqpacketConnection::receive)
+            .await?
         {
             match message {
                 LauncherMessage::Reply { id, result } => {

@@ -3,8 +3,8 @@
 //! Each launcher connects to the proxy's listening socket. A request waits while no launcher is connected, and is sent again if the launcher
 //! exits without a response. That is safe because the proxy's requests are idempotent and carry no descriptors.
 
-use super::{Launcher, LauncherCall, LauncherClient, MAX_IN_FLIGHT, RuntimeError, register};
-use bulkhead_launcher_protocol::connection::Connection;
+use super::{LauncherCall, LauncherClient, LauncherConnection, MAX_IN_FLIGHT, RuntimeError, register};
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use futures::StreamExt as _;
 use std::io;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use tokio_stream::wrappers::ReceiverStream;
 /// The pause after a failed accept, which usually means that the process has too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-impl Launcher {
+impl LauncherConnection {
     /// Returns a client that sends its requests to the launcher process that is currently connected to
     /// `listener`. The client does not deliver launcher events.
-    pub fn reconnecting(listener: Connection) -> io::Result<Self> {
+    pub fn reconnecting(listener: SeqpacketConnection) -> io::Result<Self> {
         let listener = register(listener)?;
         let disconnected = Arc::new(AtomicBool::new(true));
         let mut launcher = Self::in_process(|calls, _events| {
@@ -44,16 +44,16 @@ impl Launcher {
 
 /// Accepts a connection from each new launcher process in turn, and publishes the connected launcher in `current`.
 async fn accept_launchers(
-    listener: &AsyncFd<Connection>,
+    listener: &AsyncFd<SeqpacketConnection>,
     current: &watch::Sender<Option<LauncherClient>>,
     disconnected: &AtomicBool,
 ) -> io::Result<()> {
     loop {
         let launcher = match listener
-            .async_io(Interest::READABLE, Connection::accept_root)
+            .async_io(Interest::READABLE, SeqpacketConnection::accept_root)
             .await
         {
-            Ok(connection) => Launcher::connected(connection)?,
+            Ok(connection) => LauncherConnection::connected(connection)?,
             Err(error) => {
                 tracing::warn!(%error, "could not accept the connection of a launcher");
                 sleep(ACCEPT_RETRY_DELAY).await;

@@ -1,7 +1,7 @@
 //! Startup code shared by the worker and the proxy. `bulkhead-launcher` starts both, and they sandbox
 //! themselves before doing anything else.
 
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::hardening::{self, ConfineError, DaemonKind};
 use bulkhead_platform::logging;
@@ -30,8 +30,8 @@ enum StartupError {
 /// exits.
 pub fn run<F: Future<Output = Result<(), E>>, E: Error>(
     daemon_kind: DaemonKind,
-    launcher: Option<Connection>,
-    run: impl FnOnce(Connection) -> F,
+    launcher: Option<SeqpacketConnection>,
+    run: impl FnOnce(SeqpacketConnection) -> F,
 ) -> ExitCode {
     let suppressed = logging::start(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()));
     let result = confine(daemon_kind, launcher).map(|(launcher, runtime)| {
@@ -54,8 +54,8 @@ pub fn run<F: Future<Output = Result<(), E>>, E: Error>(
 /// Sandboxes this process, and only then starts the runtime's threads.
 fn confine(
     daemon_kind: DaemonKind,
-    launcher: Option<Connection>,
-) -> Result<(Connection, Runtime), StartupError> {
+    launcher: Option<SeqpacketConnection>,
+) -> Result<(SeqpacketConnection, Runtime), StartupError> {
     hardening::harden()?;
     hardening::confine(daemon_kind)?;
     let launcher = launcher.ok_or(StartupError::NoLauncher)?;

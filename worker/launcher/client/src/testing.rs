@@ -1,8 +1,10 @@
 //! A launcher that a unit test drives request by request.
 
-use crate::{Launcher, LauncherClient, register};
-use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_launcher_protocol::message::{Event, LauncherError, LauncherMessage, Reply, RequestEnvelope};
+use crate::{LauncherClient, LauncherConnection, register};
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+use bulkhead_launcher_protocol::message::{
+    LauncherError, LauncherEvent, LauncherMessage, LauncherReply, RequestEnvelope,
+};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use tokio::io::unix::AsyncFd;
@@ -10,7 +12,7 @@ use tokio::sync::mpsc;
 
 /// The launcher's end of the connection, driven by the test.
 #[derive(Debug)]
-pub struct FakeLauncher(pub(crate) AsyncFd<Connection>);
+pub struct FakeLauncher(pub(crate) AsyncFd<SeqpacketConnection>);
 
 impl FakeLauncher {
     /// Returns the next request with its descriptors.
@@ -24,7 +26,7 @@ impl FakeLauncher {
     }
 
     /// Responds to the request `id`.
-    pub fn reply(&self, id: u64, result: Result<Reply, LauncherError>, descriptors: &[OwnedFd]) {
+    pub fn reply(&self, id: u64, result: Result<LauncherReply, LauncherError>, descriptors: &[OwnedFd]) {
         let fds: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
         self.0
             .get_ref()
@@ -38,15 +40,15 @@ impl FakeLauncher {
 pub fn connected() -> (
     LauncherClient,
     FakeLauncher,
-    mpsc::Receiver<Event>,
+    mpsc::Receiver<LauncherEvent>,
     tokio::task::JoinHandle<io::Result<()>>,
 ) {
-    let (near, far) = Connection::pair().expect("pair");
-    let Launcher {
+    let (near, far) = SeqpacketConnection::pair().expect("pair");
+    let LauncherConnection {
         runtime,
         driver,
         events,
-    } = Launcher::connected(near).expect("client");
+    } = LauncherConnection::connected(near).expect("client");
     let far = FakeLauncher(register(far).expect("far end"));
     (runtime, far, events, tokio::spawn(driver))
 }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::testing::connected;
 use bulkhead_launcher_protocol::message::{
-    ExitCause, ExitRecord, LauncherErrorCode, Limits, SecretFile, TaskSignal, TaskState,
+    ExitCause, ExitRecord, LauncherErrorCode, SecretFile, TaskResourceLimits, TaskSignal, TaskState,
 };
 use std::io::Read;
 
@@ -19,7 +19,7 @@ fn spec(argument: &str) -> TaskSpec {
         user: String::new(),
         workdir: String::new(),
         hostname: "web".into(),
-        sandbox: bulkhead_launcher_protocol::message::Sandbox::Restricted,
+        sandbox: bulkhead_launcher_protocol::message::SandboxMode::Restricted,
         writable: false,
         volumes: Vec::new(),
         bind_mounts: Vec::new(),
@@ -27,7 +27,7 @@ fn spec(argument: &str) -> TaskSpec {
         host_network: false,
         options: Default::default(),
         tmpfs: vec![],
-        limits: Limits::default(),
+        limits: TaskResourceLimits::default(),
         secrets: vec![
             SecretFile {
                 name: "a".into(),
@@ -63,7 +63,7 @@ async fn out_of_order_launcher_responses_match_their_requests() {
                 Err(LauncherError::new(LauncherErrorCode::UnknownTask, "no task b")),
                 &[],
             );
-            far.reply(one.id, Ok(Reply::Done), &[]);
+            far.reply(one.id, Ok(LauncherReply::Done), &[]);
         }
     );
     first.expect("the removal");
@@ -95,7 +95,7 @@ async fn task_secrets_are_sent_to_the_launcher_over_a_separate_socket() {
                 .map(|_| values)
         });
         assert_eq!(values.await.expect("reader").expect("values"), "one2!");
-        far.reply(envelope.id, Ok(Reply::Started(reply)), &[]);
+        far.reply(envelope.id, Ok(LauncherReply::Started(reply)), &[]);
     });
     assert_eq!(started.expect("started"), status);
 }
@@ -130,7 +130,7 @@ async fn oversized_launcher_request_does_not_affect_other_requests() {
     );
     let (removed, ()) = tokio::join!(runtime.execute(Request::Remove { task: task("a") }), async {
         let (envelope, _) = far.next().await;
-        far.reply(envelope.id, Ok(Reply::Done), &[]);
+        far.reply(envelope.id, Ok(LauncherReply::Done), &[]);
     });
     removed.expect("the next request works");
 }
@@ -151,7 +151,7 @@ async fn launcher_client_reads_all_pages_of_the_task_list() {
         assert_eq!(envelope.request, Request::List { after: None });
         far.reply(
             envelope.id,
-            Ok(Reply::Tasks {
+            Ok(LauncherReply::Tasks {
                 tasks: vec![status("a")],
                 more: true,
             }),
@@ -166,7 +166,7 @@ async fn launcher_client_reads_all_pages_of_the_task_list() {
         );
         far.reply(
             envelope.id,
-            Ok(Reply::Tasks {
+            Ok(LauncherReply::Tasks {
                 tasks: vec![status("b")],
                 more: false,
             }),
@@ -186,7 +186,7 @@ async fn launcher_response_of_the_wrong_type_is_an_error() {
     let (runtime, far, _events, _driver) = connected();
     let (socket, ()) = tokio::join!(runtime.sockets(task("a"), 1, false), async {
         let (envelope, _) = far.next().await;
-        far.reply(envelope.id, Ok(Reply::Sockets), &[]); // without the descriptor
+        far.reply(envelope.id, Ok(LauncherReply::Sockets), &[]); // without the descriptor
     });
     assert!(matches!(socket, Err(RuntimeError::UnexpectedResponse)));
 }
@@ -201,7 +201,7 @@ async fn launcher_events_are_delivered_and_disconnect_fails_pending_requests() {
         ended_at_ms: 1,
         message: String::new(),
     };
-    let event = Event::Exited {
+    let event = LauncherEvent::Exited {
         task: task("a"),
         epoch: 1,
         exit,

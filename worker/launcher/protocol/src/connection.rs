@@ -34,27 +34,27 @@ pub fn listen(path: &Path, kind: SocketType, mode: u32) -> io::Result<OwnedFd> {
 
 /// Takes the launcher socket from stdin and replaces stdin with `/dev/null`. Call this before opening any
 /// other file. Returns `None` if no launcher started this process.
-pub fn take_channel() -> Option<Connection> {
+pub fn take_channel() -> Option<SeqpacketConnection> {
     let input = io::stdin().as_fd().try_clone_to_owned().ok()?;
-    let channel = Connection::from_descriptor(input).ok()?;
+    let channel = SeqpacketConnection::from_descriptor(input).ok()?;
     nix::unistd::dup2_stdin(File::open("/dev/null").ok()?).ok()?;
     Some(channel)
 }
 
 /// One end of a Unix `SOCK_SEQPACKET` socket, which carries messages and file descriptors.
 #[derive(Debug)]
-pub struct Connection(OwnedFd);
+pub struct SeqpacketConnection(OwnedFd);
 
-impl Connection {
+impl SeqpacketConnection {
     /// Creates a pair of connected sockets.
-    pub fn pair() -> io::Result<(Connection, Connection)> {
+    pub fn pair() -> io::Result<(SeqpacketConnection, SeqpacketConnection)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (a, b) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
-        Ok((Connection(a), Connection(b)))
+        Ok((SeqpacketConnection(a), SeqpacketConnection(b)))
     }
 
     /// Wraps a `SOCK_SEQPACKET` socket and makes it non-blocking.
-    pub fn from_descriptor(socket: OwnedFd) -> io::Result<Connection> {
+    pub fn from_descriptor(socket: OwnedFd) -> io::Result<SeqpacketConnection> {
         if rustix::net::sockopt::socket_type(&socket)? != SocketType::SEQPACKET {
             let kind = io::ErrorKind::InvalidInput;
             return Err(io::Error::new(
@@ -64,15 +64,15 @@ impl Connection {
         }
         rustix::io::ioctl_fionbio(&socket, true)?;
         rustix::io::fcntl_setfd(&socket, rustix::io::FdFlags::CLOEXEC)?;
-        Ok(Connection(socket))
+        Ok(SeqpacketConnection(socket))
     }
 
     /// Connects to a listening socket.
-    pub fn connect(path: &Path) -> io::Result<Connection> {
+    pub fn connect(path: &Path) -> io::Result<SeqpacketConnection> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
-        Ok(Connection(socket))
+        Ok(SeqpacketConnection(socket))
     }
 
     /// Returns whether this is a listening socket. A proxy that outlives its launcher gets a listening socket instead
@@ -82,12 +82,12 @@ impl Connection {
     }
 
     /// Accepts a connection on a listening socket. Fails with `PermissionDenied` if the peer is not root.
-    pub fn accept_root(&self) -> io::Result<Connection> {
+    pub fn accept_root(&self) -> io::Result<SeqpacketConnection> {
         let socket = rustix::net::accept_with(&self.0, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?;
         if !rustix::net::sockopt::socket_peercred(&socket)?.uid.is_root() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        Ok(Connection(socket))
+        Ok(SeqpacketConnection(socket))
     }
 
     /// Sends one message. On error, nothing was sent.
@@ -156,20 +156,20 @@ impl Connection {
     }
 }
 
-impl AsFd for Connection {
+impl AsFd for SeqpacketConnection {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 }
 
-impl AsRawFd for Connection {
+impl AsRawFd for SeqpacketConnection {
     fn as_raw_fd(&self) -> RawFd {
         self.0.as_raw_fd()
     }
 }
 
-impl From<Connection> for OwnedFd {
-    fn from(connection: Connection) -> OwnedFd {
+impl From<SeqpacketConnection> for OwnedFd {
+    fn from(connection: SeqpacketConnection) -> OwnedFd {
         connection.0
     }
 }
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn file_descriptors_arrive_with_the_message_they_were_attached_to() {
-        let (a, b) = Connection::pair().expect("pair");
+        let (a, b) = SeqpacketConnection::pair().expect("pair");
         let (reader, writer) = std::io::pipe().expect("pipe");
         a.send(&"take this", &[writer.as_fd()]).expect("send");
         drop(writer);
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn oversized_message_is_not_sent() {
-        let (a, _b) = Connection::pair().expect("pair");
+        let (a, _b) = SeqpacketConnection::pair().expect("pair");
         let error = a
             .send(&"x".repeat(MAX_MESSAGE_BYTES), &[])
             .expect_err("over the limit");
@@ -201,14 +201,14 @@ mod tests {
 
     #[test]
     fn largest_message_fits_socket_buffer() {
-        let (a, b) = Connection::pair().expect("pair");
+        let (a, b) = SeqpacketConnection::pair().expect("pair");
         a.send(&"x".repeat(MAX_MESSAGE_BYTES - 2), &[]).expect("send");
         assert!(b.receive::<String>().expect("receive").is_some());
     }
 
     #[test]
     fn oversized_message_is_rejected_and_discarded() {
-        let (a, b) = Connection::pair().expect("pair");
+        let (a, b) = SeqpacketConnection::pair().expect("pair");
         let long = vec![b' '; MAX_MESSAGE_BYTES + 1];
         let mut space = SendAncillaryBuffer::default();
         sendmsg(&a, &[IoSlice::new(&long)], &mut space, SendFlags::empty())
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn receive_returns_none_after_peer_closes() {
-        let (a, b) = Connection::pair().expect("pair");
+        let (a, b) = SeqpacketConnection::pair().expect("pair");
         assert_eq!(
             b.receive::<String>().expect_err("nothing yet").kind(),
             io::ErrorKind::WouldBlock

@@ -38,7 +38,7 @@ pub enum LogRecordKind {
 
 /// A record in a task's log file: one chunk of output. It may hold part of a line or several lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
+pub struct TaskLogRecord {
     /// The type of the record.
     pub stream: LogRecordKind,
     /// The time at which the supervisor read the output, in nanoseconds since the Unix epoch.
@@ -47,7 +47,7 @@ pub struct Record {
     pub content: Vec<u8>,
 }
 
-impl Record {
+impl TaskLogRecord {
     /// Encodes a log record: time (8 bytes), length (4), stream (1), three zero bytes, content.
     fn encode(stream: LogRecordKind, time_ns: u64, content: &[u8]) -> Vec<u8> {
         let length = u32::try_from(content.len()).expect("a record is short");
@@ -81,7 +81,7 @@ pub struct TaskLogDecoder {
 
 impl TaskLogDecoder {
     /// Appends `bytes` to the input and returns the records that are now complete.
-    pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<Record>, CorruptLogError> {
+    pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<TaskLogRecord>, CorruptLogError> {
         self.buffer.extend_from_slice(bytes);
         let mut rest = self.buffer.as_slice();
         if self.number.is_none() {
@@ -109,7 +109,7 @@ impl TaskLogDecoder {
             let Some((content, after)) = after.split_at_checked(length) else {
                 break;
             };
-            records.push(Record {
+            records.push(TaskLogRecord {
                 stream,
                 time_ns,
                 content: content.to_vec(),
@@ -170,7 +170,7 @@ impl LogWriter {
     }
 
     fn write(&mut self, stream: LogRecordKind, time_ns: u64, content: &[u8]) -> io::Result<()> {
-        let bytes = Record::encode(stream, time_ns, content);
+        let bytes = TaskLogRecord::encode(stream, time_ns, content);
         // Reserve space for the closing record.
         if self.written + bytes.len() as u64 + RECORD_HEADER_BYTES as u64 > self.max_file_bytes {
             self.rotate(time_ns)?;
@@ -189,7 +189,7 @@ impl LogWriter {
         rustix::fs::renameat(&self.directory, "current", &self.directory, "previous")?;
         let next = new_file(&self.directory, self.number + 1)?;
         self.file
-            .write_all(&Record::encode(LogRecordKind::Continued, time_ns, &[]))?;
+            .write_all(&TaskLogRecord::encode(LogRecordKind::Continued, time_ns, &[]))?;
         self.file = next;
         self.number += 1;
         self.written = HEADER_BYTES as u64;
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
     use std::fs;
 
-    fn records(path: &std::path::Path) -> (u64, Vec<Record>) {
+    fn records(path: &std::path::Path) -> (u64, Vec<TaskLogRecord>) {
         let mut decoder = TaskLogDecoder::default();
         let bytes = fs::read(path).expect("log file");
         let mut records = Vec::new();
@@ -272,7 +272,7 @@ mod tests {
         let mut decoder = TaskLogDecoder::default();
         decoder.push(&MAGIC).expect("part of a header");
         let mut bytes = vec![0; 8];
-        bytes.extend(Record::encode(LogRecordKind::Output, 0, b"x"));
+        bytes.extend(TaskLogRecord::encode(LogRecordKind::Output, 0, b"x"));
         bytes[16..20].copy_from_slice(&u32::MAX.to_le_bytes());
         assert_eq!(decoder.push(&bytes), Err(CorruptLogError));
     }

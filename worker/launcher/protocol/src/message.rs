@@ -2,11 +2,11 @@
 //!
 //! The worker is exposed to the network, and the launcher runs as root. The closed [`Request`] enum is the
 //! entire interface between them. Tasks and layers are identified by id, never by path. A request cannot
-//! express an arbitrary capability, any privilege beyond the two kinds of [`Sandbox`], or access to a host
+//! express an arbitrary capability, any privilege beyond the two kinds of [`SandboxMode`], or access to a host
 //! resource outside the host's allowlist.
 //!
 //! Messages are JSON, one per `SOCK_SEQPACKET` packet, with attached descriptors
-//! ([`crate::connection::Connection`]). A reply repeats the id of its request. Replies may arrive out of
+//! ([`crate::connection::SeqpacketConnection`]). A reply repeats the id of its request. Replies may arrive out of
 //! order, because unpacking takes seconds and a kill must not wait for it. Secret values are never part of a
 //! message: `Start` carries one end of a stream socket, which the launcher passes to the task's supervisor
 //! without reading it.
@@ -23,15 +23,18 @@ mod status;
 pub use bulkhead_layer::LayerCompression;
 pub use error::{LauncherError, LauncherErrorCode};
 pub use exec::{CopyOperation, ExecEvent, ExecSpec, WindowSize};
-pub use host::{AllowedPath, HostInfo, Resource};
+pub use host::{AllowedPath, GenericHostResource, HostInfo};
 pub use id::{DiffId, InvalidIdError, TaskId, VolumeId};
-pub use layer::{LayerRecord, UnpackLayer};
-pub use network::{DeniedTraffic, Network, NetworkDestination, ResolverSettings, WORKLOAD_API_PATH};
+pub use layer::{LayerRecord, UnpackLayerRequest};
+pub use network::{
+    DeniedTraffic, NetworkDestination, ResolverSettings, TaskNetworkConfig, WORKLOAD_API_PATH,
+};
 use serde::{Deserialize, Serialize};
 pub use spec::{
-    BindMount, FileOwner, ImageMount, Limits, Options, Sandbox, SecretFile, TaskSpec, Tmpfs, Ulimit, Volume,
+    BindMount, FileOwner, ImageMount, ProcessOptions, SandboxMode, SecretFile, TaskResourceLimits, TaskSpec,
+    TaskVolumeMount, Tmpfs, Ulimit,
 };
-pub use status::{ExitCause, ExitRecord, Profile, TaskState, TaskStatus};
+pub use status::{ExitCause, ExitRecord, SandboxProfile, TaskState, TaskStatus};
 use std::io;
 
 /// Maximum size of an encoded message. It is below the kernel's default socket buffer size (212,992), so that
@@ -76,19 +79,19 @@ pub struct RequestEnvelope {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Request {
-    /// Queries the features of the kernel and the host. Reply: [`Reply::Node`].
+    /// Queries the features of the kernel and the host. Reply: [`LauncherReply::Node`].
     Probe,
-    /// Unpacks a layer. Carries one descriptor: the blob, read-only and at offset 0. Reply: [`Reply::Layer`],
+    /// Unpacks a layer. Carries one descriptor: the blob, read-only and at offset 0. Reply: [`LauncherReply::Layer`],
     /// immediately if the layer is already unpacked and verified.
-    UnpackLayer(UnpackLayer),
-    /// Deletes a layer that no task uses. Reply: [`Reply::Done`], even if the layer does not exist.
+    UnpackLayer(UnpackLayerRequest),
+    /// Deletes a layer that no task uses. Reply: [`LauncherReply::Done`], even if the layer does not exist.
     RemoveLayer {
         /// The layer's id.
         diff_id: DiffId,
     },
     /// Copies files from or to a volume. A message socket for
     /// progress events is attached, as for [`Request::Exec`]. If the volume has a size limit, a pipe with the
-    /// volume's encryption key is attached too. Reply: [`Reply::Done`], without waiting for the copy to
+    /// volume's encryption key is attached too. Reply: [`LauncherReply::Done`], without waiting for the copy to
     /// finish.
     CopyVolume {
         /// The volume's id.
@@ -104,25 +107,25 @@ pub enum Request {
         /// [`CopyOperation::Out`], and at most [`MAX_PAUSE_TIMEOUT_MS`].
         pause_timeout_ms: Option<u64>,
     },
-    /// Deletes a volume with its content. Reply: [`Reply::Done`], even if the volume does not exist.
+    /// Deletes a volume with its content. Reply: [`LauncherReply::Done`], even if the volume does not exist.
     RemoveVolume {
         /// The volume's id.
         volume: VolumeId,
     },
-    /// Lists the unpacked layers. Reply: [`Reply::Layers`].
+    /// Lists the unpacked layers. Reply: [`LauncherReply::Layers`].
     Layers {
         /// The pagination cursor: only layers after this id are listed.
         after: Option<DiffId>,
     },
-    /// Starts a task. Reply: [`Reply::Started`] after `execve`. If [`TaskSpec::has_secret_stream`] is true, a
+    /// Starts a task. Reply: [`LauncherReply::Started`] after `execve`. If [`TaskSpec::has_secret_stream`] is true, a
     /// stream socket is attached to the request. The volume keys and secret values are read from that socket,
     /// in order, until EOF.
     Start(Box<TaskSpec>),
     /// Runs a command in the sandbox of a running task. Carries one descriptor: a message socket on which
-    /// [`ExecEvent`]s are sent. Closing that socket stops the command. Reply: [`Reply::Done`] as soon as the
+    /// [`ExecEvent`]s are sent. Closing that socket stops the command. Reply: [`LauncherReply::Done`] as soon as the
     /// launcher begins to start the command.
     Exec(Box<ExecSpec>),
-    /// Stops or kills a task. Reply: [`Reply::Done`] once the signal has been sent. [`Event::Exited`] reports
+    /// Stops or kills a task. Reply: [`LauncherReply::Done`] once the signal has been sent. [`LauncherEvent::Exited`] reports
     /// the exit later.
     Signal {
         /// The task's id.
@@ -131,7 +134,7 @@ pub enum Request {
         signal: TaskSignal,
     },
     /// Creates unconnected sockets in the task's network namespace, for connecting to 127.0.0.1. Reply:
-    /// [`Reply::Sockets`] with `count` descriptors.
+    /// [`LauncherReply::Sockets`] with `count` descriptors.
     Sockets {
         /// The task's id.
         task: TaskId,
@@ -140,8 +143,8 @@ pub enum Request {
         /// Whether to create UDP sockets instead of TCP sockets.
         datagrams: bool,
     },
-    /// Requests the sockets through which the proxy handles the traffic of a task with a [`Network`]. Every
-    /// request returns the same sockets. Reply: [`Reply::Sockets`], with these sockets in order: the listener
+    /// Requests the sockets through which the proxy handles the traffic of a task with a [`TaskNetworkConfig`]. Every
+    /// request returns the same sockets. Reply: [`LauncherReply::Sockets`], with these sockets in order: the listener
     /// for outbound connections, the socket that receives datagrams, and the raw IPv4 socket, which receives
     /// SYNs and sends from any address. Two more follow if they exist: the raw IPv6 socket, and the Workload
     /// API's Unix listener.
@@ -150,7 +153,7 @@ pub enum Request {
         task: TaskId,
     },
     /// Sets the destinations to which the task may send datagrams. Those are redirected to the proxy, and all
-    /// other datagrams are denied. Every TCP connection reaches the proxy. Reply: [`Reply::Done`].
+    /// other datagrams are denied. Every TCP connection reaches the proxy. Reply: [`LauncherReply::Done`].
     SetDestinations {
         /// The task's id.
         task: TaskId,
@@ -158,43 +161,43 @@ pub enum Request {
         open: Vec<NetworkDestination>,
     },
     /// Queries the task's traffic that the kernel has denied since the task started. Reply:
-    /// [`Reply::DeniedTraffic`].
+    /// [`LauncherReply::DeniedTraffic`].
     DeniedTraffic {
         /// The task's id.
         task: TaskId,
     },
     /// Connects the worker and the proxy. The launcher starts the proxy if necessary, and replies once both
-    /// have sent this request. Reply: [`Reply::Sockets`] with one stream socket.
+    /// have sent this request. Reply: [`LauncherReply::Sockets`] with one stream socket.
     ConnectWorkerAndProxy,
-    /// Connects a new proxy to the outdated proxy that it replaces. Reply: [`Reply::Sockets`] with one message socket, or with none if
+    /// Connects a new proxy to the outdated proxy that it replaces. Reply: [`LauncherReply::Sockets`] with one message socket, or with none if
     /// there is no such proxy.
     Predecessor,
-    /// Sent by a running proxy to wait until a new proxy replaces it. Reply: [`Reply::Sockets`] with a socket that is
+    /// Sent by a running proxy to wait until a new proxy replaces it. Reply: [`LauncherReply::Sockets`] with a socket that is
     /// connected to the new proxy.
     Successor,
-    /// Stops the proxy, if it is running, because this node is not in a cluster. Reply: [`Reply::Done`].
+    /// Stops the proxy, if it is running, because this node is not in a cluster. Reply: [`LauncherReply::Done`].
     EndProxy,
-    /// Tells the launcher, during a host shutdown ([`Event::HostShutdown`]), that the managers have committed the final
-    /// state of every task. Reply: [`Reply::Done`].
+    /// Tells the launcher, during a host shutdown ([`LauncherEvent::HostShutdown`]), that the managers have committed the final
+    /// state of every task. Reply: [`LauncherReply::Done`].
     ShutdownReported,
     /// Opens the task's one or two log files read-only, older first ([`crate::log_file`]). Reply:
-    /// [`Reply::Logs`] with one descriptor per file.
+    /// [`LauncherReply::Logs`] with one descriptor per file.
     Logs {
         /// The task's id.
         task: TaskId,
     },
-    /// Lists all tasks, including exited ones that are not yet removed. Reply: [`Reply::Tasks`].
+    /// Lists all tasks, including exited ones that are not yet removed. Reply: [`LauncherReply::Tasks`].
     List {
         /// The pagination cursor: only tasks after this id are listed.
         after: Option<TaskId>,
     },
-    /// Queries the sandbox of a running task as the kernel reports it. Reply: [`Reply::Profile`].
+    /// Queries the sandbox of a running task as the kernel reports it. Reply: [`LauncherReply::Profile`].
     Inspect {
         /// The task's id.
         task: TaskId,
     },
     /// Removes an exited task's logs, state record and cgroups, and releases its range of host uids and gids.
-    /// Fails for a running task. Reply: [`Reply::Done`], even if the task is unknown.
+    /// Fails for a running task. Reply: [`LauncherReply::Done`], even if the task is unknown.
     Remove {
         /// The task's id.
         task: TaskId,
@@ -210,22 +213,22 @@ pub enum LauncherMessage {
         /// The id of the request.
         id: u64,
         /// The result of the request.
-        result: Result<Reply, LauncherError>,
+        result: Result<LauncherReply, LauncherError>,
     },
     /// An event that the launcher sends without a request. Events may be lost when the worker restarts, but a
     /// `List` request returns the same information.
-    Event(Event),
+    Event(LauncherEvent),
 }
 
 /// The reply to a successful request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub enum Reply {
+pub enum LauncherReply {
     /// Success, without data.
     Done,
     /// The reply to `Probe`.
     Node(HostInfo),
-    /// The reply to `UnpackLayer`.
+    /// The reply to `UnpackLayerRequest`.
     Layer(LayerRecord),
     /// The reply to `Layers`.
     Layers {
@@ -250,13 +253,13 @@ pub enum Reply {
         more: bool,
     },
     /// The reply to `Inspect`.
-    Profile(Box<Profile>),
+    Profile(Box<SandboxProfile>),
 }
 
 /// An unsolicited notification from the launcher.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub enum Event {
+pub enum LauncherEvent {
     /// A task exited. Its record is kept until `Remove`.
     Exited {
         /// The task's id.

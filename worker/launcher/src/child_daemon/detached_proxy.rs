@@ -5,12 +5,12 @@
 //!
 //! If its binary or its settings have changed, the launcher starts a new proxy, which takes over the listening sockets.
 
-use crate::child_daemon::ChildKind;
+use crate::child_daemon::ChildDaemonKind;
 use crate::safe_fs;
 use crate::sandbox::cgroup::move_process;
-use crate::sandbox::process::Process;
+use crate::sandbox::process::PidfdProcess;
 use crate::tasks::{ProcessId, boot_id};
-use bulkhead_launcher_protocol::connection::{Connection, listen};
+use bulkhead_launcher_protocol::connection::{SeqpacketConnection, listen};
 use rustix::net::SocketType;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,7 @@ struct ProxyRecord {
 
 impl DetachedProxy {
     /// Starts the proxy and connects to it.
-    pub(crate) fn start(&self, mut command: Command) -> io::Result<(Connection, Process)> {
+    pub(crate) fn start(&self, mut command: Command) -> io::Result<(SeqpacketConnection, PidfdProcess)> {
         let fingerprint = self.fingerprint();
         let state = File::open(&self.state)?;
         let socket = socket_path(&state);
@@ -69,7 +69,7 @@ impl DetachedProxy {
         let child = command
             .stdin(listen(&socket, SocketType::SEQPACKET, 0o600)?)
             .spawn()?;
-        let process = Process::open(child.id())?;
+        let process = PidfdProcess::open(child.id())?;
         // The proxy opens no port before the connection below, so a crash before the record is written blocks none.
         move_process(process.pid, &self.cgroups)?;
         let record = ProxyRecord {
@@ -78,21 +78,25 @@ impl DetachedProxy {
             fingerprint,
         };
         safe_fs::write_atomic(&record_file, &serde_json::to_vec(&record)?)?;
-        Ok((Connection::connect(&socket)?, process))
+        Ok((SeqpacketConnection::connect(&socket)?, process))
     }
 
     /// Connects to a running proxy that an earlier launcher started. If that proxy's binary or settings are
-    /// outdated, the returned kind is [`ChildKind::PreviousProxy`], and a new proxy will replace it.
-    pub(crate) fn adopt(&self) -> Option<(ChildKind, Connection, Process)> {
+    /// outdated, the returned kind is [`ChildDaemonKind::PreviousProxy`], and a new proxy will replace it.
+    pub(crate) fn adopt(&self) -> Option<(ChildDaemonKind, SeqpacketConnection, PidfdProcess)> {
         let record = read_record(&self.state.join(RECORD_FILE))?;
         let kind = if record.fingerprint == self.fingerprint() {
-            ChildKind::Proxy
+            ChildDaemonKind::Proxy
         } else {
-            ChildKind::PreviousProxy
+            ChildDaemonKind::PreviousProxy
         };
         let process = record.process.open()?;
         let state = File::open(&self.state).ok()?;
-        Some((kind, Connection::connect(&socket_path(&state)).ok()?, process))
+        Some((
+            kind,
+            SeqpacketConnection::connect(&socket_path(&state)).ok()?,
+            process,
+        ))
     }
 
     /// Returns a fingerprint of the proxy's binary and settings, to detect an outdated proxy. It is a hash because
@@ -144,7 +148,7 @@ fn kill_recorded(record_file: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn running_process(record_file: &Path) -> Option<Process> {
+fn running_process(record_file: &Path) -> Option<PidfdProcess> {
     read_record(record_file)?.process.open()
 }
 

@@ -69,20 +69,20 @@ pub(super) fn write_archive(path: &Path, output: impl Write) -> io::Result<bool>
         let mut header = Header::new_gnu();
         header.set_metadata(&metadata);
         match item {
-            EntryContent::Directory(items) => {
+            ArchiveEntryContent::Directory(items) => {
                 archive.append_data(&mut header, &name, io::empty())?;
                 pending.extend(items.into_iter().map(|(path, metadata)| {
                     let name = name.join(path.file_name().unwrap_or_default());
                     (path, name, metadata)
                 }));
             }
-            EntryContent::Link(to) => archive.append_link(&mut header, name, to)?,
+            ArchiveEntryContent::Link(to) => archive.append_link(&mut header, name, to)?,
             // Pad or truncate to the size in the header, so that a file that changes size cannot corrupt the
             // following entries.
-            EntryContent::File(file) => {
+            ArchiveEntryContent::File(file) => {
                 archive.append_data(&mut header, name, file.chain(io::repeat(0)).take(metadata.len()))?;
             }
-            EntryContent::Special => eprintln!("{}: skipped socket, pipe or device", path.display()),
+            ArchiveEntryContent::Special => eprintln!("{}: skipped socket, pipe or device", path.display()),
         }
     }
     archive.into_inner()?.flush()?;
@@ -90,7 +90,7 @@ pub(super) fn write_archive(path: &Path, output: impl Write) -> io::Result<bool>
 }
 
 /// The content of an archive entry.
-enum EntryContent {
+enum ArchiveEntryContent {
     Directory(Vec<(PathBuf, Metadata)>),
     Link(PathBuf),
     File(File),
@@ -99,16 +99,16 @@ enum EntryContent {
     Special,
 }
 
-fn open(path: &Path, metadata: &Metadata) -> io::Result<EntryContent> {
+fn open(path: &Path, metadata: &Metadata) -> io::Result<ArchiveEntryContent> {
     let kind = metadata.file_type();
     if kind.is_symlink() {
-        return Ok(EntryContent::Link(fs::read_link(path)?));
+        return Ok(ArchiveEntryContent::Link(fs::read_link(path)?));
     }
     if kind.is_file() {
-        return Ok(EntryContent::File(File::open(path)?));
+        return Ok(ArchiveEntryContent::File(File::open(path)?));
     }
     if !kind.is_dir() {
-        return Ok(EntryContent::Special);
+        return Ok(ArchiveEntryContent::Special);
     }
     let mut items = Vec::new();
     for entry in fs::read_dir(path)? {
@@ -116,7 +116,7 @@ fn open(path: &Path, metadata: &Metadata) -> io::Result<EntryContent> {
         // Skip entries that were removed concurrently.
         items.extend(ignore_not_found(entry.metadata())?.map(|metadata| (entry.path(), metadata)));
     }
-    Ok(EntryContent::Directory(items))
+    Ok(ArchiveEntryContent::Directory(items))
 }
 
 /// A reader that treats EOF as an error. A complete archive has an end-of-archive marker, so reaching EOF

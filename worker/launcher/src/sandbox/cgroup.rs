@@ -10,13 +10,13 @@ mod settings;
 mod shared;
 
 pub(crate) use discover::{CgroupHierarchy, LIMIT_CONTROLLERS, discover};
-pub(crate) use freezer::{Freezer, ThawHandle};
+pub(crate) use freezer::{CgroupFreezer, CgroupThawHandle};
 pub(crate) use shared::SharedResource;
 
-use super::process::Process;
-use crate::error::StepContext;
+use super::process::PidfdProcess;
+use crate::error::LauncherErrorContext;
 use crate::safe_fs::ignore_not_found;
-use bulkhead_launcher_protocol::message::{LauncherError, Limits};
+use bulkhead_launcher_protocol::message::{LauncherError, TaskResourceLimits};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -127,7 +127,7 @@ impl CgroupSet {
 
     /// Creates the cgroups and sets the limits. Fails if a limit cannot be set, except for the swap limit on
     /// a kernel without swap accounting.
-    pub(crate) fn create(&self, limits: &Limits) -> io::Result<()> {
+    pub(crate) fn create(&self, limits: &TaskResourceLimits) -> io::Result<()> {
         for group in &self.0 {
             create_cgroup(&group.directory, &group.controllers)?;
             for setting in settings(group.version, &group.controllers, limits) {
@@ -144,11 +144,11 @@ impl CgroupSet {
     /// works after the caller has left the host's mount namespace.
     pub(crate) fn open_for_attach(
         &self,
-    ) -> Result<impl Fn(&Process) -> Result<(), LauncherError>, LauncherError> {
+    ) -> Result<impl Fn(&PidfdProcess) -> Result<(), LauncherError>, LauncherError> {
         let open = |directory: &Path| File::options().write(true).open(directory.join("cgroup.procs"));
         let lists: io::Result<Vec<File>> = self.directories().map(open).collect();
         let lists = lists.step("open the task's cgroups")?;
-        Ok(move |process: &Process| {
+        Ok(move |process: &PidfdProcess| {
             let enter = |mut list: &File| list.write_all(process.pid.to_string().as_bytes());
             let moved = lists.iter().try_for_each(enter);
             moved.step("move the process into its cgroups")
@@ -201,7 +201,7 @@ impl CgroupSet {
     pub(crate) fn limits(&self) -> Vec<(String, String)> {
         let mut found = Vec::new();
         for group in &self.0 {
-            for setting in settings(group.version, &group.controllers, &Limits::default()) {
+            for setting in settings(group.version, &group.controllers, &TaskResourceLimits::default()) {
                 if let Ok(value) = fs::read_to_string(group.directory.join(setting.file)) {
                     found.push((setting.file.to_owned(), value.trim().to_owned()));
                 }
@@ -248,11 +248,11 @@ fn kill_members(directory: &Path) -> io::Result<bool> {
     }
     let members = members.lines().filter_map(|line| line.parse().ok());
     // Skip processes that have already exited.
-    for process in members.filter_map(|pid| Process::open(pid).ok()) {
+    for process in members.filter_map(|pid| PidfdProcess::open(pid).ok()) {
         process.signal(Signal::KILL);
     }
     // In cgroup v1, a frozen process does not die until it is thawed.
-    if let Some(freezer) = Freezer::find(directory) {
+    if let Some(freezer) = CgroupFreezer::find(directory) {
         ignore_not_found(freezer.thaw())?;
     }
     Ok(false)
@@ -396,9 +396,9 @@ mod tests {
         assert_eq!(groups.kind(), "v2");
 
         let task = groups.for_task("t1");
-        let limits = Limits {
+        let limits = TaskResourceLimits {
             memory_bytes: 256 << 20,
-            ..Limits::default()
+            ..TaskResourceLimits::default()
         };
         task.create(&limits).expect("create");
         assert_eq!(read("bulkhead-0/t1/memory.max"), "268435456");

@@ -1,10 +1,10 @@
 //! Forks a child into new namespaces. The child waits until its parent has set up what only the parent can:
 //! id maps, cgroups and the network.
 
-use super::process::Process;
+use super::process::PidfdProcess;
 use super::sys;
 use crate::clock;
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode};
 use rustix::process::Signal;
 use std::convert::Infallible;
@@ -20,9 +20,9 @@ use std::time::Duration;
 pub(crate) fn start<T>(
     namespaces: libc::c_int,
     timeout: Option<Duration>,
-    prepare: impl FnOnce(&Process) -> Result<T, LauncherError>,
+    prepare: impl FnOnce(&PidfdProcess) -> Result<T, LauncherError>,
     work: impl FnOnce(BorrowedFd<'_>) -> Result<Infallible, LauncherError>,
-) -> Result<(Process, T), LauncherError> {
+) -> Result<(PidfdProcess, T), LauncherError> {
     let (mut go_end, mut go) = io::pipe().step("create pipes")?;
     let (report, mut report_end) = io::pipe().step("create pipes")?;
     let Some(process) = sys::fork(namespaces).step("create namespaces")? else {

@@ -8,11 +8,11 @@
 use super::landlock::{self, IpcScope};
 use super::mounts::StagedMounts;
 use super::seccomp::SeccompFilters;
-use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, User};
+use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, UserSpec};
 use super::{capabilities, exec_error, options, sys};
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use bulkhead_launcher_protocol::message::{
-    CopyOperation, LauncherError, LauncherErrorCode, Sandbox, TaskSpec,
+    CopyOperation, LauncherError, LauncherErrorCode, SandboxMode, TaskSpec,
 };
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::SigSet;
@@ -141,7 +141,7 @@ impl SandboxedCommand<'_> {
         let argv = c_strings(spec.argv.iter().cloned())?;
         let env = c_strings(environment(spec, &user.home))?;
         let root_capabilities =
-            (spec.sandbox == Sandbox::Baseline).then(|| options::capabilities(&spec.options));
+            (spec.sandbox == SandboxMode::Baseline).then(|| options::capabilities(&spec.options));
         capabilities::become_task_user(user, root_capabilities).step("drop privileges")?;
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
             .step("set the parent-death signal")?;
@@ -225,7 +225,7 @@ fn write_sysctl(proc: BorrowedFd<'_>, setting: &str, value: &str) -> io::Result<
 
 /// Resolves the spec's user and groups with the image's account files.
 pub(crate) fn resolve_user(spec: &TaskSpec) -> Result<ResolvedUser, LauncherError> {
-    let user = User::parse(&spec.user)?.with_groups(&spec.options.groups)?;
+    let user = UserSpec::parse(&spec.user)?.with_groups(&spec.options.groups)?;
     user.resolve(&read_accounts("etc/passwd")?, &read_accounts("etc/group")?)
 }
 

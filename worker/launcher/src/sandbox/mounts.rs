@@ -10,13 +10,13 @@
 use super::resolver_files;
 use super::sys::mount_setattr;
 use super::user::ResolvedUser;
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use crate::id_range::IdRange;
 use crate::safe_fs::{FsIdGuard, change_owner, create_file, open_directory};
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::disk::{CONTENT_DIR, EncryptedDisk};
 use bulkhead_launcher_protocol::message::{
-    AllowedPath, BindMount, FileOwner, ImageMount, LauncherError, LauncherErrorCode, Sandbox, TaskSpec,
+    AllowedPath, BindMount, FileOwner, ImageMount, LauncherError, LauncherErrorCode, SandboxMode, TaskSpec,
     Tmpfs, WORKLOAD_API_PATH,
 };
 use libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};

@@ -3,9 +3,9 @@
 //! The parent writes the uid and gid maps from outside, because a process that writes its own can map only
 //! one id.
 
-use super::process::Process;
+use super::process::PidfdProcess;
 use super::{child, sys};
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, IdRange};
 use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
 use std::fs;
@@ -37,12 +37,12 @@ pub(crate) const NOBODY: u32 = 65_534;
 
 /// Maps a range of host uids and gids into the user namespace of a paused child process. Uid 0 and gid 0 in
 /// the namespace map to the first id of the range.
-pub(crate) fn map_ids(process: &Process, range: IdRange) -> Result<(), LauncherError> {
+pub(crate) fn map_ids(process: &PidfdProcess, range: IdRange) -> Result<(), LauncherError> {
     let line = format!("0 {} {IDS_PER_TASK}", range.base());
     write_maps(process, [&line, &line]).step("write the uid and gid maps of the user namespace")
 }
 
-fn write_maps(process: &Process, [users, groups]: [&str; 2]) -> io::Result<()> {
+fn write_maps(process: &PidfdProcess, [users, groups]: [&str; 2]) -> io::Result<()> {
     fs::write(format!("/proc/{}/uid_map", process.pid), users)?;
     fs::write(format!("/proc/{}/gid_map", process.pid), groups)
 }
@@ -58,7 +58,7 @@ pub(crate) fn layer_mapping(range: IdRange) -> Result<Option<OwnedFd>, LauncherE
 
 /// Creates a user namespace that has these uid and gid maps and no process.
 pub(super) fn create_mapping(maps: [&str; 2], step: &str) -> Result<OwnedFd, LauncherError> {
-    let prepare = |process: &Process| {
+    let prepare = |process: &PidfdProcess| {
         write_maps(process, maps).step(step)?;
         open(process, "user").step(step)
     };
@@ -68,6 +68,6 @@ pub(super) fn create_mapping(maps: [&str; 2], step: &str) -> Result<OwnedFd, Lau
 }
 
 /// Opens a namespace of a process.
-pub(crate) fn open(process: &Process, kind: &str) -> io::Result<OwnedFd> {
+pub(crate) fn open(process: &PidfdProcess, kind: &str) -> io::Result<OwnedFd> {
     Ok(fs::File::open(format!("/proc/{}/ns/{kind}", process.pid))?.into())
 }

@@ -12,8 +12,10 @@ mod syn_filter;
 pub(crate) use netlink::bring_up_loopback;
 
 use super::sys::{self, MappedBpfArray};
-use crate::error::StepContext;
-use bulkhead_launcher_protocol::message::{DeniedTraffic, LauncherError, Network, NetworkDestination};
+use crate::error::LauncherErrorContext;
+use bulkhead_launcher_protocol::message::{
+    DeniedTraffic, LauncherError, NetworkDestination, TaskNetworkConfig,
+};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4OrigDstAddr, Ipv6OrigDstAddr};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, listen, socket_with, sockopt};
@@ -48,7 +50,7 @@ impl TaskNetwork {
     /// Configures the current network namespace for the service mesh. The caller has already bound the
     /// Workload API listener in the task's file system; this function only stores it.
     pub(crate) fn prepare(
-        config: &Network,
+        config: &TaskNetworkConfig,
         workload_api: Option<OwnedFd>,
     ) -> Result<TaskNetwork, LauncherError> {
         let families = netlink::make_all_local(config.address).step("configure the task's addresses")?;
@@ -104,7 +106,7 @@ pub(crate) fn supported() -> bool {
     loaded.is_ok()
 }
 
-fn open_sockets(config: &Network, families: &[AddressFamily]) -> io::Result<Vec<OwnedFd>> {
+fn open_sockets(config: &TaskNetworkConfig, families: &[AddressFamily]) -> io::Result<Vec<OwnedFd>> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     // One IPv6 socket accepts both IPv4 and IPv6.
     let newest = *families.last().expect("IPv4 is always configured");
@@ -134,7 +136,7 @@ fn open_sockets(config: &Network, families: &[AddressFamily]) -> io::Result<Vec<
 }
 
 /// Opens a raw socket that receives the task's outbound SYNs, and sends packets that include their IP header.
-fn open_raw_socket(config: &Network, family: AddressFamily) -> io::Result<OwnedFd> {
+fn open_raw_socket(config: &TaskNetworkConfig, family: AddressFamily) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(family, SocketType::RAW, flags, Some(ipproto::TCP))?;
     let options = SockRef::from(&socket);
@@ -159,7 +161,10 @@ fn open_raw_socket(config: &Network, family: AddressFamily) -> io::Result<OwnedF
 
 /// Attaches the BPF program that redirects a task's traffic to the proxy. TCP traffic goes to the first of
 /// the given sockets, and all other traffic goes to the second.
-fn attach_bpf_program(config: &Network, sockets: &[OwnedFd]) -> io::Result<(MappedBpfArray, OwnedFd)> {
+fn attach_bpf_program(
+    config: &TaskNetworkConfig,
+    sockets: &[OwnedFd],
+) -> io::Result<(MappedBpfArray, OwnedFd)> {
     let policy_map = bpf::create_policy_map()?;
     let allowed = MappedBpfArray::new(policy_map.as_fd(), bpf::POLICY_MAP_BYTES)?;
     let socket_map = bpf::create_socket_map()?;

@@ -3,7 +3,7 @@
 
 use super::capabilities::BASELINE;
 use crate::syntax::is_name;
-use bulkhead_launcher_protocol::message::{LauncherError, Options};
+use bulkhead_launcher_protocol::message::{LauncherError, ProcessOptions};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::CapabilitySet;
 use std::io;
@@ -56,7 +56,7 @@ const MAX_SYSCTLS: usize = 64;
 const MAX_VALUE_BYTES: usize = 256;
 
 /// Validates the requested options and returns the first error.
-pub(crate) fn validate(options: &Options) -> Result<(), LauncherError> {
+pub(crate) fn validate(options: &ProcessOptions) -> Result<(), LauncherError> {
     let reject = |message: String| Err(LauncherError::invalid(message));
     let is_known = |name: &str| {
         CapabilitySet::from_name(name).is_some_and(|capability| ALLOWED_CAPABILITIES.contains(capability))
@@ -100,7 +100,7 @@ pub(crate) fn validate(options: &Options) -> Result<(), LauncherError> {
 
 /// Returns the capabilities of root in the "baseline" sandbox. Added capabilities take precedence over
 /// dropped ones.
-pub(super) fn capabilities(options: &Options) -> CapabilitySet {
+pub(super) fn capabilities(options: &ProcessOptions) -> CapabilitySet {
     let named = |names: &[String]| -> CapabilitySet {
         let names = names.iter();
         names.filter_map(|name| CapabilitySet::from_name(name)).collect()
@@ -115,7 +115,7 @@ pub(super) fn capabilities(options: &Options) -> CapabilitySet {
 
 /// Sets the requested resource limits, or else the defaults. Each is capped at this process's hard limit,
 /// because raising that needs a privilege that root may lack.
-pub(super) fn set_limits(options: &Options) -> io::Result<()> {
+pub(super) fn set_limits(options: &ProcessOptions) -> io::Result<()> {
     for (name, resource) in RESOURCES {
         let requested = options.ulimits.iter().rfind(|ulimit| ulimit.name == name);
         let default_limit = DEFAULT_LIMITS
@@ -149,9 +149,9 @@ mod tests {
 
     #[test]
     fn only_allowed_sysctls_capabilities_and_ulimits_are_accepted() {
-        let sysctl = |name: &str| Options {
+        let sysctl = |name: &str| ProcessOptions {
             sysctls: vec![(name.into(), "1".into())],
-            ..Options::default()
+            ..ProcessOptions::default()
         };
         for good in ["net.core.somaxconn", "kernel.shmmax", "fs.mqueue.msg_max"] {
             assert_eq!(validate(&sysctl(good)), Ok(()), "{good}");
@@ -167,9 +167,9 @@ mod tests {
         ] {
             assert!(validate(&sysctl(bad)).is_err(), "{bad}");
         }
-        let capability = |name: &str| Options {
+        let capability = |name: &str| ProcessOptions {
             capabilities_added: vec![name.into()],
-            ..Options::default()
+            ..ProcessOptions::default()
         };
         assert_eq!(validate(&capability("NET_RAW")), Ok(()));
         for bad in [
@@ -182,20 +182,20 @@ mod tests {
         ] {
             assert!(validate(&capability(bad)).is_err(), "{bad}");
         }
-        let mixed = Options {
+        let mixed = ProcessOptions {
             capabilities_added: vec!["NET_RAW".into()],
             capabilities_dropped: vec!["ALL".into()],
-            ..Options::default()
+            ..ProcessOptions::default()
         };
         assert_eq!(capabilities(&mixed), CapabilitySet::NET_RAW);
-        assert_eq!(capabilities(&Options::default()), BASELINE);
-        let ulimit = |name: &str, soft, hard| Options {
+        assert_eq!(capabilities(&ProcessOptions::default()), BASELINE);
+        let ulimit = |name: &str, soft, hard| ProcessOptions {
             ulimits: vec![Ulimit {
                 name: name.into(),
                 soft,
                 hard,
             }],
-            ..Options::default()
+            ..ProcessOptions::default()
         };
         assert_eq!(validate(&ulimit("nofile", 1, u64::MAX)), Ok(()));
         assert!(validate(&ulimit("nofile", 2, 1)).is_err());

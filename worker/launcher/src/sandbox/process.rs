@@ -11,19 +11,19 @@ use std::time::Duration;
 
 /// A process and the pidfd through which it is signaled and awaited.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub(crate) struct PidfdProcess {
     /// The pid, for paths under `/proc` and in cgroups.
     pub pid: u32,
     /// The pidfd, which becomes readable when the process exits.
     pub pidfd: OwnedFd,
 }
 
-impl Process {
+impl PidfdProcess {
     /// Opens the process that currently has this pid.
-    pub(crate) fn open(pid: u32) -> io::Result<Process> {
+    pub(crate) fn open(pid: u32) -> io::Result<PidfdProcess> {
         let number = i32::try_from(pid).ok().and_then(Pid::from_raw);
         let handle = pidfd_open(number.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
-        Ok(Process { pid, pidfd: handle })
+        Ok(PidfdProcess { pid, pidfd: handle })
     }
 
     /// Sends a signal, unless the process has already exited.

@@ -92,7 +92,7 @@ fn read_host_file(path: &str) -> String {
 mod tests {
     use super::*;
     use crate::spec::tests::valid_spec;
-    use bulkhead_launcher_protocol::message::Network;
+    use bulkhead_launcher_protocol::message::TaskNetworkConfig;
 
     #[test]
     fn hosts_file_lists_extra_hosts_before_the_task_and_its_upstreams() {
@@ -105,7 +105,7 @@ mod tests {
             search: vec!["a.example".into(), "b.example".into()],
             options: vec!["ndots:2".into()],
         };
-        spec.network = Some(Network {
+        spec.network = Some(TaskNetworkConfig {
             address: [10, 64, 0, 7].into(),
             dns_server: [127, 0, 0, 11].into(),
             names: vec![

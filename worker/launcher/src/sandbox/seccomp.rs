@@ -9,7 +9,7 @@
 //! Compiling takes milliseconds, so the launcher does it once and passes the result to supervisors.
 
 use super::sys;
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use bulkhead_launcher_protocol::message::LauncherError;
 use libseccomp::{ScmpAction, ScmpArch, ScmpFilterContext, ScmpSyscall};
 use rustix::fs::{MemfdFlags, memfd_create};

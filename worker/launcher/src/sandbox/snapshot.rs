@@ -7,7 +7,7 @@
 
 use super::archive::{exit_code, stream, write_archive};
 use crate::clock;
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::LauncherError;
 use rustix::fs::{Mode, OFlags};
 use rustix::net::Shutdown;
@@ -29,15 +29,15 @@ pub(crate) fn export(path: &str) -> i32 {
 }
 
 fn write_snapshot(path: &Path) -> io::Result<bool> {
-    let launcher = Connection::from_descriptor(io::stdin().as_fd().try_clone_to_owned()?)?;
+    let launcher = SeqpacketConnection::from_descriptor(io::stdin().as_fd().try_clone_to_owned()?)?;
     let paused_tasks = receive(&launcher)?;
     // Without the temporary file, the archive is the same, and the time limit still ends the pause.
     let file = (paused_tasks > 0).then(|| create_spool_file().ok()).flatten();
-    let mut spool = Spool {
+    let mut spool = FileBufferedWriter {
         file,
         output: stream(io::stdout().as_fd())?,
     };
-    let output = WhilePaused {
+    let output = PauseCheckingWriter {
         launcher: &launcher,
         output: &mut spool,
     };
@@ -49,7 +49,7 @@ fn write_snapshot(path: &Path) -> io::Result<bool> {
 }
 
 /// Waits for the launcher's next [`PauseMessage`].
-fn receive(launcher: &Connection) -> io::Result<usize> {
+fn receive(launcher: &SeqpacketConnection) -> io::Result<usize> {
     match launcher.wait::<PauseMessage>()? {
         Some((message, _)) => message.map_err(io::Error::other),
         None => Err(io::Error::other(
@@ -71,12 +71,12 @@ fn create_spool_file() -> io::Result<(File, u64)> {
 }
 
 /// A writer that fails as soon as the launcher has ended the pause.
-struct WhilePaused<'a, W> {
-    launcher: &'a Connection,
+struct PauseCheckingWriter<'a, W> {
+    launcher: &'a SeqpacketConnection,
     output: W,
 }
 
-impl<W: Write> Write for WhilePaused<'_, W> {
+impl<W: Write> Write for PauseCheckingWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if clock::wait_readable(self.launcher, Some(clock::monotonic()))? {
             receive(self.launcher)?;
@@ -89,14 +89,14 @@ impl<W: Write> Write for WhilePaused<'_, W> {
     }
 }
 
-/// A writer that holds data back in a file until the file reaches its limit or [`Spool::drain`] is called.
-struct Spool<W> {
+/// A writer that holds data back in a file until the file reaches its limit or [`FileBufferedWriter::drain`] is called.
+struct FileBufferedWriter<W> {
     /// The file, and the number of bytes that may still be written to it.
     file: Option<(File, u64)>,
     output: W,
 }
 
-impl<W: Write> Spool<W> {
+impl<W: Write> FileBufferedWriter<W> {
     /// Writes the file's content to the output. Later data goes directly to the output.
     fn drain(&mut self) -> io::Result<()> {
         if let Some((mut file, _)) = self.file.take() {
@@ -107,7 +107,7 @@ impl<W: Write> Spool<W> {
     }
 }
 
-impl<W: Write> Write for Spool<W> {
+impl<W: Write> Write for FileBufferedWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if let Some((file, room)) = &mut self.file
             && let Some(left) = room.checked_sub(bytes.len() as u64)
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn spool_holds_data_back_until_its_file_is_full_and_keeps_the_order() {
         let file = tempfile::tempfile().expect("a temporary file");
-        let mut spool = Spool {
+        let mut spool = FileBufferedWriter {
             file: Some((file, 5)),
             output: Vec::new(),
         };
@@ -145,8 +145,8 @@ mod tests {
 
     #[test]
     fn copy_fails_once_the_launcher_has_ended_the_pause_or_exited() {
-        let (launcher, other_end) = Connection::pair().expect("a socket pair");
-        let mut writer = WhilePaused {
+        let (launcher, other_end) = SeqpacketConnection::pair().expect("a socket pair");
+        let mut writer = PauseCheckingWriter {
             launcher: &launcher,
             output: Vec::new(),
         };

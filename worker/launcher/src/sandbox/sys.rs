@@ -6,7 +6,7 @@
     reason = "system calls without a safe wrapper; each block states its conditions"
 )]
 
-use super::process::Process;
+use super::process::PidfdProcess;
 use nix::errno::Errno;
 use rustix::process::Signal;
 use std::ffi::c_void;
@@ -21,7 +21,7 @@ use zeroize::Zeroize;
 ///
 /// Panics unless the process is single-threaded, as supervisors and unpackers are. Otherwise locks in the
 /// child could be held by threads that do not exist there.
-pub(crate) fn fork(namespaces: libc::c_int) -> io::Result<Option<Process>> {
+pub(crate) fn fork(namespaces: libc::c_int) -> io::Result<Option<PidfdProcess>> {
     let threads = std::fs::read_dir("/proc/self/task").map_or(1, Iterator::count);
     assert_eq!(threads, 1, "only a single-threaded process may fork");
     let mut handle: libc::c_int = -1;
@@ -38,7 +38,7 @@ pub(crate) fn fork(namespaces: libc::c_int) -> io::Result<Option<Process>> {
     };
     // SAFETY: CLONE_PIDFD stored a new descriptor that has no other owner.
     let handle = unsafe { OwnedFd::from_raw_fd(handle) };
-    Ok(Some(Process { pid, pidfd: handle }))
+    Ok(Some(PidfdProcess { pid, pidfd: handle }))
 }
 
 /// Exits without running exit handlers, which in a child of [`fork`] belong to the parent.

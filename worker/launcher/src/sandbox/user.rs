@@ -15,7 +15,7 @@ pub(crate) const MAX_ACCOUNTS_BYTES: u64 = 1 << 20;
 
 /// A user as written in a spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct User {
+pub(crate) struct UserSpec {
     user: AccountIdOrName,
     group: Option<AccountIdOrName>,
     added_groups: Vec<AccountIdOrName>,
@@ -40,9 +40,9 @@ pub(crate) struct ResolvedUser {
     pub(crate) home: String,
 }
 
-impl User {
+impl UserSpec {
     /// Parses `""`, `user` or `user:group`.
-    pub(crate) fn parse(text: &str) -> Result<User, LauncherError> {
+    pub(crate) fn parse(text: &str) -> Result<UserSpec, LauncherError> {
         let (user, group) = match text.split_once(':') {
             None if text.is_empty() => (AccountIdOrName::Id(0), None),
             None => (AccountIdOrName::parse(text)?, None),
@@ -51,7 +51,7 @@ impl User {
                 Some(AccountIdOrName::parse(group)?),
             ),
         };
-        Ok(User {
+        Ok(UserSpec {
             user,
             group,
             added_groups: Vec::new(),
@@ -59,14 +59,14 @@ impl User {
     }
 
     /// Adds supplementary groups, each an id or a name.
-    pub(crate) fn with_groups(self, groups: &[String]) -> Result<User, LauncherError> {
+    pub(crate) fn with_groups(self, groups: &[String]) -> Result<UserSpec, LauncherError> {
         if groups.len() > MAX_GROUPS {
             return Err(LauncherError::invalid(format!(
                 "too many groups (the limit is {MAX_GROUPS})"
             )));
         }
         let groups = groups.iter().map(|group| AccountIdOrName::parse(group));
-        Ok(User {
+        Ok(UserSpec {
             added_groups: groups.collect::<Result<_, _>>()?,
             ..self
         })
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn container_user_setting_resolves_to_uid_and_gid_or_is_rejected() {
         let check = |text: &str, expected: Option<(u32, u32)>| {
-            let found = User::parse(text).and_then(|user| user.resolve(PASSWD, GROUP));
+            let found = UserSpec::parse(text).and_then(|user| user.resolve(PASSWD, GROUP));
             assert_eq!(
                 found.ok().map(|resolved| (resolved.uid, resolved.gid)),
                 expected,
@@ -206,7 +206,7 @@ mod tests {
     fn added_groups_resolve_by_name_or_id_or_are_rejected() {
         let resolve = |groups: &[&str]| {
             let groups: Vec<String> = groups.iter().map(|group| (*group).to_owned()).collect();
-            let user = User::parse("1000:1000").and_then(|user| user.with_groups(&groups));
+            let user = UserSpec::parse("1000:1000").and_then(|user| user.with_groups(&groups));
             user.and_then(|user| user.resolve(PASSWD, GROUP))
                 .ok()
                 .map(|user| user.groups)
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn resolved_user_has_home_and_supplementary_groups() {
         let check = |text: &str, home: &str, groups: &[u32]| {
-            let user = User::parse(text).expect("a user");
+            let user = UserSpec::parse(text).expect("a user");
             let found = user.resolve(PASSWD, GROUP).expect("known");
             assert_eq!((found.home.as_str(), &*found.groups), (home, groups), "{text:?}");
         };

@@ -1,10 +1,10 @@
 //! Connects a new proxy to the outdated proxy that it replaces, and limits how long the outdated one may run.
 
-use super::Server;
-use crate::child_daemon::{ChildKind, RequestOrigin};
+use super::LauncherServer;
+use crate::child_daemon::{ChildDaemonKind, RequestOrigin};
 use crate::clock;
-use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_launcher_protocol::message::{LauncherError, Reply};
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+use bulkhead_launcher_protocol::message::{LauncherError, LauncherReply};
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ impl HandoverDeadlines {
     }
 }
 
-impl Server {
+impl LauncherServer {
     /// Sets the deadline for replacing an outdated proxy, unless it is already set. Called when the worker requests a
     /// proxy.
     pub(super) fn begin_handover(&mut self) {
@@ -41,8 +41,8 @@ impl Server {
 
     /// Records the new proxy's request for a connection to the outdated proxy that it replaces.
     pub(super) fn request_predecessor(&mut self, requester: RequestOrigin) {
-        if requester.kind == ChildKind::Proxy {
-            self.child(ChildKind::Proxy).handover = Some(requester);
+        if requester.kind == ChildDaemonKind::Proxy {
+            self.child(ChildDaemonKind::Proxy).handover = Some(requester);
             self.handover
                 .response
                 .get_or_insert(clock::monotonic() + RESPONSE_TIMEOUT);
@@ -52,8 +52,8 @@ impl Server {
     /// Records a running proxy's request for a connection to its future replacement. If the proxy is up to
     /// date, this launcher never replies. The proxy repeats the request after the next launcher restart.
     pub(super) fn request_successor(&mut self, requester: RequestOrigin) {
-        if requester.kind == ChildKind::PreviousProxy {
-            self.child(ChildKind::PreviousProxy).handover = Some(requester);
+        if requester.kind == ChildDaemonKind::PreviousProxy {
+            self.child(ChildDaemonKind::PreviousProxy).handover = Some(requester);
         }
     }
 
@@ -66,13 +66,13 @@ impl Server {
             .earliest()
             .is_some_and(|deadline| clock::monotonic() >= deadline)
         {
-            self.child(ChildKind::PreviousProxy).signal(Signal::KILL);
+            self.child(ChildDaemonKind::PreviousProxy).signal(Signal::KILL);
             self.handover = HandoverDeadlines::default();
         }
-        if !self.child(ChildKind::PreviousProxy).is_running() {
+        if !self.child(ChildDaemonKind::PreviousProxy).is_running() {
             self.handover = HandoverDeadlines::default();
-            if let Some(successor) = self.child(ChildKind::Proxy).handover.take() {
-                self.send_reply(successor, Ok(Reply::Sockets), Vec::new());
+            if let Some(successor) = self.child(ChildDaemonKind::Proxy).handover.take() {
+                self.send_reply(successor, Ok(LauncherReply::Sockets), Vec::new());
             }
         }
         let [_, Some(successor), Some(predecessor)] = self.children.each_ref().map(|child| child.handover)
@@ -80,11 +80,11 @@ impl Server {
             return;
         };
         self.handover.response = None;
-        let (near, far) = Connection::pair().ok().unzip();
+        let (near, far) = SeqpacketConnection::pair().ok().unzip();
         for (requester, end) in [(successor, near), (predecessor, far)] {
             self.child(requester.kind).handover = None;
             let error = || LauncherError::busy("could not create a socket pair");
-            let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(error);
+            let result = end.as_ref().map(|_| LauncherReply::Sockets).ok_or_else(error);
             self.send_reply(requester, result, end.into_iter().map(Into::into).collect());
         }
     }

@@ -8,7 +8,7 @@
 //! itself exits, each supervisor thaws its task.
 
 use super::*;
-use crate::sandbox::cgroup::Freezer;
+use crate::sandbox::cgroup::CgroupFreezer;
 use crate::sandbox::snapshot::PauseMessage;
 use bulkhead_launcher_protocol::message::{CopyOperation, MAX_PAUSE_TIMEOUT_MS};
 use std::os::fd::BorrowedFd;
@@ -22,13 +22,13 @@ const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub(crate) struct VolumePause {
     volume: String,
-    copy_process: Connection,
+    copy_process: SeqpacketConnection,
     timeout: Duration,
     /// The end of the time limit. The limit starts when the copy first affects a task, so the copy of an unused
     /// volume can take any time.
     deadline: Option<Duration>,
     /// The tasks that were frozen for this copy.
-    tasks: BTreeMap<TaskId, Freezer>,
+    tasks: BTreeMap<TaskId, CgroupFreezer>,
     /// Whether all tasks are frozen and the copy process reads the volume.
     is_copying: bool,
 }
@@ -36,7 +36,7 @@ pub(crate) struct VolumePause {
 impl VolumePause {
     /// Returns whether a task must wait for this copy before it starts. That includes a task with a read-only mount,
     /// because it can initialize a new volume.
-    pub(super) fn delays(&self, start: &PendingStart) -> bool {
+    pub(super) fn delays(&self, start: &PendingTaskStart) -> bool {
         volumes::names(&start.spec).contains(&self.volume)
     }
 
@@ -50,11 +50,12 @@ impl VolumePause {
     }
 
     /// Freezes the tasks that can write to the volume. Returns whether all of them are frozen.
-    fn freeze(&mut self, tasks: &mut BTreeMap<TaskId, Task>) -> Result<bool, LauncherError> {
+    fn freeze(&mut self, tasks: &mut BTreeMap<TaskId, TrackedTask>) -> Result<bool, LauncherError> {
         self.tasks
-            .retain(|id, _| tasks.get(id).is_some_and(Task::is_alive));
-        let is_starting =
-            |task: &Task| task.state == TaskState::Starting && task.record.volumes.contains(&self.volume);
+            .retain(|id, _| tasks.get(id).is_some_and(TrackedTask::is_alive));
+        let is_starting = |task: &TrackedTask| {
+            task.state == TaskState::Starting && task.record.volumes.contains(&self.volume)
+        };
         if tasks.values().any(is_starting) {
             return Ok(false);
         }
@@ -76,13 +77,13 @@ impl VolumePause {
     /// Does the next step of the pause. Returns `true` once the volume has been read while no task could write.
     fn advance(
         &mut self,
-        tasks: &mut BTreeMap<TaskId, Task>,
-        starts: &[PendingStart],
+        tasks: &mut BTreeMap<TaskId, TrackedTask>,
+        starts: &[PendingTaskStart],
     ) -> Result<bool, LauncherError> {
         let now = clock::monotonic();
         let internal = LauncherErrorCode::Internal;
         if clock::wait_readable(&self.copy_process, Some(now)).step_as(internal, "watch the copy")? {
-            if self.is_copying && self.tasks.values().all(Freezer::is_still_frozen) {
+            if self.is_copying && self.tasks.values().all(CgroupFreezer::is_still_frozen) {
                 return Ok(true);
             }
             return Err(LauncherError::busy(
@@ -116,7 +117,7 @@ impl AsFd for VolumePause {
     }
 }
 
-impl Server {
+impl LauncherServer {
     /// Validates a request to pause the tasks of a volume. Returns the pause, and the socket for the copy process.
     pub(super) fn prepare_pause(
         &self,
@@ -139,7 +140,8 @@ impl Server {
                 "too many volumes of this node are being copied; try again later",
             ));
         }
-        let (ours, theirs) = Connection::pair().step_as(LauncherErrorCode::Busy, "create a socket pair")?;
+        let (ours, theirs) =
+            SeqpacketConnection::pair().step_as(LauncherErrorCode::Busy, "create a socket pair")?;
         let pause = VolumePause {
             volume: volume.to_owned(),
             copy_process: ours,
@@ -192,14 +194,14 @@ fn no_freezer() -> LauncherError {
 
 /// The time for which a task has been paused. The worker does not count it against the task's health check.
 #[derive(Debug, Default)]
-pub(super) struct PausedTime {
+pub(super) struct TaskPauseDuration {
     /// The total duration of the pauses that have ended.
     ended: Duration,
     /// The start of the current pause.
     since: Option<Duration>,
 }
 
-impl PausedTime {
+impl TaskPauseDuration {
     fn start(&mut self, now: Duration) {
         self.since.get_or_insert(now);
     }
@@ -225,7 +227,7 @@ mod tests {
     #[test]
     fn paused_time_includes_the_current_pause_and_counts_overlapping_pauses_once() {
         let at = Duration::from_millis;
-        let mut paused = PausedTime::default();
+        let mut paused = TaskPauseDuration::default();
         paused.start(at(100));
         paused.start(at(120));
         assert_eq!(paused.total_ms(at(130)), 30);

@@ -4,7 +4,7 @@
 //! task that fills a tmpfs or starts many small processes, and it does nothing about pids. The launcher compares
 //! whole tasks instead. If the launcher is down or too late, the limits of the parent cgroup still protect the host.
 
-use super::{Server, Task};
+use super::{LauncherServer, TrackedTask};
 use crate::allocatable::Capacity;
 use crate::clock;
 use crate::sandbox::cgroup::SharedResource;
@@ -25,7 +25,7 @@ struct TaskUsage {
     reserved: u64,
 }
 
-impl Server {
+impl LauncherServer {
     /// Measures the tasks' use of memory and pids if that is due, and kills a task if they use too much.
     pub(super) fn relieve_pressure(&mut self) {
         if clock::monotonic() < self.pressure_check_at {
@@ -49,7 +49,7 @@ impl Server {
             .tasks
             .values_mut()
             .filter(|task| task.is_alive() && task.killed_for.is_none());
-        let mut candidates: Vec<&mut Task> = candidates.collect();
+        let mut candidates: Vec<&mut TrackedTask> = candidates.collect();
         let usages: Vec<TaskUsage> = candidates.iter().map(|task| measure(task, resource)).collect();
         if let Some(index) = choose_victim(&usages, allocatable) {
             let task = &mut candidates[index];
@@ -64,7 +64,7 @@ impl Server {
     }
 }
 
-fn measure(task: &Task, resource: SharedResource) -> TaskUsage {
+fn measure(task: &TrackedTask, resource: SharedResource) -> TaskUsage {
     let requested = &task.record.requested_limits;
     let (limit, reserved) = match resource {
         SharedResource::Memory => (requested.memory_bytes, requested.reserved_memory_bytes),

@@ -3,10 +3,10 @@
 //! SIGTERM and SIGINT stop the worker and leave the tasks running. SIGUSR1 announces a shutdown of the host: the launcher first stops the
 //! tasks, so that the worker can still report them to the managers.
 
-use super::Server;
-use crate::child_daemon::ChildKind;
+use super::LauncherServer;
+use crate::child_daemon::ChildDaemonKind;
 use crate::clock;
-use bulkhead_launcher_protocol::message::{Event, LauncherMessage, TaskState};
+use bulkhead_launcher_protocol::message::{LauncherEvent, LauncherMessage, TaskState};
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -33,14 +33,14 @@ pub(super) enum LauncherPhase {
     Done,
 }
 
-impl Server {
+impl LauncherServer {
     /// Returns the phase after a signal. The first signal decides how the launcher exits.
     pub(super) fn handle_signal(&mut self, phase: LauncherPhase, signal: libc::c_int) -> LauncherPhase {
         match (phase, signal) {
             (LauncherPhase::Serving, libc::SIGUSR1) => {
                 tracing::info!("the host is shutting down; stopping all tasks");
-                let event = LauncherMessage::Event(Event::HostShutdown);
-                self.child(ChildKind::Worker).enqueue(event, Vec::new());
+                let event = LauncherMessage::Event(LauncherEvent::HostShutdown);
+                self.child(ChildDaemonKind::Worker).enqueue(event, Vec::new());
                 LauncherPhase::StoppingTasks
             }
             (LauncherPhase::Serving, libc::SIGTERM | libc::SIGINT) => {
@@ -54,7 +54,7 @@ impl Server {
     /// Does the work of the launcher's shutdown phase `phase`, and returns the phase to continue with.
     pub(super) fn advance(&mut self, phase: LauncherPhase) -> LauncherPhase {
         let now = clock::monotonic();
-        let worker_exited = self.child(ChildKind::Worker).due_at().is_some();
+        let worker_exited = self.child(ChildDaemonKind::Worker).due_at().is_some();
         match phase {
             LauncherPhase::StoppingTasks => {
                 self.terminate_supervisors();
@@ -97,7 +97,7 @@ impl Server {
     }
 
     fn stop_worker(&mut self) -> LauncherPhase {
-        self.child(ChildKind::Worker).signal(Signal::TERM);
+        self.child(ChildDaemonKind::Worker).signal(Signal::TERM);
         LauncherPhase::StoppingWorker {
             deadline: clock::monotonic() + WORKER_GRACE_PERIOD,
         }

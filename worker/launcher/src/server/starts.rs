@@ -8,13 +8,13 @@ use bulkhead_launcher_protocol::message::Ulimit;
 /// A request to start a task, which waits until the task's image layers are verified and no copy of its volumes
 /// is in progress.
 #[derive(Debug)]
-pub(crate) struct PendingStart {
+pub(crate) struct PendingTaskStart {
     pub(super) requester: RequestOrigin,
     pub(super) spec: TaskSpec,
     secrets: Option<OwnedFd>,
 }
 
-impl Server {
+impl LauncherServer {
     pub(super) fn request_start(
         &mut self,
         asker: RequestOrigin,
@@ -64,10 +64,15 @@ impl Server {
                 return Err(LauncherError::new(LauncherErrorCode::UnknownLayer, message));
             }
             if self.layers.verified(diff_id).is_none() {
-                self.submit_job(JobTarget::Layer(diff_id.clone()), LayerJob::Verify, None, None)?;
+                self.submit_job(
+                    StorageJobTarget::Layer(diff_id.clone()),
+                    LayerJob::Verify,
+                    None,
+                    None,
+                )?;
             }
         }
-        self.pending_starts.push(PendingStart {
+        self.pending_starts.push(PendingTaskStart {
             requester: asker,
             spec,
             secrets,
@@ -95,7 +100,7 @@ impl Server {
     }
 
     /// Records the task, creates its cgroups and starts its supervisor.
-    fn start(&mut self, mut start: PendingStart, layers: Vec<String>, range: IdRange) {
+    fn start(&mut self, mut start: PendingTaskStart, layers: Vec<String>, range: IdRange) {
         let id = start.spec.task.clone();
         let record = TaskRecord {
             task: id.clone(),
@@ -112,7 +117,7 @@ impl Server {
             process: None,
         };
         self.apply_default_limits(&mut start.spec);
-        let mut task = Task::new(record, TaskState::Starting, None);
+        let mut task = TrackedTask::new(record, TaskState::Starting, None);
         task.requesters.push_back(start.requester);
         let spawned = self
             .spawn_supervisor(&mut task, start, layers)
@@ -137,7 +142,12 @@ impl Server {
         }
     }
 
-    fn spawn_supervisor(&self, task: &mut Task, start: PendingStart, layers: Vec<String>) -> io::Result<()> {
+    fn spawn_supervisor(
+        &self,
+        task: &mut TrackedTask,
+        start: PendingTaskStart,
+        layers: Vec<String>,
+    ) -> io::Result<()> {
         let record = &mut task.record;
         let writable_layer = WritableLayer::choose(&start.spec, &self.host_info);
         if let Some(WritableLayer::Volume(name)) = &writable_layer {
@@ -152,7 +162,7 @@ impl Server {
         for (name, volume) in record.volumes.iter().zip(&start.spec.volumes) {
             disks.extend(self.open_volume(name, volume.bytes)?);
         }
-        let assignment = Assignment {
+        let assignment = SupervisorStartMessage {
             spec: start.spec,
             record: record.clone(),
             layers,

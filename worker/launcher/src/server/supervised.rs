@@ -5,8 +5,8 @@ use super::*;
 use crate::exec::ExecRequest;
 use bulkhead_launcher_protocol::message::CopyOperation;
 
-impl Server {
-    fn task_ids_where(&self, predicate: impl Fn(&Task) -> bool) -> Vec<TaskId> {
+impl LauncherServer {
+    fn task_ids_where(&self, predicate: impl Fn(&TrackedTask) -> bool) -> Vec<TaskId> {
         let tasks = self.tasks.iter().filter(|(_, task)| predicate(task));
         tasks.map(|(id, _)| id.clone()).collect()
     }
@@ -56,7 +56,7 @@ impl Server {
                     tracing::warn!(task.id = %id, %error, "could not record that a task started");
                 }
                 tracing::info!(task.id = %id, pid, "task started");
-                Ok(Reply::Started(task.status()))
+                Ok(LauncherReply::Started(task.status()))
             }
             SupervisorMessage::Started(Err(error)) => return self.abort_start(id, error),
             SupervisorMessage::Response(result) => result,
@@ -97,8 +97,8 @@ impl Server {
             self.send_reply(requester, Err(not_running(id)), Vec::new());
         }
         let task = id.clone();
-        let event = LauncherMessage::Event(Event::Exited { task, epoch, exit });
-        self.child(ChildKind::Worker).enqueue(event, Vec::new());
+        let event = LauncherMessage::Event(LauncherEvent::Exited { task, epoch, exit });
+        self.child(ChildDaemonKind::Worker).enqueue(event, Vec::new());
     }
 
     /// Removes a task's anonymous volumes.
@@ -114,13 +114,14 @@ impl Server {
 
     pub(super) fn remove(&mut self, requester: RequestOrigin, id: &TaskId) -> HandlerResult {
         let Some(task) = self.tasks.get_mut(id) else {
-            return Ok(Some(Reply::Done));
+            return Ok(Some(LauncherReply::Done));
         };
         if task.is_alive() {
             let message = format!("task {id} is running; stop it first");
             return Err(LauncherError::new(LauncherErrorCode::WrongState, message));
         }
-        task.replies_after_removal.push((requester, Ok(Reply::Done)));
+        task.replies_after_removal
+            .push((requester, Ok(LauncherReply::Done)));
         Ok(None)
     }
 
@@ -217,7 +218,7 @@ impl Server {
             .roles
             .spawn("bulkhead-exec", Some(name), exec_request, attached);
         spawned
-            .map(|_| Some(Reply::Done))
+            .map(|_| Some(LauncherReply::Done))
             .step("start the helper process for an exec or copy request")
     }
 
@@ -246,7 +247,7 @@ impl Server {
         Ok(None)
     }
 
-    fn running(&self, id: &TaskId) -> Result<(&TaskRecord, &Connection), LauncherError> {
+    fn running(&self, id: &TaskId) -> Result<(&TaskRecord, &SeqpacketConnection), LauncherError> {
         let task = self.tasks.get(id).ok_or_else(|| unknown_task(id))?;
         let control = task.control.as_ref().filter(|_| task.state == TaskState::Running);
         Ok((&task.record, control.ok_or_else(|| not_running(id))?))
@@ -265,6 +266,6 @@ impl Server {
         let pid = record.process.ok_or_else(|| not_running(id))?.pid;
         let profile =
             crate::profile::read(pid, &record.groups, &record.layers).map_err(|_| not_running(id))?;
-        Ok(Some(Reply::Profile(Box::new(profile))))
+        Ok(Some(LauncherReply::Profile(Box::new(profile))))
     }
 }

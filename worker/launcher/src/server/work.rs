@@ -2,19 +2,19 @@
 
 use super::*;
 
-impl Server {
+impl LauncherServer {
     pub(super) fn unpack_layer(
         &mut self,
         requester: RequestOrigin,
-        layer: UnpackLayer,
+        layer: UnpackLayerRequest,
         blob: Option<OwnedFd>,
     ) -> HandlerResult {
         if let Some(record) = self.layers.verified(&layer.diff_id) {
-            return Ok(Some(Reply::Layer(record.clone())));
+            return Ok(Some(LauncherReply::Layer(record.clone())));
         }
         if self.layers.contains(&layer.diff_id) {
             return self.submit_job(
-                JobTarget::Layer(layer.diff_id),
+                StorageJobTarget::Layer(layer.diff_id),
                 LayerJob::Verify,
                 None,
                 Some(requester),
@@ -29,13 +29,13 @@ impl Server {
                 "the blob is not a regular file of the declared size",
             ));
         }
-        let job_target = JobTarget::Layer(layer.diff_id.clone());
+        let job_target = StorageJobTarget::Layer(layer.diff_id.clone());
         self.submit_job(job_target, LayerJob::Unpack(layer), Some(blob), Some(requester))
     }
 
     pub(super) fn submit_job(
         &mut self,
-        job_target: JobTarget,
+        job_target: StorageJobTarget,
         job: LayerJob,
         blob: Option<OwnedFd>,
         requester: Option<RequestOrigin>,
@@ -62,15 +62,21 @@ impl Server {
             ));
         }
         if !self.layers.contains(&diff_id) {
-            return Ok(Some(Reply::Done));
+            return Ok(Some(LauncherReply::Done));
         }
         self.layers.forget(&diff_id);
-        self.submit_job(JobTarget::Layer(diff_id), LayerJob::Remove, None, Some(requester))
+        self.submit_job(
+            StorageJobTarget::Layer(diff_id),
+            LayerJob::Remove,
+            None,
+            Some(requester),
+        )
     }
 
     pub(super) fn remove_volume(&mut self, requester: RequestOrigin, id: &VolumeId) -> HandlerResult {
-        let uses =
-            |task: &Task| task.is_alive() && task.record.volumes.iter().any(|name| name == id.as_str());
+        let uses = |task: &TrackedTask| {
+            task.is_alive() && task.record.volumes.iter().any(|name| name == id.as_str())
+        };
         if self.tasks.values().any(uses) {
             return Err(LauncherError::busy("a task uses this volume"));
         }
@@ -80,10 +86,10 @@ impl Server {
     /// Removes a volume, if it exists.
     pub(crate) fn discard_volume(&mut self, name: &str, requester: Option<RequestOrigin>) -> HandlerResult {
         if !self.volumes.path(name).exists() {
-            return Ok(Some(Reply::Done));
+            return Ok(Some(LauncherReply::Done));
         }
         self.submit_job(
-            JobTarget::Volume(name.to_owned()),
+            StorageJobTarget::Volume(name.to_owned()),
             LayerJob::Remove,
             None,
             requester,
@@ -92,7 +98,7 @@ impl Server {
 
     /// Creates or opens a volume for use, unless it is being removed. See [`crate::storage::volumes`].
     pub(super) fn open_volume(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
-        if self.jobs.has_job_for(&JobTarget::Volume(name.to_owned())) {
+        if self.jobs.has_job_for(&StorageJobTarget::Volume(name.to_owned())) {
             Err(io::Error::other(
                 "a volume that this request needs is being removed",
             ))
@@ -110,12 +116,12 @@ impl Server {
         let mut postponed = Vec::new();
         while let Some(mut job_request) = self.jobs.next_runnable() {
             let directory = match &job_request.target {
-                JobTarget::Volume(name) => Ok(self.volumes.path(name)),
-                JobTarget::Layer(diff_id) => {
+                StorageJobTarget::Volume(name) => Ok(self.volumes.path(name)),
+                StorageJobTarget::Layer(diff_id) => {
                     // The layer was requested twice in different forms, and the first job has already
                     // completed it.
                     if let Some(record) = self.layers.verified(diff_id) {
-                        let reply = Ok(Reply::Layer(record.clone()));
+                        let reply = Ok(LauncherReply::Layer(record.clone()));
                         self.send_reply_to_all(job_request.requesters, &reply);
                         continue;
                     }
@@ -134,7 +140,7 @@ impl Server {
             match started.step_as(LauncherErrorCode::Internal, "start the unpacker") {
                 Ok(process) => self.jobs.mark_started(job_request, process),
                 // Retry, because nothing else would request the removal of an anonymous volume again.
-                Err(error) if matches!(job_request.target, JobTarget::Volume(_)) => {
+                Err(error) if matches!(job_request.target, StorageJobTarget::Volume(_)) => {
                     tracing::warn!(%error, "could not start removing a volume; retrying");
                     postponed.push(job_request);
                 }
@@ -146,17 +152,19 @@ impl Server {
 
     fn finish_job(&mut self, mut job_request: JobRequest, outcome: JobResult) {
         let result = match &job_request.target {
-            JobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &job_request.job, outcome),
-            JobTarget::Volume(name) => outcome.and_then(|_| {
-                let removed = self.volumes.remove_emptied(name).map(|()| Reply::Done);
+            StorageJobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &job_request.job, outcome),
+            StorageJobTarget::Volume(name) => outcome.and_then(|_| {
+                let removed = self.volumes.remove_emptied(name).map(|()| LauncherReply::Done);
                 removed.step_as(LauncherErrorCode::Busy, "remove the volume")
             }),
         };
         if let Err(error) = &result {
             tracing::warn!(on = ?job_request.target, reason = ?error.to_string(), "an operation on an image layer or volume failed");
-            if let (JobTarget::Layer(diff_id), LayerJob::Verify) = (&job_request.target, &job_request.job) {
+            if let (StorageJobTarget::Layer(diff_id), LayerJob::Verify) =
+                (&job_request.target, &job_request.job)
+            {
                 // Fail the starts that are waiting for this layer.
-                let waits = |start: &mut PendingStart| start.spec.layers.contains(diff_id);
+                let waits = |start: &mut PendingTaskStart| start.spec.layers.contains(diff_id);
                 let starts = self.pending_starts.extract_if(.., waits);
                 job_request.requesters.extend(starts.map(|start| start.requester));
             }
@@ -164,7 +172,11 @@ impl Server {
         self.send_reply_to_all(job_request.requesters, &result);
     }
 
-    fn send_reply_to_all(&mut self, requesters: Vec<RequestOrigin>, result: &Result<Reply, LauncherError>) {
+    fn send_reply_to_all(
+        &mut self,
+        requesters: Vec<RequestOrigin>,
+        result: &Result<LauncherReply, LauncherError>,
+    ) {
         for requester in requesters {
             self.send_reply(requester, result.clone(), Vec::new());
         }

@@ -2,12 +2,14 @@
 //!
 //! A layer is used only after its tree has been verified against its record since this launcher started.
 
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use crate::id_range::IMAGE_RANGE;
 use crate::safe_fs;
 use crate::safe_fs::FsIdGuard;
 use crate::unpack::{JobResult, LayerJob};
-use bulkhead_launcher_protocol::message::{DiffId, LauncherError, LauncherErrorCode, LayerRecord, Reply};
+use bulkhead_launcher_protocol::message::{
+    DiffId, LauncherError, LauncherErrorCode, LauncherReply, LayerRecord,
+};
 use rustix::fs::{Mode, fchmod, mkdirat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -106,7 +108,7 @@ impl LayerStore {
         diff_id: &DiffId,
         job: &LayerJob,
         outcome: JobResult,
-    ) -> Result<Reply, LauncherError> {
+    ) -> Result<LauncherReply, LauncherError> {
         if outcome.is_err() && matches!(job, LayerJob::Unpack(_)) {
             discard(&self.partial(diff_id));
         }
@@ -124,7 +126,7 @@ impl LayerStore {
                 stored.step_as(LauncherErrorCode::Internal, "store a layer")?;
                 self.known.insert(diff_id.clone(), record.clone());
                 self.verified.insert(diff_id.clone());
-                Ok(Reply::Layer(record))
+                Ok(LauncherReply::Layer(record))
             }
             LayerJob::Verify => {
                 let record = self.known.get(diff_id).ok_or_else(|| {
@@ -135,7 +137,7 @@ impl LayerStore {
                 })?;
                 if record.tree_digest == totals.tree_digest {
                     self.verified.insert(diff_id.clone());
-                    return Ok(Reply::Layer(record.clone()));
+                    return Ok(LauncherReply::Layer(record.clone()));
                 }
                 self.verified.remove(diff_id);
                 let message =
@@ -149,7 +151,7 @@ impl LayerStore {
                     .try_for_each(|name| fs::remove_dir(path.join(name)));
                 let removed = emptied.and_then(|()| fs::remove_dir_all(path));
                 removed.step_as(LauncherErrorCode::Internal, "remove a layer")?;
-                Ok(Reply::Done)
+                Ok(LauncherReply::Done)
             }
         }
     }

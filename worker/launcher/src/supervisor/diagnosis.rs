@@ -4,7 +4,7 @@
 //! The kernel counts OOM kills and denied forks, but not other failed system calls. Those are recognized by the
 //! standard error texts in the task's last output. The output only selects a constant hint, and is never quoted.
 
-use bulkhead_launcher_protocol::message::{ExitCause, Sandbox, TaskSpec};
+use bulkhead_launcher_protocol::message::{ExitCause, SandboxMode, TaskSpec};
 use std::collections::VecDeque;
 
 /// The amount of output that is searched. It covers an error message that is followed by a stack trace.
@@ -67,14 +67,14 @@ const SYMPTOMS: [Symptom; 5] = [
         texts: &["operation not permitted"],
         hint: |spec| {
             Some(match spec.sandbox {
-                Sandbox::Restricted => {
+                SandboxMode::Restricted => {
                     "an operation was denied, and the task has no capabilities: if it needs those of root, set \
                      'user: root' (--user root --sandbox baseline)"
                 }
-                Sandbox::Baseline if !spec.options.capabilities_dropped.is_empty() => {
+                SandboxMode::Baseline if !spec.options.capabilities_dropped.is_empty() => {
                     "an operation was denied: if it needs a capability in 'cap_drop', add that to 'cap_add' (--cap-add)"
                 }
-                Sandbox::Baseline => {
+                SandboxMode::Baseline => {
                     "an operation was denied: no setting allows the capabilities and system calls that the sandbox \
                      denies, such as those for mounts, namespaces, devices and io_uring"
                 }

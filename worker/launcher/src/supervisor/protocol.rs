@@ -3,7 +3,7 @@
 
 use crate::sandbox::mounts::WritableLayer;
 use crate::tasks::TaskRecord;
-use bulkhead_launcher_protocol::message::{AllowedPath, ExitRecord, LauncherError, Reply, TaskSpec};
+use bulkhead_launcher_protocol::message::{AllowedPath, ExitRecord, LauncherError, LauncherReply, TaskSpec};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 /// descriptors are: the launcher's state directory, the task's directory, the task's seccomp filters, the supervisor's
 /// filters, the stream of secrets if any, and the file systems of size-limited volumes.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Assignment {
+pub(crate) struct SupervisorStartMessage {
     /// The validated spec from the worker.
     pub spec: TaskSpec,
     /// The task's persistent record.
@@ -33,7 +33,7 @@ pub(crate) enum SupervisorMessage {
     /// process of the task remains.
     Started(Result<u32, LauncherError>),
     /// The response to a forwarded request. Responses are sent in request order.
-    Response(Result<Reply, LauncherError>),
+    Response(Result<LauncherReply, LauncherError>),
     /// The task has exited, and its exit record is written.
     Exited(ExitRecord),
 }

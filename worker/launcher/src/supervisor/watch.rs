@@ -3,15 +3,16 @@
 
 use super::diagnosis::TaskExit;
 use super::protocol::SupervisorMessage;
-use super::{Supervisor, read_counter};
+use super::{TaskSupervisor, read_counter};
 use crate::clock;
-use crate::error::StepContext;
+use crate::error::LauncherErrorContext;
 use crate::sandbox::network::TaskNetwork;
 use crate::sandbox::sys;
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::log_file::LogRecordKind;
 use bulkhead_launcher_protocol::message::{
-    ExitRecord, LauncherError, LauncherErrorCode, MAX_DESTINATIONS, MAX_SOCKETS, Reply, Request, TaskSignal,
+    ExitRecord, LauncherError, LauncherErrorCode, LauncherReply, MAX_DESTINATIONS, MAX_SOCKETS, Request,
+    TaskSignal,
 };
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Mode, OFlags, openat, renameat};
@@ -32,7 +33,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of each read while draining the output pipes.
 const DRAIN_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
-impl Supervisor {
+impl TaskSupervisor {
     /// Waits for events and handles them. Returns `true` once the task has exited.
     pub(super) fn run_once(&mut self) -> io::Result<bool> {
         let ready = self.wait()?;
@@ -146,7 +147,7 @@ impl Supervisor {
             .is_ok()
     }
 
-    fn handle_request(&mut self, request: Request) -> Result<(Reply, Vec<OwnedFd>), LauncherError> {
+    fn handle_request(&mut self, request: Request) -> Result<(LauncherReply, Vec<OwnedFd>), LauncherError> {
         let network = self.network.as_ref();
         let sockets = match request {
             Request::Sockets { count, .. } if !(1..=MAX_SOCKETS).contains(&count) => {
@@ -163,7 +164,7 @@ impl Supervisor {
             }
             Request::DeniedTraffic { .. } => {
                 let denied = network.map_or_else(Vec::new, TaskNetwork::denied_traffic);
-                return Ok((Reply::DeniedTraffic(denied), Vec::new()));
+                return Ok((LauncherReply::DeniedTraffic(denied), Vec::new()));
             }
             Request::SetDestinations { open, .. } if open.len() > MAX_DESTINATIONS => {
                 return Err(LauncherError::invalid(
@@ -172,11 +173,11 @@ impl Supervisor {
             }
             Request::SetDestinations { open, .. } => {
                 network.into_iter().for_each(|network| network.set_allowed(&open));
-                return Ok((Reply::Done, Vec::new()));
+                return Ok((LauncherReply::Done, Vec::new()));
             }
             Request::Signal { signal, .. } => {
                 self.signal_task(signal);
-                return Ok((Reply::Done, Vec::new()));
+                return Ok((LauncherReply::Done, Vec::new()));
             }
             _ => {
                 return Err(LauncherError::invalid(
@@ -185,7 +186,7 @@ impl Supervisor {
             }
         };
         let sockets = sockets.step_as(LauncherErrorCode::Busy, "create sockets")?;
-        Ok((Reply::Sockets, sockets))
+        Ok((LauncherReply::Sockets, sockets))
     }
 
     fn signal_task(&mut self, signal: TaskSignal) {
@@ -227,7 +228,7 @@ impl Supervisor {
             return;
         };
         let root = rustix::net::sockopt::socket_peercred(&socket).is_ok_and(|peer| peer.uid.is_root());
-        if let (true, Ok(connection)) = (root, Connection::from_descriptor(socket)) {
+        if let (true, Ok(connection)) = (root, SeqpacketConnection::from_descriptor(socket)) {
             self.connections.truncate(MAX_CONNECTIONS - 1);
             self.connections.push(connection);
         }

@@ -10,7 +10,9 @@ use crate::id_range::MAX_ID;
 use crate::safe_fs::tree;
 use crate::safe_fs::{change_owner, create_file};
 use crate::sandbox::namespaces::NOBODY;
-use bulkhead_layer::{EntryKind, ExistingEntry, ExtractStep, LayerError, LayerReader, LayerSummary, split};
+use bulkhead_layer::{
+    EntryKind, ExistingFileKind, LayerError, LayerReader, LayerSummary, TarExtractOperation, split,
+};
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, ResolveFlags, fchmod, linkat, mkdirat, mknodat, openat2, symlinkat,
     unlinkat,
@@ -56,14 +58,14 @@ pub fn extract(
 
 /// Creates one entry. It replaces an earlier entry of the same name, including that entry's contents.
 fn create_entry(
-    step: &ExtractStep,
+    step: &TarExtractOperation,
     root: BorrowedFd<'_>,
     directory: &OwnedFd,
     layer: &mut LayerReader<'_>,
     buffer: &mut [u8],
 ) -> io::Result<()> {
     let (_, name) = split(&step.path);
-    if step.existing == ExistingEntry::Other {
+    if step.existing == ExistingFileKind::Other {
         match open_directory(directory.as_fd(), name) {
             Ok(existing) => {
                 tree::remove_contents(existing.as_fd())?;
@@ -76,7 +78,7 @@ fn create_entry(
     let gid = id_or_nobody(step.owner.1);
     match &step.kind {
         EntryKind::Directory => {
-            if step.existing != ExistingEntry::Directory {
+            if step.existing != ExistingFileKind::Directory {
                 mkdirat(directory, name, DIRECTORY_MODE)?;
             }
             let created = open_directory(directory.as_fd(), name)?;

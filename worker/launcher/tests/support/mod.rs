@@ -8,12 +8,12 @@
 
 pub mod rootless;
 
-use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::log_file::{LogRecordKind, TaskLogDecoder};
 use bulkhead_launcher_protocol::message::{
-    DiffId, Event, ExitRecord, HostInfo, LauncherError, LauncherMessage, LayerCompression, LayerRecord,
-    Limits, Reply, Request, RequestEnvelope, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
-    UnpackLayer,
+    DiffId, ExitRecord, HostInfo, LauncherError, LauncherEvent, LauncherMessage, LauncherReply,
+    LayerCompression, LayerRecord, Request, RequestEnvelope, SecretFile, TaskId, TaskResourceLimits,
+    TaskSignal, TaskSpec, TaskState, TaskStatus, UnpackLayerRequest,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, accept, bind, listen, socket};
@@ -101,45 +101,50 @@ pub fn cargo_build(what: &[&str]) {
 }
 
 /// A builder for a layer archive.
-pub struct Layer(pub tar::Builder<Vec<u8>>);
+pub struct LayerArchiveBuilder(pub tar::Builder<Vec<u8>>);
 
-impl Layer {
-    pub fn new() -> Layer {
-        Layer(tar::Builder::new(Vec::new()))
+impl LayerArchiveBuilder {
+    pub fn new() -> LayerArchiveBuilder {
+        LayerArchiveBuilder(tar::Builder::new(Vec::new()))
     }
 
     /// Returns a layer that contains only the probe, as `/probe`.
-    pub fn scratch() -> Layer {
-        Layer::new().file("probe", &probe(), 0o755)
+    pub fn scratch() -> LayerArchiveBuilder {
+        LayerArchiveBuilder::new().file("probe", &probe(), 0o755)
     }
 
-    pub fn file(mut self, path: &str, content: &[u8], mode: u32) -> Layer {
+    pub fn file(mut self, path: &str, content: &[u8], mode: u32) -> LayerArchiveBuilder {
         let mut header = header(tar::EntryType::Regular, mode);
         header.set_size(content.len() as u64);
         self.0.append_data(&mut header, path, content).unwrap();
         self
     }
 
-    pub fn directory(mut self, path: &str, mode: u32) -> Layer {
+    pub fn directory(mut self, path: &str, mode: u32) -> LayerArchiveBuilder {
         let mut header = header(tar::EntryType::Directory, mode);
         self.0.append_data(&mut header, path, &[][..]).unwrap();
         self
     }
 
-    pub fn symlink(mut self, path: &str, target: &str) -> Layer {
+    pub fn symlink(mut self, path: &str, target: &str) -> LayerArchiveBuilder {
         let mut header = header(tar::EntryType::Symlink, 0o777);
         self.0.append_link(&mut header, path, target).unwrap();
         self
     }
 
-    pub fn hardlink(mut self, path: &str, target: &str) -> Layer {
+    pub fn hardlink(mut self, path: &str, target: &str) -> LayerArchiveBuilder {
         let mut header = header(tar::EntryType::Link, 0o644);
         self.0.append_link(&mut header, path, target).unwrap();
         self
     }
 
     /// Appends an entry with an arbitrary name and header, without validation.
-    pub fn raw(mut self, path: &[u8], content: &[u8], change: impl FnOnce(&mut tar::Header)) -> Layer {
+    pub fn raw(
+        mut self,
+        path: &[u8],
+        content: &[u8],
+        change: impl FnOnce(&mut tar::Header),
+    ) -> LayerArchiveBuilder {
         let mut header = header(tar::EntryType::Regular, 0o644);
         header.set_size(content.len() as u64);
         header.as_old_mut().name[..path.len()].copy_from_slice(path);
@@ -175,32 +180,32 @@ pub fn diff_id(tar: &[u8]) -> DiffId {
 
 /// A launcher under test and its data directory. Dropping this value stops the launcher and its tasks,
 /// removes their resources, and checks that none are left.
-pub struct Node {
+pub struct TestLauncher {
     pub dir: tempfile::TempDir,
     launcher: Child,
-    connection: Connection,
+    connection: SeqpacketConnection,
     next: u64,
-    replies: VecDeque<(u64, Result<Reply, LauncherError>, Vec<OwnedFd>)>,
-    events: VecDeque<Event>,
+    replies: VecDeque<(u64, Result<LauncherReply, LauncherError>, Vec<OwnedFd>)>,
+    events: VecDeque<LauncherEvent>,
     pub worker_arguments: Vec<String>,
     /// The byte that is repeated to form volume keys.
     pub volume_key: u8,
 }
 
-impl Node {
-    pub fn start() -> Node {
-        Node::start_with(&[])
+impl TestLauncher {
+    pub fn start() -> TestLauncher {
+        TestLauncher::start_with(&[])
     }
 
     /// Starts the launcher through a wrapper command.
-    pub fn start_with(wrapper: &[&str]) -> Node {
+    pub fn start_with(wrapper: &[&str]) -> TestLauncher {
         let dir = tempfile::Builder::new()
             .prefix("bulkhead-test-")
             .tempdir()
             .unwrap();
         let (launcher, connection, worker_arguments) = launch(dir.path(), wrapper);
         let (replies, events) = (VecDeque::new(), VecDeque::new());
-        Node {
+        TestLauncher {
             dir,
             launcher,
             connection,
@@ -284,7 +289,7 @@ impl Node {
         }
     }
 
-    pub fn reply(&mut self, id: u64) -> Result<(Reply, Vec<OwnedFd>), LauncherError> {
+    pub fn reply(&mut self, id: u64) -> Result<(LauncherReply, Vec<OwnedFd>), LauncherError> {
         loop {
             if let Some(at) = self.replies.iter().position(|(other, _, _)| *other == id) {
                 let (_, result, descriptors) = self.replies.remove(at).unwrap();
@@ -294,7 +299,7 @@ impl Node {
         }
     }
 
-    pub fn request(&mut self, request: Request) -> Result<(Reply, Vec<OwnedFd>), LauncherError> {
+    pub fn request(&mut self, request: Request) -> Result<(LauncherReply, Vec<OwnedFd>), LauncherError> {
         let id = self.send(request, &[]);
         self.reply(id)
     }
@@ -308,26 +313,26 @@ impl Node {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(blob).unwrap();
         file.rewind().unwrap();
-        let layer = UnpackLayer {
+        let layer = UnpackLayerRequest {
             diff_id,
             compression,
             size: blob.len() as u64,
         };
         let id = self.send(Request::UnpackLayer(layer), &[&file.into()]);
         match self.reply(id)?.0 {
-            Reply::Layer(record) => Ok(record),
+            LauncherReply::Layer(record) => Ok(record),
             other => panic!("unexpected {other:?}"),
         }
     }
 
-    pub fn unpack(&mut self, layer: Layer) -> Result<LayerRecord, LauncherError> {
+    pub fn unpack(&mut self, layer: LayerArchiveBuilder) -> Result<LayerRecord, LauncherError> {
         let tar = layer.bytes();
         self.unpack_as(&tar, diff_id(&tar), LayerCompression::None)
     }
 
     /// Unpacks the image layers `layers`, and returns the spec of a task that runs the test program from
     /// those layers.
-    pub fn spec(&mut self, name: &str, layers: Vec<Layer>, arguments: &[&str]) -> TaskSpec {
+    pub fn spec(&mut self, name: &str, layers: Vec<LayerArchiveBuilder>, arguments: &[&str]) -> TaskSpec {
         let layers = layers
             .into_iter()
             .map(|layer| self.unpack(layer).expect("unpack").diff_id)
@@ -345,7 +350,7 @@ impl Node {
             user: String::new(),
             workdir: String::new(),
             hostname: "probe-host".to_owned(),
-            sandbox: bulkhead_launcher_protocol::message::Sandbox::Restricted,
+            sandbox: bulkhead_launcher_protocol::message::SandboxMode::Restricted,
             writable: false,
             tmpfs: Vec::new(),
             volumes: Vec::new(),
@@ -353,10 +358,10 @@ impl Node {
             image_mounts: Vec::new(),
             host_network: false,
             options: Default::default(),
-            limits: Limits {
+            limits: TaskResourceLimits {
                 memory_bytes: 64 << 20,
                 pids: 64,
-                ..Limits::default()
+                ..TaskResourceLimits::default()
             },
             secrets: Vec::new(),
             stop_signal: 0,
@@ -405,7 +410,7 @@ impl Node {
             id
         };
         match self.reply(id)?.0 {
-            Reply::Started(status) => Ok(status),
+            LauncherReply::Started(status) => Ok(status),
             other => panic!("unexpected {other:?}"),
         }
     }
@@ -413,8 +418,8 @@ impl Node {
     pub fn wait_exit(&mut self, id: &TaskId) -> ExitRecord {
         loop {
             let found = self.events.iter().find_map(|event| match event {
-                Event::Exited { task, epoch: 7, exit } if task == id => Some(exit.clone()),
-                Event::Exited { .. } | Event::HostShutdown => None,
+                LauncherEvent::Exited { task, epoch: 7, exit } if task == id => Some(exit.clone()),
+                LauncherEvent::Exited { .. } | LauncherEvent::HostShutdown => None,
             });
             if let Some(exit) = found {
                 return exit;
@@ -424,7 +429,7 @@ impl Node {
     }
 
     /// Waits until the launcher has sent `event`.
-    pub fn wait_event(&mut self, event: &Event) {
+    pub fn wait_event(&mut self, event: &LauncherEvent) {
         while !self.events.contains(event) {
             self.receive();
         }
@@ -447,7 +452,7 @@ impl Node {
 
     pub fn log(&mut self, id: &TaskId) -> (String, String) {
         let (reply, files) = self.request(Request::Logs { task: id.clone() }).unwrap();
-        assert_eq!(reply, Reply::Logs);
+        assert_eq!(reply, LauncherReply::Logs);
         let (mut output, mut error) = (Vec::new(), Vec::new());
         for file in files {
             let mut bytes = Vec::new();
@@ -476,14 +481,14 @@ impl Node {
 
     pub fn host_info(&mut self) -> HostInfo {
         match self.request(Request::Probe).unwrap().0 {
-            Reply::Node(host_info) => host_info,
+            LauncherReply::Node(host_info) => host_info,
             other => panic!("unexpected {other:?}"),
         }
     }
 
     pub fn tasks(&mut self) -> Vec<TaskStatus> {
         match self.request(Request::List { after: None }).unwrap().0 {
-            Reply::Tasks { tasks, more: false } => tasks,
+            LauncherReply::Tasks { tasks, more: false } => tasks,
             other => panic!("unexpected {other:?}"),
         }
     }
@@ -504,7 +509,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for TestLauncher {
     fn drop(&mut self) {
         if std::thread::panicking() {
             // Best effort: kill whatever is left in the task cgroups.
@@ -606,18 +611,18 @@ fn listen_for_worker(directory: &Path) -> OwnedFd {
     listener
 }
 
-fn accept_worker(listener: &OwnedFd) -> (Connection, Vec<String>) {
+fn accept_worker(listener: &OwnedFd) -> (SeqpacketConnection, Vec<String>) {
     let ready = poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&HANG_TIMEOUT)).unwrap();
     assert_eq!(ready, 1, "the launcher starts its worker");
     let test = accept(listener).unwrap();
     poll(&mut [PollFd::new(&test, PollFlags::IN)], Some(&HANG_TIMEOUT)).unwrap();
-    let (arguments, descriptors) = Connection::from_descriptor(test)
+    let (arguments, descriptors) = SeqpacketConnection::from_descriptor(test)
         .unwrap()
         .receive()
         .unwrap()
         .unwrap();
     let socket = descriptors.into_iter().next().unwrap();
-    (Connection::from_descriptor(socket).unwrap(), arguments)
+    (SeqpacketConnection::from_descriptor(socket).unwrap(), arguments)
 }
 
 /// Returns the command that starts a launcher on this data directory.
@@ -637,7 +642,7 @@ pub fn launcher_command(data: &Path) -> Command {
     }
 }
 
-fn launch(dir: &Path, wrapper: &[&str]) -> (Child, Connection, Vec<String>) {
+fn launch(dir: &Path, wrapper: &[&str]) -> (Child, SeqpacketConnection, Vec<String>) {
     use std::os::unix::fs::PermissionsExt;
     fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
     let data = dir.join("node");

@@ -3,7 +3,7 @@
 
 use crate::host_socket::bind_addresses;
 use crate::identity::SourceTask;
-use crate::mesh::Mesh;
+use crate::mesh::ServiceMesh;
 use crate::outbound::LocalTask;
 use crate::routing_table::RoutingTable;
 use crate::tunnel;
@@ -36,7 +36,7 @@ struct OutboundListener {
 }
 
 /// Runs the mesh of this node. Tunnels from other nodes are accepted on `listen_address`.
-pub(super) async fn run(mesh: Arc<Mesh>, node: NodeId, listen_address: SocketAddr) -> Infallible {
+pub(super) async fn run(mesh: Arc<ServiceMesh>, node: NodeId, listen_address: SocketAddr) -> Infallible {
     let mut table = mesh.table.subscribe();
     let mut key_ring = mesh.key_ring.subscribe();
     let mut outbound: BTreeMap<TaskId, OutboundListener> = BTreeMap::new();
@@ -89,17 +89,17 @@ pub(super) async fn run(mesh: Arc<Mesh>, node: NodeId, listen_address: SocketAdd
 
 /// Returns the identities that need an mTLS certificate. Each task that opens or accepts mesh connections
 /// needs one. The node itself needs one if it forwards traffic from its published ports to other nodes.
-fn required_identities(table: &RoutingTable, node: NodeId) -> BTreeMap<SourceTask, workload::WorkloadPath> {
+fn required_identities(table: &RoutingTable, node: NodeId) -> BTreeMap<SourceTask, workload::SpiffeIdPath> {
     let local_tasks = table.local_tasks.iter();
     let mesh_tasks =
         local_tasks.filter(|(_, routes)| !routes.upstreams.is_empty() || table.accepts_inbound(routes));
     let tasks = mesh_tasks.map(|(task, task_routes)| {
         let (service, task) = (task_routes.service.clone(), *task);
-        (Some(task), workload::WorkloadPath::Task { service, task })
+        (Some(task), workload::SpiffeIdPath::Task { service, task })
     });
     let ingress = table
         .has_remote_ingress()
-        .then_some((None, workload::WorkloadPath::Ingress(node)));
+        .then_some((None, workload::SpiffeIdPath::Ingress(node)));
     tasks.chain(ingress).collect()
 }
 
@@ -116,7 +116,7 @@ fn next_wake_time(now: Instant, retry: bool, has_routes: bool, due: Option<Insta
 /// Applies the routing table: updates the balancers, serves each task's outbound listener, and installs its
 /// allowed destinations in the kernel.
 async fn apply_table(
-    mesh: &Arc<Mesh>,
+    mesh: &Arc<ServiceMesh>,
     table: &RoutingTable,
     outbound: &mut BTreeMap<TaskId, OutboundListener>,
 ) -> Result<(), RuntimeError> {
@@ -183,7 +183,7 @@ async fn apply_table(
 }
 
 /// Requests the certificates of this node's tasks, and retries until a manager responds.
-pub(super) async fn obtain_certificates(mesh: &Mesh, node: NodeId) {
+pub(super) async fn obtain_certificates(mesh: &ServiceMesh, node: NodeId) {
     loop {
         let wanted = required_identities(&mesh.table(), node);
         match mesh.identities.reconcile(wanted).await {

@@ -2,7 +2,7 @@
 
 use crate::inbound::connect::{self, ClientKind, StreamEndpoint};
 use crate::inbound::http;
-use crate::mesh::Mesh;
+use crate::mesh::ServiceMesh;
 use crate::routing_table::RoutingTable;
 use crate::stats::{ServiceGraphEdge, TrafficCounters};
 use crate::udp;
@@ -91,13 +91,13 @@ pub(crate) trait TaskSocket: Sized {
     const UDP: bool;
 
     /// Connects to a port of a local task, so that the application sees the client's address.
-    async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self>;
+    async fn open(mesh: &ServiceMesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self>;
 }
 
 impl TaskSocket for TcpStream {
     const UDP: bool = false;
 
-    async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
+    async fn open(mesh: &ServiceMesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
         connect::connect(|| mesh.sockets.take(&mesh.runtime, task), task, port, client).await
     }
 }
@@ -105,12 +105,12 @@ impl TaskSocket for TcpStream {
 impl TaskSocket for UdpSocket {
     const UDP: bool = true;
 
-    async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
+    async fn open(mesh: &ServiceMesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
         connect::connect_udp(mesh.runtime.socket(task, true).await?, task, port, client)
     }
 }
 
-impl Mesh {
+impl ServiceMesh {
     /// Opens a socket to a local task if its service's policy allows `caller`, which is a service name or
     /// `None` for an external client.
     pub(crate) async fn open_inbound<S: TaskSocket>(

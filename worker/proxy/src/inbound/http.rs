@@ -56,7 +56,7 @@ enum ForwardError {
 }
 
 /// The side of a connection that sent data first.
-enum FirstSendingSide {
+enum FirstSender {
     Client(Vec<u8>),
     Server,
     /// One side closed the connection without sending data, as a TCP probe does.
@@ -78,7 +78,7 @@ async fn detect_protocol<C: DuplexIo>(
     mut client: C,
     server: &TcpStream,
     enforced: bool,
-) -> (impl DuplexIo + use<C>, FirstSendingSide) {
+) -> (impl DuplexIo + use<C>, FirstSender) {
     let (mut prefix, mut greeting) = ([0; DETECT_BYTES], [0; 9]);
     let server_data = async {
         let read = server.peek(&mut greeting).await?;
@@ -101,17 +101,17 @@ async fn detect_protocol<C: DuplexIo>(
     };
     let first = tokio::select! {
         data = client_data => match data {
-            Ok(data) if !data.is_empty() => FirstSendingSide::Client(data),
-            Ok(_) | Err(_) => FirstSendingSide::Neither,
+            Ok(data) if !data.is_empty() => FirstSender::Client(data),
+            Ok(_) | Err(_) => FirstSender::Neither,
         },
         data = server_data => match data {
-            Ok(0) | Err(_) => FirstSendingSide::Neither,
-            Ok(_) => FirstSendingSide::Server,
+            Ok(0) | Err(_) => FirstSender::Neither,
+            Ok(_) => FirstSender::Server,
         },
     };
     let data = match &first {
-        FirstSendingSide::Client(data) => data.clone(),
-        FirstSendingSide::Server | FirstSendingSide::Neither => Vec::new(),
+        FirstSender::Client(data) => data.clone(),
+        FirstSender::Server | FirstSender::Neither => Vec::new(),
     };
     let (rest, write) = tokio::io::split(client);
     let client = tokio::io::join(io::Cursor::new(data).chain(rest), write);
@@ -120,7 +120,7 @@ async fn detect_protocol<C: DuplexIo>(
 
 /// Proxies a connection and authorizes each request, until the connection closes.
 pub(crate) async fn proxy_enforced(client: impl DuplexIo, server: TcpStream, authorizer: InboundAuthorizer) {
-    if let (client, FirstSendingSide::Client(prefix)) = detect_protocol(client, &server, true).await {
+    if let (client, FirstSender::Client(prefix)) = detect_protocol(client, &server, true).await {
         serve(client, &prefix, server, authorizer).await; // otherwise both are closed: in HTTP the client sends first
     }
 }
@@ -178,10 +178,10 @@ pub(crate) async fn proxy_audited(
 ) {
     let (mut client, first) = detect_protocol(client, &server, false).await;
     let _open = match first {
-        FirstSendingSide::Client(prefix) if is_http(&prefix) => {
+        FirstSender::Client(prefix) if is_http(&prefix) => {
             return serve(client, &prefix, server, authorizer).await;
         }
-        FirstSendingSide::Client(_) | FirstSendingSide::Server => {
+        FirstSender::Client(_) | FirstSender::Server => {
             let edge =
                 authorizer
                     .edge
@@ -190,7 +190,7 @@ pub(crate) async fn proxy_audited(
                 .stats
                 .record_allowed(edge, authorizer.would_allow_all())
         }
-        FirstSendingSide::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
+        FirstSender::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
     };
     tokio::select! {
         biased;
@@ -257,7 +257,7 @@ impl HttpProxy {
             *lock(&self.upgraded) = Some(Box::pin(proxy_upgraded(ends, forbidden)));
             return Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()));
         }
-        Ok(response.map(|body| RevocableBody { body, forbidden }.boxed_unsync()))
+        Ok(response.map(|body| PolicyCheckedResponseBody { body, forbidden }.boxed_unsync()))
     }
 
     /// Logs a denial and returns a 403 response, with a reference that an operator can find in the audit log.
@@ -433,12 +433,12 @@ impl UpstreamConnection {
 type Revocation = BoxFuture<'static, ()>;
 
 /// A response body that fails as soon as its request is no longer allowed.
-struct RevocableBody {
+struct PolicyCheckedResponseBody {
     body: Incoming,
     forbidden: Revocation,
 }
 
-impl Body for RevocableBody {
+impl Body for PolicyCheckedResponseBody {
     type Data = Bytes;
     type Error = io::Error;
 

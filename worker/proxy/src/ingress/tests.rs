@@ -2,8 +2,8 @@ use super::*;
 use crate::forward_proxy::ForwardProxy;
 use crate::ipc::WorkerClient;
 use crate::routing_table::{RoutingTable, TaskRoutes};
-use bulkhead_launcher_client::Launcher;
-use bulkhead_launcher_protocol::message::{Reply, Request};
+use bulkhead_launcher_client::LauncherConnection;
+use bulkhead_launcher_protocol::message::{LauncherReply, Request};
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{ProxyTask, Published, PublishedService, ServiceSpec, TaskEndpoint};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
@@ -17,7 +17,7 @@ const ANY: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Returns the ingress proxy of a node that runs tasks 1 and 2, both in this host's network namespace.
 fn proxy() -> IngressProxy {
-    let launcher = Launcher::in_process(|mut calls, _events| async move {
+    let launcher = LauncherConnection::in_process(|mut calls, _events| async move {
         while let Some(call) = calls.recv().await {
             let Request::Sockets { count, datagrams, .. } = call.request else {
                 panic!("{:?}", call.request)
@@ -31,7 +31,7 @@ fn proxy() -> IngressProxy {
                 |_| socket_with(AddressFamily::INET, kind, SocketFlags::NONBLOCK, None).expect("a socket");
             let _ = call
                 .respond_to
-                .send(Ok((Reply::Sockets, (0..count).map(socket).collect())));
+                .send(Ok((LauncherReply::Sockets, (0..count).map(socket).collect())));
         }
         Ok(())
     });
@@ -42,7 +42,7 @@ fn proxy() -> IngressProxy {
         ..Default::default()
     });
     let cluster = ClusterId::from_bytes([5; 16]);
-    let calls = Mesh::new(
+    let calls = ServiceMesh::new(
         launcher.runtime,
         cluster,
         WorkerClient::new().0,

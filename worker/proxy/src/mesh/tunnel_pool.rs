@@ -16,7 +16,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A shared slot for one mTLS tunnel to a task on another node, with the certificate that established the tunnel. It is
 /// `None` while there is no tunnel.
-pub(crate) type TunnelSlot = Arc<tokio::sync::Mutex<Option<(Arc<workload::Svid>, SendRequest<Bytes>)>>>;
+pub(crate) type TunnelSlot =
+    Arc<tokio::sync::Mutex<Option<(Arc<workload::SpiffeCredentials>, SendRequest<Bytes>)>>>;
 
 /// The tunnel to one task, and the time at which its last stream was opened.
 struct PooledConnection {

@@ -11,7 +11,7 @@ use crate::forward_proxy::ForwardProxy;
 use crate::routing_table::TaskRoutes;
 use crate::stats::ConnectError;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::egress::{self, Egress, Host};
+use bulkhead_proto::egress::{self, EgressDestination, EgressHost};
 use bulkhead_proto::port::HostPort;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -47,7 +47,7 @@ impl EgressResolver {
             return Some(*known);
         }
         let is_allowed = routes.egress.iter().any(|rule| rule.host.matches_name(name));
-        if !is_allowed || !matches!(name.parse(), Ok(Host::Name(_))) {
+        if !is_allowed || !matches!(name.parse(), Ok(EgressHost::Name(_))) {
             return None;
         }
         let mut learned = lock(&self.0);
@@ -77,7 +77,7 @@ impl EgressResolver {
     /// Returns `None` if no egress rule allows that destination.
     pub(super) fn allowed_host(&self, routes: &TaskRoutes, to: SocketAddrV4) -> Option<String> {
         let name = self.name(routes, *to.ip());
-        let on_port = |rule: &&Egress| rule.port == 0 || rule.port == to.port();
+        let on_port = |rule: &&EgressDestination| rule.port == 0 || rule.port == to.port();
         let mut rules = routes.egress.iter().filter(on_port);
         match name {
             // An upstream service is never an egress destination, even if an external host has the same name.
@@ -181,7 +181,11 @@ mod tests {
     use bulkhead_proto::wire::{DenialReason, ServiceSpec, Upstream};
 
     fn routes_with_egress(rules: &[&str]) -> TaskRoutes {
-        let parse_rule = |text: &&str| text.parse::<Egress>().expect("a valid egress rule").into();
+        let parse_rule = |text: &&str| {
+            text.parse::<EgressDestination>()
+                .expect("a valid egress rule")
+                .into()
+        };
         let spec = ServiceSpec {
             upstreams: vec![Upstream {
                 service: "api".into(),

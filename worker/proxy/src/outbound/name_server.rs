@@ -15,7 +15,7 @@ use crate::stats::{ConnectError, ServiceGraphEdge};
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::dial::with_timeout;
 use bulkhead_platform::net::resolver;
-use bulkhead_proto::egress::{Host, OWN_HOST, SERVICE_NETWORK};
+use bulkhead_proto::egress::{EgressHost, OWN_HOST, SERVICE_NETWORK};
 use bulkhead_proto::{TaskId, dns};
 use hickory_resolver::proto::rr::RecordType;
 use std::io;
@@ -90,7 +90,7 @@ fn resolve(table: &RoutingTable, task: TaskId, routes: &TaskRoutes, query: &DnsQ
     }
     let owner = without_attribute_labels(&name);
     let is_allowed = hosts.any(|host| host.matches_name(&name) || host.matches_name(owner));
-    if is_allowed && matches!(name.parse(), Ok(Host::Name(_))) {
+    if is_allowed && matches!(name.parse(), Ok(EgressHost::Name(_))) {
         Resolution::Forward
     } else {
         Resolution::Denied
@@ -240,13 +240,13 @@ mod tests {
     use super::*;
     use crate::dns::tests::query;
     use crate::routing_table::Services;
-    use bulkhead_proto::egress::Egress;
+    use bulkhead_proto::egress::EgressDestination;
     use bulkhead_proto::wire::ServiceSpec;
 
     fn resolve_with(rule: &str, name: &str, record_type: RecordType) -> Resolution {
         let task = TaskId::from_bytes([1; 16]);
         let spec = ServiceSpec {
-            egress: vec![rule.parse::<Egress>().expect("a valid rule").into()],
+            egress: vec![rule.parse::<EgressDestination>().expect("a valid rule").into()],
             ..Default::default()
         };
         let table = RoutingTable {

@@ -1,11 +1,11 @@
 //! Routes a connection to the least loaded replica that accepts it, on this node or another.
 
 use crate::address;
-use crate::balancer::{Backend, Balancer};
+use crate::balancer::{Backend, LoadBalancer};
 use crate::handshake::PendingClient;
 use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
 use crate::inbound::connect::{self, ClientKind};
-use crate::mesh::Mesh;
+use crate::mesh::ServiceMesh;
 use crate::tunnel::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING, TunnelStream, frame_datagrams};
 use crate::udp;
 use bulkhead_platform::sync::lock;
@@ -35,14 +35,14 @@ enum ReplicaConnection<S> {
     Remote(TunnelStream),
 }
 
-impl Mesh {
+impl ServiceMesh {
     /// Connects a client to a replica and proxies the traffic until the connection closes or the policy
     /// denies it. If no replica accepts, refuses the client's connection and returns the last error.
     pub(crate) async fn proxy_tcp(
         &self,
         client: PendingClient,
         from: ConnectionOrigin,
-        balancer: &Mutex<Balancer>,
+        balancer: &Mutex<LoadBalancer>,
     ) -> Result<(), io::ErrorKind> {
         let (_lease, connection) = match self.pick_replica::<TcpStream>(from, balancer).await {
             Ok(picked) => picked,
@@ -68,7 +68,7 @@ impl Mesh {
         &self,
         mut client: impl udp::DatagramEndpoint,
         from: ConnectionOrigin,
-        balancer: &Mutex<Balancer>,
+        balancer: &Mutex<LoadBalancer>,
     ) -> Result<(), io::ErrorKind> {
         let (_lease, connection) = self.pick_replica(from, balancer).await?;
         let relayed = match connection {
@@ -134,8 +134,8 @@ impl Mesh {
     async fn pick_replica<'a, S: TaskSocket>(
         &self,
         from: ConnectionOrigin,
-        balancer: &'a Mutex<Balancer>,
-    ) -> Result<(BackendLease<'a>, ReplicaConnection<S>), io::ErrorKind> {
+        balancer: &'a Mutex<LoadBalancer>,
+    ) -> Result<(BackendConnectionGuard<'a>, ReplicaConnection<S>), io::ErrorKind> {
         let replicas = lock(balancer).len();
         let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
         let restart_deadline = Instant::now() + LAUNCHER_RESTART_TIMEOUT;
@@ -145,7 +145,7 @@ impl Mesh {
             let Some(backend) = lock(balancer).acquire(&tried) else {
                 break;
             };
-            let lease = BackendLease { balancer, backend };
+            let lease = BackendConnectionGuard { balancer, backend };
             let started = Instant::now();
             let error = match timeout(connect_timeout, self.connect_replica(from, backend)).await {
                 Ok(Ok(connection)) => return Ok((lease, connection)),
@@ -181,12 +181,12 @@ impl Mesh {
 }
 
 /// A guard that counts one connection toward a replica's load until it is dropped.
-struct BackendLease<'a> {
-    balancer: &'a Mutex<Balancer>,
+struct BackendConnectionGuard<'a> {
+    balancer: &'a Mutex<LoadBalancer>,
     backend: Backend,
 }
 
-impl Drop for BackendLease<'_> {
+impl Drop for BackendConnectionGuard<'_> {
     fn drop(&mut self) {
         lock(self.balancer).release(self.backend);
     }

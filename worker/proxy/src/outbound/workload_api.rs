@@ -162,12 +162,14 @@ mod tests {
     use super::*;
     use crate::forward_proxy::ForwardProxy;
     use crate::ipc::WorkerClient;
-    use crate::mesh::Mesh;
+    use crate::mesh::ServiceMesh;
     use crate::routing_table::{RoutingTable, TaskRoutes};
     use bulkhead_identity::x509::csr::PublicKey;
-    use bulkhead_identity::x509::workload::{self, TrustedWorkloadIssuers, Workload, WorkloadCertIssuer};
-    use bulkhead_launcher_client::Launcher;
-    use bulkhead_launcher_protocol::connection::Connection;
+    use bulkhead_identity::x509::workload::{
+        self, TrustedWorkloadIssuers, WorkloadCertIssuer, WorkloadIdentity,
+    };
+    use bulkhead_launcher_client::LauncherConnection;
+    use bulkhead_launcher_protocol::connection::SeqpacketConnection;
     use bulkhead_platform::environment::{Clock as _, SystemClock};
     use bulkhead_proto::spiffe::spiffe_workload_api_client::SpiffeWorkloadApiClient;
     use bulkhead_proto::wire::from_proxy::Message as FromProxy;
@@ -179,8 +181,8 @@ mod tests {
 
     /// Returns a Workload API client for a task, backed by a fake manager that signs every request.
     async fn client(task: TaskId, workload_api: bool) -> SpiffeWorkloadApiClient<tonic::transport::Channel> {
-        let (near, _) = Connection::pair().expect("a pair");
-        let runtime = Launcher::connected(near).expect("a client").runtime;
+        let (near, _) = SeqpacketConnection::pair().expect("a pair");
+        let runtime = LauncherConnection::connected(near).expect("a client").runtime;
         let (worker, mut proxy_requests) = WorkerClient::new();
         let spec = ServiceSpec {
             workload_api,
@@ -191,7 +193,7 @@ mod tests {
             local_tasks,
             ..Default::default()
         });
-        let mesh = Mesh::new(runtime, CLUSTER, worker, ForwardProxy::default());
+        let mesh = ServiceMesh::new(runtime, CLUSTER, worker, ForwardProxy::default());
         mesh.table.send_replace(table);
         tokio::spawn(async move {
             let issuer = WorkloadCertIssuer::derive(CLUSTER, 1, &[7; 32]).expect("an issuer");
@@ -201,9 +203,9 @@ mod tests {
                 };
                 assert!(request.tasks[0].for_application);
                 let service = "web".to_owned();
-                let workload = Workload {
+                let workload = WorkloadIdentity {
                     cluster: CLUSTER,
-                    path: workload::WorkloadPath::Application { service },
+                    path: workload::SpiffeIdPath::Application { service },
                 };
                 let key = PublicKey::from_spki(&request.tasks[0].public_key).expect("a key");
                 let now = i64::try_from(SystemClock::start().wall_millis()).expect("a time");
@@ -253,13 +255,13 @@ mod tests {
         let svid = &first.svids[0];
         assert_eq!(svid.spiffe_id, format!("spiffe://{CLUSTER}/service/web"));
         assert_eq!(
-            Workload::from_certificate(&svid.x509_svid)
+            WorkloadIdentity::from_certificate(&svid.x509_svid)
                 .map(|workload| workload.to_string())
                 .as_ref(),
             Ok(&svid.spiffe_id)
         );
         assert!(TrustedWorkloadIssuers::from_ders([&svid.bundle[..]]).is_ok());
-        bulkhead_identity::Key::from_pkcs8(&svid.x509_svid_key).expect("its key");
+        bulkhead_identity::PrivateKey::from_pkcs8(&svid.x509_svid_key).expect("its key");
         let bundles = client
             .fetch_x509_bundles(with_header(X509BundlesRequest {}))
             .await

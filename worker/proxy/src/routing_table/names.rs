@@ -12,7 +12,7 @@
 
 use super::{DISCOVERY_API, RoutingTable, ServiceRoutes, TaskRoutes};
 use crate::address;
-use bulkhead_proto::egress::Host;
+use bulkhead_proto::egress::EgressHost;
 use bulkhead_proto::wire::SlotNames;
 use bulkhead_proto::{TaskId, dns};
 use std::collections::BTreeSet;
@@ -58,7 +58,7 @@ impl RoutingTable {
         // A name without a dot is not meant for the internet, although the rule `any` matches it.
         let mut hosts = routes.egress.iter().map(|rule| &rule.host);
         let is_external =
-            hosts.any(|host| host.matches_name(name) && (*host != Host::Any || name.contains('.')));
+            hosts.any(|host| host.matches_name(name) && (*host != EgressHost::Any || name.contains('.')));
         let peers = self.reachable_services(routes);
         let by_slot_name = peers
             .iter()
@@ -142,7 +142,7 @@ fn slots_where(service: &ServiceRoutes, is_match: impl Fn(&SlotNames) -> bool) -
 mod tests {
     use super::*;
     use crate::routing_table::TargetReplicas;
-    use bulkhead_proto::egress::Egress;
+    use bulkhead_proto::egress::EgressDestination;
     use bulkhead_proto::slot::SlotKey;
     use bulkhead_proto::wire::{
         ProxyConfig, ProxyTask, ServiceAliases, ServiceEndpoints, ServiceSpec, TaskEndpoint, UpstreamServices,
@@ -223,7 +223,7 @@ mod tests {
             service: service.into(),
             own_names: vec![own_name.into()],
             spec: Some(ServiceSpec {
-                egress: vec!["any".parse::<Egress>().expect("a valid rule").into()],
+                egress: vec!["any".parse::<EgressDestination>().expect("a valid rule").into()],
                 ..Default::default()
             }),
             ..Default::default()

@@ -2,7 +2,7 @@
 
 use super::{HealthCheckConfig, HealthProbe};
 use crate::agent::exec;
-use crate::agent::{Assignment, Image};
+use crate::agent::{AssignedImage, TaskAssignment};
 use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
 use bulkhead_launcher_protocol::message::{ExecSpec, ExitCause, Request};
 use bulkhead_proto::TaskId;
@@ -28,8 +28,8 @@ const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(250);
 pub(in crate::agent) async fn run_probe(
     runtime: &LauncherClient,
     check: HealthCheckConfig,
-    assignment: &Assignment,
-    image: &Image,
+    assignment: &TaskAssignment,
+    image: &AssignedImage,
     mut paused_ms: u64,
 ) -> Result<(), String> {
     let id = launcher_task_id(assignment.task);
@@ -53,8 +53,8 @@ pub(in crate::agent) async fn run_probe(
 async fn probe_once(
     runtime: &LauncherClient,
     check: HealthCheckConfig,
-    assignment: &Assignment,
-    image: &Image,
+    assignment: &TaskAssignment,
+    image: &AssignedImage,
 ) -> Result<(), String> {
     let task = assignment.task;
     let probe = async {
@@ -86,8 +86,8 @@ async fn connect_to_task(runtime: &LauncherClient, task: TaskId, port: u32) -> i
 async fn run_command(
     runtime: &LauncherClient,
     command: Vec<String>,
-    assignment: &Assignment,
-    image: &Image,
+    assignment: &TaskAssignment,
+    image: &AssignedImage,
 ) -> Result<(), String> {
     let mut process = exec::exec_base_spec(assignment, image)?;
     process.argv = command;

@@ -71,9 +71,9 @@ fn exited() -> TaskState {
 #[test]
 fn task_that_may_not_start_yet_is_reported_as_ready_once_its_image_is_unpacked() {
     let without_image = AgentState::with(&[(1, Wanted::Ready)]).plan();
-    assert_eq!(without_image.events, [(id(1), Event::Preparing)]);
+    assert_eq!(without_image.events, [(id(1), TaskLifecycleEvent::Preparing)]);
     let unpacked = AgentState::with(&[(1, Wanted::Ready)]).ready().plan();
-    assert_eq!(unpacked.events, [(id(1), Event::Ready)]);
+    assert_eq!(unpacked.events, [(id(1), TaskLifecycleEvent::Ready)]);
     assert_eq!(unpacked.actions, []);
     let released = AgentState::with(&[(1, Wanted::Running)]).ready();
     let released = released.with_observed(1, State::Ready).plan();
@@ -89,7 +89,10 @@ fn task_image_is_fetched_and_unpacked_and_then_the_task_is_started() {
     };
     assert_eq!(
         first.events,
-        [(id(1), Event::Preparing), (id(2), Event::Preparing)]
+        [
+            (id(1), TaskLifecycleEvent::Preparing),
+            (id(2), TaskLifecycleEvent::Preparing)
+        ]
     );
 
     agent_state.in_flight.insert(AgentAction::Fetch(layer));
@@ -120,7 +123,7 @@ fn assigned_task_that_is_already_running_is_adopted() {
         .launched(1, 1, TaskState::Running);
     let plan = agent_state.plan();
     assert_eq!(plan.actions, []);
-    assert_eq!(plan.events, [(id(1), Event::Running { pid: 4 })]);
+    assert_eq!(plan.events, [(id(1), TaskLifecycleEvent::Running { pid: 4 })]);
     assert_eq!(
         agent_state.with_observed(1, State::Running).plan(),
         AgentPlan::default(),
@@ -192,7 +195,7 @@ fn task_that_may_have_run_is_never_started_again() {
             .plan();
         assert_eq!(
             (plan.actions, plan.events),
-            (vec![], vec![(id(1), Event::Vanished)])
+            (vec![], vec![(id(1), TaskLifecycleEvent::Vanished)])
         );
     }
     let mut agent_state = AgentState::with(&[(1, Wanted::Running)])
@@ -241,7 +244,7 @@ fn task_without_image_is_rejected() {
     agent_state.assignments.apply(update).expect("assignments");
     assert!(matches!(
         &agent_state.plan().events[..],
-        [(_, Event::Rejected { .. })]
+        [(_, TaskLifecycleEvent::Rejected { .. })]
     ));
 }
 
@@ -297,7 +300,7 @@ proptest! {
                     AgentAction::Start(id) => {
                         prop_assert!(!has_orphans);
                         let seen = agent_state.observed.entry(id).or_insert_with(|| task_state::assigned(0));
-                        *seen = task_state::apply_event(seen, &Event::Starting, 100).expect("never started before");
+                        *seen = task_state::apply_event(seen, &TaskLifecycleEvent::Starting, 100).expect("never started before");
                         let status = TaskStatus {
                             task: LaunchId::try_from(id.to_string()).expect("id"),
                             epoch: agent_state.assignments.task(id).expect("assigned").fence,
@@ -344,7 +347,10 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
     let mut health = TaskHealthState::default();
     health.record(Ok(()));
     agent_state.health.insert(id(1), health.clone());
-    assert_eq!(agent_state.plan().events, [(id(1), Event::Running { pid: 4 })]);
+    assert_eq!(
+        agent_state.plan().events,
+        [(id(1), TaskLifecycleEvent::Running { pid: 4 })]
+    );
     for _ in 0..3 {
         health.record(Err("refused".into()));
     }
@@ -353,7 +359,7 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
     agent_state.launched[0].state = exited();
     let ended = agent_state.plan().events;
     assert!(
-        matches!(&ended[..], [(_, Event::Unhealthy { reason })] if reason.contains("refused")),
+        matches!(&ended[..], [(_, TaskLifecycleEvent::Unhealthy { reason })] if reason.contains("refused")),
         "{ended:?}"
     );
 }
@@ -371,7 +377,7 @@ fn exited_task_is_restarted_after_its_delay_only_while_no_manager_is_reachable()
     assert_eq!((waiting.events, waiting.wake_at_ms), (vec![], Some(5_000)));
 
     agent_state.now_ms = 5_000;
-    let event = Event::Restarting { restarts: 1 };
+    let event = TaskLifecycleEvent::Restarting { restarts: 1 };
     assert_eq!(agent_state.plan().events, [(id(1), event.clone())]);
     let status = task_state::apply_event(&agent_state.observed[&id(1)], &event, 5_000);
     agent_state.observed.insert(id(1), status.expect("a new status"));

@@ -1,10 +1,10 @@
 //! Deletes the blobs and unpacked layers that no task needs: after a grace period, or earlier if the disk is
 //! short of space.
 
-use crate::agent::Layer;
+use crate::agent::AssignedImageLayer;
 use crate::agent::plan::{AgentAction, AgentState};
 use crate::agent::task_state::State;
-use crate::images::eviction::{self, DiskPressure, ImageContent, UnusedContent};
+use crate::images::eviction::{self, DiskPressure, ImageContent, UnusedImageContent};
 use crate::images::{BlobStore, ImageIndex};
 use bulkhead_launcher_protocol::message::LayerRecord;
 use bulkhead_proto::Digest;
@@ -107,7 +107,7 @@ impl ImageCollector {
         };
         let unused_blobs = blobs.list()?.into_iter().filter_map(|(blob, bytes)| {
             let since_ms = self.unused_blobs.unused_since(blob)?;
-            Some(UnusedContent {
+            Some(UnusedImageContent {
                 since_ms,
                 content: ImageContent::Blob(blob),
                 bytes,
@@ -115,7 +115,7 @@ impl ImageCollector {
         });
         let unused_layers = self.layer_sizes.iter().filter_map(|(&diff, &bytes)| {
             let since_ms = self.unused_layers.unused_since(diff)?;
-            Some(UnusedContent {
+            Some(UnusedImageContent {
                 since_ms,
                 content: ImageContent::Layer(diff),
                 bytes,
@@ -130,7 +130,7 @@ impl ImageCollector {
 }
 
 /// Returns the layers of the tasks that run or may start. A task that is kept only for its log needs none.
-fn needed_layers(world: &AgentState) -> BTreeSet<Layer> {
+fn needed_layers(world: &AgentState) -> BTreeSet<AssignedImageLayer> {
     let tasks = world.assignments.tasks().filter(|assignment| {
         assignment.desired < DesiredState::Shutdown || world.state_of(assignment.task) < State::Complete
     });
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn full_disk_evicts_the_layer_of_a_terminated_task_before_the_next_download() {
         let diff = Digest::from_bytes([2; 32]);
-        let fetch = AgentAction::Fetch(Layer {
+        let fetch = AgentAction::Fetch(AssignedImageLayer {
             blob: Digest::of(b"blob"),
             size: 4,
             compression: LayerCompression::Gzip,

@@ -1,10 +1,10 @@
 //! The actions that run concurrently with the agent's loop (launcher requests, downloads), and their results.
 
 use super::BlobFetcher;
-use crate::agent::assignment::{Layer, diff_id};
+use crate::agent::assignment::{AssignedImageLayer, diff_id};
 use crate::images::BlobStore;
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
-use bulkhead_launcher_protocol::message::{LauncherErrorCode, Request, TaskSpec, UnpackLayer};
+use bulkhead_launcher_protocol::message::{LauncherErrorCode, Request, TaskSpec, UnpackLayerRequest};
 use bulkhead_platform::environment::blocking;
 use std::io;
 use std::sync::Arc;
@@ -87,7 +87,7 @@ pub(super) async fn start_task(
 pub(super) async fn fetch_blob<F: BlobFetcher>(
     blobs: BlobStore,
     fetch: Arc<F>,
-    layer: Layer,
+    layer: AssignedImageLayer,
 ) -> Result<AgentActionOutcome, AgentActionError> {
     let ingest = blobs.receive(layer.blob, layer.size)?;
     let ingest = fetch.fetch(layer, ingest).await?;
@@ -99,10 +99,10 @@ pub(super) async fn fetch_blob<F: BlobFetcher>(
 pub(super) async fn unpack(
     runtime: LauncherClient,
     blobs: BlobStore,
-    layer: Layer,
+    layer: AssignedImageLayer,
 ) -> Result<AgentActionOutcome, AgentActionError> {
     let blob = blobs.read(layer.blob)?;
-    let request = Request::UnpackLayer(UnpackLayer {
+    let request = Request::UnpackLayer(UnpackLayerRequest {
         diff_id: diff_id(layer.diff),
         compression: layer.compression,
         size: layer.size,

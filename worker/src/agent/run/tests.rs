@@ -2,8 +2,8 @@ use super::*;
 use crate::agent::assignments::tests::{complete, wire_image, wire_task};
 use bulkhead_launcher_client::testing::{FakeLauncher, connected};
 use bulkhead_launcher_protocol::message::{
-    DiffId, ExitCause, ExitRecord, LauncherError, LauncherErrorCode, LayerRecord, Profile, Reply, Request,
-    TaskStatus,
+    DiffId, ExitCause, ExitRecord, LauncherError, LauncherErrorCode, LauncherReply, LayerRecord, Request,
+    SandboxProfile, TaskStatus,
 };
 use bulkhead_proto::Digest;
 use bulkhead_proto::port::HostPort;
@@ -14,7 +14,7 @@ const BLOB: &[u8] = b"ten bytes!";
 struct FakeFetcher;
 
 impl BlobFetcher for FakeFetcher {
-    async fn fetch(&self, _layer: Layer, mut ingest: BlobWriter) -> io::Result<BlobWriter> {
+    async fn fetch(&self, _layer: AssignedImageLayer, mut ingest: BlobWriter) -> io::Result<BlobWriter> {
         ingest.write(BLOB).map_err(io::Error::other)?;
         Ok(ingest)
     }
@@ -27,11 +27,11 @@ async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
     loop {
         let (envelope, _descriptors) = launcher.next().await;
         let result = match envelope.request {
-            Request::List { .. } => Ok(Reply::Tasks {
+            Request::List { .. } => Ok(LauncherReply::Tasks {
                 tasks: tasks.values().cloned().collect(),
                 more: false,
             }),
-            Request::Layers { .. } => Ok(Reply::Layers {
+            Request::Layers { .. } => Ok(LauncherReply::Layers {
                 layers: layers.values().cloned().collect(),
                 more: false,
             }),
@@ -49,7 +49,7 @@ async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
                     masks: false,
                 };
                 layers.insert(diff_id, record.clone());
-                Ok(Reply::Layer(record))
+                Ok(LauncherReply::Layer(record))
             }
             Request::Start(spec) => {
                 let status = TaskStatus {
@@ -61,14 +61,14 @@ async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
                     state: TaskState::Running,
                 };
                 assert!(tasks.insert(spec.task, status.clone()).is_none(), "started twice");
-                Ok(Reply::Started(status))
+                Ok(LauncherReply::Started(status))
             }
-            Request::RemoveVolume { volume: _ } => Ok(Reply::Done),
+            Request::RemoveVolume { volume: _ } => Ok(LauncherReply::Done),
             Request::RemoveLayer { diff_id } => {
                 layers.remove(&diff_id);
-                Ok(Reply::Done)
+                Ok(LauncherReply::Done)
             }
-            Request::Inspect { .. } => Ok(Reply::Profile(Box::new(profile()))),
+            Request::Inspect { .. } => Ok(LauncherReply::Profile(Box::new(profile()))),
             Request::Signal { task, .. } => {
                 let exit = ExitRecord {
                     cause: ExitCause::Signal(15),
@@ -78,11 +78,11 @@ async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
                     message: String::new(),
                 };
                 tasks.get_mut(&task).expect("the task is running").state = TaskState::Exited(exit);
-                Ok(Reply::Done)
+                Ok(LauncherReply::Done)
             }
             Request::Remove { task } => {
                 tasks.remove(&task);
-                Ok(Reply::Done)
+                Ok(LauncherReply::Done)
             }
             other => panic!("unexpected request: {other:?}"),
         };
@@ -90,8 +90,8 @@ async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
     }
 }
 
-fn profile() -> Profile {
-    Profile {
+fn profile() -> SandboxProfile {
+    SandboxProfile {
         status: vec![("CapEff".into(), "0".into())],
         uid_map: vec![],
         gid_map: vec![],
@@ -157,7 +157,7 @@ async fn run_scenario_with(
     let (runtime, launcher, events, _driver) = connected();
     let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
     let records = TaskRecords::open(&directory.path().join("records")).expect("records");
-    let agent = Agent::new(runtime, blobs, records, FakeFetcher, port_errors, || 100).expect("agent");
+    let agent = WorkerAgent::new(runtime, blobs, records, FakeFetcher, port_errors, || 100).expect("agent");
     let (inputs, from_session) = mpsc::channel(16);
     let (to_session, outputs) = mpsc::channel(16);
     tokio::select! {
@@ -170,7 +170,7 @@ async fn run_scenario_with(
 async fn assigned_task_runs_and_shuts_down() {
     run_scenario(false, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
-        send(AgentInput::Welcome(ClusterPosition { epoch: 1, index: 1 })).await;
+        send(AgentInput::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
         send(AgentInput::Assignments(Box::new(update(
             1,
             wire::DesiredState::Running,
@@ -194,12 +194,12 @@ async fn assigned_task_runs_and_shuts_down() {
 async fn worker_resends_task_statuses_after_the_cluster_is_recovered_or_restored() {
     run_scenario(false, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
-        send(AgentInput::Welcome(ClusterPosition { epoch: 1, index: 1 })).await;
+        send(AgentInput::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
         let running = update(1, wire::DesiredState::Running);
         send(AgentInput::Assignments(Box::new(running.clone()))).await;
         wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
         // The report was acknowledged, but the next epoch may start from an older state.
-        send(AgentInput::Welcome(ClusterPosition { epoch: 2, index: 1 })).await;
+        send(AgentInput::Welcome(EpochAndCommitIndex { epoch: 2, index: 1 })).await;
         send(AgentInput::Assignments(Box::new(running))).await;
         wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
     })
@@ -227,7 +227,7 @@ async fn worker_closes_its_session_with_a_manager_whose_state_is_outdated() {
     run_scenario(false, async |inputs, mut outputs| {
         for index in [9, 8] {
             inputs
-                .send(AgentInput::Welcome(ClusterPosition { epoch: 1, index }))
+                .send(AgentInput::Welcome(EpochAndCommitIndex { epoch: 1, index }))
                 .await
                 .expect("the agent runs");
         }
@@ -283,7 +283,7 @@ async fn stored_statuses_are_reported_after_restart() {
     };
     records.put(id, &running).expect("put");
     let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
-    let agent = Agent::new(runtime, blobs, records, FakeFetcher, no_ports(), || 100).expect("agent");
+    let agent = WorkerAgent::new(runtime, blobs, records, FakeFetcher, no_ports(), || 100).expect("agent");
     assert_eq!(agent.summary.borrow().tasks, [id]);
     let (inputs, from_session) = mpsc::channel(16);
     let (to_session, mut outputs) = mpsc::channel(16);
@@ -302,7 +302,7 @@ async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
     let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
     let clock = std::sync::atomic::AtomicI64::new(100);
     let now = || clock.load(std::sync::atomic::Ordering::Relaxed);
-    let agent = Agent::new(
+    let agent = WorkerAgent::new(
         runtime.clone(),
         blobs.clone(),
         records,

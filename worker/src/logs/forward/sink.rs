@@ -28,7 +28,7 @@ const MAX_HEADER_BYTES: usize = 408 << 10;
 /// The destination of forwarded logs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSink {
-    kind: SinkKind,
+    kind: LogSinkKind,
     /// The sink's `host:port`, or the path of its file.
     address: String,
     use_tls: bool,
@@ -36,7 +36,7 @@ pub struct LogSink {
 
 /// The reason why log entries could not be delivered.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SinkError {
+pub(super) enum LogDeliveryError {
     #[error("could not connect to the log sink")]
     Connect(#[source] DialError),
     #[error("the HTTP request to the log sink failed")]
@@ -52,7 +52,7 @@ pub(super) enum SinkError {
 }
 
 /// The client that delivers log entries to a sink.
-pub(crate) struct SinkClient {
+pub(crate) struct LogSinkClient {
     sink: LogSink,
     anchor: TrustAnchor,
     /// The open syslog connection. Syslog has no responses.
@@ -60,7 +60,7 @@ pub(crate) struct SinkClient {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum SinkKind {
+enum LogSinkKind {
     /// A file in JSON Lines format.
     File,
     /// A syslog server (RFC 5424), over TLS (RFC 5425) unless the sink is on this host.
@@ -90,7 +90,7 @@ impl FromStr for LogSink {
             .map(|rest| rest.trim_start_matches("//"))
         {
             return if path.starts_with('/') {
-                Ok(Self::new(SinkKind::File, path, false))
+                Ok(Self::new(LogSinkKind::File, path, false))
             } else {
                 Err(HELP.into())
             };
@@ -106,10 +106,10 @@ impl FromStr for LogSink {
         };
         let scheme = uri.scheme_str().unwrap_or_default();
         let (kind, is_secure) = match scheme {
-            "syslog+tls" => (SinkKind::Syslog, true),
-            "syslog+tcp" => (SinkKind::Syslog, false),
-            "otlp+https" => (SinkKind::Otlp(path.to_owned()), true),
-            "otlp+http" => (SinkKind::Otlp(path.to_owned()), false),
+            "syslog+tls" => (LogSinkKind::Syslog, true),
+            "syslog+tcp" => (LogSinkKind::Syslog, false),
+            "otlp+https" => (LogSinkKind::Otlp(path.to_owned()), true),
+            "otlp+http" => (LogSinkKind::Otlp(path.to_owned()), false),
             _ => return Err(HELP.into()),
         };
         let host = at.host();
@@ -126,7 +126,7 @@ impl FromStr for LogSink {
 }
 
 impl LogSink {
-    fn new(kind: SinkKind, at: &str, is_secure: bool) -> Self {
+    fn new(kind: LogSinkKind, at: &str, is_secure: bool) -> Self {
         Self {
             kind,
             address: at.to_owned(),
@@ -134,20 +134,29 @@ impl LogSink {
         }
     }
 
-    async fn connect(&self, anchor: &TrustAnchor) -> Result<Box<dyn DuplexIo>, SinkError> {
+    async fn connect(&self, anchor: &TrustAnchor) -> Result<Box<dyn DuplexIo>, LogDeliveryError> {
         let at = &self.address;
         Ok(if self.use_tls {
             Box::new(
                 external_tls::connect_anonymously(at, anchor)
                     .await
-                    .map_err(SinkError::Connect)?,
+                    .map_err(LogDeliveryError::Connect)?,
             )
         } else {
-            Box::new(external_tls::reach_plain(at).await.map_err(SinkError::Connect)?)
+            Box::new(
+                external_tls::reach_plain(at)
+                    .await
+                    .map_err(LogDeliveryError::Connect)?,
+            )
         })
     }
 
-    async fn post(&self, anchor: &TrustAnchor, path: &str, text: String) -> Result<StatusCode, SinkError> {
+    async fn post(
+        &self,
+        anchor: &TrustAnchor,
+        path: &str,
+        text: String,
+    ) -> Result<StatusCode, LogDeliveryError> {
         let request = Request::post(path)
             .header(HOST, &self.address)
             .header(CONNECTION, "close")
@@ -157,12 +166,12 @@ impl LogSink {
         let stream = self.connect(anchor).await?;
         let (response, _connection) = http_client::send_request(stream, request, MAX_HEADER_BYTES)
             .await
-            .map_err(SinkError::Request)?;
+            .map_err(LogDeliveryError::Request)?;
         Ok(response.status())
     }
 }
 
-impl SinkClient {
+impl LogSinkClient {
     /// Creates a client that verifies the sink's certificate against `anchor`.
     pub(crate) fn new(log_sink: LogSink, anchor: TrustAnchor) -> Self {
         let open = None;
@@ -174,17 +183,17 @@ impl SinkClient {
     }
 
     /// Sends log entries of this node. After an error, the caller must send them again.
-    pub(super) async fn send(&mut self, node: &str, entries: &[LogEntry]) -> Result<(), SinkError> {
+    pub(super) async fn send(&mut self, node: &str, entries: &[LogEntry]) -> Result<(), LogDeliveryError> {
         match &self.sink.kind {
-            SinkKind::File => self
+            LogSinkKind::File => self
                 .append(&format::json_lines(node, entries))
-                .map_err(SinkError::Write),
-            SinkKind::Syslog => self.write(&format::syslog(node, entries)).await,
-            SinkKind::Otlp(path) => {
+                .map_err(LogDeliveryError::Write),
+            LogSinkKind::Syslog => self.write(&format::syslog(node, entries)).await,
+            LogSinkKind::Otlp(path) => {
                 let request = format::otlp(node, entries).to_string();
                 let status = with_timeout(self.sink.post(&self.anchor, path, request)).await??;
                 if RETRYABLE.contains(&status) {
-                    return Err(SinkError::Status(status));
+                    return Err(LogDeliveryError::Status(status));
                 }
                 if !status.is_success() {
                     tracing::warn!(%status, lines = entries.len(), "the log sink rejected the logs; they will not be retried");
@@ -209,7 +218,7 @@ impl SinkClient {
 
     /// Writes to the syslog connection. The timeout applies to each write, so a slow sink is tolerated but a
     /// stalled one is not.
-    async fn write(&mut self, messages: &[u8]) -> Result<(), SinkError> {
+    async fn write(&mut self, messages: &[u8]) -> Result<(), LogDeliveryError> {
         // Data written after the peer has closed is lost silently. A syslog server sends nothing, so a
         // readable socket means that it has closed.
         self.connection
@@ -222,20 +231,24 @@ impl SinkClient {
         while !rest.is_empty() {
             let written = with_timeout(stream.write(rest))
                 .await?
-                .map_err(SinkError::Write)?;
+                .map_err(LogDeliveryError::Write)?;
             if written == 0 {
-                return Err(SinkError::WriteZero);
+                return Err(LogDeliveryError::WriteZero);
             }
             rest = &rest[written..];
         }
-        with_timeout(stream.flush()).await?.map_err(SinkError::Write)?;
+        with_timeout(stream.flush())
+            .await?
+            .map_err(LogDeliveryError::Write)?;
         self.connection = Some(stream);
         Ok(())
     }
 }
 
-async fn with_timeout<T>(future: impl Future<Output = T>) -> Result<T, SinkError> {
-    timeout(IO_TIMEOUT, future).await.map_err(|_| SinkError::Timeout)
+async fn with_timeout<T>(future: impl Future<Output = T>) -> Result<T, LogDeliveryError> {
+    timeout(IO_TIMEOUT, future)
+        .await
+        .map_err(|_| LogDeliveryError::Timeout)
 }
 
 /// A CA file that cannot be read or has no valid certificate.
@@ -273,7 +286,7 @@ mod tests {
     async fn slow_log_sink_is_tolerated_and_stalled_log_sink_times_out() {
         let (near, mut far) = tokio::io::duplex(100);
         let log_sink = "syslog+tcp://127.0.0.1:1".parse().expect("a valid sink URL");
-        let mut sender = SinkClient::new(log_sink, TrustAnchor::public());
+        let mut sender = LogSinkClient::new(log_sink, TrustAnchor::public());
         sender.connection = Some(Box::new(near));
         let slow = async {
             let mut taken = 0;
@@ -308,17 +321,17 @@ mod tests {
         let at = |text: &str| text.to_owned();
         assert_eq!(
             kind("file:/var/log/tasks"),
-            Ok((SinkKind::File, at("/var/log/tasks"), false))
+            Ok((LogSinkKind::File, at("/var/log/tasks"), false))
         );
         assert_eq!(
             kind("syslog+tls://logs.example:6514"),
-            Ok((SinkKind::Syslog, at("logs.example:6514"), true))
+            Ok((LogSinkKind::Syslog, at("logs.example:6514"), true))
         );
         assert_eq!(
             kind("syslog+tcp://[::1]:514"),
-            Ok((SinkKind::Syslog, at("[::1]:514"), false))
+            Ok((LogSinkKind::Syslog, at("[::1]:514"), false))
         );
-        let otlp = SinkKind::Otlp("/v1/logs".into());
+        let otlp = LogSinkKind::Otlp("/v1/logs".into());
         assert_eq!(
             kind("otlp+http://localhost:4318/"),
             Ok((otlp, at("localhost:4318"), false))

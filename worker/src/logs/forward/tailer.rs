@@ -170,7 +170,7 @@ mod tests {
     use super::*;
     use bulkhead_launcher_client::testing::{FakeLauncher, connected};
     use bulkhead_launcher_protocol::log_file::{LogRecordKind, LogWriter};
-    use bulkhead_launcher_protocol::message::{LauncherError, Reply, Request};
+    use bulkhead_launcher_protocol::message::{LauncherError, LauncherReply, Request};
     use std::fs::File;
     use std::os::fd::OwnedFd;
     use std::path::Path;
@@ -197,7 +197,7 @@ mod tests {
                 panic!("{:?}", envelope.request)
             };
             match File::open(directory.join(task.as_str()).join("current")) {
-                Ok(file) => launcher.reply(envelope.id, Ok(Reply::Logs), &[OwnedFd::from(file)]),
+                Ok(file) => launcher.reply(envelope.id, Ok(LauncherReply::Logs), &[OwnedFd::from(file)]),
                 Err(_) => {
                     let error = LauncherError::new(LauncherErrorCode::Internal, "no descriptors".to_owned());
                     launcher.reply(envelope.id, Err(error), &[]);

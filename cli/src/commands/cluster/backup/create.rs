@@ -13,7 +13,7 @@ use clap::Args;
 use tokio::time::timeout;
 
 use super::directory::BackupDirectory;
-use super::reserve::SpaceCheckedFile;
+use super::reserve::FreeSpaceCheckingWriter;
 use super::{inspect_header, parts};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control};
@@ -120,7 +120,8 @@ async fn write_backup(
         let output = output
             .try_clone()
             .map_err(|error| unwritable(&args.output, &error))?;
-        let encrypt = move |archive| parts::write_volume(&header, &volume, archive, SpaceCheckedFile(output));
+        let encrypt =
+            move |archive| parts::write_volume(&header, &volume, archive, FreeSpaceCheckingWriter(output));
         copy::receive(&mut connection, request, encrypt).await?.print(app);
     }
     Ok(header)

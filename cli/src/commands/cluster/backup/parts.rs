@@ -77,7 +77,7 @@ impl BackupFile {
     }
 
     /// Returns the volumes in the backup. This decrypts their records, but not their content.
-    pub(crate) fn volumes(&self, key: &RecoveryKey) -> Result<Vec<StoredVolume>, CliError> {
+    pub(crate) fn volumes(&self, key: &RecoveryKey) -> Result<Vec<BackedUpVolume>, CliError> {
         let mut volumes = Vec::new();
         let mut start = self.state()?.range.end;
         for number in 1..=self.header.volumes {
@@ -96,7 +96,7 @@ impl BackupFile {
                 return Err(corrupt_backup(&self.path, &reason));
             };
             start = part.range.end;
-            volumes.push(StoredVolume { volume, part });
+            volumes.push(BackedUpVolume { volume, part });
         }
         Ok(volumes)
     }
@@ -139,8 +139,11 @@ impl BackupPart {
         Ok(file.take(self.range.end.saturating_sub(self.range.start)))
     }
 
-    pub(super) fn decrypt<'k>(&self, decryptor: BackupDecryptor<'k>) -> Result<PartReader<'k>, CliError> {
-        Ok(PartReader {
+    pub(super) fn decrypt<'k>(
+        &self,
+        decryptor: BackupDecryptor<'k>,
+    ) -> Result<BackupPartReader<'k>, CliError> {
+        Ok(BackupPartReader {
             path: self.path.clone(),
             input: self.open()?,
             decryptor,
@@ -150,14 +153,14 @@ impl BackupPart {
 }
 
 /// A reader of the decrypted chunks of one part.
-pub(super) struct PartReader<'k> {
+pub(super) struct BackupPartReader<'k> {
     path: PathBuf,
     input: io::Take<File>,
     decryptor: BackupDecryptor<'k>,
     chunks: VecDeque<Zeroizing<Vec<u8>>>,
 }
 
-impl PartReader<'_> {
+impl BackupPartReader<'_> {
     /// Returns the next chunk, or `None` once the part is known to be complete.
     pub(super) fn next_chunk(&mut self) -> Result<Option<Zeroizing<Vec<u8>>>, CliError> {
         let corrupt = |error| backup_error(&self.path, &error);
@@ -173,15 +176,15 @@ impl PartReader<'_> {
 }
 
 /// A volume in a backup file.
-pub(crate) struct StoredVolume {
+pub(crate) struct BackedUpVolume {
     /// The volume's record at the time of the backup.
     pub(crate) volume: Volume,
     part: BackupPart,
 }
 
-impl StoredVolume {
+impl BackedUpVolume {
     /// Returns a reader of the chunks of the volume's tar archive.
-    pub(super) fn open<'k>(&self, key: &'k RecoveryKey) -> Result<PartReader<'k>, CliError> {
+    pub(super) fn open<'k>(&self, key: &'k RecoveryKey) -> Result<BackupPartReader<'k>, CliError> {
         let mut reader = self
             .part
             .decrypt(BackupDecryptor::for_volume(key, self.part.range.start))?;
@@ -231,7 +234,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
         std::fs::write(file.path(), parts.concat()).expect("write the file");
         let volumes = BackupFile::open(file.path()).and_then(|file| file.volumes(&key()));
-        let read_volume = |stored: StoredVolume| {
+        let read_volume = |stored: BackedUpVolume| {
             let mut archive = Vec::new();
             stored
                 .write_archive(&key(), &mut archive)

@@ -9,9 +9,9 @@ const MAX_RESERVE_BYTES: u64 = 2 << 30;
 
 /// A writer that fails with [`io::ErrorKind::StorageFull`] instead of using the last free space of a file system. It
 /// does not limit a pipe.
-pub(super) struct SpaceCheckedFile(pub(super) File);
+pub(super) struct FreeSpaceCheckingWriter(pub(super) File);
 
-impl Write for SpaceCheckedFile {
+impl Write for FreeSpaceCheckingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.0.metadata()?.is_file() {
             let space = rustix::fs::fstatvfs(&self.0)?;

@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 
 use bulkhead_identity::root_rotation::{self, RotationAction};
 use bulkhead_identity::tls::{ALPN_ENROLL, ALPN_H2};
-use bulkhead_identity::x509::authority::Authority;
-use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::x509::authority::CertificateAuthority;
+use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::x509::csr;
-use bulkhead_identity::{Bundle, Certificate, Credentials, Key as NodeKeyPair, Subject};
+use bulkhead_identity::{Certificate, CertificateSubject, Credentials, PrivateKey, TrustBundle};
 use bulkhead_proto::wire::Role;
 use bulkhead_proto::{ClusterId, NodeId, Role as NodeRole};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use super::{DEADLINE, NOW, NodeProgress, TestNode, cluster, id, rotation, state};
+use super::{DEADLINE, NOW, NodeRotationProgress, TestNode, cluster, id, rotation, state};
 use crate::ca::rotation::*;
 
 /// The root CAs that a node trusts.
@@ -37,19 +37,19 @@ const MANAGER: usize = 1;
 /// A node in the root CA rotation model: its actual progress, and the progress that it has reported. The
 /// reported progress never exceeds the actual progress and never decreases.
 #[derive(Clone, Copy, Debug)]
-struct ModelNode {
+struct RotationModelNode {
     trusts: u8,
     renewed: bool,
-    reported: NodeProgress,
+    reported: NodeRotationProgress,
     up: bool,
 }
 
-impl ModelNode {
-    fn at(self) -> NodeProgress {
+impl RotationModelNode {
+    fn at(self) -> NodeRotationProgress {
         match (self.renewed, self.trusts) {
-            (true, _) => NodeProgress::Uses,
-            (false, OLD) => NodeProgress::Old,
-            (false, _) => NodeProgress::Trusts,
+            (true, _) => NodeRotationProgress::Uses,
+            (false, OLD) => NodeRotationProgress::Old,
+            (false, _) => NodeRotationProgress::Trusts,
         }
     }
 
@@ -65,19 +65,19 @@ impl ModelNode {
 /// One state of the root CA rotation model. The model assumes that the rotation deadline has passed, because
 /// the leader can then take every step that it could take before the deadline.
 #[derive(Clone, Copy, Debug)]
-struct ModelState {
+struct RotationModelState {
     phase: u8,
     /// The managers' states. They are sorted, because managers are interchangeable in the model.
-    managers: [ModelNode; 3],
-    workers: [ModelNode; 2],
+    managers: [RotationModelNode; 3],
+    workers: [RotationModelNode; 2],
 }
 
-impl ModelState {
+impl RotationModelState {
     fn new() -> Self {
-        let one = ModelNode {
+        let one = RotationModelNode {
             trusts: OLD,
             renewed: false,
-            reported: NodeProgress::Old,
+            reported: NodeRotationProgress::Old,
             up: true,
         };
         Self {
@@ -93,13 +93,13 @@ impl ModelState {
         nodes << 2 | u64::from(self.phase)
     }
 
-    fn nodes(&self) -> impl Iterator<Item = (usize, ModelNode)> {
+    fn nodes(&self) -> impl Iterator<Item = (usize, RotationModelNode)> {
         let all = self.managers.iter().chain(&self.workers);
         all.copied().enumerate()
     }
 
     /// Returns a copy with one node changed.
-    fn with(&self, at: usize, change: impl FnOnce(&mut ModelNode)) -> Self {
+    fn with(&self, at: usize, change: impl FnOnce(&mut RotationModelNode)) -> Self {
         let mut new = *self;
         match at.checked_sub(3) {
             None => change(&mut new.managers[at]),
@@ -115,13 +115,13 @@ impl ModelState {
     }
 
     fn is_final(&self) -> bool {
-        let done = |one: ModelNode| one.up && one.renewed && one.trusts == NEW;
+        let done = |one: RotationModelNode| one.up && one.renewed && one.trusts == NEW;
         self.phase == ENDED && self.nodes().all(|(_, one)| done(one))
     }
 }
 
 /// The results of the production rotation logic, precomputed for each credential state of the model.
-struct TransitionTables {
+struct RotationTransitionTables {
     old: Vec<u8>,
     new: Vec<u8>,
     /// The cluster object in each phase.
@@ -132,15 +132,15 @@ struct TransitionTables {
     /// regular mTLS connections.
     connects: [[[[bool; 2]; CREDENTIAL_STATES]; CREDENTIAL_STATES]; 2],
     /// Whether the leader has a step to commit, by phase and reported progress.
-    steps: BTreeMap<(u8, [NodeProgress; 5]), bool>,
+    steps: BTreeMap<(u8, [NodeRotationProgress; 5]), bool>,
 }
 
-impl TransitionTables {
+impl RotationTransitionTables {
     fn new() -> Self {
         let cluster_id = ClusterId::from_bytes([9; 16]);
-        let authority = || Authority::generate(cluster_id, NOW).expect("a root");
+        let authority = || CertificateAuthority::generate(cluster_id, NOW).expect("a root");
         let (old, new) = (authority(), authority());
-        let next_root = Root::from_der(new.root_der()).expect("a root");
+        let next_root = RootCertificate::from_der(new.root_der()).expect("a root");
         let cross = old.cross_sign(&next_root, NOW).expect("certified");
         let roots = super::tests::OldAndNewRoots {
             old: old.root_der().to_vec(),
@@ -149,7 +149,7 @@ impl TransitionTables {
         let ids = (id(&roots.old), id(&roots.new));
         let through = [TestNode {
             role: Role::Manager,
-            at: NodeProgress::Uses,
+            at: NodeRotationProgress::Uses,
             down: false,
         }];
         let step = |from: &Cluster| {
@@ -164,9 +164,9 @@ impl TransitionTables {
         let clusters = [started, issuing, ended];
 
         let credentials = |role: NodeRole, trusts: u8, renewed: bool| {
-            let key = NodeKeyPair::generate().expect("a key");
+            let key = PrivateKey::generate().expect("a key");
             let public = csr::public_key(&key.csr().expect("a request")).expect("generated by this test");
-            let subject = Subject {
+            let subject = CertificateSubject {
                 cluster: cluster_id,
                 node: NodeId::from_bytes([1; 16]),
                 role,
@@ -182,7 +182,8 @@ impl TransitionTables {
             };
             let previous_root = trust::latest_previous_root(&clusters[usize::from(ENDED)]);
             let previous_root = previous_root.filter(|_| trusts == NEW && role == NodeRole::Manager);
-            let bundle = Bundle::from_ders(ders).and_then(|bundle| bundle.with_previous_root(previous_root));
+            let bundle =
+                TrustBundle::from_ders(ders).and_then(|bundle| bundle.with_previous_root(previous_root));
             Credentials {
                 key,
                 certificate: Certificate::from_der(&der).expect("generated by this test"),
@@ -206,7 +207,7 @@ impl TransitionTables {
                         let previous_root = config.previous_root.filter(|_| role == MANAGER);
                         root_rotation::next_action(
                             credentials,
-                            &root_rotation::AnnouncedRoots {
+                            &root_rotation::AnnouncedRootCertificates {
                                 previous_root,
                                 ..*config
                             },
@@ -233,8 +234,8 @@ impl TransitionTables {
     }
 
     /// Returns whether the leader has a step to commit.
-    fn step(&mut self, world: &ModelState) -> bool {
-        let mut reports = [NodeProgress::Old; 5];
+    fn step(&mut self, world: &RotationModelState) -> bool {
+        let mut reports = [NodeRotationProgress::Old; 5];
         for (at, one) in world.nodes() {
             reports[at] = one.reported;
         }
@@ -242,8 +243,8 @@ impl TransitionTables {
         if let Some(known) = self.steps.get(&key) {
             return *known;
         }
-        let here = |(at, at_most): (usize, NodeProgress)| TestNode {
-            role: if ModelState::is_manager(at) {
+        let here = |(at, at_most): (usize, NodeRotationProgress)| TestNode {
+            role: if RotationModelState::is_manager(at) {
                 Role::Manager
             } else {
                 Role::Worker
@@ -260,16 +261,21 @@ impl TransitionTables {
         found
     }
 
-    fn can_connect(&self, (caller, one): (usize, ModelNode), manager: ModelNode, ordinary: bool) -> bool {
-        let role = usize::from(ModelState::is_manager(caller));
+    fn can_connect(
+        &self,
+        (caller, one): (usize, RotationModelNode),
+        manager: RotationModelNode,
+        ordinary: bool,
+    ) -> bool {
+        let role = usize::from(RotationModelState::is_manager(caller));
         self.connects[role][one.credential_state()][manager.credential_state()][usize::from(ordinary)]
     }
 
     /// Returns all successor states.
-    fn moves(&mut self, world: &ModelState) -> Vec<ModelState> {
+    fn moves(&mut self, world: &RotationModelState) -> Vec<RotationModelState> {
         let mut moves = Vec::new();
         for (at, one) in world.nodes() {
-            let is_manager = ModelState::is_manager(at);
+            let is_manager = RotationModelState::is_manager(at);
             if !one.up {
                 moves.push(world.with(at, |one| one.up = true));
                 continue;
@@ -278,7 +284,7 @@ impl TransitionTables {
             // to check.
             let mut others = world
                 .nodes()
-                .filter(|(other, _)| ModelState::is_manager(*other) == is_manager);
+                .filter(|(other, _)| RotationModelState::is_manager(*other) == is_manager);
             if others.all(|(_, other)| other.up) {
                 moves.push(world.with(at, |one| one.up = false));
             }
@@ -311,7 +317,7 @@ impl TransitionTables {
         // A step planned earlier, or by a crashed leader, is only committed if the cluster is unchanged. It
         // is then this same step, because reported progress never goes back.
         if world.phase != ENDED && self.step(world) {
-            moves.push(ModelState {
+            moves.push(RotationModelState {
                 phase: world.phase + 1,
                 ..*world
             });
@@ -320,7 +326,7 @@ impl TransitionTables {
     }
 
     /// Returns whether this node can connect to a running manager. A manager tries itself first.
-    fn reaches(&self, world: &ModelState, at: usize, one: ModelNode, ordinary: bool) -> bool {
+    fn reaches(&self, world: &RotationModelState, at: usize, one: RotationModelNode, ordinary: bool) -> bool {
         let mut managers = world.managers.iter().enumerate();
         managers.any(|(other, manager)| {
             let own = other == at && ordinary;
@@ -328,21 +334,24 @@ impl TransitionTables {
         })
     }
 
-    fn check(&self, world: &ModelState) {
+    fn check(&self, world: &RotationModelState) {
         for (at, one) in world.nodes() {
             for (other, manager) in world.managers.iter().copied().enumerate() {
                 if at == other {
                     continue;
                 }
                 let who = || format!("{one:?} and {manager:?} in {world:#?}");
-                if ModelState::is_manager(at) {
+                if RotationModelState::is_manager(at) {
                     // Managers must always connect to each other, whatever they missed; otherwise quorum
                     // would be lost.
                     assert!(self.can_connect((at, one), manager, false), "Raft: {}", who());
                 }
                 // The guarantee of the previous phase.
-                let needs =
-                    [NodeProgress::Old, NodeProgress::Trusts, NodeProgress::Uses][usize::from(world.phase)];
+                let needs = [
+                    NodeRotationProgress::Old,
+                    NodeRotationProgress::Trusts,
+                    NodeRotationProgress::Uses,
+                ][usize::from(world.phase)];
                 if one.reported >= needs && manager.reported >= needs {
                     assert!(
                         self.can_connect((at, one), manager, true),
@@ -350,7 +359,7 @@ impl TransitionTables {
                         who()
                     );
                 }
-                let current = |one: ModelNode| {
+                let current = |one: RotationModelNode| {
                     let known = one.renewed || world.phase != ENDED;
                     one.trusts == trusted(world.phase) && known
                 };
@@ -399,8 +408,8 @@ fn handshake_succeeds(caller: &Credentials, manager: &Credentials, ordinary: boo
 
 #[test]
 fn root_ca_rotation_finishes_and_keeps_nodes_connected_in_any_order_of_events() {
-    let mut tables = TransitionTables::new();
-    let first = ModelState::new();
+    let mut tables = RotationTransitionTables::new();
+    let first = RotationModelState::new();
     let mut numbers = BTreeMap::from([(first.packed(), 0_u32)]);
     let mut worlds = vec![first];
     let mut before: Vec<Vec<u32>> = vec![Vec::new()];

@@ -5,7 +5,7 @@ use bulkhead_proto::{NodeId, limits, wire};
 
 use super::super::{removal, revision};
 use super::cluster::{SERVICE, TestCluster, update_state};
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 
 /// Returns a cluster with a service whose replicas are all running.
 pub(super) fn running(nodes: u8, replicas: u32) -> TestCluster {
@@ -253,7 +253,7 @@ fn task_is_evicted_when_its_node_loses_a_label_required_by_a_placement_constrain
 #[test]
 fn tasks_of_removed_node_are_replaced() {
     let mut cluster = running(2, 2);
-    let mut step = Step {
+    let mut step = AtomicChangeSet {
         changes: removal::lost_tasks(&cluster.state, NodeId::from_bytes([2; 16]), cluster.now_ms).collect(),
         ..Default::default()
     };
@@ -365,7 +365,7 @@ fn node_is_marked_ready_or_down_according_to_its_heartbeats() {
     let [step] = &plan_for(&cluster, &[3], frozen())[..] else {
         panic!("expected one step for the silent node")
     };
-    let step = Step {
+    let step = AtomicChangeSet {
         changes: step.changes.clone(),
         ..Default::default()
     };

@@ -6,14 +6,14 @@ use bulkhead_proto::wire::{
     self, DesiredState, TaskState, change::Change as ChangeKind, object::Object as Any,
 };
 use bulkhead_proto::{NodeId, ServiceId, limits};
-use bulkhead_raft::state::{Key, State, StateObject as _};
+use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
 use prost::Message as _;
 
 use super::super::{outage, plan, revision, task};
 use crate::controllers::leader::{WorkQueue, pack};
-use crate::controllers::orchestrator::DirtySlots;
+use crate::controllers::orchestrator::SlotsToReconcile;
 use crate::controllers::scheduler::SchedulerCache;
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 use crate::queries::spec_of;
 
 pub(super) const SERVICE: [u8; 16] = [9; 16];
@@ -77,13 +77,13 @@ impl TestCluster {
 
     /// Commits a step, and asserts that it is accepted.
     #[track_caller]
-    pub(super) fn commit(&mut self, fill: impl FnOnce(&mut Step)) {
-        let mut step = Step::default();
+    pub(super) fn commit(&mut self, fill: impl FnOnce(&mut AtomicChangeSet)) {
+        let mut step = AtomicChangeSet::default();
         fill(&mut step);
         assert_eq!(self.apply(step), None);
     }
 
-    pub(super) fn apply(&mut self, batch: Step) -> Option<wire::Rejection> {
+    pub(super) fn apply(&mut self, batch: AtomicChangeSet) -> Option<wire::Rejection> {
         let index = self.state.index() + 1;
         let creates = batch.changes.iter().filter_map(|change| match &change.change {
             Some(ChangeKind::Create(wire::Object {
@@ -128,10 +128,10 @@ impl TestCluster {
     }
 
     /// Returns the steps of a full reconciliation of every service.
-    pub(super) fn plan(&self) -> Vec<Step> {
+    pub(super) fn plan(&self) -> Vec<AtomicChangeSet> {
         let cache = SchedulerCache::of(self.state.clone());
         let services = self.state.services();
-        let plans = services.map(|service| plan(&cache, service, &mut DirtySlots::all(), self.now_ms));
+        let plans = services.map(|service| plan(&cache, service, &mut SlotsToReconcile::all(), self.now_ms));
         plans.flat_map(|plan| plan.steps).collect()
     }
 
@@ -156,7 +156,7 @@ impl TestCluster {
     }
 
     #[track_caller]
-    fn commit_all(&mut self, steps: Vec<Step>) -> usize {
+    fn commit_all(&mut self, steps: Vec<AtomicChangeSet>) -> usize {
         let mut count = 0;
         for batch in pack(steps) {
             count += batch.changes.len();
@@ -195,7 +195,7 @@ impl TestCluster {
     }
 
     pub(super) fn service(&self) -> Option<wire::Service> {
-        let object = self.state.get(Key::new(wire::Kind::Service, SERVICE))?;
+        let object = self.state.get(ObjectKey::new(wire::Kind::Service, SERVICE))?;
         wire::Service::of(object).cloned()
     }
 
@@ -243,7 +243,7 @@ impl TestCluster {
                 ..Default::default()
             }),
         };
-        let rejection = self.apply(Step {
+        let rejection = self.apply(AtomicChangeSet {
             preconditions: Vec::new(),
             changes: vec![wire::Change {
                 change: Some(ChangeKind::TaskObserved(report)),

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::cluster::TestCluster;
 use crate::controllers::leader::{WorkQueue, pack};
 use crate::controllers::scheduler::{self, SchedulerCache};
-use crate::plan::Step;
+use crate::plan::AtomicChangeSet;
 
 #[derive(Debug, Clone)]
 enum ScenarioEvent {
@@ -94,7 +94,7 @@ struct ConvergenceScenario {
     replicas: u32,
     user: String,
     start_first: bool,
-    in_flight: Vec<Step>,
+    in_flight: Vec<AtomicChangeSet>,
 }
 
 fn apply_event(cluster: &mut TestCluster, event: &ScenarioEvent, scenario: &mut ConvergenceScenario) {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// more than the declared amount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Resource {
+pub struct GenericHostResource {
     /// The resource's name.
     pub name: String,
     /// The available amount.
@@ -49,14 +49,14 @@ pub struct HostInfo {
     pub first_port: u16,
     /// Whether volumes can have a size limit.
     pub volume_sizes: bool,
-    /// Whether tasks can have a [`super::Network`].
+    /// Whether tasks can have a [`super::TaskNetworkConfig`].
     pub supports_mesh: bool,
     /// The host paths that tasks may mount.
     pub allowed_paths: Vec<AllowedPath>,
     /// Whether tasks may use the host network.
     pub allows_host_network: bool,
     /// The generic resources that the host's administrator has declared.
-    pub resources: Vec<Resource>,
+    pub resources: Vec<GenericHostResource>,
     /// The reason why the launcher could not start a sandbox at startup, and how to fix it. While this is
     /// set, no task can start.
     pub sandbox_error: Option<String>,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A layer to unpack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct UnpackLayer {
+pub struct UnpackLayerRequest {
     /// The expected digest of the uncompressed archive.
     pub diff_id: DiffId,
     /// The compression of the blob.

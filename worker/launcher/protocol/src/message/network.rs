@@ -11,7 +11,7 @@ pub const WORKLOAD_API_PATH: &str = "/workload-api.sock";
 /// A task's mesh network configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Network {
+pub struct TaskNetworkConfig {
     /// The task's own IP address. The services that the task connects to see it as the source address.
     pub address: Ipv4Addr,
     /// The address of the task's DNS server. The task can reach this address as soon as it starts.

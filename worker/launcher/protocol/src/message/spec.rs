@@ -1,6 +1,6 @@
 //! The spec of a task: its command, sandbox, mounts, limits and secrets.
 
-use super::{DiffId, Network, ResolverSettings, TaskId, VolumeId};
+use super::{DiffId, ResolverSettings, TaskId, TaskNetworkConfig, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// A task to start.
@@ -28,7 +28,7 @@ pub struct TaskSpec {
     /// The tmpfs mounts, in addition to `/tmp` (unless it is listed here) and `/dev/shm`.
     pub tmpfs: Vec<Tmpfs>,
     /// The volume mounts.
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<TaskVolumeMount>,
     /// The bind mounts of host paths and devices.
     pub bind_mounts: Vec<BindMount>,
     /// The paths of the image that get a mount of their own.
@@ -37,14 +37,14 @@ pub struct TaskSpec {
     /// Whether the task uses the host's network namespace instead of its own.
     pub host_network: bool,
     /// The privileges of the task inside its sandbox.
-    pub sandbox: Sandbox,
+    pub sandbox: SandboxMode,
     /// Whether the root file system is writable. The written data is limited to half of the task's memory
     /// limit, if the node can enforce such a limit.
     pub writable: bool,
     /// Further process options.
-    pub options: Options,
+    pub options: ProcessOptions,
     /// The resource limits.
-    pub limits: Limits,
+    pub limits: TaskResourceLimits,
     /// Secrets and configs. Their values arrive over the stream socket attached to the message.
     pub secrets: Vec<SecretFile>,
     /// The number of the signal that stops the task, or 0 for SIGTERM.
@@ -52,14 +52,14 @@ pub struct TaskSpec {
     /// The time from the stop signal to SIGKILL.
     pub stop_grace_ms: u64,
     /// The mesh network configuration. If `None`, the task has only a loopback interface.
-    pub network: Option<Network>,
+    pub network: Option<TaskNetworkConfig>,
 }
 
 /// Optional settings of a task's main process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Options {
-    /// Capabilities that root gets in [`Sandbox::Baseline`] in addition to the defaults, such as `NET_RAW`.
+pub struct ProcessOptions {
+    /// Capabilities that root gets in [`SandboxMode::Baseline`] in addition to the defaults, such as `NET_RAW`.
     pub capabilities_added: Vec<String>,
     /// Default capabilities to drop; `ALL` drops all of them.
     pub capabilities_dropped: Vec<String>,
@@ -95,7 +95,7 @@ pub struct Ulimit {
 
 /// The privileges of a task inside its sandbox. In both modes the task has no privileges on the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sandbox {
+pub enum SandboxMode {
     /// The task has no Linux capabilities, even if it runs as root.
     #[default]
     Restricted,
@@ -139,7 +139,7 @@ impl TaskSpec {
 /// A volume mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Volume {
+pub struct TaskVolumeMount {
     /// The volume's id, or `None` for an anonymous volume that is removed with the task.
     pub volume: Option<VolumeId>,
     /// The size limit if the volume is created, or 0 for no limit.
@@ -190,7 +190,7 @@ pub struct ImageMount {
 /// The resource limits of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Limits {
+pub struct TaskResourceLimits {
     /// The memory limit, including page cache and tmpfs, or 0 to share the node's allocatable memory. The task gets
     /// no additional swap.
     pub memory_bytes: u64,
@@ -206,9 +206,9 @@ pub struct Limits {
     pub log_bytes: u64,
 }
 
-impl Default for Limits {
+impl Default for TaskResourceLimits {
     fn default() -> Self {
-        Limits {
+        TaskResourceLimits {
             memory_bytes: 0,
             reserved_memory_bytes: 0,
             pids: 0,

@@ -73,7 +73,7 @@ pub enum ExitCause {
 /// The effective sandbox settings of a running task, which the launcher reads from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Profile {
+pub struct SandboxProfile {
     /// The privilege-related lines of the main process's `/proc/PID/status`: `Uid`, `Gid`, `Groups`, `Cap*`,
     /// `NoNewPrivs`, `Seccomp`, `Seccomp_filters`.
     pub status: Vec<(String, String)>,

@@ -10,7 +10,7 @@ pub(super) const FREEZER_CONTROLLER: &str = "freezer";
 
 /// The freezer of one cgroup.
 #[derive(Debug)]
-pub(crate) struct Freezer {
+pub(crate) struct CgroupFreezer {
     version: CgroupVersion,
     /// The file that sets the requested state.
     control: PathBuf,
@@ -18,19 +18,19 @@ pub(crate) struct Freezer {
 
 impl CgroupSet {
     /// Returns the freezer of these cgroups, or `None` if they have none.
-    pub(crate) fn freezer(&self) -> Option<Freezer> {
-        self.directories().find_map(Freezer::find)
+    pub(crate) fn freezer(&self) -> Option<CgroupFreezer> {
+        self.directories().find_map(CgroupFreezer::find)
     }
 }
 
-impl Freezer {
+impl CgroupFreezer {
     /// Returns the freezer of a cgroup, or `None` if its hierarchy has none.
-    pub(super) fn find(cgroup: &Path) -> Option<Freezer> {
+    pub(super) fn find(cgroup: &Path) -> Option<CgroupFreezer> {
         let files = [
             (CgroupVersion::V2, "cgroup.freeze"),
             (CgroupVersion::V1, "freezer.state"),
         ];
-        let freezers = files.map(|(version, file)| Freezer {
+        let freezers = files.map(|(version, file)| CgroupFreezer {
             version,
             control: cgroup.join(file),
         });
@@ -52,7 +52,7 @@ impl Freezer {
         }
     }
 
-    /// Returns whether the cgroup still exists and has not been thawed since [`Freezer::freeze`].
+    /// Returns whether the cgroup still exists and has not been thawed since [`CgroupFreezer::freeze`].
     pub(crate) fn is_still_frozen(&self) -> bool {
         fs::read_to_string(&self.control).is_ok_and(|state| state.trim() != self.thawed_state())
     }
@@ -63,8 +63,8 @@ impl Freezer {
     }
 
     /// Opens a handle that still works after the caller has left the host's mount namespace.
-    pub(crate) fn open_for_thaw(&self) -> io::Result<ThawHandle> {
-        Ok(ThawHandle {
+    pub(crate) fn open_for_thaw(&self) -> io::Result<CgroupThawHandle> {
+        Ok(CgroupThawHandle {
             control: File::options().write(true).open(&self.control)?,
             state: self.thawed_state(),
         })
@@ -80,12 +80,12 @@ impl Freezer {
 
 /// An open freezer through which a cgroup is thawed.
 #[derive(Debug)]
-pub(crate) struct ThawHandle {
+pub(crate) struct CgroupThawHandle {
     control: File,
     state: &'static str,
 }
 
-impl ThawHandle {
+impl CgroupThawHandle {
     /// Thaws the cgroup. This has no effect if it is not frozen.
     pub(crate) fn thaw(&self) -> io::Result<()> {
         (&self.control).write_all(self.state.as_bytes())
@@ -99,12 +99,12 @@ mod tests {
     #[test]
     fn cgroup_v2_is_frozen_only_when_the_kernel_reports_it() {
         let cgroup = tempfile::tempdir().expect("a directory");
-        assert!(Freezer::find(cgroup.path()).is_none());
+        assert!(CgroupFreezer::find(cgroup.path()).is_none());
         let write =
             |file: &str, text: &str| fs::write(cgroup.path().join(file), text).expect("write the file");
         write("cgroup.freeze", "0");
         write("cgroup.events", "populated 1\nfrozen 0\n");
-        let freezer = Freezer::find(cgroup.path()).expect("the cgroup has a freezer");
+        let freezer = CgroupFreezer::find(cgroup.path()).expect("the cgroup has a freezer");
         assert!(!freezer.freeze().expect("request the freeze"));
         write("cgroup.events", "populated 1\nfrozen 1\n");
         assert!(freezer.freeze().expect("request the freeze") && freezer.is_still_frozen());

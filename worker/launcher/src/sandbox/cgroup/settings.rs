@@ -1,7 +1,7 @@
 //! Translates a task's limits into the files and values of cgroups v1 and v2. It does no I/O.
 
 use super::CgroupVersion;
-use bulkhead_launcher_protocol::message::Limits;
+use bulkhead_launcher_protocol::message::TaskResourceLimits;
 
 /// The CFS bandwidth period, which is the kernel's default. A shorter period smooths latency but costs more
 /// context switches.
@@ -17,7 +17,7 @@ pub(super) struct CgroupSetting {
 pub(super) fn settings(
     version: CgroupVersion,
     controllers: &[String],
-    limits: &Limits,
+    limits: &TaskResourceLimits,
 ) -> Vec<CgroupSetting> {
     let set = |file, value, optional| CgroupSetting {
         file,
@@ -71,7 +71,7 @@ mod tests {
 
     const WANTED: [&str; 3] = ["memory", "pids", "cpu"];
 
-    fn values(version: CgroupVersion, limits: &Limits) -> Vec<String> {
+    fn values(version: CgroupVersion, limits: &TaskResourceLimits) -> Vec<String> {
         let controllers = WANTED.map(str::to_owned);
         settings(version, &controllers, limits)
             .iter()
@@ -81,12 +81,12 @@ mod tests {
 
     #[test]
     fn resource_limits_translate_to_cgroup_v1_and_v2_settings() {
-        let limits = Limits {
+        let limits = TaskResourceLimits {
             memory_bytes: 256 << 20,
             pids: 512,
             cpu_millis: Some(1_500),
             cpu_weight: 200,
-            ..Limits::default()
+            ..TaskResourceLimits::default()
         };
         assert_eq!(
             values(CgroupVersion::V1, &limits),

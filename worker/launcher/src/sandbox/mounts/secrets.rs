@@ -71,7 +71,7 @@ pub(super) fn apply_ownership(
     spec: &TaskSpec,
     user: &ResolvedUser,
 ) -> Result<(), LauncherError> {
-    let changes_user = spec.sandbox == Sandbox::Baseline && user.uid == 0;
+    let changes_user = spec.sandbox == SandboxMode::Baseline && user.uid == 0;
     for file in spec.secrets.iter().filter(|secret| secret.path.is_empty()) {
         let (uid, gid) = file
             .owner

@@ -112,7 +112,7 @@ async fn spawn_echo_server() -> SocketAddr {
             .map(|value| value.to_str().expect("text").to_owned());
         let echo = format!("read {} {} {upgrade:?}.", request.method(), request.uri().path());
         let body = match request.uri().path() {
-            "/public/stream" => EndlessBody(Some(echo.into())).boxed_unsync(),
+            "/public/stream" => EndlessHttpBody(Some(echo.into())).boxed_unsync(),
             _ => Full::new(Bytes::from(echo))
                 .map_err(io::Error::other)
                 .boxed_unsync(),
@@ -130,9 +130,9 @@ async fn spawn_echo_server() -> SocketAddr {
     address
 }
 
-struct EndlessBody(Option<Bytes>);
+struct EndlessHttpBody(Option<Bytes>);
 
-impl Body for EndlessBody {
+impl Body for EndlessHttpBody {
     type Data = Bytes;
     type Error = io::Error;
 
