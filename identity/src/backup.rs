@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn end_of_a_backup_part_is_found_without_the_key_unless_the_part_is_truncated() {
+    fn end_of_an_encrypted_backup_section_is_found_without_decrypting_it_unless_it_is_truncated() {
         let two_parts = [file(), file()].concat();
         let part_bytes = file().len();
         let end = |bytes: &[u8], start: usize| {

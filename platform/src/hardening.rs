@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn confined_proxy_keeps_at_most_one_capability() {
+    fn proxy_keeps_at_most_one_linux_capability_after_dropping_privileges() {
         in_child("confined_proxy");
     }
 

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_log_verification_computes_the_same_final_hash_as_appending_did() {
+    fn verifying_an_audit_log_yields_the_hash_that_was_computed_when_it_was_written() {
         let (records, head) = log(5);
         assert_eq!(check(&records), Ok(head));
         assert_eq!(head.sequence, 5);

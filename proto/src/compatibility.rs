@@ -83,7 +83,7 @@ fn describe_field(scope: &str, message: &DescriptorProto, field: &FieldDescripto
 }
 
 #[test]
-fn api_keeps_every_field_enum_value_and_method_of_the_golden_file() {
+fn protobuf_api_stays_backward_compatible_with_the_golden_file() {
     let current = describe_api(&descriptors());
     if std::env::var_os("UPDATE_GOLDEN").is_some_and(|value| value == "1") {
         let text = Vec::from_iter(current.iter().cloned()).join("\n") + "\n";

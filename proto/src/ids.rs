@@ -318,14 +318,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn id_round_trips_through_text() {
+    fn object_id_round_trips_through_its_text_form() {
         let id = NodeId::from_bytes([0xA5; ID_BYTES]);
         assert_eq!(id.to_string().len(), ID_CHARS);
         assert_eq!(id.to_string().parse::<NodeId>(), Ok(id));
     }
 
     #[test]
-    fn non_canonical_id_is_rejected() {
+    fn object_id_in_non_canonical_encoding_is_rejected() {
         let text = NodeId::from_bytes([0; ID_BYTES]).to_string();
         let mut twin = text.clone();
         twin.pop();

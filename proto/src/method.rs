@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn operator_reads_are_linearizable_except_cluster_status() {
+    fn all_read_rpcs_for_operators_are_linearizable_except_cluster_status() {
         let reads = ["Get", "List", "Explain", "Logs", "Exec", "Watch", "CreateBackup"];
         for &method in Method::ALL {
             let called = method.path().strip_prefix("/bulkhead.v1.Control/");

@@ -600,7 +600,7 @@ mod tests {
     };
 
     #[test]
-    fn object_kinds_table_is_complete_and_ordered() {
+    fn table_of_object_kinds_lists_every_kind_in_order() {
         let mut known = 0;
         while let Ok(kind) = Kind::try_from(known + 1) {
             assert_eq!(

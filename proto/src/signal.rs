@@ -28,7 +28,7 @@ mod tests {
     use super::number;
 
     #[test]
-    fn parses_signal_names_and_numbers() {
+    fn signal_is_parsed_from_its_name_or_number() {
         for (text, expected) in [
             ("SIGINT", Some(2)),
             ("QUIT", Some(3)),

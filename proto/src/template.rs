@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn template_expands_only_known_placeholders() {
+    fn config_template_expands_only_known_placeholders() {
         let value = |place: TemplatePlaceholder<'_>| match place {
             TemplatePlaceholder::Name("Task.Slot") => Some("3".to_owned()),
             TemplatePlaceholder::Variable("A") => Some("{{.Task.Slot}}".to_owned()),

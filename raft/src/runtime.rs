@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn same_seed_gives_same_random_numbers_in_future_and_its_spawned_tasks() {
+    async fn async_tasks_get_the_same_random_numbers_from_the_same_seed() {
         let first = seeded(7, draws()).await;
         assert_eq!(seeded(7, draws()).await, first);
         assert_ne!(seeded(8, draws()).await, first);

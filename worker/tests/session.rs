@@ -152,7 +152,7 @@ fn assignments(sequence: u64, index: u64) -> wire::Assignments {
 }
 
 #[tokio::test]
-async fn first_session_message_carries_node_identity_and_state() {
+async fn first_message_from_a_worker_to_a_manager_contains_the_nodes_identity_and_state() {
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
     let task = TaskId::from_bytes([3; 16]);
@@ -199,7 +199,7 @@ async fn first_session_message_carries_node_identity_and_state() {
 }
 
 #[tokio::test]
-async fn gap_in_assignment_sequence_starts_new_session_with_full_state() {
+async fn worker_that_misses_an_assignment_update_reconnects_and_receives_all_assignments() {
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
     let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
@@ -275,7 +275,7 @@ async fn worker_rejects_a_manager_with_outdated_state_and_connects_to_another() 
 }
 
 #[tokio::test]
-async fn worker_rejects_a_managers_session_greeting_that_is_addressed_to_another_node() {
+async fn worker_rejects_a_welcome_message_that_the_manager_addressed_to_another_node() {
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
     let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
@@ -315,7 +315,7 @@ async fn manager_session_without_heartbeats_times_out() {
 }
 
 #[tokio::test]
-async fn updated_manager_list_is_used_for_reconnect() {
+async fn worker_reconnects_using_the_updated_list_of_managers() {
     let cluster = TestClusterIdentity::new();
     let (mut one, mut two) = (
         FakeManager::start(&cluster).await,

@@ -37,7 +37,7 @@ fn at_index(index: u64, operation: ClientOperation) -> ClientOperation {
 }
 
 #[test]
-fn linearizability_check_allows_that_a_write_without_a_response_was_applied() {
+fn linearizability_check_accepts_that_a_write_without_a_response_may_have_been_applied() {
     let mut all = OperationHistories::default();
     let first = all.record_call(0, 0, RegisterAction::Swap { from: None, to: 1 });
     all.record_response(0, first, 1, Some((OperationOutcome::Done, Some(1))));

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentile_uses_nearest_rank() {
+    fn percentile_is_computed_with_the_nearest_rank_method() {
         let result = |ms| PartitionTestResult {
             first_write: ms,
             leader_changes: 0,

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_join_updates_addresses_only_for_a_worker_of_the_same_cluster_that_needs_them() {
+    fn joining_the_same_cluster_again_updates_manager_addresses_only_on_a_worker_that_needs_them() {
         for (role, cluster, ready, address, expected) in [
             (Role::Worker, 1, true, "new:1", true),
             (Role::Worker, 1, false, "old:1", true),

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn task_listing_picks_the_explanation_to_show_based_on_the_task_state() {
+    fn status_message_in_the_task_list_depends_on_the_task_state() {
         let status = |state: TaskState| TaskStatus {
             state: state.into(),
             ..Default::default()

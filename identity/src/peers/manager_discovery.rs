@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_missing_from_each_others_manager_lists_are_not_trusted() {
+    fn manager_discovery_does_not_trust_managers_that_do_not_list_each_other() {
         let known = &FIVE[..3];
         let answers = [
             response_from(2, true, &[(1, 1), (2, 2)]),
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_discovery_fails_if_the_responses_confirm_none_of_the_pinned_manager_keys() {
+    fn manager_discovery_fails_if_no_response_confirms_a_manager_key_that_the_node_already_knows() {
         let known = list(&FIVE[..3]);
         let without = |by: u8| ManagerList {
             managers: known

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_limits_fit_file_descriptor_limit_and_reserve_half_for_nodes() {
+    fn connection_limit_fits_the_open_file_limit_and_reserves_half_for_cluster_nodes() {
         for descriptors in [0, 64, 256, 300, 1_024, 4_096, 1 << 20, usize::MAX] {
             let ConnectionLimits {
                 handshakes,
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_limiter_reclassifies_a_connection_as_a_node_once_its_key_is_registered() {
+    fn connection_counts_toward_the_limit_for_cluster_nodes_once_its_client_key_is_registered() {
         let authority = authority();
         let shown = Some(Arc::new(credentials(&authority, Role::Worker, 1).certificate));
         let mut limiter = ConnectionLimiter::new(LIMITS);

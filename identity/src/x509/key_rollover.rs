@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn following_signed_key_replacements_terminates_on_cyclic_or_very_long_chains() {
+    fn verification_of_a_key_rollover_chain_terminates_if_the_chain_is_cyclic_or_very_long() {
         let [one, two] = keys();
         let circle = signed_notes(&[(&one, &two), (&two, &one)]);
         assert_eq!(

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_root_ca_can_be_reused_only_if_not_compromised() {
+    fn previous_root_ca_can_be_imported_again_only_if_it_was_not_compromised() {
         let mut cluster = cluster();
         let current = CertificateAuthority::generate(CLUSTER, NOW - 1_000).expect("a root");
         cluster.root_certificate = current.root_der().to_vec();

@@ -111,7 +111,7 @@ mod tests {
     use crate::testing::{InitialCluster, apply};
 
     #[test]
-    fn requested_name_is_normalized_to_dns_label() {
+    fn requested_node_name_is_normalized_to_a_dns_label() {
         let long = "x".repeat(100);
         for (requested, name) in [
             ("web-1", "web-1"),

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn consensus_task_runs_while_the_main_runtime_is_blocked() {
+    async fn raft_keeps_running_while_the_main_async_runtime_is_blocked() {
         let (runtime, _threads) = ConsensusRuntime::start().expect("the threads start");
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         let spawn = async { drop(tokio::spawn(async move { sender.send(()) })) };

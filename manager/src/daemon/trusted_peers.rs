@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn only_current_key_of_listed_manager_is_trusted() {
+    fn peer_manager_is_trusted_only_with_its_current_key() {
         let after = 1_001 + i64::try_from(limits::SUPERSEDED_GRACE.as_millis()).expect("short");
         let state = state(|_| {});
         for (keys, opened_ms, is_trusted) in [

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn validity_setting_does_not_apply_to_workload_api_certificates() {
+    fn certificate_lifetime_setting_does_not_apply_to_spiffe_workload_api_certificates() {
         let settings = ClusterSettings {
             task_certificate_validity_ms: 7_200_000,
             ..Default::default()

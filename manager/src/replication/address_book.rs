@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn announced_manager_address_is_dialed_only_after_it_was_verified() {
+    fn address_that_a_manager_announces_is_used_only_after_it_has_been_verified() {
         let book = ManagerAddressBook::default();
         list(&book, "old:1", Duration::ZERO);
         book.record_announcement(NODE, "old:1");
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn found_manager_address_takes_precedence_until_it_is_committed_or_expires() {
+    fn discovered_manager_address_overrides_the_stored_one_until_it_is_committed_or_expires() {
         let book = ManagerAddressBook::default();
         book.record_found(NODE, "new:1".into(), Duration::ZERO);
         list(&book, "old:1", FOUND_ADDRESS_TTL / 2);

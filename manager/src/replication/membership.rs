@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_membership_planner_picks_next_action_for_each_transition() {
+    fn leader_chooses_the_correct_next_raft_membership_action_in_each_situation() {
         let check = |what: &str, state: State, raft: RaftMembership, expected: Option<MembershipAction>| {
             assert_eq!(settle(state, &raft).1, expected, "{what}");
         };

@@ -72,7 +72,7 @@ mod tests {
     use crate::workers::endpoints::testing::node;
 
     #[test]
-    fn worker_is_listed_only_at_a_routable_address_that_no_other_node_uses() {
+    fn worker_may_advertise_only_a_routable_address_that_no_other_node_uses() {
         let down = Node {
             status: NodeStatus::Down.into(),
             ..node(3)

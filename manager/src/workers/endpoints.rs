@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_sent_the_services_its_tasks_may_connect_to_and_their_allowed_clients() {
+    fn worker_receives_the_allowed_upstream_services_and_allowed_clients_of_its_tasks() {
         let state = fixture();
         assert_eq!(
             describe_services(&state, 1),

@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_worker_is_suspect_after_three_seconds_unless_it_restarts_or_the_leader_stalled() {
+    fn worker_without_heartbeats_is_suspect_after_three_seconds_unless_it_restarts_or_the_leader_stalled() {
         let with_default_timeout = || {
             let mut liveness = with_workers(1);
             liveness.set_timeout(HeartbeatTimeouts::DEFAULT.node);
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_worker_is_down_only_after_the_configured_timeout() {
+    fn worker_without_heartbeats_is_marked_down_only_after_the_configured_timeout() {
         let mut liveness = with_workers(1);
         liveness.set_timeout(Duration::from_secs(15));
         liveness.record_heartbeat(id(0), Duration::ZERO, START);
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn mass_failure_threshold_is_a_percentage_of_workers_including_those_about_to_time_out() {
+    fn detection_of_many_simultaneous_worker_failures_also_counts_workers_about_to_time_out() {
         let with_silent = |silent: u8| {
             let mut liveness = with_workers(30);
             (silent..30)

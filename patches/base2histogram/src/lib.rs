@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_bucket_lower_bounds() {
+    fn histogram_percentile_is_the_lower_bound_of_its_bucket() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats().p99_9, 0);
         histogram.record_n(1, 90);

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_directory_gets_the_supported_version_and_rejects_any_other() {
+    fn new_data_directory_gets_the_current_format_version_and_other_versions_are_rejected() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         ensure_format(directory.path(), 2).expect("a new directory");
         for other in [1, 3] {
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_version_file_is_an_error_and_is_not_replaced() {
+    fn corrupt_format_version_file_is_reported_and_not_overwritten() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join(VERSION_FILE);
         fs::write(&path, "two").expect("writable");

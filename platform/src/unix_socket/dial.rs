@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unix_socket_client_trusts_only_a_server_run_by_root_itself_or_the_directory_owner() {
+    fn unix_socket_client_trusts_only_a_server_run_by_root_or_the_same_user_or_the_directory_owner() {
         for (uid, owner, own, may) in [
             (0, 1000, 1001, true),
             (1000, 1000, 0, true),

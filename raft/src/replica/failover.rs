@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn minority_that_has_lost_the_leader_starts_no_election() {
+    fn raft_minority_that_cannot_reach_the_leader_starts_no_election() {
         assert!(candidates(&[&[1, 2, 3]], &[(2, 7)]).is_empty());
         assert!(candidates(&[&[1, 2, 3, 4]], &[(2, 7), (3, 7)]).is_empty());
         assert!(candidates(&[&[1, 2, 3], &[1, 2, 3, 4]], &[(2, 7), (3, 7)]).is_empty());

@@ -9,7 +9,7 @@ use crate::log_store::FlushMode;
 use crate::store::tests::{me, secret, start, start_with, store, wait_until_leading};
 
 #[tokio::test(start_paused = true)]
-async fn draining_a_raft_replica_waits_until_its_pending_proposals_finish() {
+async fn raft_replica_shutdown_waits_until_pending_proposals_finish() {
     let mut slow = store(&SimFileSystem::new(), "/raft", 1, 1);
     slow.log.flushing = FlushMode::Delayed(Arc::new(|| {
         tokio::time::sleep(Duration::from_millis(300)).boxed()

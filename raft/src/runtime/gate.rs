@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn async_task_outside_any_pausable_simulated_process_runs_normally() {
+    async fn async_task_that_belongs_to_no_simulated_process_is_never_paused() {
         assert_eq!(spawn(async { 7 }).await.expect("no panic"), 7);
     }
 }

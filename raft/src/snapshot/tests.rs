@@ -65,7 +65,7 @@ fn load_digest(fs: &SimFileSystem) -> Option<(SnapshotMeta, [u8; 32])> {
 }
 
 #[test]
-fn load_returns_latest_saved_snapshot() {
+fn loading_a_raft_snapshot_returns_the_one_that_was_saved_last() {
     let fs = disk();
     assert_eq!(load_digest(&fs), None);
     store_on(&fs)
@@ -169,7 +169,7 @@ fn snapshot_of_another_store_is_rejected() {
 }
 
 #[test]
-fn snapshot_with_a_newer_feature_version_is_unsupported_and_not_lost_data() {
+fn snapshot_from_a_newer_release_is_reported_as_unsupported_and_not_as_data_loss() {
     let cluster = Cluster {
         id: vec![1; 16],
         feature_version: crate::state::FEATURE_VERSION + 1,

@@ -178,7 +178,7 @@ fn repeated_writes_in_one_transaction_emit_one_event() {
 }
 
 #[test]
-fn new_cluster_key_requires_encrypted_copy_for_every_registered_manager() {
+fn new_cluster_encryption_key_is_rejected_unless_it_is_shared_with_every_manager() {
     let founded = || {
         let mut state = State::default();
         let first = vec![
@@ -469,7 +469,7 @@ fn lists_of_pending_and_rejected_joins_are_bounded() {
 }
 
 #[test]
-fn pending_join_is_invalid_if_token_needs_no_approval() {
+fn join_request_cannot_await_approval_if_its_token_requires_none() {
     let mut state = join_token(|_| ());
     let rejection = apply(&mut state, ApplyOptions::default(), vec![use_token(Some(3))]);
     assert_eq!(rejection, Some(RejectionCode::Invalid));

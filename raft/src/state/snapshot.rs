@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_with_an_unknown_field_is_reported_as_newer_and_not_as_corrupt() {
+    fn snapshot_record_with_an_unknown_field_is_reported_as_from_a_newer_release_and_not_as_corrupt() {
         // Field 1000 with the value 1.
         const UNKNOWN_FIELD: [u8; 3] = [0xc0, 0x3e, 1];
         let record = [&[3][..], &UNKNOWN_FIELD].concat();

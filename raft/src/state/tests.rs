@@ -522,7 +522,7 @@ proptest! {
     /// The diff against every older state is correct, both from the recent changes and from a full
     /// comparison.
     #[test]
-    fn state_diff_returns_exactly_the_changed_objects(
+    fn diff_of_two_cluster_states_contains_exactly_the_changed_objects(
         log in prop::collection::vec((0..20u8, prop::collection::vec(any_step(), 0..4)), 0..20),
     ) {
         let mut states = vec![State::default()];

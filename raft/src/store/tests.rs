@@ -228,7 +228,7 @@ async fn quorum_recovery_works_on_a_raft_store_that_reached_the_maximum_term() {
 }
 
 #[tokio::test]
-async fn offline_raft_tools_reject_another_members_store_and_a_directory_that_has_a_log() {
+async fn offline_raft_recovery_rejects_another_members_store_and_never_overwrites_an_existing_log() {
     let fs = SimFileSystem::new();
     let recovered = store(&fs, "/raft", 2, 5);
     recovered

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn pipelined_raft_appends_that_end_at_the_same_index_yield_only_the_last_response() {
+    fn only_the_last_response_is_delivered_for_pipelined_raft_appends_that_end_at_the_same_index() {
         let in_flight = sent(&[(3, 5), (5, 5), (5, 5), (5, 8)]);
         let delivered = [5, 5, 5, 8].map(|matching| {
             in_flight.on_response_polled();
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_append_conflict_response_is_never_withheld_from_openraft() {
+    fn log_conflict_response_to_a_raft_append_is_always_delivered_to_openraft() {
         let in_flight = sent(&[(3, 5), (5, 5)]);
         let conflict = Err(StreamAppendError::Conflict(id(3)));
         assert_eq!(respond(&in_flight, conflict.clone()), Ok(Some(conflict)));

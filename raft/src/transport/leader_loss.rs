@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_refused_connection_shows_that_the_leader_has_exited() {
+    fn follower_concludes_that_the_leader_has_exited_only_from_a_refused_connection() {
         for (kind, expected) in [
             (io::ErrorKind::ConnectionRefused, true),
             (io::ErrorKind::ConnectionReset, false),

@@ -347,7 +347,7 @@ async fn raft_member_whose_store_was_reverted_to_an_old_copy_reports_it_and_reje
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_append_in_stream_is_authenticated() {
+async fn every_raft_append_request_in_a_stream_is_authenticated() {
     let manager = TestRaftMember::start(1, timing()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
@@ -378,7 +378,7 @@ async fn every_append_in_stream_is_authenticated() {
 
 /// An implausible term or index would be persisted and prevent elections permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn implausible_term_or_index_is_rejected_and_not_stored() {
+async fn raft_message_with_an_implausibly_high_term_or_index_is_rejected_and_not_stored() {
     let manager = TestRaftMember::start(1, timing()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
@@ -516,7 +516,7 @@ async fn full_disk_rejects_proposals_until_space_is_freed() {
 }
 
 #[tokio::test]
-async fn entry_with_newer_feature_version_stops_replica() {
+async fn raft_replica_stops_at_a_log_entry_that_requires_a_newer_release() {
     let replica = start_single_member(&SimFileSystem::new()).await;
     wait_until_leading(&replica).await;
     let newer = Transaction {
@@ -533,7 +533,7 @@ async fn entry_with_newer_feature_version_stops_replica() {
 }
 
 #[tokio::test]
-async fn raft_append_stream_to_an_unreachable_peer_is_polled_so_that_openraft_backs_off() {
+async fn openraft_backs_off_when_a_peer_is_unreachable_for_append_requests() {
     // openraft backs off inside its request stream, so there is no backoff unless the stream is polled.
     let polled = Arc::new(AtomicBool::new(false));
     let seen = polled.clone();

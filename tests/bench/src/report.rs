@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_formatted_with_their_unit() {
+    fn benchmark_results_are_formatted_with_their_unit() {
         for (value, unit, shown) in [
             (1234567.0, MeasurementUnit::PerSecond, "1,234,567/s"),
             (999.6, MeasurementUnit::PerSecond, "1,000/s"),

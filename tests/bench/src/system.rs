@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn benchmark_finds_its_own_process_among_its_parents_descendants_with_nonzero_memory() {
+    fn process_tree_scan_finds_the_current_process_and_its_memory_usage() {
         let own = std::process::id();
         assert!(tree(nix::unistd::getppid().as_raw().cast_unsigned()).contains(&own));
         let memory = memory(own).expect("its own");

@@ -70,7 +70,7 @@ fn compress(state: &mut [u32; 8], k: &[u32; 64], block: &[u8]) {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn digest_matches_fips_examples() {
+    fn sha256_digest_matches_the_fips_test_vectors() {
         assert_eq!(
             super::hex(b"abc"),
             "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"

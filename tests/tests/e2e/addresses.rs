@@ -98,7 +98,7 @@ fn cluster_continues_after_one_manager_and_then_all_managers_change_their_addres
 }
 
 #[test]
-fn rebooted_worker_returns_with_its_volume_after_a_restore_at_a_new_address() {
+fn rebooted_worker_rejoins_with_its_volume_after_the_cluster_is_restored_at_a_new_address() {
     if !may_run() {
         return;
     }
@@ -180,7 +180,7 @@ fn reinstalled_worker_takes_over_its_old_node_with_a_join_token_for_that_name() 
 }
 
 #[test]
-fn leader_is_removed_by_force_through_itself_and_through_a_follower() {
+fn leader_can_be_force_removed_by_a_request_to_the_leader_or_to_a_follower() {
     if !may_run() {
         return;
     }

@@ -67,7 +67,7 @@ fn short_chaos_run_with_mixed_faults_passes_and_leaks_no_resources() {
 }
 
 #[test]
-fn tolerated_faults_cause_no_election_and_no_task_restart() {
+fn minor_faults_cause_no_leader_election_and_no_task_restart() {
     if !may_run() {
         return;
     }

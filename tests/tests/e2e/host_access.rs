@@ -28,7 +28,7 @@ fn receiver() -> (u16, Arc<Mutex<String>>) {
 }
 
 #[test]
-fn host_resources_go_to_higher_priority_tasks_and_logs_reach_syslog() {
+fn higher_priority_task_gets_scarce_host_resources_and_task_logs_are_forwarded_to_syslog() {
     if !may_run() {
         return;
     }

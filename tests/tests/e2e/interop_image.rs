@@ -9,7 +9,7 @@ use bulkhead_tests::{CommandOutput, TestCluster, eventually, installed, may_run}
 const REQUIRED_TOOLS: [&str; 2] = ["umoci", "busybox"];
 
 #[test]
-fn image_from_another_tool_runs() {
+fn image_built_by_a_third_party_tool_runs() {
     if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
         return;
     }

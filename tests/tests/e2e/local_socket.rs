@@ -78,7 +78,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn init_writes_join_tokens() {
+fn cluster_init_writes_join_token_files() {
     let manager = UninitializedManager::start(None);
     let join_tokens = manager.directory.path().join("tokens");
     fs::create_dir(&join_tokens).expect("create the token directory");

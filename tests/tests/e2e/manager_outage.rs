@@ -18,7 +18,7 @@ fn wait_for_ok(cluster: &TestCluster, node: &str, port: u16, path: &str) {
 }
 
 #[test]
-fn worker_restarts_crashed_tasks_without_a_manager_and_the_managers_keep_them() {
+fn worker_restarts_crashed_tasks_during_a_manager_outage_and_they_keep_running_afterward() {
     if !may_run() {
         return;
     }

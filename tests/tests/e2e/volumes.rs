@@ -140,7 +140,7 @@ fn volume_whose_data_is_lost_is_neither_exported_nor_mounted_until_it_is_restore
 }
 
 #[test]
-fn slot_placeholder_in_a_volume_name_gives_each_replica_its_own_volume() {
+fn replica_number_placeholder_in_a_volume_name_gives_each_replica_its_own_volume() {
     if !may_run() {
         return;
     }
@@ -177,7 +177,7 @@ fn slot_placeholder_in_a_volume_name_gives_each_replica_its_own_volume() {
 }
 
 #[test]
-fn volume_moves_with_its_data_and_stays_in_place_if_the_move_fails() {
+fn volume_moves_to_another_node_with_its_data_and_is_unchanged_if_the_move_fails() {
     if !may_run() {
         return;
     }

@@ -428,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxy_may_send_only_socket_requests_to_the_launcher() {
+    fn launcher_accepts_only_requests_for_sockets_from_the_proxy() {
         let task = TaskId::try_from("a".to_owned()).expect("an id");
         let diff_id = DiffId::try_from(format!("sha256:{}", "0".repeat(64))).expect("a digest");
         let sockets = Request::Sockets {

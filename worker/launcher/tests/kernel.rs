@@ -12,7 +12,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "main_process_of_a_task_can_create_threads",
         "startup_sandbox_check_passes_and_cleans_up_after_itself",
-        "writable_root_allows_replacing_an_image_directory",
+        "writable_root_file_system_allows_replacing_a_directory_of_the_image",
         "root_cannot_change_system_directories_of_a_writable_root",
     ]);
 }
@@ -39,7 +39,7 @@ fn writable_spec(node: &mut TestLauncher, arguments: &[&str]) -> TaskSpec {
 }
 
 #[test]
-fn writable_root_allows_replacing_an_image_directory() {
+fn writable_root_file_system_allows_replacing_a_directory_of_the_image() {
     if !is_root() {
         return;
     }
@@ -79,7 +79,7 @@ fn root_cannot_change_system_directories_of_a_writable_root() {
 }
 
 #[test]
-fn writable_root_works_without_loop_devices() {
+fn writable_root_file_system_works_without_loop_devices() {
     if !is_root() {
         return;
     }
@@ -108,7 +108,7 @@ fn assert_replaces_directory(mut node: TestLauncher) {
 }
 
 #[test]
-fn writable_root_is_limited_to_half_of_the_memory_limit() {
+fn writable_root_file_system_is_limited_to_half_of_the_memory_limit() {
     if !is_root() {
         return;
     }

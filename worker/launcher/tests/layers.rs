@@ -15,7 +15,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "hostile_archives_are_rejected_and_cleaned_up",
         "unusual_but_valid_archives_are_unpacked",
-        "archive_with_nonstandard_trailer_is_accepted",
+        "layer_archive_with_a_nonstandard_end_marker_is_accepted",
         "decompression_bomb_is_rejected",
         "layer_digest_is_verified_for_every_compression",
         "tampered_layer_is_detected_and_not_used",
@@ -232,7 +232,7 @@ fn unusual_but_valid_archives_are_unpacked() {
 }
 
 #[test]
-fn archive_with_nonstandard_trailer_is_accepted() {
+fn layer_archive_with_a_nonstandard_end_marker_is_accepted() {
     if !is_root() {
         return;
     }

@@ -26,12 +26,12 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "secrets_are_read_only_files_owned_by_task_user",
         "configs_are_mounted_read_only_at_requested_paths",
         "task_fails_to_start_if_the_launcher_receives_secret_data_of_the_wrong_length",
-        "mounts_cover_symlinks_that_the_image_has_at_their_mount_points",
+        "mount_replaces_an_image_symlink_at_its_mount_point_instead_of_following_it",
         "user_or_working_directory_that_would_escape_the_sandbox_is_rejected",
         "memory_and_pids_limits_are_enforced_and_the_exit_message_names_the_flag_to_raise",
         "task_can_reopen_its_standard_streams_and_its_log_stays_within_the_size_limit",
         "inspect_reports_effective_sandbox_profile",
-        "sockets_from_the_launcher_connect_inside_the_network_namespace_of_the_task",
+        "socket_created_by_the_launcher_for_a_task_is_in_the_tasks_network_namespace",
     ]);
 }
 
@@ -409,7 +409,7 @@ fn task_fails_to_start_if_the_launcher_receives_secret_data_of_the_wrong_length(
 }
 
 #[test]
-fn mounts_cover_symlinks_that_the_image_has_at_their_mount_points() {
+fn mount_replaces_an_image_symlink_at_its_mount_point_instead_of_following_it() {
     if !is_root() {
         return;
     }
@@ -569,7 +569,7 @@ fn inspect_reports_effective_sandbox_profile() {
 }
 
 #[test]
-fn sockets_from_the_launcher_connect_inside_the_network_namespace_of_the_task() {
+fn socket_created_by_the_launcher_for_a_task_is_in_the_tasks_network_namespace() {
     if !is_root() {
         return;
     }

@@ -288,7 +288,7 @@ fn image_symlink_cannot_redirect_volume_over_sandbox_mounts() {
 }
 
 #[test]
-fn volume_with_a_size_enforces_that_size_is_encrypted_and_keeps_its_data() {
+fn fixed_size_volume_is_limited_to_its_size_encrypted_and_persistent() {
     if !is_root() {
         return;
     }

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_restarts_a_task_by_the_condition_and_delay_of_its_policy() {
+    fn worker_restarts_a_task_according_to_the_condition_and_delay_of_its_restart_policy() {
         let on_failure = policy(|policy| policy.set_condition(RestartCondition::OnFailure));
         let cases = [
             (None, State::Complete, Some((15_000, 1))),

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn task_that_vanished_with_its_host_is_shut_down_and_not_failed() {
+    fn task_lost_in_a_host_reboot_is_reported_as_shut_down_and_not_as_failed() {
         assert_eq!(
             next_state(State::Running, &TaskLifecycleEvent::Vanished),
             Some(State::Shutdown)

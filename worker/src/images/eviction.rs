@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn least_recently_used_layers_are_evicted_until_the_incoming_image_and_the_reserve_fit() {
+    fn least_recently_used_layers_are_evicted_until_a_new_image_fits_with_free_space_to_spare() {
         // The reserve is 100 bytes. Layer 1 became unused a moment ago, and layer 3 is the oldest.
         let unused = [(1, 100_000), (2, 2), (3, 1)].map(|(n, since_ms)| UnusedImageContent {
             since_ms,
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn recently_used_layer_is_not_evicted_only_to_restore_the_reserve() {
+    fn recently_used_layer_is_not_evicted_merely_to_reach_the_free_disk_space_target() {
         let unused = vec![UnusedImageContent {
             since_ms: 0,
             content: layer(1),

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_blobs_deletion_timer_survives_a_restart_and_resets_when_the_blob_is_used() {
+    fn deletion_timer_of_an_unused_blob_survives_a_restart_and_resets_when_the_blob_is_used() {
         let database = temporary_database();
         let (idle, reused) = (Digest::of(b"idle"), Digest::of(b"reused"));
         let (stored, none) = (BTreeSet::from([idle, reused]), BTreeSet::new());

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_can_be_told_to_reconnect_to_the_manager_that_it_tried_last() {
+    fn reconnect_policy_can_retry_the_most_recently_tried_manager() {
         let managers: Vec<String> = ["a", "b", "c"].map(String::from).into();
         for seed in 0..9 {
             let mut retry = ReconnectPolicy::new(seed);

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_populated_flag_is_parsed() {
+    fn populated_flag_is_parsed_from_the_cgroup_events_file() {
         assert!(populated("populated 1\nfrozen 0\n"));
         assert!(!populated("populated 0\nfrozen 0\n"));
     }

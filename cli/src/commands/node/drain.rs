@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_waits_for_a_replica_until_it_runs_elsewhere_or_has_stopped_with_nowhere_to_go() {
+    fn node_drain_waits_until_each_replica_runs_elsewhere_or_is_stopped_and_unschedulable() {
         use ReplicaDrainProgress::{Done, Moving, Queued, Stranded};
         use TaskState::{Failed, Pending, Running, Shutdown, Starting};
         for (states, expected) in [

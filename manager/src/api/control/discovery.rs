@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_may_use_discovery_api_only_if_its_service_enables_it_and_its_own_node_calls() {
+    fn discovery_api_serves_a_task_only_if_its_service_enables_it_and_the_request_comes_from_its_node() {
         let placed = |id: u8, service: u8| {
             task(id, service, |task| {
                 task.node_id = vec![1; 16];

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn loading_a_pulled_image_protects_it_from_the_retention_of_pulled_images() {
+    fn pulled_image_that_is_also_loaded_manually_is_not_deleted_by_the_cleanup_of_pulled_images() {
         let mut state = state([]);
         let pulled = store(&mut state, 1, 1, ImageOrigin::Pulled).expect("the name is free");
         apply_plan(
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn image_name_cannot_take_precedence_over_the_id_of_another_image() {
+    fn lookup_by_image_id_is_not_shadowed_by_another_image_with_that_id_as_its_name() {
         let id = bulkhead_proto::ImageId::from_bytes([2; 16]);
         let state_with_name = |name: String| state([image(1, &format!("{name}:latest")), image(2, "db:1")]);
         let found =

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn node_name_cannot_take_precedence_over_the_id_of_another_node() {
+    fn lookup_by_node_id_is_not_shadowed_by_another_node_with_that_id_as_its_name() {
         let id = NodeId::from_bytes([0xAA; 16]).to_string();
         let short = &id[..SHORT_ID_CHARS];
         let named = |name: &str| state([node(0xAA, "victim", Role::Worker), node(1, name, Role::Worker)]);

@@ -95,7 +95,7 @@ fn contains_canary(bytes: &[u8]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn creation_is_idempotent_and_objects_in_use_cannot_be_removed() {
+async fn creating_an_object_is_idempotent_and_objects_in_use_cannot_be_removed() {
     let manager = TestManager::start().await;
     let mut client = client(&manager);
     let request = push_image(&mut client, "web:1").await;
@@ -321,7 +321,7 @@ async fn operator_certificate_is_authorized_from_issuance_until_revocation() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_reports_cluster_members_and_key_ring() {
+async fn cluster_status_reports_the_managers_and_the_encryption_keys() {
     let manager = TestManager::start().await;
     let request = wire::GetClusterStatusRequest {};
     wait_until(|| manager.replica.leadership().borrow().leading.is_some()).await;

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_stays_on_its_node_until_the_move_is_finished() {
+    fn volume_stays_on_its_original_node_until_its_move_to_another_node_is_finished() {
         let mut state = cluster();
         let request = begin_move(&mut state, 21);
         assert_eq!(
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn move_is_rejected_if_a_task_used_the_volume_during_the_copy() {
+    fn volume_move_is_rejected_if_a_task_used_the_volume_while_it_was_copied() {
         let mut state = cluster();
         let request = begin_move(&mut state, 21);
         let used = plan(PlannedTransaction::edit(data(&state), |volume| {
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_move_removes_the_replacement_of_the_interrupted_move() {
+    fn retrying_a_volume_move_removes_the_partial_copy_left_by_the_interrupted_move() {
         let mut state = cluster();
         let interrupted = begin_move(&mut state, 21);
         let repeated = begin_move(&mut state, 22);

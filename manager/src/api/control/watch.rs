@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_message_with_only_part_of_a_transaction_reports_the_previous_log_index() {
+    fn watch_stream_does_not_advance_its_log_index_until_a_whole_transaction_is_sent() {
         let large = MAX_BATCH_BYTES / 2 + 1;
         let messages = batches(&[secret(5, large), secret(5, large), secret(6, large)], &[], 6);
         let indexes: Vec<u64> = messages.iter().map(|message| message.index).collect();

@@ -154,7 +154,7 @@ async fn joining_manager_receives_the_key_ring_encrypted_only_to_its_own_public_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_cannot_forward_a_transaction_by_withholding_it_until_after_its_removal() {
+async fn leader_rejects_a_forwarded_transaction_that_arrives_after_its_sender_was_removed() {
     let manager = TestManager::start().await;
     let enrolled = Box::pin(enroll_manager(&manager, WireRole::Manager)).await;
     let identity = bulkhead_identity::Identity::new(enrolled.credentials).expect("valid credentials");

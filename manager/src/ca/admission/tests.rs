@@ -496,7 +496,7 @@ fn reinstalled_machine_takes_over_name_labels_availability_and_volumes_of_its_ol
 }
 
 #[test]
-fn connected_or_quarantined_node_cannot_be_taken_over() {
+fn joining_node_cannot_replace_a_node_that_is_connected_or_quarantined() {
     for edit in [
         (|node| node.set_status(NodeStatus::Ready)) as fn(&mut Node),
         |node| node.set_status(NodeStatus::Suspect),

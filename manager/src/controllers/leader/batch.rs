@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_batches_small_planned_changes_into_one_transaction_with_shared_preconditions() {
+    fn leader_batches_small_changes_into_one_raft_transaction_without_repeating_preconditions() {
         let batches = pack((0..100).map(|n| step(n, 10)).collect());
         let sizes: Vec<_> = batches
             .iter()

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn images_of_the_current_and_the_rollback_spec_are_kept_and_their_timers_are_reset() {
+    fn image_cleanup_keeps_images_that_a_service_uses_or_needs_for_a_rollback() {
         let version = |n: u8| ServiceVersion {
             number: n.into(),
             spec: Some(ServiceSpec {

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_count_resets_after_long_run_and_run_once_task_is_not_replaced() {
+    fn restart_count_resets_after_a_long_uptime_and_a_one_off_task_is_never_restarted() {
         let terminated = |state: TaskState, ran_ms: i64| wire::Task {
             node_id: vec![1; 16],
             restarts: 2,

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn rebalance_skips_run_once_tasks_and_tasks_of_outdated_specs() {
+    fn rebalance_skips_one_off_tasks_and_tasks_with_an_outdated_spec() {
         let mut once = service(9, 300, &[]);
         once.versions[0].spec.as_mut().expect("a spec").restart = Some(RestartPolicy {
             once: true,

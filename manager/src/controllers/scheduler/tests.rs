@@ -417,7 +417,7 @@ fn check_fix(nodes: Vec<wire::Node>, wanted: wire::Service, others: Vec<wire::Ta
 }
 
 #[test]
-fn fix_suggested_for_pending_task_is_the_one_with_least_effort() {
+fn scheduler_suggests_the_easiest_fix_for_a_pending_task() {
     let available = |id, memory, availability: wire::Availability| wire::Node {
         availability: availability.into(),
         ..node(id, memory)

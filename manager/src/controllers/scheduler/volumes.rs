@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn placing_a_task_cancels_the_move_of_its_volume() {
+    fn scheduling_a_task_cancels_an_unfinished_move_of_its_volume_to_another_node() {
         let mut state = cluster_with_pending_tasks(&["data"], 2);
         let volume = Volume {
             id: vec![7; 16],
@@ -318,7 +318,7 @@ mod tests {
 
     /// The transactions of a plan are proposed concurrently, and each may be rejected.
     #[test]
-    fn task_and_its_volume_get_the_same_node_even_if_only_part_of_the_schedule_is_committed() {
+    fn task_and_its_volume_are_assigned_to_the_same_node_even_if_only_some_assignments_are_committed() {
         let mut state = cluster_with_pending_tasks(&["data"], 3);
         let volume = Volume {
             id: vec![7; 16],
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_placeholder_in_volume_name_matches_only_slot_numbers() {
+    fn replica_number_placeholder_in_a_volume_name_matches_only_numbers() {
         let [mount, plain] = &mounts(&["a-{{.Task.Slot}}-z", "a-1-z"])[..] else {
             panic!("two")
         };

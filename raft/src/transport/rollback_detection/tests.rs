@@ -162,7 +162,7 @@ fn detection_of_reverted_raft_stores_ignores_forged_log_positions() {
 }
 
 #[test]
-fn forged_log_position_does_not_evict_genuine_ones_used_to_detect_reverted_raft_stores() {
+fn forged_raft_log_position_does_not_replace_the_genuine_positions_saved_for_a_member() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 900));
     let (other, _) = member(3, 5, (5, 900));

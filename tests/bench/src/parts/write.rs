@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_subnet_increments_last_octet() {
+    fn next_benchmark_subnet_is_found_by_incrementing_the_last_octet() {
         assert_eq!(next_subnet("127.83.0").expect("a network"), "127.83.1");
         assert_eq!(next_subnet("127.83.255").expect("a network"), "127.83.0");
         assert!(next_subnet("127").is_err() && next_subnet("127.83.x").is_err());

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn receive_returns_none_after_peer_closes() {
+    fn receiving_from_a_socket_returns_none_after_the_peer_closes_it() {
         let (a, b) = SeqpacketConnection::pair().expect("pair");
         assert_eq!(
             b.receive::<String>().expect_err("nothing yet").kind(),

@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_counter_is_matched_by_its_whole_name() {
+    fn cgroup_statistic_is_looked_up_by_its_full_name_and_not_by_a_prefix() {
         let text = "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n";
         assert_eq!(counter(text, "oom_kill "), 3);
         assert_eq!(counter(text, "oom_group_kill "), 0);

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spool_holds_data_back_until_its_file_is_full_and_keeps_the_order() {
+    fn file_buffered_writer_forwards_data_in_order_only_once_its_buffer_file_is_full() {
         let file = tempfile::tempfile().expect("a temporary file");
         let mut spool = FileBufferedWriter {
             file: Some((file, 5)),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_fails_once_the_launcher_has_ended_the_pause_or_exited() {
+    fn volume_copy_fails_if_the_launcher_resumes_the_paused_tasks_or_exits() {
         let (launcher, other_end) = SeqpacketConnection::pair().expect("a socket pair");
         let mut writer = PauseCheckingWriter {
             launcher: &launcher,

@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paused_time_includes_the_current_pause_and_counts_overlapping_pauses_once() {
+    fn total_pause_time_of_a_task_includes_the_current_pause_and_counts_overlaps_once() {
         let at = Duration::from_millis;
         let mut paused = TaskPauseDuration::default();
         paused.start(at(100));

@@ -157,7 +157,7 @@ mod tests {
     use super::parse_status_code;
 
     #[test]
-    fn status_code_is_parsed_from_status_line() {
+    fn http_health_check_parses_the_status_code_from_the_status_line() {
         for (line, expected) in [
             ("HTTP/1.1 200 OK\r\n", Some(200)),
             ("HTTP/1.0 503\r\n", Some(503)),

@@ -69,7 +69,7 @@ fn exited() -> TaskState {
 }
 
 #[test]
-fn task_that_may_not_start_yet_is_reported_as_ready_once_its_image_is_unpacked() {
+fn task_waiting_for_permission_to_start_is_reported_as_ready_once_its_image_is_unpacked() {
     let without_image = AgentState::with(&[(1, Wanted::Ready)]).plan();
     assert_eq!(without_image.events, [(id(1), TaskLifecycleEvent::Preparing)]);
     let unpacked = AgentState::with(&[(1, Wanted::Ready)]).ready().plan();
@@ -210,7 +210,7 @@ fn task_that_may_have_run_is_never_started_again() {
 }
 
 #[test]
-fn task_start_waits_for_desired_state_restart_delay_and_secrets() {
+fn task_starts_only_after_it_is_desired_to_run_its_restart_delay_ends_and_its_secrets_arrive() {
     let ready = AgentState::with(&[(1, Wanted::Ready)]).ready();
     assert_eq!(ready.plan().actions, []);
 
@@ -392,7 +392,7 @@ fn exited_task_is_restarted_after_its_delay_only_while_no_manager_is_reachable()
 }
 
 #[test]
-fn replacement_starts_only_after_the_earlier_task_of_its_slot_has_stopped() {
+fn replacement_task_starts_only_after_the_previous_task_of_the_same_replica_has_stopped() {
     let agent_state = AgentState::with(&[(1, Wanted::Shutdown), (2, Wanted::Running)]).ready();
     let mut agent_state = agent_state
         .with_observed(1, State::Running)

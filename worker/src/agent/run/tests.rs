@@ -272,7 +272,7 @@ async fn port_bind_error_is_reported_in_task_status() {
 }
 
 #[tokio::test]
-async fn stored_statuses_are_reported_after_restart() {
+async fn stored_task_statuses_are_reported_after_the_worker_restarts() {
     let directory = tempfile::tempdir().expect("directory");
     let (runtime, launcher, events, _driver) = connected();
     let records = TaskRecords::open(&directory.path().join("records")).expect("records");

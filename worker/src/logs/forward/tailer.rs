@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unreadable_log_is_retried() {
+    async fn log_forwarder_retries_a_task_log_that_it_could_not_read() {
         let directory = tempfile::tempdir().expect("a directory");
         let mut sent = LogForwardCheckpoints::open(directory.path().join("sent"));
         let mut logs = LogTailer::default();

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_directory_has_one_writer_and_keeps_no_unfinished_backup() {
+    fn backup_directory_allows_only_one_writer_and_unfinished_backups_are_deleted() {
         let path = tempfile::tempdir().expect("a directory");
         fs::write(path.path().join(DRAFT_NAME), "left by a killed backup").expect("write the file");
         let directory = BackupDirectory::lock(path.path()).expect("the directory is free");

@@ -56,7 +56,7 @@ fn orchestrator_plan_based_on_outdated_state_is_rejected_atomically() {
 }
 
 #[test]
-fn scale_down_stops_highest_slots_and_scale_up_reuses_no_task_attempt_number() {
+fn scale_down_stops_the_highest_numbered_replicas_and_scale_up_gives_them_new_attempt_numbers() {
     let mut cluster = running(2, 3);
     cluster.revise(TestCluster::spec(1, "good"));
     cluster.settle();

@@ -42,7 +42,7 @@ fn with_volume(user: &str) -> ServiceSpec {
 }
 
 #[test]
-fn suspect_node_keeps_its_tasks_and_gets_no_new_ones() {
+fn node_that_is_missing_heartbeats_keeps_its_tasks_but_gets_no_new_ones() {
     let (mut cluster, task) = running_on_first_node(TestCluster::spec(1, "good"));
     cluster.change_node(1, |node| node.set_status(NodeStatus::Suspect));
     cluster.revise(TestCluster::spec(4, "good"));
@@ -52,7 +52,7 @@ fn suspect_node_keeps_its_tasks_and_gets_no_new_ones() {
 }
 
 #[test]
-fn task_that_is_not_replaced_is_kept_when_its_node_returns() {
+fn task_on_a_down_node_is_kept_if_the_node_returns_before_the_task_is_replaced() {
     let at_most_once = with_policy(RestartPolicy {
         once: true,
         ..Default::default()
@@ -72,7 +72,7 @@ fn task_that_is_not_replaced_is_kept_when_its_node_returns() {
 }
 
 #[test]
-fn task_on_a_down_node_is_lost_only_when_its_replacement_gets_a_node() {
+fn task_on_a_down_node_is_marked_lost_only_when_its_replacement_is_scheduled() {
     let (mut cluster, _) = running_on_first_node(TestCluster::spec(1, "good"));
     let states = |cluster: &TestCluster| Vec::from_iter(cluster.tasks().iter().map(wire::Task::state));
     cluster.change_node(2, |node| node.set_availability(wire::Availability::Pause));
@@ -89,7 +89,7 @@ fn task_on_a_down_node_is_lost_only_when_its_replacement_gets_a_node() {
 }
 
 #[test]
-fn replacement_is_not_assigned_after_the_down_node_has_returned() {
+fn replacement_task_is_not_scheduled_once_the_original_tasks_node_is_up_again() {
     let (mut cluster, task) = running_on_first_node(TestCluster::spec(1, "good"));
     cluster.disconnect_node(1);
     for step in cluster.plan() {
@@ -104,7 +104,7 @@ fn replacement_is_not_assigned_after_the_down_node_has_returned() {
 }
 
 #[test]
-fn lost_after_time_of_a_service_overrides_that_of_the_cluster() {
+fn service_can_override_how_long_the_cluster_waits_before_replacing_tasks_of_a_down_node() {
     for (spec, expected_ms) in [(TestCluster::spec(1, "good"), 60_000), (lost_after(9_000), 9_000)] {
         let (mut cluster, task) = running_on_first_node(spec);
         cluster.commit(|step| {

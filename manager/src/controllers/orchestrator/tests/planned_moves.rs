@@ -186,7 +186,7 @@ fn drain_moves_as_many_replicas_at_once_as_the_update_parallelism_allows() {
 }
 
 #[test]
-fn drain_moves_no_further_replica_while_a_moved_replica_keeps_failing() {
+fn node_drain_pauses_while_an_already_moved_replica_keeps_failing() {
     let mut cluster = running(2, 4);
     drain(&mut cluster, 1);
     for _ in 0..100 {
@@ -202,7 +202,7 @@ fn drain_moves_no_further_replica_while_a_moved_replica_keeps_failing() {
 }
 
 #[test]
-fn drained_replica_keeps_running_until_the_move_timeout_if_the_other_nodes_are_full() {
+fn replica_on_a_draining_node_keeps_running_until_a_timeout_if_the_other_nodes_are_full() {
     let mut cluster = started(2, &whole_node_spec(2));
     drain(&mut cluster, 1);
     cluster.run(20);
@@ -213,7 +213,7 @@ fn drained_replica_keeps_running_until_the_move_timeout_if_the_other_nodes_are_f
 }
 
 #[test]
-fn drain_stops_a_replica_at_once_if_no_other_node_could_ever_run_it() {
+fn node_drain_stops_a_replica_immediately_if_no_other_node_could_ever_run_it() {
     let one_per_node = wire::ServiceSpec {
         max_replicas_per_node: 1,
         ..TestCluster::spec(2, "good")

@@ -363,7 +363,7 @@ fn old_replica_that_fails_during_a_paused_update_is_restarted_with_the_old_spec(
 }
 
 #[test]
-fn service_rollback_does_not_allow_a_client_again_whose_access_was_revoked() {
+fn service_rollback_does_not_restore_the_access_of_a_client_that_was_revoked() {
     let rollback_policy = UpdatePolicy {
         failure_action: FailureAction::Rollback.into(),
         ..Default::default()

@@ -23,7 +23,7 @@ fn stopping(task: wire::Task) -> wire::Task {
 }
 
 #[test]
-fn task_that_preempts_another_preempting_task_waits_for_the_victims_of_both_to_stop() {
+fn task_that_preempts_a_preempting_task_waits_until_all_preempted_tasks_have_stopped() {
     // A task of service 8 is waiting for its victim from service 7, and is now preempted itself.
     let waits = wire::Task {
         preempted_task_ids: vec![pending(7, 1).id],

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cgroup_v2_is_frozen_only_when_the_kernel_reports_it() {
+    fn cgroup_v2_counts_as_frozen_only_after_the_kernel_confirms_it() {
         let cgroup = tempfile::tempdir().expect("a directory");
         assert!(CgroupFreezer::find(cgroup.path()).is_none());
         let write =
