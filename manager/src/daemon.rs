@@ -428,7 +428,7 @@ async fn serve_local(
         if let Err(error) = server.await {
             tracing::error!(
                 error = error_chain(&error),
-                "the server on the local socket failed"
+                "the API server on the manager's Unix socket failed"
             );
         }
     });

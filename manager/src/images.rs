@@ -175,7 +175,7 @@ impl ImageRegistry {
             {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => {
-                    tracing::debug!(%digest, %member, error = %error.message(), "failed to fetch blob from peer")
+                    tracing::debug!(%digest, %member, error = %error.message(), "failed to fetch an image blob from another manager")
                 }
                 Err(_) => {
                     tracing::warn!(%digest, %member, "timed out fetching an image blob from another manager")

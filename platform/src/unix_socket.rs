@@ -177,7 +177,7 @@ impl UnixSocketListener {
                     }
                 },
                 Err(error) => {
-                    tracing::debug!(%error, "accept failed");
+                    tracing::debug!(%error, "could not accept a connection on the Unix socket");
                     tokio::time::sleep(Duration::from_millis(20)).await; // out of descriptors: wait for some to close
                 }
             }
@@ -195,7 +195,7 @@ async fn accept_greeting(mut stream: UnixStream, uid: u32, own: DaemonKind) -> O
                  daemon")
         }
         Err(error) => {
-            tracing::debug!(%error, "a client of the Unix socket did not say which daemon it expects")
+            tracing::debug!(%error, "a client of the Unix socket did not specify whether it expects a manager or a worker")
         }
     }
     None

@@ -131,7 +131,7 @@ pub enum FatalReplicaError {
     #[error("the Raft store failed: {0}")]
     Store(String),
     /// The Raft core panicked on a broken invariant.
-    #[error("the Raft core panicked")]
+    #[error("the main Raft task panicked")]
     Panicked,
     /// The Raft replica was shut down.
     #[error("the Raft replica was shut down")]

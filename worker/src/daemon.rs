@@ -163,7 +163,7 @@ async fn clear_previous_membership(
     runtime: &LauncherClient,
 ) -> Result<(), CleanupError> {
     if let Err(error) = runtime.execute(Request::EndProxy).await {
-        tracing::debug!(%error, "did not stop the proxy; it may not be running"); // as in simulations
+        tracing::debug!(%error, "could not stop the proxy; it may not be running"); // as in simulations
     }
     match std::fs::remove_dir_all(config.records()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(CleanupError::Records(error)),

@@ -136,7 +136,7 @@ impl TlsConnectionAcceptor {
                     None
                 }
                 Ok(Err(_)) | Err(_) => {
-                    tracing::debug!(%address, "handshake aborted");
+                    tracing::debug!(%address, "TLS handshake aborted");
                     None
                 }
             }

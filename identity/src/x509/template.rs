@@ -39,7 +39,7 @@ pub struct CertificateTemplate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateMismatchError {
     /// The leaf does not match the profile, for example because it is a CA.
-    #[error("the certificate does not match the cluster's certificate profile")]
+    #[error("the certificate does not have the names, key type and extensions that the cluster requires")]
     Profile(#[from] CertificateProfileError),
     /// The cross-certificate does not match its profile.
     #[error(

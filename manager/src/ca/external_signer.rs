@@ -44,10 +44,10 @@ pub enum SignerError {
     #[error("cannot connect to the signer")]
     Dial(#[from] DialError),
     /// The signer did not respond in time.
-    #[error("the signer did not respond within {} s", limits::SIGNER_REQUEST_TIMEOUT.as_secs())]
+    #[error("the external signer did not respond within {} s", limits::SIGNER_REQUEST_TIMEOUT.as_secs())]
     Timeout,
     /// The response is not valid HTTP/1.1.
-    #[error("the signer's response is not valid HTTP/1.1")]
+    #[error("the external signer's response is not valid HTTP/1.1")]
     Http(#[from] hyper::Error),
     /// The signer rejected the request.
     #[error("the signer rejected the request with status {status}: {message}")]
@@ -67,7 +67,7 @@ pub enum SignerError {
     #[error("the signer's response does not follow docs/reference/external-signer.md: {0}")]
     Format(&'static str),
     /// The certificate does not match the template.
-    #[error("the signer returned a certificate that does not match the request")]
+    #[error("the external signer returned a certificate that does not match the request")]
     Mismatch(#[from] TemplateMismatchError),
 }
 

@@ -200,15 +200,19 @@ impl LeaderLoop<'_> {
         let proposed = self.context.proposer.propose_in_term(self.term, step).await;
         let outcome = proposed.map_err(|error| {
             if matches!(error, ProposeError::Full | ProposeError::TooLarge { .. }) {
-                tracing::warn!(%error, "failed to propose the leader's planned changes; will retry");
+                tracing::warn!(%error, "the leader could not commit its scheduling and reconciliation changes to Raft; will retry");
             } else {
-                tracing::debug!(%error, "failed to propose the leader's planned changes; will retry");
+                tracing::debug!(%error, "the leader could not commit its scheduling and reconciliation changes to Raft; will retry");
             }
             ProposalFailedError
         })?;
         self.context.replica.wait_applied(outcome.index).await;
         let Some(rejection) = outcome.rejection else {
-            tracing::debug!(changes, index = outcome.index, "plan committed");
+            tracing::debug!(
+                changes,
+                index = outcome.index,
+                "committed the leader's scheduling and reconciliation changes"
+            );
             return Ok(());
         };
         match rejection.code() {
@@ -216,13 +220,13 @@ impl LeaderLoop<'_> {
             RejectionCode::Stale | RejectionCode::Exists | RejectionCode::NotFound | RejectionCode::Term => {
                 tracing::debug!(
                     detail = rejection.detail,
-                    "the leader's planned changes were based on outdated state"
+                    "the leader's scheduling and reconciliation changes were rejected because the cluster state had changed"
                 );
             }
             code => tracing::warn!(
                 detail = rejection.detail,
                 ?code,
-                "the state machine rejected the leader's planned changes"
+                "the Raft state machine rejected the leader's scheduling and reconciliation changes"
             ),
         }
         Err(ProposalFailedError)

@@ -135,7 +135,10 @@ pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
             Some(MembershipAction::Commit(step)) => {
                 // A rejected or failed proposal is planned again on the next tick.
                 let proposed = context.proposer.propose_in_term(term, step).await;
-                tracing::debug!(?proposed, "proposed a change to the managers' node objects");
+                tracing::debug!(
+                    ?proposed,
+                    "proposed an update of the managers' membership records in the cluster state"
+                );
             }
             Some(MembershipAction::Reconcile { voters, to_remove }) => {
                 if let Err(error) = reconcile(replica, &voters, to_remove).await {

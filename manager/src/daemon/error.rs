@@ -129,11 +129,11 @@ impl DaemonError {
 /// An error from creating, restoring or recovering a cluster with this manager as its only voter.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StartClusterError {
-    #[error("the cluster state in the backup has no cluster object")]
+    #[error("the cluster state in the backup is incomplete: the cluster's id and settings are missing")]
     EmptyBackup,
-    #[error("the initial Raft state has no cluster object")]
+    #[error("the initial Raft state is incomplete: the cluster's id and settings are missing")]
     EmptyInitialState,
-    #[error("the replicated state has no cluster object")]
+    #[error("this manager's Raft state is incomplete: the cluster's id and settings are missing")]
     NoCluster,
     #[error("the cluster state does not list this manager")]
     NotListed,

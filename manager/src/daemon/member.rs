@@ -150,7 +150,7 @@ impl ActiveManager {
             .propose_own(AtomicChangeSet::replacing(record, new))
             .await
         {
-            tracing::debug!(%error, "the change to this manager's node object was not committed");
+            tracing::debug!(%error, "could not update this manager's own record in the cluster state");
         }
     }
 

@@ -136,7 +136,7 @@ pub(super) async fn rebuild(
     );
     if let Err(error) = environment.remove_store(before.epoch) {
         // The store is unreadable, because its key was in the old key file.
-        tracing::warn!(%error, "failed to remove the Raft store from before the recovery");
+        tracing::warn!(%error, "quorum recovery is complete, but the old Raft store could not be removed");
     }
     Ok(())
 }

@@ -60,13 +60,13 @@ async fn advance(member: &ActiveManager) -> bool {
             }
             Ok(_) => return votes,
             Err(error) => {
-                tracing::debug!(%error, "cannot decrypt the key ring yet");
+                tracing::debug!(%error, "this manager cannot decrypt the cluster's encryption keys yet");
                 true
             }
         },
     };
     if needs_help && let Err(error) = request_join(member).await {
-        tracing::debug!(%error, "no other manager has admitted this manager yet");
+        tracing::debug!(%error, "no other manager has added this manager to the Raft cluster yet");
         sleep(JOIN_RETRY_DELAY).await;
     }
     false

@@ -57,7 +57,7 @@ fn spawn_node_update(context: &ManagerContext, caller: &Principal, old: &Node, n
     let (proposer, actor) = (context.proposer.clone(), caller.actor.clone());
     tokio::spawn(async move {
         if let Err(error) = proposer.propose_for_client(&actor, request, step).await {
-            tracing::debug!(%error, "failed to commit a standby's trusted roots; will retry");
+            tracing::debug!(%error, "failed to record which root CAs a standby manager trusts; will retry");
         }
     });
 }

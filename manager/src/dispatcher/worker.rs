@@ -120,7 +120,7 @@ impl ConnectedWorker {
                 // A root rotation waits for this update, so retry until it is committed or the session
                 // closes.
                 Err(error) => {
-                    tracing::debug!(%node, %error, "failed to commit a node's description; will retry");
+                    tracing::debug!(%node, %error, "failed to store a worker's description of itself in the cluster state; will retry");
                     sleep(RETRY_INTERVAL).await;
                 }
             }
@@ -148,7 +148,7 @@ impl ConnectedWorker {
         while let Some(request) = context.request_id() {
             match context.change(&self.caller.actor, request, decide).await {
                 Err(error) if error.code() == tonic::Code::FailedPrecondition => {
-                    tracing::warn!(%node, %error, "the record of a deleted volume could not be removed");
+                    tracing::warn!(%node, %error, "a worker deleted a volume, but the volume could not be removed from the cluster state");
                     break;
                 }
                 Err(_unavailable) => sleep(RETRY_INTERVAL).await,

@@ -44,8 +44,8 @@ pub(crate) async fn collect_garbage(
         let store = registry.store.clone();
         match blocking(move || store.collect(&referenced, before)).await {
             Ok(0) => {}
-            Ok(removed) => tracing::info!(removed, "removed blobs that no image refers to"),
-            Err(error) => tracing::warn!(error = error_chain(&error), "could not remove unused blobs"),
+            Ok(removed) => tracing::info!(removed, "removed image blobs that no image refers to"),
+            Err(error) => tracing::warn!(error = error_chain(&error), "could not remove unused image blobs"),
         }
     }
 }

@@ -61,7 +61,7 @@ pub(crate) enum RemoteRegistryError {
     #[error("the registry's response was truncated")]
     Truncated,
     /// A blob transfer is below the minimum rate.
-    #[error("the registry sends less than 64 KiB per second")]
+    #[error("the download from the registry is too slow: less than 64 KiB per second")]
     Slow,
     /// The image does not exist, or this user may not see it.
     #[error("the registry has no such image, or the image is private")]

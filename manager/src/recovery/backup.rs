@@ -104,7 +104,7 @@ pub(crate) enum ReadBackupError {
     #[error(transparent)]
     File(#[from] BackupError),
     /// The state cannot be decoded.
-    #[error("the backup's state cannot be loaded: {0}")]
+    #[error("the cluster state in the backup cannot be loaded: {0}")]
     State(#[from] SnapshotError),
     /// The manifest is missing or malformed.
     #[error("the backup's manifest cannot be decoded")]

@@ -13,7 +13,7 @@ use bulkhead_raft::state::State;
 pub(crate) enum AdvertiseError {
     #[error("the advertised address {0} belongs to another node")]
     Taken(IpAddr),
-    #[error("the advertised address {0} does not lead to this worker from other hosts")]
+    #[error("the advertised address {0} cannot be used by other hosts to reach this worker")]
     NotRoutable(IpAddr),
 }
 

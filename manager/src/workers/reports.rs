@@ -196,6 +196,6 @@ async fn commit(proposer: RaftProposer, batch: Vec<ReportChunk>) {
             }
         }
         // The sessions close, and the workers send their reports again.
-        Err(error) => tracing::error!(%error, "failed to commit task reports"),
+        Err(error) => tracing::error!(%error, "failed to commit the workers' task status reports to Raft"),
     }
 }

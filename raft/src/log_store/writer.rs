@@ -173,7 +173,7 @@ type SegmentFileJob = Box<dyn FnOnce(&SpareLogSegments) -> io::Result<()> + Send
 /// a segment itself if none is preallocated, and the next startup removes leftover files.
 fn run_job(spares: &SpareLogSegments, job: SegmentFileJob) {
     if let Err(error) = job(spares) {
-        tracing::warn!(%error, "failed to prepare or remove a log segment");
+        tracing::warn!(%error, "failed to preallocate or delete an unused Raft log file; the Raft log itself is not affected");
     }
 }
 

@@ -14,11 +14,11 @@ use super::{AuditLog, FEATURE_VERSION, State, object};
 /// An error from decoding a snapshot.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("the snapshot header is corrupt")]
+    #[error("the header of the Raft snapshot is corrupt")]
     Header,
-    #[error("a snapshot record is corrupt")]
+    #[error("a record in the Raft snapshot is corrupt")]
     Record,
-    #[error("the snapshot is incomplete or its digest does not match")]
+    #[error("the Raft snapshot is incomplete or does not match its digest")]
     Incomplete,
     #[error("the cluster state was written by a newer release of Bulkhead, which this binary cannot read")]
     NewerRelease,

@@ -35,13 +35,13 @@ pub(crate) fn find_error(server: &LauncherServer, state: &Path) -> Option<String
     let cgroups = server.cgroups.for_task(NAME);
     let result = start_sandbox(server, &directory, &cgroups);
     if let Err(error) = clean_up(&directory, &cgroups) {
-        tracing::warn!(%error, "could not clean up after the sandbox check");
+        tracing::warn!(%error, "could not clean up after the startup test of the container sandbox");
     }
     let failure = result.err()?;
     let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default(); // it only improves the hint
     let fix = suggest_fix(&failure.message, &mountinfo, state);
     let error = format!("{}; {fix}", failure.message);
-    tracing::error!(%error, "the sandbox check failed, so this node cannot start tasks");
+    tracing::error!(%error, "the startup test of the container sandbox failed, so this node cannot start tasks");
     Some(error)
 }
 

@@ -149,7 +149,11 @@ impl RpcAuthorizer {
                     return Err(clone_detection::superseded_key_error());
                 }
                 AuthzDecision::Unavailable => {
-                    tracing::debug!(path, actor, "request deferred: this manager's replica is stale");
+                    tracing::debug!(
+                        path,
+                        actor,
+                        "cannot authorize the request yet: this manager's copy of the cluster state is out of date"
+                    );
                     return Err(stale_replica_error());
                 }
                 AuthzDecision::Denied => denied(principal.caller),

@@ -55,7 +55,7 @@ async fn accept_launchers(
         {
             Ok(connection) => LauncherConnection::connected(connection)?,
             Err(error) => {
-                tracing::warn!(%error, "could not accept the connection of a launcher");
+                tracing::warn!(%error, "could not accept a connection from the launcher");
                 sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }

@@ -180,7 +180,7 @@ impl LauncherServer {
             }
             if let Some(task) = self.tasks.get_mut(id) {
                 let paused_for = task.paused.stop(clock::monotonic());
-                tracing::info!(task.id = %id, ?paused_for, "resumed a task after a copy of its volume");
+                tracing::info!(task.id = %id, ?paused_for, "resumed a task that was paused while its volume was copied");
             }
         }
     }

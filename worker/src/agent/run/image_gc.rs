@@ -77,7 +77,7 @@ impl ImageCollector {
             garbage.extend(self.choose_evictions(world, blobs, actions)?);
         }
         for content in garbage {
-            tracing::info!(?content, "deleting unused image content");
+            tracing::info!(?content, "deleting an image blob or layer that no task uses");
             match content {
                 ImageContent::Blob(blob) => blobs.remove(blob)?,
                 ImageContent::Layer(diff) => actions.push(AgentAction::RemoveLayer(diff)),
