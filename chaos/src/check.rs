@@ -23,7 +23,7 @@ pub enum RegisterAction {
         /// The new value.
         to: u64,
     },
-    /// A read.
+    /// A read of the register's value.
     Read {
         /// The observed value, or `None` if the object was absent.
         value: Option<u64>,
@@ -45,7 +45,7 @@ pub enum OperationOutcome {
 /// One operation of one client on one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientOperation {
-    /// The invocation time.
+    /// The time at which the client started the operation.
     pub called: u64,
     /// The response time. Meaningless if the outcome is unknown.
     pub returned: u64,

@@ -176,7 +176,7 @@ const SIMULATED: &[(RunEventCounter, &str, MinRate, MinRate)] = &[
     ),
 ];
 
-/// The value of each counter.
+/// The number of times that each kind of event, such as a read or a fault, occurred in a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct RunEventCounts(BTreeMap<RunEventCounter, u64>);
 
@@ -207,7 +207,7 @@ impl RunEventCounts {
         }
     }
 
-    /// Returns only the given counters.
+    /// Returns a copy that contains only the counters in `these`.
     pub(crate) fn only(&self, these: &[RunEventCounter]) -> Self {
         Self(these.iter().map(|counter| (*counter, self[*counter])).collect())
     }

@@ -93,7 +93,7 @@ impl RuleResult {
     }
 }
 
-/// The header common to all reports.
+/// The header that every kind of test report starts with.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ReportHeader {
     schema: u32,

@@ -95,7 +95,7 @@ impl<'a> CliInvocation<'a> {
         self.global.context.as_deref().unwrap_or(DEFAULT).to_owned()
     }
 
-    /// Returns the operator's contexts.
+    /// Returns the store of CLI contexts, which hold the operator's saved cluster connections.
     pub(crate) fn contexts(&self) -> CliContextStore {
         CliContextStore::under(&self.environment.config)
     }
@@ -175,7 +175,7 @@ impl<'a> CliInvocation<'a> {
         let _ = writeln!(self.err, "{}", printable_lines(text)); // if stderr is closed, the exit code still reports the result
     }
 
-    /// Prints a list.
+    /// Prints the rows of `listing` that match `filters`, in the output format that the user selected.
     pub(crate) fn list(&mut self, listing: OutputTable, filters: &FilterArgs) -> Result<(), CliError> {
         let text = output::listing(listing, filters, self.global.style())?;
         self.is_watching = filters.watch;
@@ -193,7 +193,7 @@ impl<'a> CliInvocation<'a> {
         (is_table || self.global.quiet) && filters.is_empty()
     }
 
-    /// Prints inspected objects.
+    /// Prints the result of an `inspect` command in the output format that the user selected.
     pub(crate) fn inspect(&mut self, values: &[Value]) -> Result<(), CliError> {
         let terminal = self.environment.stdout_terminal;
         self.print(&output::format_inspected(values, self.global.style(), terminal)?)

@@ -52,7 +52,7 @@ impl CliError {
         &self.subject
     }
 
-    /// Returns the reason.
+    /// Returns the explanation of why the command failed.
     pub fn reason(&self) -> &str {
         &self.reason
     }

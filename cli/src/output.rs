@@ -64,7 +64,7 @@ pub(crate) struct FilterArgs {
 }
 
 impl FilterArgs {
-    /// Whether all rows are shown.
+    /// Returns whether the user gave no filter.
     pub(crate) fn is_empty(&self) -> bool {
         self.filters.is_empty()
     }
@@ -75,7 +75,7 @@ fn filter(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// One object of a list.
+/// One row in the output of a list command such as `node ls`.
 #[derive(Debug, Clone)]
 pub(crate) struct OutputTableRow {
     /// The ID that `-q` prints.
@@ -86,7 +86,7 @@ pub(crate) struct OutputTableRow {
     pub(crate) json: Value,
 }
 
-/// A list to print.
+/// The columns and rows that a list command such as `node ls` prints.
 #[derive(Debug)]
 pub(crate) struct OutputTable {
     /// The table's columns.

@@ -80,7 +80,7 @@ pub(crate) async fn ls<T: PrintableObject>(
     list::<T>(app, &all, filters)
 }
 
-/// Prints these objects.
+/// Prints one row for each object in `all` that matches `filters`.
 pub(crate) fn list<T: PrintableObject>(
     app: &mut CliInvocation<'_>,
     all: &[ListItem],

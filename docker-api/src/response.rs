@@ -605,7 +605,7 @@ pub struct SecretSpec {
     pub labels: Labels,
 }
 
-/// A config.
+/// A config object, in the format of the Docker Engine API.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SwarmConfig {

@@ -42,7 +42,7 @@ const CHECKSUM_BYTES: usize = 32;
 /// Size of a chunk's prefix: the last-chunk flag and the length.
 const FRAME_BYTES: usize = 1 + LENGTH_BYTES;
 
-/// An error from starting a backup.
+/// An error from setting up the encryption of a new backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BackupEncryptionError {
     /// The header's recovery key is not a usable public key.

@@ -88,7 +88,7 @@ pub struct ManagerKeyFileState {
 /// The parts of a locked key file that are readable without the unlock key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockedKeyFile {
-    /// The file's path.
+    /// The path of the key file.
     pub path: PathBuf,
     /// The node's name in the cluster.
     pub name: String,
@@ -109,7 +109,7 @@ pub enum KeyFileError {
         "this unlock key does not decrypt the key file {path}, which is locked with unlock key {generation}"
     )]
     WrongUnlockKey {
-        /// The file's path.
+        /// The path of the key file.
         path: PathBuf,
         /// The generation of the unlock key that decrypts the file.
         generation: u32,
@@ -120,12 +120,12 @@ pub enum KeyFileError {
     /// The file does not exist, so this daemon is not in a cluster.
     #[error("there is no key file {0}: this daemon is not in a cluster yet")]
     Missing(PathBuf),
-    /// An I/O error.
+    /// The key file could not be read or written.
     #[error("cannot read or write the key file {path}")]
     Io {
-        /// The file's path.
+        /// The path of the key file.
         path: PathBuf,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The file is not a regular file, or belongs to another user.
@@ -137,7 +137,7 @@ pub enum KeyFileError {
          remove the node and join again"
     )]
     Exposed {
-        /// The file's path.
+        /// The path of the key file.
         path: PathBuf,
         /// The file's permission bits.
         mode: u32,
@@ -145,7 +145,7 @@ pub enum KeyFileError {
     /// The file is too large, has a wrong magic or checksum, or has inconsistent parts.
     #[error("the key file {path} is corrupt ({what}); restore it from a copy, or join again")]
     Corrupt {
-        /// The file's path.
+        /// The path of the key file.
         path: PathBuf,
         /// A description of what is wrong with the key file.
         what: &'static str,

@@ -129,7 +129,7 @@ impl BenchmarkCluster {
         plan
     }
 
-    /// Runs one pass of the leader, and returns whether it changed anything.
+    /// Runs one iteration of the leader's control loop, and returns whether it changed the cluster state.
     fn pass(&mut self) -> bool {
         let plan = self.decide(|queue| queue.plan(NOW_MS));
         let planned = plan.steps.len();

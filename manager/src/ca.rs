@@ -52,7 +52,7 @@ pub enum CaError {
     /// This manager cannot decrypt the root CA key.
     #[error("this manager cannot decrypt the root CA's private key")]
     KeyRing(#[from] KeyRingError),
-    /// Signing failed.
+    /// The certificate could not be issued.
     #[error("the certificate could not be signed")]
     Issue(#[from] IssueCertificateError),
     /// The external signer failed.
@@ -60,7 +60,7 @@ pub enum CaError {
     Signer {
         /// The signer's URL.
         url: String,
-        /// The cause.
+        /// The error from the request to the external signer.
         source: Box<SignerError>,
     },
     /// An external signer holds the root CA key, but this operation needs a key stored in the cluster.

@@ -31,7 +31,7 @@ pub struct ManagerContext {
     pub proposer: RaftProposer,
     /// Tracks whether the Raft replica is up to date enough to act on. Checked again before any secret is sent.
     pub fresh: FreshnessMonitor,
-    /// Decrypts secrets.
+    /// The keys that decrypt the secrets in the cluster state.
     pub key_ring: KeyRing,
     /// The sessions of the workers connected to this manager.
     pub sessions: WorkerSessionTable,
@@ -42,7 +42,7 @@ pub struct ManagerContext {
     pub reports: ReportSender,
     /// The buffer of denied requests for the audit log.
     pub notes: AuditBuffer,
-    /// The clock.
+    /// The source of the current time.
     pub clock: Arc<dyn Clock>,
     /// The entropy source.
     pub entropy: Arc<dyn Entropy>,

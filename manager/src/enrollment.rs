@@ -95,7 +95,7 @@ impl EnrollmentService {
         })
     }
 
-    /// Returns the gRPC server.
+    /// Wraps the enrollment service in a tonic gRPC server.
     pub(crate) fn into_server(self) -> EnrollmentServer<Self> {
         EnrollmentServer::new(self)
             .max_decoding_message_size(4 * limits::MAX_CSR_BYTES + (64 << 10))

@@ -4,7 +4,7 @@
 use bulkhead_proto::wire;
 use bulkhead_raft::state::{StateObject, create, delete, replace, unchanged};
 
-/// The changes that one pass of a controller proposes.
+/// The changes to the cluster state that a controller, such as the scheduler, proposes in one iteration.
 #[derive(Debug, Default)]
 pub struct ControllerPlan {
     /// Groups of changes that can be committed independently. The next pass plans any uncommitted group
@@ -20,7 +20,7 @@ pub struct ControllerPlan {
 /// Changes that are committed atomically.
 #[derive(Debug, Default, PartialEq)]
 pub struct AtomicChangeSet {
-    /// The objects that the step depends on, and that must not have changed.
+    /// The objects that these changes depend on, and that must not have changed in the meantime.
     pub preconditions: Vec<wire::Precondition>,
     /// The changes, in order.
     pub changes: Vec<wire::Change>,
@@ -34,7 +34,7 @@ impl ControllerPlan {
         other.wake_at_ms.into_iter().for_each(|at| self.wake_at(at));
     }
 
-    /// Requests another pass no later than `at_ms`.
+    /// Asks for the controller to run again no later than `at_ms`.
     pub fn wake_at(&mut self, at_ms: i64) {
         self.wake_at_ms = Some(self.wake_at_ms.map_or(at_ms, |known| known.min(at_ms)));
     }
@@ -65,7 +65,7 @@ impl AtomicChangeSet {
         Self::replacing(read, new)
     }
 
-    /// Returns the step, or `None` if it has no changes.
+    /// Returns this change set, or `None` if it is empty.
     pub fn if_any(self) -> Option<Self> {
         (!self.changes.is_empty()).then_some(self)
     }
@@ -83,17 +83,17 @@ impl AtomicChangeSet {
         self.preconditions.push(unchanged(read));
     }
 
-    /// Creates an object.
+    /// Adds a change that creates `object` in the cluster state.
     pub fn create(&mut self, object: impl StateObject) {
         self.add(create(object));
     }
 
-    /// Replaces an object.
+    /// Adds a change that replaces the stored version of `object`.
     pub fn replace(&mut self, object: impl StateObject) {
         self.add(replace(object));
     }
 
-    /// Deletes an object.
+    /// Adds a change that deletes `object` from the cluster state.
     pub fn delete(&mut self, object: &impl StateObject) {
         self.add(delete(object));
     }

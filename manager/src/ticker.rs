@@ -47,7 +47,7 @@ impl Ticker {
     }
 }
 
-/// One wake-up of a [`Ticker`].
+/// The reason why a [`Ticker`] woke up its caller.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TickerWakeup {
     /// Whether the timer caused the wake-up, rather than an applied entry.

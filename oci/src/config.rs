@@ -18,7 +18,7 @@ pub struct ImageConfig<E = ExecutionConfig> {
     pub os: String,
     /// The CPU architecture.
     pub architecture: String,
-    /// The execution parameters.
+    /// The settings for running the image, such as its command and environment.
     pub config: Option<E>,
     /// The root file system.
     pub rootfs: RootFs,

@@ -16,7 +16,7 @@ const ATTESTATION_ANNOTATIONS: [&str; 2] = ["vnd.docker.reference.type", "io.con
 /// A list of manifests or nested indexes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct OciImageIndex {
-    /// The entries.
+    /// The manifests and nested indexes that this index lists.
     pub manifests: Vec<IndexEntry>,
 }
 

@@ -3,13 +3,13 @@
 #[cfg(feature = "layer")]
 use bulkhead_layer::LayerCompression;
 
-/// An image index.
+/// The media type of an image index.
 pub const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-/// An image manifest.
+/// The media type of an image manifest.
 pub const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// An image config.
+/// The media type of an image config.
 pub const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
-/// An uncompressed layer.
+/// The media type of an uncompressed layer.
 pub const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 /// A layer that is compressed with gzip.
 pub const LAYER_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";

@@ -45,7 +45,7 @@ struct SingleMessageBody {
     read: GrpcMessageReadState,
 }
 
-/// The progress of reading the first message.
+/// The length prefix of a request's first gRPC message, and the number of bytes read so far.
 #[derive(Debug, Default)]
 struct GrpcMessageReadState {
     prefix: [u8; 5],

@@ -19,7 +19,7 @@ use rustix::thread::{
 
 use crate::locked_memory;
 
-/// The kind of daemon.
+/// The kind of daemon to confine, which determines the Linux capabilities that it keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DaemonKind {
     /// The manager daemon, which drops all Linux capabilities.
@@ -47,9 +47,9 @@ pub enum ConfineError {
     /// A process setting could not be changed.
     #[error("cannot drop {what}")]
     Setting {
-        /// The setting.
+        /// The privilege that could not be dropped.
         what: &'static str,
-        /// The cause.
+        /// The error from the system call.
         source: io::Error,
     },
     /// The system call filter could not be installed.
@@ -352,7 +352,7 @@ mod tests {
     /// One instruction of classic BPF: operation, jumps, operand.
     type Instruction = (u16, u8, u8, u32);
 
-    /// Returns the compiled filter (`struct sock_filter`).
+    /// Returns the seccomp filter, compiled to BPF instructions (`struct sock_filter`).
     fn bpf_program() -> Vec<Instruction> {
         use std::io::{Read as _, Seek as _};
         let mut file = tempfile::tempfile().expect("a file");

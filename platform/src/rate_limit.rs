@@ -45,7 +45,7 @@ impl RateLimit {
     }
 }
 
-/// The rate limiter for one source.
+/// A token bucket that limits the rate of one client.
 #[derive(Debug, Clone)]
 pub struct TokenBucket {
     rate: RateLimit,
@@ -53,7 +53,7 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Creates a full bucket.
+    /// Creates a token bucket that starts with all its tokens.
     pub fn new(rate: RateLimit) -> Self {
         Self {
             rate,

@@ -31,7 +31,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     })
 });
 
-/// Returns the ring provider explicitly, so that no process-wide default applies.
+/// Returns the rustls crypto provider that uses the `ring` crate, so that no process-wide default applies.
 pub fn provider() -> Arc<CryptoProvider> {
     PROVIDER.clone()
 }

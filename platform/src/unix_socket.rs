@@ -129,7 +129,7 @@ fn greeting(daemon_kind: DaemonKind) -> &'static [u8; 16] {
     }
 }
 
-/// Sends the greeting for `daemon_kind` and returns the peer's greeting.
+/// Sends the greeting that identifies `daemon_kind` (manager or worker), and returns the peer's greeting.
 async fn greet(stream: &mut UnixStream, daemon_kind: DaemonKind) -> io::Result<[u8; 16]> {
     let mut peer_greeting = [0; 16];
     let both = async {

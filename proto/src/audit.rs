@@ -27,7 +27,7 @@ pub struct AuditChainHead {
     pub hash: [u8; 32],
 }
 
-/// A failed verification of the hash chain.
+/// An error from verifying the hash chain of the audit log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AuditChainError {
     /// Audit records are missing or out of order.
@@ -70,7 +70,7 @@ impl AuditChainHead {
         Ok(())
     }
 
-    /// Converts the head to its protobuf form.
+    /// Converts the number and hash of the newest audit record to their protobuf form.
     pub fn to_wire(self) -> AuditHead {
         AuditHead {
             sequence: self.sequence,
@@ -78,7 +78,8 @@ impl AuditChainHead {
         }
     }
 
-    /// Parses a head from its protobuf form. Returns `None` if it is malformed.
+    /// Parses the number and hash of an audit record from their protobuf form. Returns `None` if they are
+    /// malformed.
     pub fn from_wire(head: &AuditHead) -> Option<Self> {
         Some(AuditChainHead {
             sequence: head.sequence,

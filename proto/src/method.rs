@@ -47,7 +47,7 @@ impl fmt::Display for CallerClass {
     }
 }
 
-/// A set of caller classes.
+/// A set of caller classes, such as workers and operators, that may call an RPC method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CallerClassSet(&'static [CallerClass]);
 

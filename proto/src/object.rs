@@ -93,7 +93,7 @@ impl ObjectKey {
 /// A reference from one object to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObjectReference<'a> {
-    /// The target's kind.
+    /// The kind of the referenced object.
     pub kind: Kind,
     /// The target's id; empty if there is no target.
     pub id: &'a [u8],
@@ -138,7 +138,7 @@ pub trait StateObject: Clone + prost::Message + 'static {
         ObjectKey::parse(Self::KIND, self.id())
     }
 
-    /// Returns a reference to this object.
+    /// Returns this object's kind and id, by which other objects and requests refer to it.
     fn reference(&self) -> ObjectRef {
         ObjectRef {
             kind: Self::KIND.into(),
@@ -236,7 +236,7 @@ macro_rules! objects {
                 match self { $(Any::$kind(inner) => &inner.id,)* }
             }
 
-            /// See [`StateObject::name`].
+            /// Returns the object's name, if it has one.
             pub fn name(&self) -> Option<&str> {
                 match self { $(Any::$kind(inner) => inner.name(),)* }
             }
@@ -251,7 +251,7 @@ macro_rules! objects {
                 match self { $(Any::$kind(inner) => inner.meta = Some(meta),)* }
             }
 
-            /// See [`StateObject::shown`].
+            /// Returns a copy of the object that may be shown to clients. See [`StateObject::shown`].
             #[must_use]
             pub fn shown(&self) -> Self {
                 match self { $(Any::$kind(inner) => Any::$kind(Box::new(inner.shown())),)* }

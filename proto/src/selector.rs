@@ -27,7 +27,7 @@ pub enum ObjectSelector<'a> {
 }
 
 impl<'a> ObjectSelector<'a> {
-    /// Parses a selector.
+    /// Parses the name, id or id prefix by which a user refers to an object.
     pub fn parse(text: &'a str) -> Self {
         let decoded = match is_id(text) {
             false => return Self::NameOrPrefix(text),

@@ -48,7 +48,7 @@ impl TemplateValues<'_> {
     }
 }
 
-/// A parsed placeholder.
+/// A parsed placeholder of a config template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TemplatePlaceholder<'a> {
     /// An entry of [`NAMES`], without the leading dot and the braces.

@@ -52,7 +52,7 @@ pub enum RaftStoreSection {
 pub(crate) struct FramePosition {
     part: RaftStoreSection,
     pub(crate) number: u64,
-    /// The tag of the previous frame.
+    /// The authentication tag of the previous encrypted frame in the file.
     previous: [u8; TAG_BYTES],
 }
 
@@ -136,7 +136,7 @@ impl<'a> EncryptedFrame<'a> {
         Ok(Self { position, bytes })
     }
 
-    /// Returns the position of the next frame.
+    /// Returns the position of the next encrypted frame in the same file.
     pub(crate) fn next(&self) -> FramePosition {
         let tag = self.bytes.last_chunk().expect("a frame ends with its tag");
         self.position.after(*tag)

@@ -81,7 +81,7 @@ pub enum OpenStoreError {
     /// The Raft store's format version is not supported.
     #[error("{} has an unsupported format; run the Bulkhead version that wrote it", file.display())]
     Format {
-        /// The file.
+        /// The path of the file.
         file: PathBuf,
     },
     /// Acknowledged data is missing or modified.
@@ -103,12 +103,12 @@ pub enum OpenStoreError {
         /// The Raft store's directory.
         directory: PathBuf,
     },
-    /// An I/O error.
+    /// A file of the Raft store could not be accessed.
     #[error("cannot access {}; check the disk and the directory's owner", file.display())]
     Io {
         /// The file or directory.
         file: PathBuf,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }

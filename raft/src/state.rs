@@ -104,7 +104,7 @@ impl State {
         digest.bytes()
     }
 
-    /// Returns the digest of the objects only.
+    /// Returns a hash that covers only the objects in the cluster state.
     pub fn objects_digest(&self) -> [u8; 32] {
         self.digest.bytes()
     }

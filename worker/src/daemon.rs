@@ -52,22 +52,22 @@ const PROGRESS_QUEUE_CAPACITY: usize = 16;
 /// State shared by all components of the worker, whether or not it is in a cluster.
 #[derive(Debug)]
 pub(crate) struct NodeContext {
-    /// The command line.
+    /// The configuration from the worker's command line.
     pub(crate) config: WorkerConfig,
     /// The node's description, as reported to the managers.
     pub(crate) description: wire::NodeDescription,
     /// The launcher client.
     pub(crate) runtime: LauncherClient,
-    /// The clock.
+    /// The source of the current time.
     pub(crate) clock: Arc<dyn Clock>,
     /// The entropy source.
     pub(crate) entropy: Arc<dyn Entropy>,
 }
 
-/// The injected dependencies of a worker.
+/// The dependencies of a worker that a simulation replaces, such as its clock and random number source.
 #[derive(Debug)]
 pub struct WorkerEnvironment {
-    /// The clock.
+    /// The source of the current time.
     pub clock: Arc<dyn Clock>,
     /// The entropy source.
     pub entropy: Arc<dyn Entropy>,

@@ -35,7 +35,7 @@ fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Verified blobs by digest.
+/// The worker's store of downloaded image blobs, which are verified against their digests.
 #[derive(Debug, Clone)]
 pub struct BlobStore {
     blobs: PathBuf,

@@ -73,7 +73,7 @@ impl ManagerConnection {
     }
 }
 
-/// The reason why a session closed.
+/// The reason why the worker's session with a manager closed.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
     #[error("could not connect to the manager")]
@@ -101,7 +101,7 @@ enum SessionError {
 /// The reply channel of a request for this node's traffic statistics.
 pub(crate) type StatsReply = tokio::sync::oneshot::Sender<Vec<wire::TrafficStats>>;
 
-/// The session loop and its dependencies.
+/// The component that keeps a session open between this worker and one of the managers.
 #[derive(Debug)]
 pub struct ManagerSession {
     /// The node's identity.
@@ -403,7 +403,7 @@ impl ManagerSession {
     }
 }
 
-/// An open session stream.
+/// The open gRPC stream of a session with a manager.
 struct SessionStream {
     up: mpsc::Sender<wire::SessionUp>,
     down: tonic::Streaming<wire::SessionDown>,

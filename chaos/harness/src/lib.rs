@@ -86,7 +86,7 @@ impl TestClusterConfig {
     }
 }
 
-/// A test cluster. Dropping it stops and removes everything.
+/// A test cluster. Dropping it stops its processes and removes their resources.
 #[derive(Debug)]
 pub struct TestCluster {
     config: TestClusterConfig,

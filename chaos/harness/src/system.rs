@@ -68,7 +68,7 @@ pub fn trees(roots: impl IntoIterator<Item = u32>) -> Vec<u32> {
     all.into_iter().collect()
 }
 
-/// Returns all pids.
+/// Returns the pids of all processes on the host.
 pub fn processes() -> Vec<u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -135,7 +135,7 @@ pub fn open_descriptors(pid: u32) -> io::Result<u64> {
     Ok(fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64)
 }
 
-/// A line of `proc_pid_maps(5)`.
+/// One memory mapping of a process, as listed in `/proc/PID/maps`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct MemoryMapping {
     pub(crate) range: Range<u64>,

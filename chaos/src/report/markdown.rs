@@ -77,7 +77,7 @@ pub(crate) fn rules(rules: &[RuleResult]) -> String {
     table("rule | held | evidence", rules.iter().map(row))
 }
 
-/// Formats the coverage table.
+/// Formats the Markdown table that shows which faults and operations a run covered.
 pub(crate) fn covered(coverage: &[EventCoverage]) -> String {
     let row = |item: &EventCoverage| format!("{} | {} | {}", item.label, item.count, item.required);
     table("event | count | minimum", coverage.iter().map(row))

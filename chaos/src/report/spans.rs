@@ -15,7 +15,7 @@ pub(super) struct FaultTimeSpan {
     pub(super) member: Option<u64>,
     /// The start time, in microseconds since the run began.
     pub(super) start_us: u64,
-    /// The end time.
+    /// The time at which the fault ended, in microseconds.
     pub(super) end_us: u64,
     /// A description of what ended the fault.
     pub(super) reverted_by: &'static str,

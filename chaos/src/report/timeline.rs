@@ -11,12 +11,12 @@ const RIGHT_MARGIN: u32 = 10;
 const TOP_MARGIN: u32 = 24;
 const LANE_HEIGHT: u32 = 30;
 const BAR_HEIGHT: u32 = 14;
-/// The height of the thin bar below a lane's main bar.
+/// The height of the thin bar below the main bar in a row of the timeline chart.
 const THIN_BAR_HEIGHT: u32 = 4;
 const LEGEND_ROW_HEIGHT: u32 = 18;
 /// Fault numbers are staggered over this many rows, so that they do not overlap.
 const FAULT_NUMBER_ROWS: u32 = 3;
-/// Maximum number of lanes to draw; more would be unreadable.
+/// Maximum number of rows in the timeline chart; more would be unreadable.
 const MAX_LANES: usize = 64;
 /// The end time of a timeline bar that has not ended yet. Such a bar is drawn to the end of the run.
 const OPEN: u64 = u64::MAX;
@@ -103,7 +103,7 @@ pub(crate) struct TimelineChart {
     pub(crate) length_us: u64,
     pub(crate) lanes: Vec<TimelineRow>,
     pub(crate) shades: Vec<TimelineFaultHighlight>,
-    /// Vertical lines across all lanes.
+    /// Vertical lines across all rows of the chart.
     pub(crate) lines: Vec<(u64, Color)>,
     /// The meaning of each color.
     pub(crate) legend: Vec<(Color, &'static str)>,

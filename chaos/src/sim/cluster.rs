@@ -74,7 +74,7 @@ impl SimProcess {
 #[derive(Clone, Default)]
 pub(super) struct SimRaftMachine {
     pub(super) disk: SimFileSystem,
-    /// A gate that stalls the disk: while it is closed, no flush completes.
+    /// A switch that stalls the simulated disk: while it is closed, no flush completes.
     pub(super) stall: TaskPauseSwitch,
     incarnations: u64,
     pub(super) process: Option<Arc<SimProcess>>,

@@ -15,7 +15,7 @@ use super::{PartitionTopology, SimulationLevel};
 pub(crate) enum SimFault {
     /// Partitions the members into two sides.
     Split,
-    /// Isolates the leader.
+    /// Cuts the Raft leader off from the network.
     IsolateLeader,
     /// One member can send but not receive.
     OneWay,
@@ -71,7 +71,7 @@ pub(crate) enum SimFault {
     Hostile,
 }
 
-/// The target of a fault.
+/// The part of the simulated cluster that a fault is injected into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FaultScope {
     /// The fault targets the network or the whole cluster, not a single machine.
@@ -100,7 +100,7 @@ pub(crate) enum FaultDuration {
     UntilHealed,
 }
 
-/// The properties of a kind of fault.
+/// The properties of one kind of simulated fault, such as how often it is chosen and when it ends.
 pub(crate) struct FaultKind {
     fault: SimFault,
     /// The relative probability of choosing this fault, in Raft-only simulations and in simulations of

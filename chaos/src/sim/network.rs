@@ -90,7 +90,7 @@ impl MemberAuthenticator for AcceptAnyPeer {
     }
 }
 
-/// One process's endpoint on the network.
+/// One simulated process's endpoint on the simulated network.
 #[derive(Clone)]
 pub(super) struct SimTransport {
     pub(super) cluster: Arc<SimRaftCluster>,

@@ -170,7 +170,7 @@ impl SimRecorder {
         }
     }
 
-    /// Records a timeline event.
+    /// Adds an event to the simulation's timeline.
     pub(crate) fn event(&self, what: SimEventKind) {
         let at_us = self.history.now_us();
         self.inner().events.push(SimEvent { at_us, what });
@@ -355,7 +355,7 @@ impl SimRecorder {
         }
     }
 
-    /// Finishes the record and returns the report.
+    /// Returns the result of the simulation, including its trace digest and any invariant violations.
     pub(crate) fn report(&self) -> SimRunResult {
         let (mut inner, data) = (self.inner(), self.history.lock());
         SimRunResult {

@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(cuts, expected, "{shape:?}");
     }
 
-    /// Returns both directions of each pair, sorted.
+    /// Returns the network links `(a, b)` and `(b, a)` for each pair of members, sorted.
     fn both(pairs: &[(u64, u64)]) -> Vec<(u64, u64)> {
         let mut all: Vec<_> = pairs.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).collect();
         all.sort_unstable();

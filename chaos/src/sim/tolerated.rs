@@ -29,7 +29,7 @@ const MAX_REFUSED_FAILOVER: Duration = Duration::from_millis(250);
 /// Maximum time to the next write if the leader is silent.
 const MAX_SILENT_FAILOVER: Duration = Duration::from_secs(2);
 
-/// A fault that requires no election.
+/// A fault that the cluster must tolerate without electing a new leader.
 #[derive(Clone, Copy, Debug)]
 enum FaultWithoutElection {
     /// Every link has a round-trip time of 300 ms and loses 1% of the packets.
@@ -44,7 +44,7 @@ enum FaultWithoutElection {
     CutFollower,
 }
 
-/// A fault that requires one election.
+/// A failure of the leader that must cause exactly one election.
 #[derive(Clone, Copy, Debug)]
 enum LeaderFailure {
     Killed,

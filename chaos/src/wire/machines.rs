@@ -50,7 +50,7 @@ pub(super) struct SimDaemonMachine {
     directory: PathBuf,
     /// The disk for a manager's Raft store. Everything else is in real files.
     pub(super) disk: SimFileSystem,
-    /// A worker's launcher.
+    /// The simulated task launcher, which is used if this machine is a worker.
     pub(super) sandbox: SimTaskLauncher,
     incarnations: Cell<u64>,
     pub(super) state: Cell<ProcessState>,

@@ -103,7 +103,7 @@ impl DaemonSimulation<'_> {
         }
     }
 
-    /// Repairs the network and disks.
+    /// Reverts all injected network and disk faults.
     pub(super) fn heal(&mut self) {
         let machines = &self.context.machines;
         for (at, one) in machines.iter().enumerate() {

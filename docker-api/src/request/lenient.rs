@@ -29,7 +29,7 @@ pub(super) fn or_default<'de, D: Deserializer<'de>, T: DeserializeOwned + Defaul
     Ok(T::deserialize(Value::deserialize(input)?).unwrap_or_default())
 }
 
-/// Deserializes a structure.
+/// Deserializes a field that holds a JSON object.
 pub(super) fn object<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(
     input: D,
 ) -> Result<T, D::Error> {
@@ -43,7 +43,7 @@ pub(super) fn optional_object<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     Ok(parse_object(&Value::deserialize(input)?))
 }
 
-/// Deserializes a list of structures.
+/// Deserializes a field that holds an array of JSON objects.
 pub(super) fn objects<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(
     input: D,
 ) -> Result<Vec<T>, D::Error> {

@@ -47,7 +47,7 @@ const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// Maximum number of characters of a manager's error message that are shown to the user.
 const MAX_QUOTED_CHARS: usize = 512;
 
-/// The parameters of a join.
+/// The parameters with which a node asks to join a cluster.
 #[derive(Debug)]
 pub struct JoinOptions {
     /// The join token.
@@ -119,7 +119,7 @@ fn failure(code: Code, message: impl Into<String>, hint: &str) -> JoinFailure {
 }
 
 impl JoinError {
-    /// The stable code of the failure.
+    /// Returns the stable error code of this failure to join.
     pub fn code(&self) -> Code {
         match self {
             Self::Dial(DialError::WrongRoot { .. }) => Code::RootMismatch,

@@ -88,7 +88,7 @@ impl UnlockKey {
         Ok([&nonce[..], &sealed.expect("far below the cipher's bound")].concat())
     }
 
-    /// Decrypts data that was sealed with the same `context`.
+    /// Decrypts data that was encrypted with this key and the same `context`.
     ///
     /// # Errors
     /// [`DecryptError`].

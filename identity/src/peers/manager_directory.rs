@@ -26,7 +26,7 @@ const DISCOVERED_LIST_TTL: Duration = Duration::from_secs(30);
 /// The managers to connect to, and how to verify them.
 #[derive(Debug, Clone)]
 pub struct TrustedManagers {
-    /// The managers.
+    /// The cluster's managers and their addresses.
     pub managers: Vec<ManagerAddress>,
     /// The identity that a server must prove.
     pub expect: ExpectedServer,

@@ -67,7 +67,7 @@ impl Credentials {
     }
 }
 
-/// An inconsistent set of credentials.
+/// The reason why a private key, a certificate and a trust bundle cannot be used together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialsError {
     /// The certificate is for another key.
@@ -152,7 +152,7 @@ impl Identity {
         self.live.borrow().credentials.clone()
     }
 
-    /// Returns the subject, which never changes.
+    /// Returns the cluster id, node id and role in the certificate. They stay the same when it is renewed.
     pub fn subject(&self) -> CertificateSubject {
         self.live.borrow().credentials.certificate.subject()
     }

@@ -53,7 +53,7 @@ impl IngressCertificate {
         })
     }
 
-    /// Returns whether this was parsed from `pem`.
+    /// Returns whether this certificate and key were parsed from `pem`.
     pub fn matches_pem(&self, pem: &[u8]) -> bool {
         self.pem == pem
     }

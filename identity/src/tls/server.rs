@@ -26,7 +26,7 @@ use bulkhead_platform::environment::Clock;
 use bulkhead_platform::hardening;
 use bulkhead_platform::net::{ConnectionHandle, NetworkListener, Stream, TrackedStream};
 
-/// A connection whose handshake is done.
+/// An accepted connection whose TLS handshake has completed.
 pub type TlsConnection = Connection<TlsStream<Stream>>;
 
 /// Interval at which unauthenticated connections are checked for timeouts.
@@ -50,7 +50,7 @@ pub fn incoming(
     incoming_with_limits(budgets, listener.into(), identity, clock, Box::new(listed))
 }
 
-/// The stream that [`incoming`] returns.
+/// The stream of accepted TLS connections that [`incoming`] returns.
 pub type Incoming = BoxStream<'static, io::Result<TlsConnection>>;
 
 type KeyLookup = Box<dyn Fn(&Certificate) -> bool + Send + Sync>;

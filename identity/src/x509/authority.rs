@@ -42,7 +42,7 @@ pub enum IssueCertificateError {
     /// The private key is invalid or does not belong to the root CA.
     #[error("the private key does not match the root certificate")]
     Key,
-    /// Signing failed.
+    /// The certificate could not be signed.
     #[error("the certificate could not be signed")]
     Sign(#[from] rcgen::Error),
     /// The signed certificate differs from its template. This happens if the subject name of the signing root

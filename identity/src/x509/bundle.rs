@@ -446,7 +446,7 @@ impl TrustBundle {
 /// An error from verifying a peer's certificate.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum VerifyCertificateError {
-    /// The certificate does not match the cluster's certificate profile.
+    /// The certificate does not have the names, key type and extensions that the cluster requires.
     #[error(transparent)]
     Profile(#[from] CertificateProfileError),
     /// The certificate belongs to another cluster.

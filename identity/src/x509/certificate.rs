@@ -22,7 +22,7 @@ pub const SERIAL_BYTES: usize = 16;
 /// Maximum size of any serial number (RFC 5280 §4.1.2.2). An imported root CA may use any size up to this.
 const SERIAL_BYTES_MAX: usize = 20;
 
-/// The identity in a certificate.
+/// The cluster id, node id and role in the subject of a node's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CertificateSubject {
     /// The cluster id, used as `O=` and as the SPIFFE trust domain.
@@ -59,7 +59,7 @@ pub struct Certificate {
     not_after_ms: i64,
 }
 
-/// A violation of the certificate profile.
+/// The reason why a certificate does not have the names, key type and extensions that the cluster requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateProfileError {
     /// The certificate exceeds the size limit.
@@ -95,7 +95,7 @@ pub enum CertificateProfileError {
     /// The certificate's key usages differ from those that its node role requires.
     #[error("the certificate's key usages do not match its node role")]
     KeyUsage,
-    /// An extension is duplicated or not allowed by the profile.
+    /// An extension is duplicated or is not allowed in this cluster's certificates.
     #[error("the certificate has an extension that is not allowed in this cluster, or a duplicate extension")]
     Extension,
 }

@@ -38,10 +38,10 @@ pub struct CertificateTemplate {
 /// A mismatch between a certificate and its template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateMismatchError {
-    /// The leaf does not match the profile, for example because it is a CA.
+    /// The leaf certificate does not meet the cluster's requirements, for example because it is a CA.
     #[error("the certificate does not have the names, key type and extensions that the cluster requires")]
     Profile(#[from] CertificateProfileError),
-    /// The cross-certificate does not match its profile.
+    /// The cross-certificate does not meet the cluster's requirements.
     #[error(
         "the certificate does not meet the cluster's requirements for a cross-signed root CA certificate"
     )]

@@ -33,7 +33,7 @@ pub const MAX_ISSUERS: usize = 16;
 /// The SPIFFE identity of a client or server in the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WorkloadIdentity {
-    /// The trust domain.
+    /// The cluster id, which is the SPIFFE trust domain.
     pub cluster: ClusterId,
     /// The identity within the trust domain.
     pub path: SpiffeIdPath,
@@ -251,7 +251,7 @@ pub fn server_config(tasks: &TaskCertResolver, issuers: &TrustedWorkloadIssuers)
 pub struct TaskCertResolver(Arc<RwLock<BTreeMap<TaskId, Arc<CertifiedKey>>>>);
 
 impl TaskCertResolver {
-    /// Replaces all certificates.
+    /// Replaces the task certificates that this resolver presents in TLS handshakes.
     pub fn set<'a>(&self, svids: impl Iterator<Item = &'a SpiffeCredentials>) {
         let tasks = svids.filter_map(|svid| Some((svid.workload.task()?, svid.certified())));
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = tasks.collect();

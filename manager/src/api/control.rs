@@ -81,7 +81,7 @@ pub(crate) struct ControlService {
     pub(crate) context: Arc<ManagerContext>,
     /// The store of image blobs.
     pub(crate) registry: ImageRegistry,
-    /// Signs certificates.
+    /// The cluster's certificate authority.
     pub(crate) ca: ClusterCa,
     /// The other managers, for reaching the workers connected to them.
     pub(crate) peers: PeerManagers,
@@ -100,7 +100,7 @@ impl ControlService {
         }
     }
 
-    /// Returns the gRPC server.
+    /// Wraps the control service in a tonic gRPC server.
     pub(crate) fn into_server(self) -> ControlServer<Self> {
         ControlServer::new(self)
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)

@@ -47,7 +47,7 @@ pub(crate) struct PeerService {
 type RpcResult<T> = Result<Response<T>, Status>;
 
 impl PeerService {
-    /// Creates the server for the other managers.
+    /// Creates the gRPC server that handles requests from the other managers.
     pub(crate) fn server(context: Arc<ManagerContext>, registry: ImageRegistry) -> PeerServer<Self> {
         PeerServer::new(Self { context, registry })
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)

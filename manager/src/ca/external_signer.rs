@@ -233,7 +233,7 @@ impl SignerClient {
             .is_some_and(ExternalSignerHealth::is_healthy)
     }
 
-    /// Returns the signer's health for operators.
+    /// Returns the external signer's health, in the form that is reported to operators.
     pub(crate) fn status(&self, root: KeyId, signer: &ExternalSigner) -> SignerStatus {
         let health = self.health().get(&root).cloned().unwrap_or_default();
         let (failing_since, reason) = health.failing.unwrap_or_default();

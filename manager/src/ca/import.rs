@@ -31,7 +31,7 @@ pub(crate) enum ImportRootError {
          one-year certificates that it issues"
     )]
     ExpiresTooSoon {
-        /// The remaining validity.
+        /// The number of days until the certificate expires.
         days: i64,
     },
     /// The certificate is already the current root CA.

@@ -47,7 +47,7 @@ pub(super) fn replaced_node<'a>(state: &'a State, join_token: &JoinToken) -> Opt
     state.by_id(&join_token.replaces_id)
 }
 
-/// The parts of an admission that replace an old node.
+/// The state changes with which a joining node replaces an old node.
 #[derive(Debug, PartialEq)]
 pub(super) struct NodeReplacement {
     /// The changes that remove the old node. They precede the creation of the new one, which needs the name.
@@ -58,7 +58,7 @@ pub(super) struct NodeReplacement {
     pub(super) availability: Availability,
 }
 
-/// Plans the replacement of `old` by the node `new`.
+/// Computes the state changes with which the joining node `new` replaces the node `old`.
 pub(super) fn plan(state: &State, old: &Node, new: NodeId, now_ms: i64) -> Option<NodeReplacement> {
     let mut removal = AtomicChangeSet {
         changes: removal::remove_node(state, NodeId::try_from(old.id.as_slice()).ok()?, now_ms),

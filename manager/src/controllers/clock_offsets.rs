@@ -52,7 +52,7 @@ fn track_conflicts(conflicted: &mut BTreeSet<NodeId>, outcome: &Outcome) {
     }
 }
 
-/// Plans updates for the records whose stored clock offset differs from the reading.
+/// Computes updates for the nodes whose stored clock offset differs from the measured one.
 fn plan(
     state: &State,
     readings: &BTreeMap<NodeId, i64>,

@@ -31,7 +31,7 @@ const ROOT_ROTATION_DELAY: Duration = Duration::from_secs(5);
 const RECOVERY_ROOT_ROTATION_DELAY: Duration =
     limits::WORKER_RECONNECT_GRACE.saturating_add(ROOT_ROTATION_DELAY);
 
-/// The next step of a key ring rotation.
+/// The next step in rotating the key that encrypts the cluster's secrets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RenewalAction {
     /// Start a new epoch, that is, add a new encryption key to the ring.
@@ -47,7 +47,7 @@ enum RenewalAction {
     RotateRoot,
 }
 
-/// Returns the step of a key ring rotation that is due, if any.
+/// Returns the step in rotating the cluster's encryption key that is due, if any.
 fn due_action(state: &State, now_ms: i64) -> Option<RenewalAction> {
     let cluster = state.cluster()?;
     let newest = cluster.key_ring.last()?;

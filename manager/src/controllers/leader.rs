@@ -167,7 +167,7 @@ impl LeaderLoop<'_> {
         }
     }
 
-    /// Runs one pass: reconciles the services' tasks, then schedules them.
+    /// Runs one iteration of the leader's control loop: reconciles the services' tasks, then schedules them.
     async fn pass(&self, queue: &mut WorkQueue) -> Result<(), ProposalFailedError> {
         queue.follow(&self.context.replica.state());
         self.propose(queue.plan(self.context.now_ms())).await?;

@@ -60,7 +60,7 @@ pub(super) fn other_managers(
     all.into_iter().map(to_target).collect()
 }
 
-/// Returns the managers that a standby trusts.
+/// Returns the managers that this node trusts while it is a standby (a manager without a Raft replica).
 pub(super) fn trusted_targets(TrustedManagers { managers, expect }: TrustedManagers) -> Vec<ManagerTarget> {
     let managers = managers.into_iter();
     managers

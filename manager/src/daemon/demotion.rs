@@ -60,7 +60,7 @@ enum DemotionStep {
     Nothing,
     /// Obtain a standby certificate.
     Prepare,
-    /// Leave the quorum.
+    /// Leave the Raft cluster.
     Leave,
     /// Ask the other managers for this node's role, which the local Raft replica can no longer determine.
     PollRole,

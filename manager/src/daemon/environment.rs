@@ -32,7 +32,7 @@ impl fmt::Debug for ReplicaObserver {
     }
 }
 
-/// The injected dependencies of a manager.
+/// The dependencies of a manager that a simulation replaces, such as its clock and random number source.
 #[derive(Debug, Clone)]
 pub struct ManagerEnvironment {
     /// The data directory, for exclusive use by this daemon. Keys and images are always on the real file

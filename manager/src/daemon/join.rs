@@ -21,7 +21,7 @@ use super::stage::{DaemonStage, StageTransitionGuard};
 use super::{ManagerDaemon, election_timeout, voting};
 use crate::status_error::malformed;
 
-/// Options for an unattended join.
+/// Options for joining a cluster automatically at startup, with a join token from a file.
 #[derive(Debug, Clone)]
 pub struct UnattendedJoinOptions {
     /// Path of the join token file, which may not exist yet.

@@ -64,7 +64,7 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Installs new credentials.
+    /// Replaces this node's key and certificate with renewed ones.
     pub(super) fn renew(&self, credentials: Credentials) -> Result<(), DaemonError> {
         self.update(|file| file.credentials = credentials.into())
     }

@@ -32,7 +32,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before retrying a failed renewal or promotion.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// A running standby.
+/// A running standby: a manager process that has no Raft replica until it is promoted.
 #[derive(Debug)]
 pub(super) struct StandbyManager {
     environment: ManagerEnvironment,

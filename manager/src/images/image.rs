@@ -21,7 +21,7 @@ pub enum ImageError {
     /// A descriptor's size differs from the blob or from another descriptor.
     #[error("size mismatch for {digest}: expected {size} bytes, found {found}")]
     Size {
-        /// The blob.
+        /// The blob's digest.
         digest: Digest,
         /// The size in the descriptor.
         size: u64,

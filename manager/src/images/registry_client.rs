@@ -133,7 +133,7 @@ pub(crate) struct RegistryCredentials {
 pub(crate) struct RemoteRegistry {
     base_url: HttpUrl,
     anchor: TrustAnchor,
-    /// Trust anchor for other hosts that the registry redirects to.
+    /// The CA certificates for verifying other hosts that the registry redirects to.
     redirect_anchor: TrustAnchor,
     login: Option<RegistryCredentials>,
     /// The `Authorization` header from the last successful authentication.
@@ -241,7 +241,7 @@ impl RemoteRegistry {
         }
     }
 
-    /// Returns the trust anchor for a URL.
+    /// Returns the CA certificates with which to verify the server at a URL.
     fn anchor(&self, url: &HttpUrl) -> &TrustAnchor {
         if self.is_own(url) {
             &self.anchor

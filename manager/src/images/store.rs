@@ -36,7 +36,7 @@ pub enum BlobError {
     /// The blob exceeds the size limit.
     #[error("{digest} has {size} bytes; the limit is {}", limits::MAX_BLOB_BYTES)]
     TooLarge {
-        /// The blob.
+        /// The blob's digest.
         digest: Digest,
         /// The declared size in bytes.
         size: u64,

@@ -21,7 +21,7 @@ pub(crate) enum CreateBackupError {
     /// The cluster has no recovery key, so the backup could never be decrypted.
     #[error("the cluster has no recovery key")]
     NoRecoveryKey,
-    /// This manager cannot decrypt the key ring.
+    /// This manager cannot decrypt the cluster's encryption keys.
     #[error("this manager cannot decrypt the cluster's encryption keys")]
     KeyRing(#[from] KeyRingError),
     /// Encryption failed.
@@ -93,7 +93,7 @@ pub(crate) struct ClusterBackup {
     pub(crate) header: BackupHeader,
     /// The cluster state at the time of the backup.
     pub(crate) state: State,
-    /// The keys of the key ring, by epoch.
+    /// The cluster's encryption keys, with their version numbers.
     pub(crate) keys: Vec<(u32, EpochKey)>,
 }
 

@@ -20,7 +20,7 @@ use crate::queries;
 use crate::queries::role_of;
 use crate::status_error::failed_precondition;
 
-/// The leader's next membership action.
+/// The next action that the leader takes to change the Raft membership.
 #[derive(Debug, PartialEq)]
 pub(crate) enum MembershipAction {
     /// Commit a change to the desired state.

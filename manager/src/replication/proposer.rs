@@ -44,7 +44,7 @@ pub enum ProposeError {
     /// Too many proposals are in flight. Nothing was proposed.
     #[error("too many Raft proposals are waiting to be committed")]
     Busy,
-    /// The leader's free disk space is down to its reserve. Nothing was proposed.
+    /// The leader's disk is nearly full. Nothing was proposed.
     #[error("the leader's disk is full")]
     Full,
     /// The transaction exceeds the size limit. Nothing was proposed.
@@ -290,7 +290,7 @@ fn final_error(status: &Status) -> Option<ProposeError> {
     }
 }
 
-/// Converts a [`ProposeError`] to a status.
+/// Converts a [`ProposeError`] to a gRPC status.
 pub fn propose_error_status(error: &ProposeError) -> Status {
     let (code, hint) = match error {
         ProposeError::NoLeader | ProposeError::TermOver => (

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use bulkhead_proto::wire::{Node, NodeDescription, NodeStatus};
 use bulkhead_raft::state::State;
 
-/// The reason why a worker is not listed at the address that it advertises.
+/// The reason why the manager rejects the address that a worker advertises.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AdvertiseError {
     #[error("the advertised address {0} belongs to another node")]

@@ -124,7 +124,7 @@ impl AssignmentUpdate {
     }
 }
 
-/// Builder that splits an update into messages.
+/// A builder that splits a worker's assignment update into messages of limited size.
 struct MessageSplitter {
     all: Vec<Assignments>,
     /// Size of the last message.

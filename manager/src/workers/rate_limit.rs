@@ -90,7 +90,7 @@ impl PendingReports {
         self.sequence = sequence;
     }
 
-    /// Returns the number of bytes to charge to the worker's budget.
+    /// Returns the number of bytes that count against the worker's rate limit.
     pub(crate) fn bytes(&self) -> usize {
         let reports = self
             .by_task

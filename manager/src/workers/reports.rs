@@ -111,7 +111,7 @@ struct ReportChunk {
 #[derive(Debug, Clone)]
 pub struct ReportSender(mpsc::Sender<ReportChunk>);
 
-/// The loop that commits what [`ReportSender`] submits.
+/// The loop that commits the workers' task status reports to Raft. It receives them from [`ReportSender`].
 #[derive(Debug)]
 pub struct ReportCommitter {
     inbox: mpsc::Receiver<ReportChunk>,

@@ -53,9 +53,9 @@ impl Default for LayerLimits {
 pub enum LayerCompression {
     /// A plain tar archive.
     None,
-    /// gzip.
+    /// The blob is compressed with gzip.
     Gzip,
-    /// zstd.
+    /// The blob is compressed with zstd.
     Zstd,
 }
 
@@ -114,7 +114,7 @@ pub struct TarExtractOperation {
     pub path: Vec<u8>,
     /// The entry that already exists at this path.
     pub existing: ExistingFileKind,
-    /// The kind of entry to create.
+    /// The kind of file to create for a tar entry.
     pub kind: EntryKind,
     /// The permission bits from the archive.
     pub mode: u32,
@@ -136,7 +136,7 @@ pub enum ExistingFileKind {
     Other,
 }
 
-/// The kind of entry to create.
+/// The kind of file to create for a tar entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EntryKind {
     /// A directory.

@@ -17,7 +17,7 @@ const SPARSE: LayerError = LayerError::Malformed(
     "a sparse file; recreate the archive without sparse files, as 'tar' does without --sparse",
 );
 
-/// One archive entry, with unnormalized names.
+/// One entry of a tar archive. Its paths have not been normalized yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TarEntry {
     /// The entry's path, as written in the archive.
@@ -123,7 +123,7 @@ impl<R: Read> TarReader<R> {
         Ok(entry)
     }
 
-    /// Parses everything except the entry's path.
+    /// Parses all fields of a tar header except the entry's path.
     fn parse_fields(
         path: &[u8],
         header: &[u8; BLOCK],

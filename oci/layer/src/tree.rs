@@ -23,7 +23,7 @@ enum FileTreeNode {
 #[derive(Debug)]
 pub(crate) struct LayerFileTree {
     root: Directory,
-    /// The remaining budget for stored names, in bytes.
+    /// The number of bytes of file names that may still be stored for this layer.
     name_budget: usize,
 }
 

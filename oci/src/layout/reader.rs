@@ -61,7 +61,7 @@ pub struct PlatformImage {
     pub architecture: String,
     /// The manifest.
     pub manifest: BlobDescriptor,
-    /// The configuration.
+    /// The blob that holds the image config.
     pub config: BlobDescriptor,
     /// The layers, lowest first.
     pub layers: Vec<ImageLayer>,

@@ -22,7 +22,7 @@ use crate::net::Stream;
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {why}", path.display())]
 pub struct DialError {
-    /// The socket.
+    /// The path of the socket.
     pub path: PathBuf,
     /// The reason why the socket cannot be used.
     pub why: SocketError,
@@ -61,9 +61,9 @@ pub enum SocketError {
     /// The wrong kind of daemon is listening.
     #[error("expected a {wanted} on this socket, but found a {answered}")]
     WrongDaemon {
-        /// The expected daemon.
+        /// The kind of daemon that the client expected.
         wanted: DaemonKind,
-        /// The actual daemon.
+        /// The kind of daemon that responded.
         answered: DaemonKind,
     },
     /// The server sent an unknown greeting.

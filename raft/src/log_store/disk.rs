@@ -33,7 +33,7 @@ pub(super) struct LogTail {
     pub(super) segments: VecDeque<OpenSegment>,
     /// Offset of the next frame in the last segment.
     pub(super) offset: u64,
-    /// The next frame's position in the chain.
+    /// The position of the next encrypted frame in the Raft log.
     pub(super) next: FramePosition,
     /// The log's state after all writes so far.
     pub(super) state: LogRecord,
@@ -50,7 +50,7 @@ impl LogTail {
         }
     }
 
-    /// Starts a new segment with the next frame.
+    /// Starts a new segment file of the Raft log, to which the next encrypted frame is written.
     pub(super) fn begin_segment(&mut self, file: Box<dyn OpenFile>) {
         let name = self.next.number;
         let file = file.into();

@@ -264,7 +264,7 @@ impl<'a> LogScanner<'a> {
         }
     }
 
-    /// Reads the next frame of the last segment.
+    /// Reads the next encrypted frame from the last segment file of the Raft log.
     fn frame(&mut self, bytes: &[u8]) -> Result<(), FrameRejectionReason> {
         let frame = EncryptedFrame::read(RaftStoreSection::Log, bytes)?;
         if frame.position != self.tail.next {

@@ -27,7 +27,7 @@ pub(crate) struct LogCheckpoint {
     pub(crate) last: Option<LogId>,
 }
 
-/// A frame's location and the range of entries that it holds.
+/// The location of an encrypted frame in the Raft log's files, and the range of log entries that it holds.
 #[derive(Debug, Clone)]
 pub(super) struct LogFrameLocation {
     /// The Raft log index from which this record (frame) replaced or removed earlier entries.

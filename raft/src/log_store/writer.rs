@@ -156,7 +156,7 @@ pub(super) struct SharedLogState {
     queue: Mutex<LogWriteQueue>,
     disk: Mutex<LogDiskWriter>,
     spares: Arc<SpareLogSegments>,
-    /// Wakes the writer.
+    /// The notification that wakes the log writer when it has work to do.
     work: Arc<Notify>,
     /// Wakes callers that wait for space in the queue.
     space_available: Notify,

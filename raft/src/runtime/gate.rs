@@ -20,7 +20,7 @@ pub struct TaskPauseSwitch(Arc<Mutex<TaskPauseState>>);
 #[derive(Debug, Default)]
 struct TaskPauseState {
     closed: bool,
-    /// Wakers of the tasks that were polled while the gate was closed, in order.
+    /// The wakers of the async tasks that were polled while paused, in order.
     waiting: Vec<Waker>,
 }
 
@@ -29,12 +29,12 @@ impl TaskPauseSwitch {
         lock(&self.0)
     }
 
-    /// Pauses all tasks behind the gate.
+    /// Pauses all async tasks that this switch controls.
     pub fn close(&self) {
         self.inner().closed = true;
     }
 
-    /// Resumes all tasks behind the gate.
+    /// Resumes all async tasks that this switch controls.
     pub fn open(&self) {
         let mut inner = self.inner();
         inner.closed = false;
@@ -45,7 +45,7 @@ impl TaskPauseSwitch {
         }
     }
 
-    /// Returns whether the gate is closed.
+    /// Returns whether the async tasks are paused.
     pub fn is_closed(&self) -> bool {
         self.inner().closed
     }
@@ -58,7 +58,7 @@ impl TaskPauseSwitch {
         !inner.closed
     }
 
-    /// Waits until the gate is open.
+    /// Waits until the async tasks are no longer paused.
     pub async fn wait_until_open(self) {
         self.hold(ready(())).await;
     }
@@ -77,7 +77,7 @@ impl TaskPauseSwitch {
     }
 }
 
-/// Spawns a task that inherits the current task's gate, if there is one.
+/// Spawns an async task that inherits the current task's pause switch, if it has one.
 pub(crate) fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,

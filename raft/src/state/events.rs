@@ -14,7 +14,7 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 /// A change to one object. The object is shared with the state.
 #[derive(Debug, Clone)]
 pub struct ObjectEvent {
-    /// The commit index.
+    /// The Raft log index at which the change was committed.
     pub index: u64,
     /// The proposer's time, in milliseconds since 1970.
     pub at: i64,
@@ -181,7 +181,7 @@ impl EventRingBuffer {
         self.floor
     }
 
-    /// Returns all events above `index`, in order.
+    /// Returns all object changes that were committed after Raft log index `index`, in order.
     pub fn since(&self, index: u64) -> Result<Vec<Arc<ObjectEvent>>, EventsCompactedError> {
         if index + u64::from(is_injected(Bug::WatchSkipsFirst)) < self.floor {
             return Err(EventsCompactedError { floor: self.floor });

@@ -84,7 +84,7 @@ impl SnapshotDecoder {
         })
     }
 
-    /// Decodes the next chunk.
+    /// Decodes the next chunk of the snapshot.
     pub fn push(&mut self, mut chunk: &[u8]) -> Result<(), SnapshotError> {
         while !chunk.is_empty() {
             if self.objects > 0 {

@@ -125,12 +125,12 @@ impl TermAndIndexLimits {
         }
     }
 
-    /// Returns the bounds at the current time.
+    /// Returns the highest Raft term and log index that a peer can plausibly have reached by now.
     pub fn now() -> Self {
         Self::at(SystemClock::start().wall_millis())
     }
 
-    /// Checks a term.
+    /// Returns an error if `term` is higher than any Raft term that the cluster can plausibly have reached.
     pub(super) fn check_term(&self, term: u64) -> Result<(), InvalidMessageError> {
         let most = self.term;
         require(

@@ -159,7 +159,7 @@ impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
     }
 }
 
-/// The client for one other member.
+/// The client that sends Raft RPCs to one other member.
 pub struct RaftPeerClient {
     network: RaftClientFactory,
     /// The transport for this client's appends.

@@ -40,11 +40,11 @@ const FILE_BYTES: usize = 80 << 10;
     known.vote_term, known.last_index, known.last_term, own.vote_term, own.last_index, own.last_term
 )]
 pub struct LogRolledBackError {
-    /// The member that reported the newer watermark.
+    /// The member that reported a newer log position for this manager than its store has.
     by: u64,
-    /// The reported watermark.
+    /// This manager's log position, as the other member reported it.
     known: Watermark,
-    /// The Raft store's actual watermark.
+    /// The vote and the last log entry that the Raft store actually has.
     own: Watermark,
 }
 

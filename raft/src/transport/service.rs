@@ -152,7 +152,7 @@ impl RaftService {
             .map(Response::new)
     }
 
-    /// Authenticates, decodes and validates an append.
+    /// Authenticates, decodes and validates an AppendEntries request.
     fn decode_append(&self, caller: &Extensions, message: RaftMessage) -> Result<Append, Status> {
         self.check(caller, &message)?;
         let append = to_append(read(message.payload)?).map_err(malformed)?;

@@ -3,7 +3,7 @@
 use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
 use serde_json::json;
 
-/// Adds a manager to a worker's node.
+/// Starts a manager that joins under the name of the worker `node`, so that the machine has both roles.
 fn add_manager(cluster: &TestCluster, node: &str) -> SpawnedManager {
     let manager = SpawnedManager::manager(cluster, "second-role");
     let token = cluster.ok(&format!(

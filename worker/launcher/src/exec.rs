@@ -49,14 +49,14 @@ const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 pub(crate) enum ExecRequest {
     /// Runs a command in a task.
     Command {
-        /// The command.
+        /// The command to run in the task.
         spec: Box<ExecSpec>,
         /// The task's cgroups.
         groups: CgroupSet,
     },
     /// Copies files to or from a volume.
     Volume {
-        /// The operation.
+        /// The copy operation to perform.
         copy: CopyOperation,
         /// Whether the launcher pauses the tasks that write to the volume.
         pauses_tasks: bool,

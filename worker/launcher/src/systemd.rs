@@ -2,7 +2,7 @@
 
 use sd_notify::NotifyState;
 
-/// Reports that start-up is complete.
+/// Notifies systemd that the launcher has finished starting.
 pub(crate) fn notify_ready() {
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
         tracing::warn!(%error, "could not send the readiness notification to systemd");

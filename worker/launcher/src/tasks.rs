@@ -182,7 +182,7 @@ impl TaskStore {
         serde_json::from_slice(&fs::read(self.path(task).join("exit")).ok()?).ok()
     }
 
-    /// Records an exit that no supervisor observed.
+    /// Records the exit of a task whose supervisor process did not record it.
     pub(crate) fn save_exit(&self, task: &TaskId, exit: &ExitRecord) -> io::Result<()> {
         safe_fs::write_atomic(&self.path(task).join("exit"), &serde_json::to_vec(exit)?)
     }

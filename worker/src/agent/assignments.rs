@@ -34,7 +34,7 @@ pub enum AssignmentError {
     Stale {
         /// The newest position that this node has seen.
         seen: EpochAndCommitIndex,
-        /// The manager's position.
+        /// The cluster epoch and Raft index of the manager's state.
         got: EpochAndCommitIndex,
     },
     /// An update was lost, so the session must restart.

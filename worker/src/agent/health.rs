@@ -113,7 +113,7 @@ impl TaskHealthState {
         self.passed
     }
 
-    /// Records the outcome of a check.
+    /// Records the outcome of a health check.
     pub fn record(&mut self, outcome: Result<(), String>) {
         match outcome {
             Ok(()) => *self = TaskHealthState::passed_before(),

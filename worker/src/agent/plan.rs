@@ -39,7 +39,7 @@ pub enum AgentAction {
     Check(TaskId),
 }
 
-/// The complete input to [`plan`].
+/// The desired and the observed state of this node's tasks, from which [`plan`] decides what to do.
 #[derive(Debug, Default)]
 pub struct AgentState {
     /// The desired state, as sent by the managers.
@@ -118,7 +118,7 @@ pub struct AgentPlan {
 }
 
 impl AgentPlan {
-    /// Requests another planning pass no later than `at_ms`.
+    /// Asks for the agent to reconcile its tasks again no later than `at_ms`.
     fn wake_at(&mut self, at_ms: i64) {
         self.wake_at_ms = Some(self.wake_at_ms.map_or(at_ms, |known| known.min(at_ms)));
     }

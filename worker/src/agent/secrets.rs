@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 pub(crate) struct TaskSecretStore(BTreeMap<SecretId, Zeroizing<Vec<u8>>>);
 
 impl TaskSecretStore {
-    /// Stores a value, replacing any previous one.
+    /// Stores a secret's value, replacing any previous one.
     pub(crate) fn put(&mut self, id: SecretId, value: Zeroizing<Vec<u8>>) {
         self.0.insert(id, value);
     }

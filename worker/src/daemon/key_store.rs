@@ -95,7 +95,7 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Installs new credentials.
+    /// Replaces this node's key and certificate with renewed ones.
     pub(crate) fn renew(&self, credentials: Credentials) -> Result<(), KeyStoreError> {
         let file = &mut *lock(&self.file);
         self.install(file, credentials.into(), file.managers.clone())

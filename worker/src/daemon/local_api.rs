@@ -26,7 +26,7 @@ pub(crate) enum NodePhase {
     Uninitialized,
     /// Joining a cluster, with a description of the progress.
     Joining(String),
-    /// In a cluster.
+    /// The worker has joined a cluster.
     Member(Arc<JoinedWorker>),
 }
 
@@ -44,21 +44,21 @@ pub(crate) enum LocalApiCommand {
     SetManagers {
         /// The managers' addresses.
         addresses: Vec<String>,
-        /// Receives the result.
+        /// The channel on which the result is sent back.
         reply: oneshot::Sender<Result<(), Status>>,
     },
     /// Store a new advertise address, and restart to apply it.
     SetAdvertise {
         /// The IP address.
         address: String,
-        /// Receives the result.
+        /// The channel on which the result is sent back.
         reply: oneshot::Sender<Result<(), Status>>,
     },
     /// Leave the cluster and notify the managers.
     Leave {
         /// Whether to leave even if tasks are running.
         force: bool,
-        /// Receives the result.
+        /// The channel on which the result is sent back.
         reply: oneshot::Sender<Result<wire::LeaveResponse, Status>>,
     },
 }

@@ -17,7 +17,7 @@ pub(crate) struct DiskSpace {
     pub(crate) free_bytes: u64,
 }
 
-/// The demand for disk space.
+/// The free and the required disk space, which determine how much unused image content is deleted.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DiskPressure {
     pub(crate) disk: DiskSpace,

@@ -32,7 +32,7 @@ impl LogRateLimiter {
         }
     }
 
-    /// Waits until `bytes` may be sent.
+    /// Waits until the rate limit allows sending `bytes` bytes of logs.
     pub(super) async fn acquire(&self, bytes: usize) {
         let wait = self.reserve(bytes as u64, self.created_at.elapsed());
         if !wait.is_zero() {

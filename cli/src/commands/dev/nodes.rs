@@ -22,7 +22,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of exits during startup after which a daemon counts as having failed to start.
 const MAX_STARTUP_EXITS: usize = 3;
 
-/// Lists the nodes.
+/// Prints the status of each node of the local development cluster.
 pub(super) async fn status(
     directory: &ClusterDir,
     filters: &FilterArgs,

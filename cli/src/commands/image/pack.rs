@@ -23,7 +23,7 @@ const FILES_ARCHITECTURE: &str = "any";
 /// The binary's directory in the image.
 const BINARY_DIR: &str = "bin";
 
-/// The image's metadata and runtime configuration.
+/// The metadata and runtime configuration of an image that `image pack` builds.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct PackOptions {
     /// The binary's file name in the image.

@@ -19,7 +19,7 @@ use crate::plan::AtomicChangeSet;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::internal;
 
-/// A request that changes the state.
+/// A control API request that changes the cluster state.
 pub(super) trait WriteRequest {
     /// Returns the request id, which is the same in each retry.
     fn request_id(&self) -> &[u8];

@@ -9,7 +9,7 @@ use tonic::Status;
 use super::change::PlannedTransaction;
 use super::{check, values};
 
-/// Plans a new config, or a new value for an existing one.
+/// Computes the state changes that create a config or give an existing config a new value.
 pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<PlannedTransaction, Status> {
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;

@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The reason shown to a client when a task's log is unavailable because its worker cannot be reached.
 pub(super) const WORKER_UNREACHABLE: &str = "the worker is not connected to any reachable manager";
 
-/// A worker's response stream.
+/// The stream on which a worker sends the log lines of a task.
 type LogStream = BoxStream<'static, Result<LogUp, Status>>;
 
 /// The interface for requesting task logs from workers. Tests substitute a fake.

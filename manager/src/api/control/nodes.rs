@@ -97,7 +97,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plann
     Ok(PlannedTransaction::change(node, new))
 }
 
-/// Plans an operator's action on a node.
+/// Computes the state changes for an operator's request to change a node.
 pub(super) async fn change(
     state: State,
     request: &NodeRequest,

@@ -44,7 +44,7 @@ pub(super) fn remote_from_request(
         .map_err(|error| check::invalid("ca", &error.to_string()))
 }
 
-/// Plans storing a registry's settings, replacing any existing ones.
+/// Computes the state changes that store a registry's settings, replacing any existing ones.
 pub(super) fn set(
     state: &State,
     request: &SetRegistryRequest,
@@ -82,7 +82,7 @@ pub(super) fn set(
     })
 }
 
-/// Plans the removal of a registry and its password.
+/// Computes the state changes that remove a registry and its password.
 pub(super) fn remove(state: &State, registry: &Registry) -> PlannedTransaction {
     let plan = PlannedTransaction::about(&registry.id)
         .unless_changed(registry)

@@ -22,7 +22,7 @@ use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
 use crate::queries::{find_port_conflict, is_on_down_node};
 use crate::status_error::failed_precondition;
 
-/// Plans a new service.
+/// Computes the state changes that create a service.
 pub(super) fn create(
     state: &State,
     request: &CreateServiceRequest,
@@ -34,7 +34,7 @@ pub(super) fn create(
     Ok(PlannedTransaction::about(&id).create(service))
 }
 
-/// Plans an update of a service's spec.
+/// Computes the state changes that update a service's spec.
 pub(super) fn update(
     state: &State,
     request: &UpdateServiceRequest,

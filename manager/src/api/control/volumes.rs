@@ -153,7 +153,7 @@ mod tests {
     use super::super::testing::{apply_plan, assert_error, image, node, plan, service, state, task, volume};
     use super::*;
 
-    /// Plans the removal of the volume with this name.
+    /// Computes the state changes that remove the volume with this name.
     fn remove_by_name(state: &State, name: &str, force: bool) -> Result<PlannedTransaction, Status> {
         remove(state, find(state, name)?, force)
     }

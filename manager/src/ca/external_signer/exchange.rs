@@ -48,7 +48,7 @@ enum RequestedCertificate {
     Leaf {
         node: String,
         role: &'static str,
-        /// SubjectPublicKeyInfo, DER, base64.
+        /// The public key to certify, as a base64-encoded DER SubjectPublicKeyInfo.
         public_key: String,
     },
     Cross {

@@ -16,7 +16,7 @@ use crate::ticker::Ticker;
 /// Interval between checks for new signers and due probes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Probes the signers until `stop` is cancelled.
+/// Checks the health of the external certificate signers periodically, until `stop` is canceled.
 pub(crate) async fn watch(replica: RaftReplica, ca: ClusterCa, stop: CancellationToken) {
     let signers = ca.signers();
     let mut ticker = Ticker::new(POLL_INTERVAL, &stop);

@@ -32,7 +32,7 @@ impl DesiredSlots {
         }
     }
 
-    /// Returns the number of slots.
+    /// Returns the number of slots (replica positions) that the service should have.
     pub(super) fn count(&self) -> u32 {
         match self {
             DesiredSlots::Replicated(count) => *count,

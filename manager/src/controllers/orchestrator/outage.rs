@@ -43,7 +43,7 @@ impl<'a> TaskOnDownNode<'a> {
         step.replace(task::lost(self.task, &reason, now_ms));
     }
 
-    /// Makes `step` fail if the node has reconnected in the meantime.
+    /// Adds a precondition to `step` that rejects it if the node has reconnected in the meantime.
     fn require_unchanged(self, step: &mut AtomicChangeSet) {
         step.unless_changed(self.node);
         step.unless_changed(self.task);
@@ -81,7 +81,7 @@ pub(crate) fn is_pending_replacement(task: &Task) -> bool {
     !task.replaces_task_id.is_empty() && task.node_id.is_empty() && task.is_live()
 }
 
-/// Plans the changes to the stranded tasks in `slots` and to their pending replacements.
+/// Computes the changes to the tasks in `slots` that are on down nodes, and to their pending replacements.
 pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: i64) -> ControllerPlan {
     let mut plan = ControllerPlan::default();
     let Some(spec) = current_spec(service) else {

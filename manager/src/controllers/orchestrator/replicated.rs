@@ -245,7 +245,7 @@ impl<'a> ReconcilePass<'a> {
         step
     }
 
-    /// Builds a new task.
+    /// Builds a new task for replica `slot` of the service, using version `spec_version` of its spec.
     fn task(&self, slot: u32, attempt: u32, spec_version: u64) -> wire::Task {
         task::new(
             self.state,

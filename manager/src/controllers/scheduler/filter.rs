@@ -28,7 +28,7 @@ pub(crate) struct PlacementRequest<'a> {
     host_access: Vec<HostAccessRequest<'a>>,
 }
 
-/// A constraint, parsed once for all nodes.
+/// A placement constraint that is parsed once and then evaluated against every node.
 #[derive(Debug, Clone)]
 struct ParsedConstraint {
     text: Arc<str>,

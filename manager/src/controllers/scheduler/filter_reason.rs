@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bulkhead_proto::constraint::{ConstraintOperator, NodeAttribute, PlacementConstraint};
 use bulkhead_proto::port::HostPort;
 
-/// The user-facing text of one filter reason.
+/// The text that tells the user why the scheduler rejected a node for a task.
 pub(super) struct FilterReasonText {
     /// The name of the filter in the output of `service explain`.
     pub(super) filter: &'static str,
@@ -230,7 +230,7 @@ pub(super) struct SuggestedPlacementFix {
     pub(super) text: String,
 }
 
-/// Returns a fix that changes the spec.
+/// Returns a suggestion to make a pending task schedulable by changing the service's spec.
 fn change_spec(text: String) -> Option<SuggestedPlacementFix> {
     let spec_change = Some(0);
     let effort = 4;

@@ -51,9 +51,9 @@ pub(super) struct PreemptionPlanner<'a> {
     /// The lowest priority of any service, computed on first use.
     lowest: Option<i32>,
     preemptions_left: usize,
-    /// Remaining node checks of this pass.
+    /// The number of nodes that this scheduling pass may still check for tasks to preempt.
     checks_left: usize,
-    /// Tasks that this pass has preempted.
+    /// The tasks that this scheduling pass has preempted.
     victims: BTreeSet<Id>,
     /// The service specs for which preemption found no node in this scheduling pass, each with the node that
     /// holds its volumes. These specs are not tried again, because free capacity only shrinks during a pass.

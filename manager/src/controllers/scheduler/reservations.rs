@@ -158,7 +158,8 @@ impl<'a> TentativeReservations<'a> {
             .collect()
     }
 
-    /// Returns a worker's node info, including this pass's placements.
+    /// Returns a worker's resources and tasks, including the tasks that this scheduling pass has assigned to
+    /// it.
     pub(super) fn node_info(&self, node_index: NodeIndex) -> &NodeInfo {
         &self.workers[node_index].1
     }

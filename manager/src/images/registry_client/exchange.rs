@@ -51,7 +51,7 @@ impl TransferProgress {
         );
     }
 
-    /// Returns the current progress.
+    /// Returns the current progress of the image transfer.
     pub(crate) fn snapshot(&self) -> Vec<PulledBlob> {
         lock(&self.0).values().cloned().collect()
     }

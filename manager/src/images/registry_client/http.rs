@@ -32,7 +32,7 @@ const MALFORMED: RemoteRegistryError = RemoteRegistryError::Format("a malformed 
 /// An HTTP or HTTPS URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HttpUrl {
-    /// `host:port`.
+    /// The server's address, as `host:port`.
     pub(super) address: String,
     /// Path and query.
     pub(super) path: String,

@@ -46,7 +46,7 @@ struct ClockMonitorState {
     last_logged: Option<Duration>,
 }
 
-/// The recent samples of one clock.
+/// Recent measurements of how far another node's clock is ahead of this manager's clock.
 #[derive(Debug, Default)]
 struct ClockSamples {
     ahead_ms: VecDeque<i64>,

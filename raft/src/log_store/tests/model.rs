@@ -131,7 +131,7 @@ impl LogStoreModelTest {
         }
     }
 
-    /// Performs one step. Returns `false` once the disk has failed.
+    /// Performs one operation on the Raft log. Returns `false` once the disk has failed.
     fn step(&mut self, step: LogOperation) -> bool {
         let Some(store) = &mut self.store else {
             return false;

@@ -15,7 +15,7 @@ fn new_detector(id: u64) -> RollbackDetector {
     }))
 }
 
-/// Returns a watermark without tags.
+/// Returns a watermark (a member's vote term and last log entry) without authentication tags.
 fn mark(member: u64, vote_term: u64, last: (u64, u64)) -> Watermark {
     Watermark {
         member,

@@ -14,7 +14,7 @@ const IDLE_TIME: Duration = Duration::from_secs(60);
 const QUICK_IDLE_TIME: Duration = Duration::from_secs(5);
 const MIB: f64 = (1 << 20) as f64;
 
-/// One kind of daemon.
+/// The processes of one kind of daemon, and the target for their idle memory use.
 #[derive(Debug, Default)]
 struct DaemonKind {
     name: &'static str,

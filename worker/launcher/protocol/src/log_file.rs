@@ -164,7 +164,7 @@ impl LogWriter {
         }
     }
 
-    /// Writes the end marker.
+    /// Writes the record that marks the end of the task's log.
     pub fn finish(&mut self, time_ns: u64) {
         let _ = self.write(LogRecordKind::End, time_ns, &[]); // fails on a full disk; readers can also detect the exit in other ways
     }

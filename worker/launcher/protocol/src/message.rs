@@ -224,7 +224,7 @@ pub enum LauncherMessage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum LauncherReply {
-    /// Success, without data.
+    /// The request succeeded and returns no data.
     Done,
     /// The reply to `Probe`.
     Node(HostInfo),
@@ -274,7 +274,7 @@ pub enum LauncherEvent {
     HostShutdown,
 }
 
-/// The way to stop a task.
+/// The signal with which the launcher stops a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskSignal {
     /// Sends the task's stop signal (SIGTERM by default), then SIGKILL when the task's grace period is over.

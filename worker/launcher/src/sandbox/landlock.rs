@@ -28,7 +28,8 @@ pub(crate) enum IpcScope {
     TaskInHostNetwork,
 }
 
-/// Restricts the current thread. `writable` holds directories as seen from the task's root.
+/// Applies a Landlock ruleset to the current thread that allows writing only to devices and to the
+/// directories in `writable`, as seen from the task's root.
 pub(crate) fn restrict(writable: &[&str], ipc_scope: IpcScope) -> io::Result<()> {
     enforce(writable, ipc_scope).map_err(io::Error::other)
 }

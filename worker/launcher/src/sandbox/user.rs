@@ -13,7 +13,7 @@ const MAX_GROUPS: usize = 64;
 /// Maximum number of bytes read from an image's `passwd` and `group`.
 pub(crate) const MAX_ACCOUNTS_BYTES: u64 = 1 << 20;
 
-/// A user as written in a spec.
+/// The `user[:group]` setting of a task, before names are resolved to ids.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UserSpec {
     user: AccountIdOrName,

@@ -74,7 +74,8 @@ impl VolumePause {
         Ok(all_frozen)
     }
 
-    /// Does the next step of the pause. Returns `true` once the volume has been read while no task could write.
+    /// Advances the volume export, during which the tasks that use the volume are paused. Returns `true` once
+    /// the volume has been read while no task could write.
     fn advance(
         &mut self,
         tasks: &mut BTreeMap<TaskId, TrackedTask>,
@@ -153,7 +154,7 @@ impl LauncherServer {
         Ok((pause, theirs.into()))
     }
 
-    /// Advances every pause, and resumes the tasks of those that have ended.
+    /// Advances every volume export that pauses tasks, and resumes the tasks whose pause has ended.
     pub(super) fn advance_pauses(&mut self) {
         // Iterate in reverse, because removing a pause shifts the later ones.
         for index in (0..self.pauses.len()).rev() {

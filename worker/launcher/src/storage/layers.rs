@@ -16,7 +16,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The unpacked layers of this launcher.
+/// The store of unpacked image layers in the launcher's data directory.
 #[derive(Debug)]
 pub(crate) struct LayerStore {
     directory: PathBuf,

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 /// The file that backs a volume's own file system.
 const DISK_FILE: &str = "disk";
 
-/// The volumes of this launcher.
+/// The store of volumes in the launcher's data directory.
 #[derive(Debug)]
 pub(crate) struct VolumeStore {
     directory: PathBuf,

@@ -10,7 +10,7 @@ use std::io;
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
-/// The outcome of an action.
+/// The outcome of one of the agent's operations on a task, image or volume.
 pub(super) enum AgentActionOutcome {
     Done,
     /// The task is running. `profile` is its sandbox profile as JSON.

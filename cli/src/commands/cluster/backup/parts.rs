@@ -71,7 +71,7 @@ impl BackupFile {
         })
     }
 
-    /// Returns the part with the cluster state.
+    /// Returns the first part of the backup file, which holds the cluster state.
     pub(crate) fn state(&self) -> Result<BackupPart, CliError> {
         self.part(0, 0)
     }
@@ -131,7 +131,7 @@ pub(crate) struct BackupPart {
 }
 
 impl BackupPart {
-    /// Opens the part's encrypted bytes.
+    /// Opens the backup file and returns a reader that is limited to this part's encrypted bytes.
     pub(crate) fn open(&self) -> Result<io::Take<File>, CliError> {
         let mut file = File::open(&self.path).or_unreadable(&self.path)?;
         file.seek(SeekFrom::Start(self.range.start))

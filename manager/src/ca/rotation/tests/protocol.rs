@@ -233,7 +233,7 @@ impl RotationTransitionTables {
         }
     }
 
-    /// Returns whether the leader has a step to commit.
+    /// Returns whether the leader can advance the root CA rotation.
     fn step(&mut self, world: &RotationModelState) -> bool {
         let mut reports = [NodeRotationProgress::Old; 5];
         for (at, one) in world.nodes() {
@@ -271,7 +271,7 @@ impl RotationTransitionTables {
         self.connects[role][one.credential_state()][manager.credential_state()][usize::from(ordinary)]
     }
 
-    /// Returns all successor states.
+    /// Returns all states that the rotation model can reach from this one in one step.
     fn moves(&mut self, world: &RotationModelState) -> Vec<RotationModelState> {
         let mut moves = Vec::new();
         for (at, one) in world.nodes() {

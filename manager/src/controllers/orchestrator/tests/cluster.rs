@@ -75,7 +75,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Commits a step, and asserts that it is accepted.
+    /// Commits a set of changes to the cluster state, and asserts that it is accepted.
     #[track_caller]
     pub(super) fn commit(&mut self, fill: impl FnOnce(&mut AtomicChangeSet)) {
         let mut step = AtomicChangeSet::default();

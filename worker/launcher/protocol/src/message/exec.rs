@@ -39,9 +39,9 @@ pub enum CopyOperation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WindowSize {
-    /// The height.
+    /// The terminal's height in characters.
     pub rows: u16,
-    /// The width.
+    /// The terminal's width in characters.
     pub columns: u16,
 }
 

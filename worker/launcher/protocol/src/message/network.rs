@@ -50,9 +50,9 @@ pub struct ResolverSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkDestination {
-    /// The address.
+    /// The destination's IP address.
     pub address: Ipv4Addr,
-    /// The port.
+    /// The destination's port.
     pub port: u16,
 }
 
@@ -60,7 +60,7 @@ pub struct NetworkDestination {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeniedTraffic {
-    /// The destination.
+    /// The address and port that the task was not allowed to reach.
     pub destination: NetworkDestination,
     /// Whether the traffic was UDP datagrams rather than TCP connections.
     pub datagrams: bool,

@@ -3,7 +3,7 @@
 use super::{DiffId, ResolverSettings, TaskId, TaskNetworkConfig, VolumeId};
 use serde::{Deserialize, Serialize};
 
-/// A task to start.
+/// The settings with which the launcher starts a task's container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TaskSpec {
@@ -41,7 +41,7 @@ pub struct TaskSpec {
     /// Whether the root file system is writable. The written data is limited to half of the task's memory
     /// limit, if the node can enforce such a limit.
     pub writable: bool,
-    /// Further process options.
+    /// Optional settings of the task's main process, such as capabilities and ulimits.
     pub options: ProcessOptions,
     /// The resource limits.
     pub limits: TaskResourceLimits,

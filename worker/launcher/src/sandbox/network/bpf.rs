@@ -78,7 +78,7 @@ const PROTOCOL: BpfRegister = R7;
 /// The register that holds the IPv4 destination address, in network byte order.
 const ADDRESS: BpfRegister = R8;
 
-/// A jump target in the program.
+/// A jump target in the BPF program.
 #[derive(PartialEq)]
 enum JumpLabel {
     NotMeshIpv6,
