@@ -7,6 +7,7 @@ mod live;
 mod mutants;
 mod partitions;
 mod sim;
+mod stack;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -16,7 +17,7 @@ use bulkhead_harness::{TestClusterConfig, TestNetworkKind};
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use clap::{Parser, Subcommand};
 
-use crate::live::{DIRECTORY, clean_up};
+use crate::live::{clean_up, default_journal_dir, load_balancer};
 use crate::report::RunVerdict;
 
 /// The exit code that means that the test tool itself failed, and not the cluster under test.
@@ -48,11 +49,20 @@ enum ChaosCommand {
     /// Inject faults into a new local cluster with one network namespace per node. With --target, use an
     /// existing cluster created with --allow-fault-injection. Requires root, `ip` and `nft`.
     Live(live::ChaosRunArgs),
-    /// Inject faults into a new or running docker-compose cluster. Requires root, docker, docker-compose and
-    /// `nft`.
+    /// Inject faults into a new or running docker-compose cluster. Requires root, Docker, Compose and `nft`.
     Compose(live::ComposeArgs),
     /// Run a scenario file; see docs/how-to/fault-injection.md.
     Run(live::RunScenarioArgs),
+    /// Test a stack on the cluster of a context. `bulkhead chaos run` executes this command, and documents it.
+    #[command(hide = true)]
+    Stack(stack::StackArgs),
+    /// Forward the published ports of a test cluster from 127.0.0.1 to its healthy workers. The Compose cluster
+    /// runs this command.
+    LoadBalancer {
+        /// Local socket of a manager, from which the ports and the workers are read.
+        #[arg(long, value_name = "PATH")]
+        socket: PathBuf,
+    },
     /// Replay every attack that once succeeded against a new cluster, using keys from its data directories,
     /// and report how each was blocked. Exits with 1 if an attack succeeded or was blocked by an unexpected
     /// check. Requires root.
@@ -60,7 +70,7 @@ enum ChaosCommand {
     /// Revert whatever a killed run left behind.
     Cleanup {
         /// Directory of the journals.
-        #[arg(long, value_name = "DIR", default_value = DIRECTORY)]
+        #[arg(long, value_name = "DIR", default_value_os_t = default_journal_dir())]
         state: PathBuf,
     },
     /// Enable each mutant (injected bug) in turn, and count the simulation seeds needed to detect it.
@@ -86,6 +96,10 @@ pub fn main() -> ExitCode {
         ChaosCommand::Live(live) => live.run(),
         ChaosCommand::Compose(compose) => compose.run(),
         ChaosCommand::Run(run) => run.run(),
+        ChaosCommand::Stack(stack) => stack.run(),
+        ChaosCommand::LoadBalancer { socket } => runtime()
+            .and_then(|runtime| runtime.block_on(load_balancer::serve(&socket)))
+            .map(|()| RunVerdict::Pass),
         ChaosCommand::Attack(attack) => attack.run(),
         ChaosCommand::Cleanup { state } => clean_up(&state, out).map(|()| RunVerdict::Pass),
         #[cfg(feature = "mutants")]
@@ -113,11 +127,7 @@ struct ClusterDirectoryArgs {
 
 impl ClusterDirectoryArgs {
     fn bin_dir(&self) -> anyhow::Result<PathBuf> {
-        if let Some(directory) = &self.bin {
-            return Ok(directory.clone());
-        }
-        let executable = std::env::current_exe().context("could not find the path of this executable")?;
-        Ok(executable.parent().map(PathBuf::from).unwrap_or_default())
+        self.bin.clone().map_or_else(executable_dir, Ok)
     }
 
     fn parent_dir(&self) -> PathBuf {
@@ -139,6 +149,12 @@ impl ClusterDirectoryArgs {
             timeouts: HeartbeatTimeouts::SHORTEST,
         })
     }
+}
+
+/// Returns the directory of this binary.
+fn executable_dir() -> anyhow::Result<PathBuf> {
+    let executable = std::env::current_exe().context("could not find the path of this executable")?;
+    Ok(executable.parent().map(PathBuf::from).unwrap_or_default())
 }
 
 /// Builds the runtime for commands that drive real processes.

@@ -3,7 +3,7 @@
 //!
 //! All three share the same faults, clients, invariants and report. Faults are generated from a seed
 //! (`RandomFaultPlan`) or listed in a [`ChaosScenario`]; their exact timing depends on the machine. Start reading at
-//! `campaign`.
+//! `campaign`. `stack` injects the same faults to test a user's application instead of the cluster.
 
 mod campaign;
 mod canary;
@@ -12,17 +12,20 @@ mod compose;
 mod dev;
 mod driver;
 mod fault;
+mod hosting;
 mod journal;
 mod judge;
 mod latency;
 mod links;
 mod load;
+pub(crate) mod load_balancer;
 mod logs;
 mod plan;
 mod record;
 mod relay;
 mod report;
 mod scenario;
+pub(crate) mod stack;
 mod tolerance;
 mod watch;
 mod workload;
@@ -30,10 +33,17 @@ mod workload;
 pub(crate) use campaign::FaultInjectionCampaign;
 pub(crate) use cluster::ClusterKind;
 pub(crate) use fault::validate_targets;
-pub(crate) use journal::{DIRECTORY, clean_up};
+pub(crate) use journal::{clean_up, default_journal_dir};
 pub(crate) use plan::RandomFaultPlan;
 pub use scenario::ChaosScenario;
-pub(crate) use scenario::ClusterSize;
+pub(crate) use scenario::{ClusterSize, Percent, ScenarioDuration, Workload};
+
+/// Prints a line of progress. Unlike `println!`, it does not panic if stdout is closed, as it is after Ctrl-C in a
+/// pipeline. The run must still revert its faults then.
+fn progress(line: &str) {
+    use std::io::Write as _;
+    let _written = writeln!(std::io::stdout(), "{line}");
+}
 
 fn micros(time: std::time::Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)

@@ -14,8 +14,8 @@ use serde_json::json;
 
 use crate::app::{CliInvocation, GlobalOptions};
 use crate::commands::{
-    audit, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host, image, network,
-    node, object, operator, policy, registry, secret, service, stack, task, traffic, volume,
+    audit, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host, image,
+    network, node, object, operator, policy, registry, secret, service, stack, task, traffic, volume,
 };
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 
@@ -100,6 +100,9 @@ enum RootCommand {
     Context(contexts::ContextCommand),
     /// Run a development cluster on this machine
     Dev(dev::DevArgs),
+    /// Test how a stack survives failures
+    #[command(subcommand)]
+    Chaos(chaos::ChaosCommand),
     /// Serve another API, such as Docker's, for existing tools
     #[command(subcommand)]
     Api(docker::ApiCommand),
@@ -187,6 +190,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Operator(subcommand) => operator::run(subcommand, app).await?,
         RootCommand::Context(subcommand) => contexts::run(subcommand, app)?,
         RootCommand::Dev(options) => return dev::run(options, app).await,
+        RootCommand::Chaos(subcommand) => chaos::run(subcommand, app).await?,
         RootCommand::Object(subcommand) => object::run(subcommand, app).await?,
         RootCommand::Events(options) => return events::run(options, app).await,
         RootCommand::Audit(options) => audit::run(options, app).await?,

@@ -1,6 +1,7 @@
 //! One module for each command.
 
 pub(crate) mod audit;
+pub(crate) mod chaos;
 pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod contexts;

@@ -43,6 +43,14 @@ impl NetworkNamespace {
         File::open(format!("/proc/{pid}/ns/net")).map(Self)
     }
 
+    /// Returns another handle to the namespace.
+    ///
+    /// # Errors
+    /// Fails if this process has no free file descriptor.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        self.0.try_clone().map(Self)
+    }
+
     /// Runs a closure in the namespace. Processes that it spawns inherit the namespace.
     ///
     /// # Errors

@@ -1,15 +1,17 @@
 //! Runs external commands, and turns a failure into an error that includes their stderr.
 
 use std::io::{self, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Output, Stdio};
 
 use anyhow::Context as _;
 
-/// Builds a command from its arguments, the first of which is the binary.
+/// Builds a command from its arguments, the first of which is the binary. The command gets its own process group,
+/// so that Ctrl-C in a terminal cannot interrupt it while it injects or reverts a fault.
 pub fn command(argv: &[impl AsRef<str>]) -> Command {
     let mut argv = argv.iter().map(AsRef::as_ref);
     let mut command = Command::new(argv.next().unwrap_or_default());
-    command.args(argv);
+    command.args(argv).process_group(0);
     command
 }
 

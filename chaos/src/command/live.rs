@@ -10,7 +10,8 @@ use bulkhead_proto::timeouts::HeartbeatTimeouts;
 
 use super::{ClusterDirectoryArgs, minutes, nodes, runtime};
 use crate::live::{
-    self, ChaosScenario, ClusterKind, ClusterSize, FaultInjectionCampaign, RandomFaultPlan, validate_targets,
+    self, ChaosScenario, ClusterKind, ClusterSize, FaultInjectionCampaign, RandomFaultPlan, Workload,
+    validate_targets,
 };
 use crate::report::RunVerdict;
 
@@ -38,7 +39,7 @@ struct ChaosRunDirectoryArgs {
     #[arg(long, value_name = "DIR", default_value = "chaos-report")]
     report: PathBuf,
     /// Directory for the journal, which `cleanup` uses to revert the faults of a killed run.
-    #[arg(long, value_name = "DIR", default_value = live::DIRECTORY)]
+    #[arg(long, value_name = "DIR", default_value_os_t = live::default_journal_dir())]
     state: PathBuf,
     #[command(flatten)]
     directories: ClusterDirectoryArgs,
@@ -118,8 +119,7 @@ impl ComposeArgs {
     pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
         let file = self.file;
         let project = self.project;
-        let mut line = format!("compose --file {}", file.display());
-        line.extend(project.iter().map(|name| format!(" --project {name}")));
+        let line = format!("compose --file {}", compose_arguments(&file, project.as_deref()));
         self.random_scenario
             .run(ClusterKind::Compose { file, project }, &line, self.paths)
     }
@@ -150,14 +150,17 @@ impl RunScenarioArgs {
         let path = self.scenario.display().to_string();
         let directories = &self.paths.directories;
         let mut replay = format!("bulkhead-chaos run {path}");
-        let scenario = ChaosScenario::read(&self.scenario)?;
+        let scenario = ChaosScenario::read(&self.scenario, Workload::Services)?;
         let cluster_kind = match (self.target, self.compose, self.project) {
             (Some(name), ..) => {
                 replay.push_str(&format!(" --target {name}"));
                 context(&name, &directories.bin_dir()?)?
             }
             (None, Some(file), project) => {
-                replay.push_str(&format!(" --compose {}", file.display()));
+                replay.push_str(&format!(
+                    " --compose {}",
+                    compose_arguments(&file, project.as_deref())
+                ));
                 ClusterKind::Compose { file, project }
             }
             (None, None, _) => {
@@ -229,16 +232,38 @@ fn namespaces(
     Ok(ClusterKind::Namespaces { config, nodes })
 }
 
+/// Returns the part of a replay command that selects a Compose cluster.
+fn compose_arguments(file: &Path, project: Option<&str>) -> String {
+    match project {
+        Some(name) => format!("{} --project {name}", file.display()),
+        None => file.display().to_string(),
+    }
+}
+
 /// Locates the named context in the CLI's configuration directory.
-fn context(name: &str, bin_dir: &Path) -> anyhow::Result<ClusterKind> {
-    anyhow::ensure!(!name.contains(['/', '.']), "'{name}' is not a valid context name");
+pub(super) fn context(name: &str, bin_dir: &Path) -> anyhow::Result<ClusterKind> {
+    let is_valid = !name.contains('/') && !name.starts_with('.');
+    anyhow::ensure!(is_valid, "'{name}' is not a valid context name");
     let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config"));
     let config = config
+        .filter(|directory| directory.is_absolute())
         .or_else(home)
         .context("cannot locate contexts: neither XDG_CONFIG_HOME nor HOME is set")?;
     Ok(ClusterKind::Context {
         directory: config.join("bulkhead/contexts").join(name),
         cli_binary: bin_dir.join("bulkhead"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replay_command_for_a_running_compose_project_names_the_project() {
+        let file = Path::new("cluster.yml");
+        assert_eq!(compose_arguments(file, Some("ci")), "cluster.yml --project ci");
+        assert_eq!(compose_arguments(file, None), "cluster.yml");
+    }
 }

@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{ClusterKind, LiveCluster};
-use super::driver::LiveFaultInjector;
+use super::driver::{InjectionFailure, LiveFaultInjector};
 use super::fault::validate_targets;
 use super::journal::{FaultUndoJournal, PREFIX, UndoAction};
 use super::judge::ChaosRunResult;
@@ -32,6 +32,8 @@ use crate::rules::{InvariantRule, InvariantViolation};
 use crate::settled::{CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, check_converged};
 
 const INTERRUPTED: &str = "interrupted; all faults were reverted";
+pub(super) const NOT_REVERTED: &str =
+    "some changes could not be reverted; run `bulkhead-chaos cleanup` to retry";
 
 /// A fault injection run against real processes. It holds the scenario, the target cluster and the
 /// directories that the run uses.
@@ -52,16 +54,33 @@ pub(crate) struct FaultInjectionCampaign {
 /// A request to stop a run early.
 #[derive(Debug, Default)]
 pub(super) struct StopFlag {
-    /// Whether the cluster has started. From then on, a run that is asked to stop reverts its faults before
-    /// it exits.
-    up: Cell<bool>,
+    /// Whether the run may have active faults. If so, a run that is asked to stop reverts them before it exits.
+    pub(super) is_graceful: Cell<bool>,
     requested: Cell<bool>,
 }
 
 impl StopFlag {
-    /// Requests a stop. Returns whether the run will stop gracefully.
-    fn request(&self) -> bool {
-        self.up.get() && !self.requested.replace(true)
+    /// Runs `work`, and requests a stop when a signal arrives. Drops `work` instead if the stop need not be graceful,
+    /// or on the second signal. Only the journal reverts the changes then.
+    pub(super) async fn handle_signals<T>(
+        &self,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+                result = &mut work => return result,
+            }
+            anyhow::ensure!(
+                self.is_graceful.get() && !self.requested.replace(true),
+                INTERRUPTED
+            );
+        }
     }
 
     /// Fails if a stop was requested.
@@ -90,30 +109,16 @@ impl FaultInjectionCampaign {
             .with_context(|| format!("could not create a directory in {}", self.parent_dir.display()))?;
         let run_dir = run_dir.keep();
         fs::set_permissions(&run_dir, fs::Permissions::from_mode(0o711))?;
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let stop = StopFlag::default();
-        let mut work = Box::pin(self.with_cluster(&run_dir, &mut journal, &stop));
-        let result = loop {
-            tokio::select! {
-                biased;
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-                result = &mut work => break result,
-            }
-            // Before the cluster is up, or on the second signal, only the journal reverts the changes.
-            if !stop.request() {
-                break Err(anyhow::anyhow!(INTERRUPTED));
-            }
-        };
-        drop(work);
+        let work = Box::pin(self.with_cluster(&run_dir, &mut journal, &stop));
+        let result = stop.handle_signals(work).await;
         let reverted = journal.end();
         if run_dir.exists() {
             fs::remove_dir_all(&run_dir)
                 .with_context(|| format!("could not remove {}", run_dir.display()))?;
         }
         let mut run = result?;
-        reverted.context("some changes could not be reverted; run `bulkhead-chaos cleanup` to retry")?;
+        reverted.context(NOT_REVERTED)?;
         // Docker reports its own removal failures, and existing clusters are not removed.
         if matches!(self.target, ClusterKind::Namespaces { .. }) {
             for evidence in find_leaks(&run_dir, &run.cgroups) {
@@ -139,7 +144,7 @@ impl FaultInjectionCampaign {
         let mut cluster = LiveCluster::open(&self.target, run_dir, journal).await?;
         let timeouts = test_cluster_timeouts(&mut cluster.client()?).await?;
         validate_targets(&self.scenario.schedule, &cluster.names(0..cluster.nodes.len()))?;
-        stop.up.set(true);
+        stop.is_graceful.set(true);
         let record = Arc::new(ChaosRunRecorder::begin(&cluster.nodes));
         let mut created = CreatedObjects::new();
         let result = self
@@ -186,9 +191,12 @@ impl FaultInjectionCampaign {
             scenario.length.0.as_secs()
         );
 
-        let mut driver = LiveFaultInjector::new(cluster, journal, record, scenario.seed)?;
+        let mut driver =
+            LiveFaultInjector::new(cluster, journal, record, scenario.seed, InjectionFailure::Skip)?;
         let mut clients = workload::clients(driver.cluster, scenario, record)?;
-        let injected = driver.run(&scenario.schedule, scenario.length.0, stop).await;
+        let injected = driver
+            .run(&scenario.schedule, record.start, scenario.length.0, stop)
+            .await;
         let healed = driver.heal().await;
         injected.and(healed).and(stop.check())?;
         record.event(ChaosRunEventKind::FaultsReverted);
@@ -228,7 +236,9 @@ impl FaultInjectionCampaign {
 }
 
 /// Returns the cluster's timeouts. Fails unless the cluster was created with `--allow-fault-injection`.
-async fn test_cluster_timeouts(managers: &mut ManagerClients) -> anyhow::Result<HeartbeatTimeouts> {
+pub(super) async fn test_cluster_timeouts(
+    managers: &mut ManagerClients,
+) -> anyhow::Result<HeartbeatTimeouts> {
     let mut last = None;
     for at in 0..managers.count() {
         match status(&mut managers.control(at)?).await {

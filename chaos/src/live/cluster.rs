@@ -17,6 +17,7 @@ use serde::Serialize;
 use super::compose::{self, ComposeProject};
 use super::dev::{self, ExistingCluster};
 use super::fault::{FaultAction, LiveFault};
+use super::hosting::NodeHosting;
 use super::journal::{FaultUndoJournal, UndoAction};
 use super::scenario::ClusterSize;
 
@@ -59,30 +60,12 @@ pub(crate) enum ClusterKind {
 impl ClusterKind {
     /// Returns whether this kind of cluster supports `fault`.
     pub(crate) fn supports(&self, fault: LiveFault) -> bool {
-        match self {
-            Self::Namespaces { .. } => true,
-            Self::Compose { .. } => !fault.fills_disk() && !fault.adds_latency(),
-            // The nodes share one local network or run on other machines, and a service manager restarts
-            // them.
-            Self::Context { .. } => match fault.action {
-                FaultAction::Stop
-                | FaultAction::Disconnect
-                | FaultAction::FillDisk
-                | FaultAction::AddLatency
-                | FaultAction::SaturateCpus
-                | FaultAction::Partition(_)
-                | FaultAction::Impair(_) => false,
-                FaultAction::Kill
-                | FaultAction::LoseStore
-                | FaultAction::KillAgent
-                | FaultAction::Pause
-                | FaultAction::Starve => true,
-                FaultAction::SkewClock(_)
-                | FaultAction::ExhaustDescriptors
-                | FaultAction::RotateRoot
-                | FaultAction::Drain => true,
-            },
-        }
+        let hosting = match self {
+            Self::Namespaces { .. } => NodeHosting::Namespaces,
+            Self::Compose { .. } => NodeHosting::Containers,
+            Self::Context { .. } => NodeHosting::LocalProcesses, // a remote cluster is recognized only later
+        };
+        hosting.unsupported_reason(fault).is_none()
     }
 
     /// Returns whether the cluster is created for this run and removed afterward.
@@ -136,7 +119,15 @@ impl LiveCluster {
             ClusterKind::Context {
                 directory,
                 cli_binary,
-            } => dev::open(directory, cli_binary).await,
+            } => {
+                let mut cluster = dev::open(directory, cli_binary).await?;
+                if cluster.hosting() == NodeHosting::Remote
+                    && let Some(project) = compose::find(&cluster.nodes).await?
+                {
+                    cluster.backend = ClusterBackend::Compose(project);
+                }
+                Ok(cluster)
+            }
         }
     }
 
@@ -159,6 +150,17 @@ impl LiveCluster {
             probe: config.binary("bulkhead-probe")?.display().to_string(),
             backend: ClusterBackend::Namespaces(Box::new(test_cluster)),
         })
+    }
+
+    /// Returns how the nodes run, which determines the faults that can be injected.
+    pub(super) fn hosting(&self) -> NodeHosting {
+        match &self.backend {
+            ClusterBackend::Namespaces(_) => NodeHosting::Namespaces,
+            ClusterBackend::Compose(_) if nix::unistd::geteuid().is_root() => NodeHosting::Containers,
+            ClusterBackend::Compose(_) => NodeHosting::ContainersWithoutRoot,
+            ClusterBackend::Dev(dev) if dev.directory().is_ok() => NodeHosting::LocalProcesses,
+            ClusterBackend::Dev(_) => NodeHosting::Remote,
+        }
     }
 
     /// Returns the number of managers.
@@ -219,7 +221,7 @@ impl LiveCluster {
                 FaultAction::Kill | FaultAction::Stop | FaultAction::LoseStore,
             ) => Some(compose.start(at)),
             (ClusterBackend::Compose(compose), FaultAction::Disconnect) => Some(compose.connect(at)),
-            (ClusterBackend::Dev(dev), FaultAction::Kill | FaultAction::LoseStore) => {
+            (ClusterBackend::Dev(dev), FaultAction::Kill | FaultAction::Stop | FaultAction::LoseStore) => {
                 Some(dev.start(&self.cli_command[0], name)?)
             }
             (_, FaultAction::Drain) => {
@@ -251,9 +253,7 @@ impl LiveCluster {
                 .pid()
                 .map(|pid| send_signal(pid, Signal::SIGTERM)),
             ClusterBackend::Compose(compose) => compose.docker(&["stop", "-t", "8"], at).await,
-            ClusterBackend::Dev(_) => {
-                bail!("cannot stop a node of a local cluster: it restarts automatically")
-            }
+            ClusterBackend::Dev(dev) => dev.stop(&self.cli_command, &self.nodes[at].name).await,
         }
     }
 
@@ -352,31 +352,29 @@ impl LiveCluster {
         found.unwrap_or_default()
     }
 
-    /// Returns the address and the network namespace of each node. Fails unless this tool created the namespaces.
-    pub(super) fn namespaces(&self) -> anyhow::Result<Vec<(Ipv4Addr, &NetworkNamespace)>> {
-        let ClusterBackend::Namespaces(test_cluster) = &self.backend else {
-            bail!("latency faults require a cluster in namespaces");
-        };
-        let machines = test_cluster.machines();
-        Ok(machines
-            .filter_map(|machine| Some((machine.ip, machine.namespace.as_ref()?)))
-            .collect())
+    /// Returns the address and the network namespace of each node that has its own. A stopped container has none.
+    pub(super) fn namespaces(&self) -> Vec<(Ipv4Addr, NetworkNamespace)> {
+        let nodes = self.nodes.iter().enumerate();
+        nodes
+            .filter_map(|(at, node)| Some((node.address, self.namespace(at).ok()?)))
+            .collect()
+    }
+
+    fn namespace(&self, at: usize) -> anyhow::Result<NetworkNamespace> {
+        match &self.backend {
+            ClusterBackend::Namespaces(test_cluster) => {
+                let namespace = test_cluster.machine(at).namespace.as_ref();
+                let namespace = namespace.context("the node has no network namespace of its own")?;
+                Ok(namespace.try_clone()?)
+            }
+            ClusterBackend::Compose(compose) => Ok(NetworkNamespace::of(compose.pid(at)?)?),
+            ClusterBackend::Dev(_) => bail!("the nodes of a local cluster share one network"),
+        }
     }
 
     /// Runs a command line in the network namespace of a node.
     pub(super) fn run_in_netns(&self, at: usize, line: &str, input: &str) -> anyhow::Result<()> {
-        match &self.backend {
-            ClusterBackend::Namespaces(test_cluster) => {
-                let namespace = test_cluster.machine(at).namespace.as_ref();
-                namespace
-                    .context("the node has no network namespace of its own")?
-                    .tool(line, input)
-            }
-            ClusterBackend::Compose(compose) => NetworkNamespace::of(compose.pid(at)?)?.tool(line, input),
-            ClusterBackend::Dev(_) => bail!(
-                "the nodes of a local cluster share one network; use `live` without --target for partitions"
-            ),
-        }
+        self.namespace(at)?.tool(line, input)
     }
 
     /// Returns the exit status of a node's daemon if it has exited on its own since the last call. The fault

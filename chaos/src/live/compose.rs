@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_harness::client::{OperatorCredentials, poll_until};
 use bulkhead_harness::tool;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use serde_json::Value;
 
 use super::cluster::{ClusterBackend, LiveCluster, TargetClusterNode};
@@ -16,6 +17,9 @@ use super::journal::{FaultUndoJournal, UndoAction};
 
 /// The time allowed for the first start of all containers on a busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
+
+const PROJECT_LABEL: &str = "com.docker.compose.project";
+const SERVICE_LABEL: &str = "com.docker.compose.service";
 
 /// A Docker Compose project that runs the cluster under test, with its containers.
 #[derive(Debug)]
@@ -34,6 +38,7 @@ struct NodeContainer {
     id: String,
     /// The Compose service name, which is also the node name.
     name: String,
+    project: String,
     manager: bool,
     healthy: bool,
     /// The host PID of the container's init process, or 0 if it is not running.
@@ -71,10 +76,14 @@ impl NodeContainer {
             .into_iter()
             .flatten()
             .find(holds_data);
-        let service = &config["Labels"]["com.docker.compose.service"];
+        let service = &config["Labels"][SERVICE_LABEL];
         Some(Self {
             id: inspected["Id"].as_str()?.to_owned(),
             name: service.as_str().unwrap_or_default().to_owned(),
+            project: config["Labels"][PROJECT_LABEL]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned(),
             manager,
             healthy: state["Health"]["Status"] == "healthy",
             pid: Cell::new(state["Pid"].as_u64()?.try_into().ok()?),
@@ -108,8 +117,16 @@ pub(super) async fn open(
     );
     let default_name = format!("bulkhead-chaos-{}", std::process::id());
     let name = project.unwrap_or(&default_name);
-    let compose = ["docker-compose", "-f", &path, "-p", name];
+    let mut compose = compose_command().await;
+    compose.extend(["-f", path.as_str(), "-p", name]);
     if project.is_none() {
+        // A temporary cluster needs a subnet that the user's own Compose cluster does not have.
+        let subnet = format!("BULKHEAD_COMPOSE_SUBNET=10.79.{}", std::process::id() % 256);
+        let HeartbeatTimeouts { election, node } = HeartbeatTimeouts::SHORTEST;
+        let election = format!("BULKHEAD_COMPOSE_ELECTION_TIMEOUT={}ms", election.as_millis());
+        let node = format!("BULKHEAD_COMPOSE_NODE_TIMEOUT={}ms", node.as_millis());
+        let environment = ["env", subnet.as_str(), election.as_str(), node.as_str()];
+        let compose = [&environment[..], &compose[..]].concat();
         let down = [&compose[..], &["down", "-v", "--remove-orphans", "-t", "2"]].concat();
         journal.record(UndoAction::run(
             format!("the compose project {name}"),
@@ -120,11 +137,11 @@ pub(super) async fn open(
     }
     let mut containers = Vec::new();
     poll_until("the containers are healthy", STARTUP_TIMEOUT, async || {
-        containers = inspect(name).await.unwrap_or_default();
+        containers = inspect(PROJECT_LABEL, name).await.unwrap_or_default();
         !containers.is_empty() && containers.iter().all(|container| container.healthy)
     })
     .await
-    .with_context(|| format!("project {name}: `docker-compose -p {name} ps` shows its containers"))?;
+    .with_context(|| format!("project {name}: `docker ps -a` shows its containers"))?;
     containers.sort_by_key(|container| (!container.manager, container.name.clone()));
     let networks = containers[0].networks.as_object();
     let network = networks
@@ -142,7 +159,15 @@ pub(super) async fn open(
     let volume = volumes(name, &["--filter", "label=com.docker.compose.volume=operator"]).await;
     let volume = volume.with_context(|| format!("project {name} has no volume `operator`"))?;
     let key = volume[0].join("bulkhead/contexts/default/key");
-    let cli = [&compose[..], &["run", "--rm", "-T", "cli"]].concat();
+    // Compose must see the subnet that the network has, or it replaces the network.
+    let [a, b, c, _] = nodes[0].address.octets();
+    let subnet = format!("BULKHEAD_COMPOSE_SUBNET={a}.{b}.{c}");
+    let cli = [
+        &["env", subnet.as_str()][..],
+        &compose[..],
+        &["run", "--rm", "-T", "cli"],
+    ]
+    .concat();
     Ok(LiveCluster {
         nodes,
         operator: OperatorCredentials::load_copy(&key, run_dir)
@@ -158,7 +183,57 @@ pub(super) async fn open(
     })
 }
 
+/// Returns the command that runs Compose: Docker's plugin if it is installed, and otherwise the standalone binary.
+async fn compose_command() -> Vec<&'static str> {
+    match tool::output(&["docker"], &["compose", "version"]).await {
+        Ok(_) => vec!["docker", "compose"],
+        Err(_) => vec!["docker-compose"],
+    }
+}
+
+/// Returns the Compose project on this machine that runs `nodes`, if there is one. A container belongs to the
+/// cluster if it has the name and the address of one of its managers.
+pub(super) async fn find(nodes: &[TargetClusterNode]) -> anyhow::Result<Option<ComposeProject>> {
+    for manager in nodes.iter().filter(|node| node.manager) {
+        // Docker need not be installed.
+        for container in inspect(SERVICE_LABEL, &manager.name).await.unwrap_or_default() {
+            let mut networks = container.networks.as_object().into_iter().flatten();
+            let address = manager.address.to_string();
+            if let Some((network, _)) =
+                networks.find(|(_, settings)| settings["IPAddress"] == address.as_str())
+            {
+                return ComposeProject::attach(&container, network, nodes).await.map(Some);
+            }
+        }
+    }
+    Ok(None)
+}
+
 impl ComposeProject {
+    /// Returns the project to which `member` belongs, with its containers in the order of `nodes`.
+    async fn attach(
+        member: &NodeContainer,
+        network: &str,
+        nodes: &[TargetClusterNode],
+    ) -> anyhow::Result<Self> {
+        let project = member.project.clone();
+        let mut all = inspect(PROJECT_LABEL, &project).await?;
+        let mut containers = Vec::new();
+        for TargetClusterNode { name, .. } in nodes {
+            let at = all.iter().position(|container| container.name == *name);
+            let at = at.with_context(|| {
+                format!("node {name} has no container in the Compose project {project}: run `bulkhead node rm {name}`")
+            })?;
+            containers.push(all.swap_remove(at));
+        }
+        Ok(Self {
+            project,
+            containers,
+            network: network.to_owned(),
+            gateway: member.address(network, "Gateway").ok(),
+        })
+    }
+
     /// Returns the host PID of a container's init process. Fails if the container is not running.
     pub(super) fn pid(&self, at: usize) -> anyhow::Result<u32> {
         let NodeContainer { id, pid, .. } = &self.containers[at];
@@ -201,7 +276,7 @@ impl ComposeProject {
 
     /// Inspects a container again and returns its address, which may have changed after a restart.
     pub(super) async fn refresh(&mut self, at: usize) -> anyhow::Result<Ipv4Addr> {
-        let mut all = inspect(&self.project).await?.into_iter();
+        let mut all = inspect(PROJECT_LABEL, &self.project).await?.into_iter();
         let again = all.find(|container| container.id == self.containers[at].id);
         self.containers[at] = again.context("the container no longer exists")?;
         self.containers[at].address(&self.network, "IPAddress")
@@ -228,11 +303,11 @@ pub(super) fn pid_of(container: &str) -> anyhow::Result<u32> {
     Ok(pid.trim().parse()?)
 }
 
-/// Returns the containers of a project that are nodes.
-async fn inspect(project: &str) -> anyhow::Result<Vec<NodeContainer>> {
-    let filter = format!("label=com.docker.compose.project={project}");
+/// Returns the containers that are nodes and whose `label` has this value.
+async fn inspect(label: &str, value: &str) -> anyhow::Result<Vec<NodeContainer>> {
+    let filter = format!("label={label}={value}");
     let ids = tool::output(&["docker", "ps", "-aq", "--no-trunc"], &["--filter", &filter]).await?;
-    anyhow::ensure!(!ids.trim().is_empty(), "project {project} has no containers");
+    anyhow::ensure!(!ids.trim().is_empty(), "no container has the {filter}");
     let all: Vec<Value> = serde_json::from_str(&docker(&["inspect"], &ids).await?)
         .context("could not parse the output of docker inspect")?;
     Ok(all.iter().filter_map(NodeContainer::parse).collect())
@@ -240,7 +315,7 @@ async fn inspect(project: &str) -> anyhow::Result<Vec<NodeContainer>> {
 
 /// Returns the host paths of the project's volumes that match `filters`. Fails if there are none.
 pub(super) async fn volumes(project: &str, filters: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
-    let filter = format!("label=com.docker.compose.project={project}");
+    let filter = format!("label={PROJECT_LABEL}={project}");
     let names = tool::output(&["docker", "volume", "ls", "-q", "--filter", &filter], filters).await?;
     let mount_points = docker(&["volume", "inspect", "-f", "{{.Mountpoint}}"], &names).await?;
     Ok(mount_points.lines().map(PathBuf::from).collect())

@@ -1,21 +1,27 @@
 //! An existing cluster, named by a context.
 //!
-//! If it is the local cluster of `bulkhead dev`, its daemons run on this machine and can be killed and
-//! paused. Any other cluster is reached only through its API, so the only faults are rotating the root and
+//! If it is the local cluster of `bulkhead dev`, its daemons run on this machine and can be killed,
+//! stopped and paused. Any other cluster is reached only through its API, so the only faults are rotating the root and
 //! draining workers.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bulkhead_harness::client::OperatorCredentials;
-use bulkhead_harness::{nodes, system, tool};
+use bulkhead_harness::client::{OperatorCredentials, poll_until};
+use bulkhead_harness::{nodes, send_signal, system, tool};
 use bulkhead_proto::wire::{self, Role};
+use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
 use serde_json::Value;
 
 use super::cluster::{ClusterBackend, LiveCluster, TargetClusterNode};
 use super::journal::UndoAction;
 use crate::settled::is_machine;
+
+/// The time that a daemon has to shut down before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Access to an existing cluster that the user selected by the name of a CLI context.
 #[derive(Debug)]
@@ -65,8 +71,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
         address.is_some_and(|at| at.starts_with(&node.address.to_string()))
     };
     let is_local = nodes.iter().filter(|node| node.manager).all(is_local);
-    let directory = std::env::var_os("BULKHEAD_DEV_DIR").unwrap_or_else(|| "/var/lib/bulkhead-dev".into());
-    let directory = is_local.then(|| directory.into());
+    let directory = is_local.then(dev_dir);
     Ok(LiveCluster {
         nodes,
         operator,
@@ -80,7 +85,22 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     })
 }
 
-fn node(node: &wire::Node) -> anyhow::Result<TargetClusterNode> {
+/// Returns the directory in which `bulkhead dev` keeps its cluster.
+fn dev_dir() -> PathBuf {
+    let variable = |name: &str| std::env::var_os(name).map(PathBuf::from);
+    variable("BULKHEAD_DEV_DIR").unwrap_or_else(|| {
+        if geteuid().is_root() {
+            return "/var/lib/bulkhead-dev".into();
+        }
+        let default = || variable("HOME").unwrap_or_default().join(".local/share");
+        variable("XDG_DATA_HOME")
+            .unwrap_or_else(default)
+            .join("bulkhead-dev")
+    })
+}
+
+/// Returns the name, role and address of a manager or worker.
+pub(super) fn node(node: &wire::Node) -> anyhow::Result<TargetClusterNode> {
     let manager = node.role() == Role::Manager;
     let published = node
         .description
@@ -126,8 +146,26 @@ impl ExistingCluster {
         Ok(UndoAction::run(
             format!("the shutdown of {name}"),
             &arguments,
-            None,
+            Some("already running"),
         ))
+    }
+
+    /// Shuts a node down: asks its daemon to exit, and then kills the processes that remain, such as tasks.
+    pub(super) async fn stop(&self, cli_command: &[String], name: &str) -> anyhow::Result<()> {
+        let is_daemon = |pid: &u32| {
+            let binary = system::cmdline(*pid).into_iter().next().unwrap_or_default();
+            binary.ends_with("/bulkhead-manager") || binary.ends_with("/bulkhead-launcher")
+        };
+        let daemon = self.processes(name)?.into_iter().find(is_daemon);
+        let daemon = daemon.with_context(|| format!("{name} is not running"))?;
+        send_signal(daemon, Signal::SIGTERM);
+        let has_exited = async || system::started(daemon).is_none();
+        // A daemon that does not exit in time is killed with the rest.
+        let _exited = poll_until("the daemon exits", STOP_TIMEOUT, has_exited).await;
+        match tool::output(cli_command, &["dev", "kill", name]).await {
+            Err(error) if error.to_string().contains("not running") => Ok(()),
+            killed => killed.map(drop),
+        }
     }
 
     /// Returns a node's processes, identified by its data directory.

@@ -10,6 +10,7 @@ use bulkhead_harness::client::Control;
 use bulkhead_harness::{PORT, clock, descriptors, send_signal, system};
 use bulkhead_proto::wire::Availability;
 use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -19,11 +20,11 @@ use super::cluster::{ClusterBackend, LiveCluster};
 use super::fault::{FaultAction, FaultScope, FaultTarget, LiveFault, ScheduledFault};
 use super::journal::{FaultUndoJournal, ProcessStateBeforeFault, UndoAction};
 use super::judge::FaultRecord;
-use super::latency;
 use super::links::{self, FaultTopology, Links, NetworkFault, RelayRedirectRule};
 use super::record::{ChaosRunEventKind, ChaosRunRecorder};
 use super::relay::{self, TrafficImpairment};
 use super::watch::sample;
+use super::{latency, progress};
 use crate::client::{ControlApiClient, RPC_TIMEOUT, rotate_root_request, update_node_request};
 
 /// Interval between polls of the daemons.
@@ -58,12 +59,22 @@ struct ActiveFault {
     tasks: JoinSet<()>,
 }
 
+/// The reaction to a fault that cannot be injected, for example because no node matches its target.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum InjectionFailure {
+    /// The fault is reported as skipped, and the run continues.
+    Skip,
+    /// The run fails.
+    Abort,
+}
+
 /// The fault injector, which applies faults to a cluster and reverts them.
 pub(super) struct LiveFaultInjector<'a> {
     pub(super) cluster: &'a mut LiveCluster,
     journal: &'a mut FaultUndoJournal,
-    record: &'a ChaosRunRecorder,
+    pub(super) record: &'a ChaosRunRecorder,
     client: ControlApiClient,
+    on_failure: InjectionFailure,
     links: Links,
     /// The nftables script currently applied to each node.
     applied: Vec<String>,
@@ -86,10 +97,13 @@ impl<'a> LiveFaultInjector<'a> {
         journal: &'a mut FaultUndoJournal,
         record: &'a ChaosRunRecorder,
         seed: u64,
+        on_failure: InjectionFailure,
     ) -> anyhow::Result<Self> {
         (0..cluster.nodes.len()).for_each(|node| record.event(ChaosRunEventKind::Started { node }));
-        // Container networks outlive the harness, so journal the removal of the rules up front.
-        if let ClusterBackend::Compose(compose) = &cluster.backend {
+        // Container networks outlive the harness, so journal the removal of the rules up front. Only root can add rules.
+        if let ClusterBackend::Compose(compose) = &cluster.backend
+            && geteuid().is_root()
+        {
             compose
                 .rules()
                 .try_for_each(|undo| journal.record(undo).map(drop))?;
@@ -106,21 +120,23 @@ impl<'a> LiveFaultInjector<'a> {
             next_sample: Instant::now(),
             next_poll: Instant::now(),
             polls: 0,
+            on_failure,
             cluster,
             journal,
             record,
         })
     }
 
-    /// Injects and reverts each fault on schedule, and waits until `length` has elapsed.
+    /// Injects and reverts each fault on schedule, and waits until `length` has elapsed. Times count from `start`.
     pub(super) async fn run(
         &mut self,
         schedule: &[ScheduledFault],
+        start: Instant,
         length: Duration,
         stop: &StopFlag,
     ) -> anyhow::Result<()> {
-        let start = self.record.start;
-        let log = |line: String| println!("{:>7.1} s  {line}", start.elapsed().as_secs_f64());
+        let run_start = self.record.start;
+        let log = |line: String| progress(&format!("{:>7.1} s  {line}", run_start.elapsed().as_secs_f64()));
         let mut left = schedule.iter().peekable();
         while stop.check().is_ok() {
             let now = Instant::now();
@@ -140,7 +156,7 @@ impl<'a> LiveFaultInjector<'a> {
             let ends = self.active.iter().map(|fault| fault.until);
             sleep_until(ends.chain(scheduled).fold(now + POLL_INTERVAL, Instant::min)).await;
         }
-        println!("interrupted: reverting all faults, which takes a few seconds");
+        progress("interrupted: reverting all faults, which takes a few seconds");
         Ok(())
     }
 
@@ -197,6 +213,20 @@ impl<'a> LiveFaultInjector<'a> {
         if self.cluster.is_containerized() {
             self.applied[at] = links::no_rules(); // a restarted container has a new network namespace
             self.apply()?;
+            self.restart_latency().await?;
+        }
+        Ok(())
+    }
+
+    /// Restarts the active latency faults, because a container has lost its routes or has a new address.
+    async fn restart_latency(&mut self) -> anyhow::Result<()> {
+        for active in self
+            .active
+            .iter_mut()
+            .filter(|active| active.fault.adds_latency())
+        {
+            active.tasks.shutdown().await;
+            latency::start(&self.cluster.namespaces(), &self.client.rng, &mut active.tasks)?;
         }
         Ok(())
     }
@@ -214,6 +244,7 @@ impl<'a> LiveFaultInjector<'a> {
             FaultTarget::Manager | FaultTarget::AllManagers => nodes[*at].manager,
             FaultTarget::Worker => !nodes[*at].manager,
             FaultTarget::Node(name) => nodes[*at].name == *name,
+            FaultTarget::EachWorker | FaultTarget::EachNode => false, // replaced with node names before a run
         };
         let is_free =
             |at: &usize| !self.down.contains(at) && !self.active.iter().any(|other| other.nodes.contains(at));
@@ -262,7 +293,10 @@ impl<'a> LiveFaultInjector<'a> {
         let line = if let Some(why) = &done.skipped {
             // A skipped fault is reported and counted. With too many, the run misses its coverage target.
             self.revert(active).await?;
-            format!("#{number} {fault} is skipped: {why}")
+            match self.on_failure {
+                InjectionFailure::Skip => format!("#{number} {fault} is skipped: {why}"),
+                InjectionFailure::Abort => anyhow::bail!("could not inject the fault {fault}: {why}"),
+            }
         } else {
             done.affected
                 .extend(self.cluster.names(self.affected_nodes(&active)));
@@ -311,7 +345,7 @@ impl<'a> LiveFaultInjector<'a> {
             FaultAction::Partition(cut) => cut(&layout),
             FaultAction::Impair(impairment) => self.start_relays(active, layout, impairment).await?,
             FaultAction::AddLatency => {
-                return latency::start(&self.cluster.namespaces()?, &self.client.rng, &mut active.tasks);
+                return latency::start(&self.cluster.namespaces(), &self.client.rng, &mut active.tasks);
             }
             FaultAction::SaturateCpus => return saturate_cpus(&mut active.tasks),
             FaultAction::RotateRoot => {
@@ -602,6 +636,7 @@ impl<'a> LiveFaultInjector<'a> {
                 self.cluster.reconnect(at).await?;
                 self.record.observations().addresses[at] = self.cluster.nodes[at].address;
             }
+            self.restart_latency().await?;
         }
         self.done[number - 1].end_us = self.record.now_us();
         Ok(())

@@ -282,6 +282,10 @@ pub(crate) enum FaultTarget {
     Worker,
     /// All managers simultaneously.
     AllManagers,
+    /// One worker after another. The scenario is repeated for each.
+    EachWorker,
+    /// One node after another. The scenario is repeated for each.
+    EachNode,
     /// The node with this name.
     #[serde(untagged)]
     Node(String),

@@ -16,8 +16,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{compose, links};
 
-/// The default directory for undo logs. A reboot clears this directory, and also ends the injected faults.
-pub(crate) const DIRECTORY: &str = "/run/bulkhead-chaos";
+/// Returns the default directory for undo logs. A reboot clears root's directory, and also ends the injected faults.
+pub(crate) fn default_journal_dir() -> PathBuf {
+    if geteuid().is_root() {
+        return "/run/bulkhead-chaos".into();
+    }
+    std::env::temp_dir().join(format!("bulkhead-chaos-{}", geteuid()))
+}
 
 /// The name prefix of test cluster directories. Cleanup refuses to remove a directory without this prefix.
 pub(super) const PREFIX: &str = "bulkhead-chaos.";

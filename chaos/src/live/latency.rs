@@ -42,10 +42,11 @@ struct DelayedPacket {
 
 /// Delays all packets between `nodes` until the tasks that this function adds to `tasks` are dropped.
 pub(super) fn start(
-    nodes: &[(Ipv4Addr, &NetworkNamespace)],
+    nodes: &[(Ipv4Addr, NetworkNamespace)],
     rng: &SimRng,
     tasks: &mut JoinSet<()>,
 ) -> anyhow::Result<()> {
+    anyhow::ensure!(nodes.len() > 1, "fewer than two nodes have their own network");
     let mut devices = TunDevices::new();
     for (address, namespace) in nodes {
         let device = namespace.run(tun::create);
@@ -127,7 +128,7 @@ mod tests {
             (address, namespace, socket.expect("bind a socket"))
         });
         let mut tasks = JoinSet::new();
-        start(&[(from, &one), (to, &other)], &SimRng::new(1, 1), &mut tasks).expect("start the delay");
+        start(&[(from, one), (to, other)], &SimRng::new(1, 1), &mut tasks).expect("start the delay");
 
         let sent = Instant::now();
         for _ in 0..10 {

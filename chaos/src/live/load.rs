@@ -4,7 +4,11 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use bulkhead_platform::http_client::send_request;
+use http::header::{CONNECTION, HOST, USER_AGENT};
+use http::{Request, StatusCode};
+use http_body_util::BodyExt as _;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -15,6 +19,9 @@ use crate::counts::RunEventCounter;
 
 /// The delay between one client's requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_HEADER_BYTES: usize = 64 << 10;
+/// The number of bytes of a response body after which the rest is ignored.
+const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// Sends HTTP requests to a service until the future is dropped. The requests go round-robin to the nodes on
 /// which the service was last seen running.
@@ -32,7 +39,7 @@ pub(super) async fn send_requests(
         if let Some(backends) = backends {
             let node = backends.get(turn % backends.len().max(1)).copied();
             let answered = match node.map(|node| record.observations().addresses[node]) {
-                Some(address) => get(address, port, &service.path, time_limit).await,
+                Some(address) => is_served(address, port, &service.path, time_limit).await,
                 None => false,
             };
             record.history.count(RunEventCounter::Requests);
@@ -52,18 +59,31 @@ pub(super) async fn send_requests(
 }
 
 /// Returns whether an HTTP GET returns a 2xx status.
-async fn get(address: Ipv4Addr, port: u16, path: &str, time_limit: Duration) -> bool {
+pub(super) async fn is_served(address: Ipv4Addr, port: u16, path: &str, time_limit: Duration) -> bool {
     let exchange = async {
-        let mut stream = TcpStream::connect((address, port)).await?;
-        let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut line = Vec::new();
-        // Test responses are shorter than this. Longer ones are truncated.
-        stream.take(1 << 16).read_to_end(&mut line).await?;
-        std::io::Result::Ok(line)
+        let stream = TcpStream::connect((address, port)).await?;
+        get(stream, &address.to_string(), path).await
     };
-    match timeout(time_limit, exchange).await {
-        Ok(Ok(response)) => response.starts_with(b"HTTP/1.") && response.get(9) == Some(&b'2'),
-        _ => false,
+    matches!(timeout(time_limit, exchange).await, Ok(Ok(status)) if status.is_success())
+}
+
+/// Sends an HTTP GET over `stream`, reads the response and returns its status. A truncated body is an error.
+pub(super) async fn get(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    host: &str,
+    path: &str,
+) -> anyhow::Result<StatusCode> {
+    let request = Request::get(path)
+        .header(HOST, host)
+        .header(USER_AGENT, "bulkhead-chaos")
+        .header(CONNECTION, "close")
+        .body(String::new())?;
+    let (mut response, _connection) = send_request(stream, request, MAX_HEADER_BYTES).await?;
+    let mut received = 0;
+    while received < MAX_BODY_BYTES
+        && let Some(frame) = response.body_mut().frame().await
+    {
+        received += frame?.data_ref().map_or(0, bytes::Bytes::len);
     }
+    Ok(response.status())
 }

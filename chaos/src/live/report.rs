@@ -25,9 +25,9 @@ use crate::rules::{InvariantRule, LIVE};
 /// The timeline color of a running worker.
 const TASKS: Color = [120, 170, 120];
 /// The timeline color of failed requests.
-const UNANSWERED: Color = [190, 80, 160];
+pub(super) const UNANSWERED: Color = [190, 80, 160];
 /// The timeline color of a failed TLS handshake.
-const HANDSHAKE: Color = [110, 60, 160];
+pub(super) const HANDSHAKE: Color = [110, 60, 160];
 /// The timeline colors of successive root CAs, repeated cyclically.
 const ROOTS: [Color; 4] = [[90, 140, 60], [60, 90, 190], [190, 120, 40], [130, 60, 130]];
 /// The number of violations printed per invariant.
@@ -318,7 +318,7 @@ fn slope(samples: &[ResourceUsageSample]) -> Option<f64> {
 }
 
 /// Builds a timeline chart with one row for each node and one for the root CA that issues certificates.
-fn timeline(run: &ChaosRunResult) -> TimelineChart {
+pub(super) fn timeline(run: &ChaosRunResult) -> TimelineChart {
     let mut lanes: Vec<TimelineRow> = run
         .nodes
         .iter()

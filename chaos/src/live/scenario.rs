@@ -36,7 +36,7 @@ fn parse_string<'de, D: Deserializer<'de>, T>(
 
 /// A human-readable duration: `500ms`, `10s`, `1m 30s`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(crate) struct ScenarioDuration(pub(super) Duration);
+pub(crate) struct ScenarioDuration(pub(crate) Duration);
 
 impl<'de> Deserialize<'de> for ScenarioDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -135,7 +135,16 @@ pub struct ChaosScenario {
     #[serde(skip)]
     pub(crate) schedule: Vec<ScheduledFault>,
     #[serde(default)]
-    pub(super) expect: ScenarioExpectations,
+    pub(crate) expect: ScenarioExpectations,
+}
+
+/// The application that runs during a scenario.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Workload {
+    /// The scenario's own `services`, for `bulkhead-chaos run`.
+    Services,
+    /// A user's stack, for `bulkhead chaos run`.
+    Stack,
 }
 
 /// The election and node timeouts of a new cluster.
@@ -308,11 +317,22 @@ struct ScenarioFaultEntry {
 #[serde(deny_unknown_fields)]
 pub(crate) struct ScenarioExpectations {
     /// The minimum share of successful requests to the services.
-    pub(super) success_rate: Option<Percent>,
+    pub(crate) success_rate: Option<Percent>,
     /// The maximum time for which a fault may block writes.
     pub(super) recovery: Option<ScenarioDuration>,
     /// The maximum number of tasks that may stop during the run.
     pub(super) restarts: Option<u64>,
+    /// The maximum time for which one fault may make a stack's probes fail.
+    pub(crate) downtime: Option<ScenarioDuration>,
+    /// The maximum 99th percentile of the response times of a stack's probes.
+    pub(crate) latency: Option<ScenarioDuration>,
+}
+
+impl ScenarioExpectations {
+    /// Returns whether any threshold applies to the requests of a stack's probes.
+    pub(super) fn limits_requests(&self) -> bool {
+        self.success_rate.is_some() || self.downtime.is_some() || self.latency.is_some()
+    }
 }
 
 impl ChaosScenario {
@@ -345,7 +365,7 @@ impl ChaosScenario {
     }
 
     /// Reads a scenario file. Paths in it are relative to its directory.
-    pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn read(path: &Path, workload: Workload) -> anyhow::Result<Self> {
         let shown = path.display();
         let unreadable = || format!("could not read {shown}");
         let length = std::fs::metadata(path).with_context(unreadable)?.len();
@@ -354,7 +374,8 @@ impl ChaosScenario {
             "{shown} is larger than {} bytes",
             MAX_FILE_BYTES
         );
-        let scenario = Self::parse(&std::fs::read_to_string(path).with_context(unreadable)?, path)?;
+        let text = std::fs::read_to_string(path).with_context(unreadable)?;
+        let scenario = Self::parse_for(workload, &text, path)?;
         let missing = |service: &ScenarioService| match &service.image {
             ServiceImageSource::Archive(image) | ServiceImageSource::Binary(image) if !image.exists() => {
                 let name = &service.name;
@@ -374,9 +395,15 @@ impl ChaosScenario {
     /// Fails on invalid YAML, unknown keys or values, or invalid settings. All validation errors are reported
     /// together.
     pub fn parse(text: &str, path: &Path) -> anyhow::Result<Self> {
+        Self::parse_for(Workload::Services, text, path)
+    }
+
+    /// Like [`ChaosScenario::parse`], and rejects the settings that do not apply to `workload`.
+    pub(super) fn parse_for(workload: Workload, text: &str, path: &Path) -> anyhow::Result<Self> {
         let file: Result<Self, _> = serde_saphyr::from_str(text);
         let mut file = file.map_err(|error| anyhow::anyhow!("{}: {error}", path.display()))?;
-        let errors = validate(&file);
+        let mut errors = validate(&file);
+        errors.extend(validate_workload(&file, workload));
         anyhow::ensure!(errors.is_empty(), "{}: {}", path.display(), errors.join("; "));
         let directory = path.parent().unwrap_or(Path::new("."));
         for service in &mut file.services {
@@ -413,17 +440,57 @@ fn validate(file: &ChaosScenario) -> Vec<String> {
         all.push(format!("faults: at most {}", MAX_FAULT_ENTRIES));
     }
     all.extend(validate_services(&file.services));
-    if file.expect.success_rate.is_some() && file.services.iter().all(|service| service.publish.is_none()) {
-        all.push(
-            "expect: success_rate counts requests to published ports, and no service publishes one"
-                .to_owned(),
-        );
-    }
     for (number, entry) in (1..).zip(&file.faults) {
         let wrong = |what: String| format!("faults: number {number}, {}: {what}", entry.fault);
         all.extend(validate_fault(entry, length).into_iter().map(wrong));
     }
     all
+}
+
+fn validate_workload(file: &ChaosScenario, workload: Workload) -> Vec<String> {
+    let has_target = |target: FaultTarget| {
+        file.faults
+            .iter()
+            .any(|entry| entry.target.as_ref() == Some(&target))
+    };
+    let (each_worker, each_node) = (
+        has_target(FaultTarget::EachWorker),
+        has_target(FaultTarget::EachNode),
+    );
+    let expect = &file.expect;
+    let rules = match workload {
+        Workload::Services => [
+            (
+                expect.success_rate.is_some()
+                    && file.services.iter().all(|service| service.publish.is_none()),
+                "expect: success_rate counts requests to published ports, and no service publishes one",
+            ),
+            (
+                expect.downtime.is_some() || expect.latency.is_some(),
+                "expect: downtime and latency apply only to `bulkhead chaos run`",
+            ),
+            (
+                each_worker || each_node,
+                "faults: the targets each-worker and each-node apply only to `bulkhead chaos run`",
+            ),
+        ],
+        Workload::Stack => [
+            (
+                !file.services.is_empty(),
+                "services: remove this key, because the services come from the stack file",
+            ),
+            (
+                expect.recovery.is_some(),
+                "expect: recovery limits the outage of the cluster's API; use downtime for a stack",
+            ),
+            (
+                each_worker && each_node,
+                "faults: use either each-worker or each-node, but not both",
+            ),
+        ],
+    };
+    let broken = rules.into_iter().filter(|(is_broken, _)| *is_broken);
+    broken.map(|(_, error)| error.to_owned()).collect()
 }
 
 fn validate_services(services: &[ScenarioService]) -> Vec<String> {
@@ -484,8 +551,13 @@ fn validate_fault(entry: &ScenarioFaultEntry, length: Duration) -> Vec<String> {
         (Some(_), FaultScope::All) => wrong("affects the whole cluster and takes no target"),
         (None, FaultScope::All) => {}
         (None, _) => wrong(&format!("requires a target: {TARGETS}")),
-        (Some(FaultTarget::Worker), FaultScope::Manager) => wrong("applies only to managers"),
-        (Some(FaultTarget::Node(_) | FaultTarget::Worker), _) => {}
+        (
+            Some(FaultTarget::Worker | FaultTarget::EachWorker | FaultTarget::EachNode),
+            FaultScope::Manager,
+        ) => {
+            wrong("applies only to managers");
+        }
+        (Some(FaultTarget::Node(_) | FaultTarget::Worker | FaultTarget::EachWorker), _) => {}
         (Some(_), FaultScope::Worker) => wrong("applies only to workers"),
         (Some(FaultTarget::AllManagers), _) if entry.fault.is_network_fault() => {
             wrong("a network fault must target a single node");
@@ -590,7 +662,51 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
     fn example_scenarios_are_valid() {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
         for entry in std::fs::read_dir(directory).expect("list the scenarios") {
-            ChaosScenario::read(&entry.expect("read the entry").path()).expect("the scenario is valid");
+            let path = entry.expect("read the entry").path();
+            if path.is_file() {
+                ChaosScenario::read(&path, Workload::Services).expect("the scenario is valid");
+            }
+        }
+    }
+
+    #[test]
+    fn setting_for_the_other_workload_is_rejected() {
+        let each = |target| format!("{{at: 1s, fault: kill, target: {target}, for: 1s}}");
+        for (setting, accepted, rejected) in [
+            (
+                "services: [{name: a, image: probe}]".into(),
+                Workload::Services,
+                Workload::Stack,
+            ),
+            (
+                "expect: {recovery: 1s}".into(),
+                Workload::Services,
+                Workload::Stack,
+            ),
+            (
+                "expect: {downtime: 1s}".into(),
+                Workload::Stack,
+                Workload::Services,
+            ),
+            (
+                "expect: {latency: 1s}".into(),
+                Workload::Stack,
+                Workload::Services,
+            ),
+            (
+                format!("faults: [{}]", each("each-worker")),
+                Workload::Stack,
+                Workload::Services,
+            ),
+            (
+                format!("faults: [{}]", each("each-node")),
+                Workload::Stack,
+                Workload::Services,
+            ),
+        ] {
+            let text = format!("name: x\nlength: 5s\n{setting}\n");
+            ChaosScenario::parse_for(accepted, &text, Path::new("x.yml")).expect(&text);
+            ChaosScenario::parse_for(rejected, &text, Path::new("x.yml")).expect_err(&text);
         }
     }
 

@@ -8,8 +8,10 @@ use bulkhead_harness::client::ManagerClients;
 use bulkhead_harness::{status, system};
 use bulkhead_proto::wire::{ClusterStatus, ListItem, Task};
 use data_encoding::HEXLOWER;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::cluster::LiveCluster;
 use super::record::{
     ChaosRunEvent, ChaosRunEventKind, ChaosRunRecorder, ClusterObservations, ObservedTask,
     ResourceUsageSample,
@@ -22,9 +24,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// trust its certificate.
 const REENROLL_AFTER_US: u64 = 2_000_000;
 
+/// Adds the tasks that watch the managers and the tasks of `services` to `watchers`.
+pub(super) fn start(
+    cluster: &LiveCluster,
+    services: Vec<String>,
+    record: &Arc<ChaosRunRecorder>,
+    watchers: &mut JoinSet<()>,
+) -> anyhow::Result<()> {
+    for at in 0..cluster.managers() {
+        watchers.spawn(manager(at, cluster.client()?, record.clone()));
+    }
+    watchers.spawn(tasks(cluster.client()?, services, record.clone()));
+    Ok(())
+}
+
 /// Polls a manager's status until the future is dropped. Also keeps the operator's credentials up to date
 /// across root CA rotations.
-pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc<ChaosRunRecorder>) {
+async fn manager(at: usize, mut managers: ManagerClients, record: Arc<ChaosRunRecorder>) {
     let mut previous_term = None;
     let (operator, endpoint) = (managers.operator().clone(), managers.endpoint(at).to_owned());
     while let Ok(mut control) = managers.control(at) {
@@ -88,11 +104,7 @@ fn record_status(status: &ClusterStatus, at: usize, record: &ChaosRunRecorder) -
 }
 
 /// Polls the list of tasks until the future is dropped, asking each manager in turn.
-pub(super) async fn tasks(
-    mut managers: ManagerClients,
-    services: Vec<String>,
-    record: Arc<ChaosRunRecorder>,
-) {
+async fn tasks(mut managers: ManagerClients, services: Vec<String>, record: Arc<ChaosRunRecorder>) {
     let node_of = |task: &ListItem| record.nodes.iter().position(|node| node.name == task.node_name);
     let mut counts = vec![0; record.nodes.len()];
     for turn in 0.. {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_harness::client::retry_unavailable;
+use bulkhead_harness::client::{Control, retry_unavailable};
 use bulkhead_harness::{nodes, pack_probe};
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{
@@ -205,11 +205,7 @@ pub(super) fn clients(
             }
         });
     }
-    for at in 0..cluster.managers() {
-        clients.spawn(watch::manager(at, cluster.client()?, record.clone()));
-    }
-    let names = scenario.service_names();
-    clients.spawn(watch::tasks(cluster.client()?, names, record.clone()));
+    watch::start(cluster, scenario.service_names(), record, &mut clients)?;
     for (service, port) in scenario
         .services
         .iter()
@@ -229,17 +225,22 @@ pub(super) fn clients(
 
 /// Returns the names of all secrets in the cluster.
 pub(super) async fn secrets(cluster: &LiveCluster) -> anyhow::Result<BTreeSet<String>> {
-    let mut control = cluster.control()?;
-    let mut request = ListRequest::of(Kind::Secret);
-    let mut secrets = BTreeSet::new();
+    let listed = list_all(&mut cluster.control()?, Kind::Secret).await?;
+    let secrets = listed.iter().filter_map(ListItem::of::<Secret>);
+    Ok(secrets.map(|secret| secret.name.clone()).collect())
+}
+
+/// Returns all objects of one kind.
+pub(super) async fn list_all(control: &mut Control, kind: Kind) -> anyhow::Result<Vec<ListItem>> {
+    let mut request = ListRequest::of(kind);
+    let mut all = Vec::new();
     loop {
         let page = timeout(LIST_TIMEOUT, control.list_objects(request.clone()))
             .await??
             .into_inner();
-        let found = page.objects.iter().filter_map(ListItem::of::<Secret>);
-        secrets.extend(found.map(|secret| secret.name.clone()));
+        all.extend(page.objects);
         if page.next.is_empty() {
-            return Ok(secrets);
+            return Ok(all);
         }
         request.after = page.next;
     }

@@ -260,6 +260,8 @@ fn chaos_run_rejects_cluster_that_does_not_allow_fault_injection() {
         "{}",
         rejected.describe()
     );
+    let denied = cluster.run("chaos run --check true rotate-root");
+    assert_eq!(denied.code, 8, "{}", denied.describe());
     let audit = cluster.ok("audit");
     assert!(
         !audit.contains("rotate") && cluster.ok("service ls -q").trim().is_empty(),

@@ -48,6 +48,7 @@ mod roles;
 mod rootless;
 mod secret_exposure;
 mod stack_build;
+mod stack_chaos;
 mod stacks;
 mod timeouts;
 mod volume_export;

@@ -1,0 +1,100 @@
+//! The faults that each kind of cluster supports.
+
+use super::fault::{FaultAction, LiveFault};
+
+/// The way in which the nodes of a cluster run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NodeHosting {
+    /// Child processes of this tool, each in its own network namespace.
+    Namespaces,
+    /// The containers of a Compose project on this machine.
+    Containers,
+    /// Like `Containers`, but this tool is not root and controls them only through Docker.
+    ContainersWithoutRoot,
+    /// The processes of `bulkhead dev`, which share this machine's network.
+    LocalProcesses,
+    /// Other machines, which this tool reaches only through the cluster's API.
+    Remote,
+}
+
+/// The access to a cluster that a fault needs.
+#[derive(Clone, Copy)]
+enum RequiredAccess {
+    Api,
+    /// Stopping and starting nodes.
+    Power,
+    /// Changing the processes or files of a node.
+    Processes,
+    /// Changing the network namespace of a node, or loading the machine that all nodes share.
+    Network,
+    /// A size-limited disk for each manager.
+    Disk,
+}
+
+impl NodeHosting {
+    /// Returns why `fault` cannot be injected, or `None` if it can.
+    pub(super) fn unsupported_reason(self, fault: LiveFault) -> Option<&'static str> {
+        use RequiredAccess::{Api, Disk, Network, Power, Processes};
+        let access = match fault.action {
+            FaultAction::RotateRoot | FaultAction::Drain => Api,
+            FaultAction::Kill | FaultAction::Stop => Power,
+            FaultAction::LoseStore
+            | FaultAction::KillAgent
+            | FaultAction::Pause
+            | FaultAction::Starve
+            | FaultAction::SkewClock(_)
+            | FaultAction::ExhaustDescriptors => Processes,
+            FaultAction::Disconnect
+            | FaultAction::Partition(_)
+            | FaultAction::Impair(_)
+            | FaultAction::AddLatency
+            | FaultAction::SaturateCpus => Network,
+            FaultAction::FillDisk => Disk,
+        };
+        match (self, access) {
+            (Self::Namespaces, _)
+            | (_, Api)
+            | (Self::Containers, Power | Processes | Network)
+            | (Self::ContainersWithoutRoot, Power)
+            | (Self::LocalProcesses, Power | Processes) => None,
+            (_, Disk) => Some("it needs a new cluster from `bulkhead-chaos live` or `bulkhead-chaos run`"),
+            (Self::ContainersWithoutRoot, Processes | Network) => {
+                Some("it needs root; start the Compose cluster and run this command as root")
+            }
+            (Self::LocalProcesses, Network) => Some(
+                "the nodes of `bulkhead dev up` share this machine's network; use the Compose cluster \
+                 (`make compose-up`)",
+            ),
+            (Self::Remote, Power | Processes | Network) => Some(
+                "the nodes are neither in the cluster of `bulkhead dev` (check BULKHEAD_DEV_DIR) nor in \
+                 containers that `docker ps` lists, so only rotate-root and drain work",
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_of_cluster_supports_only_the_faults_that_it_can_inject() {
+        for (hosting, expected) in [
+            (
+                NodeHosting::Namespaces,
+                "drain stop pause isolate latency disk-full",
+            ),
+            (NodeHosting::Containers, "drain stop pause isolate latency"),
+            (NodeHosting::ContainersWithoutRoot, "drain stop"),
+            (NodeHosting::LocalProcesses, "drain stop pause"),
+            (NodeHosting::Remote, "drain"),
+        ] {
+            let mut names = vec!["drain", "stop", "pause", "isolate", "latency", "disk-full"];
+            names.retain(|name| {
+                let fault = LiveFault::named(name).expect("the fault exists");
+                hosting.unsupported_reason(fault).is_none()
+            });
+            assert_eq!(names.join(" "), expected, "{hosting:?}");
+        }
+    }
+}

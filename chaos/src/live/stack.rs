@@ -1,0 +1,356 @@
+//! Tests a user's stack instead of the cluster: deploys it, sends requests to it while a scenario's faults are
+//! injected, runs the user's check and writes an HTML report.
+//!
+//! A fault that cannot be injected fails the run. The stack stays deployed afterward, so that its owner can
+//! inspect it.
+
+mod advice;
+mod chart;
+mod check;
+mod page;
+mod probe;
+mod result;
+mod scenarios;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bulkhead_harness::client::{ManagerClients, retry_unavailable};
+use bulkhead_proto::object::current_spec;
+use bulkhead_proto::text::printable;
+use bulkhead_proto::wire::{Kind, ListItem, Service, ServiceSpec};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+pub(crate) use probe::ProbeUrl;
+pub(crate) use scenarios::load_scenario;
+
+use super::campaign::{NOT_REVERTED, StopFlag, test_cluster_timeouts};
+use super::cluster::{ClusterKind, LiveCluster};
+use super::driver::{InjectionFailure, LiveFaultInjector};
+use super::fault::validate_targets;
+use super::journal::{FaultUndoJournal, default_journal_dir};
+use super::judge::ChaosRunResult;
+use super::load_balancer::{LoadBalancer, published_ports};
+use super::record::{ChaosRunEventKind, ChaosRunRecorder, ClusterObservations};
+use super::scenario::ChaosScenario;
+use super::workload::list_all;
+use super::{progress, watch};
+use crate::report::RunVerdict;
+use crate::settled::{CONVERGENCE_TIMEOUT, check_converged};
+use probe::Prober;
+use result::{RequestStats, StackRunResult};
+
+/// The interval between checks of whether the stack is ready.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A fault injection run against a user's stack.
+#[derive(Debug)]
+pub(crate) struct StackCampaign {
+    pub(crate) target: ClusterKind,
+    pub(crate) scenario: ChaosScenario,
+    /// The flags of `bulkhead stack deploy` that select the stack's files.
+    pub(crate) file_flags: Vec<String>,
+    /// The stack's name, or `None` for the name that `stack deploy` chooses.
+    pub(crate) stack: Option<String>,
+    pub(crate) probes: Vec<ProbeUrl>,
+    pub(crate) probe_timeout: Duration,
+    /// The shell command that verifies the application after the faults.
+    pub(crate) check: Option<String>,
+    /// The path of the HTML report.
+    pub(crate) report: PathBuf,
+    /// The command line that repeats this run.
+    pub(crate) replay: String,
+}
+
+impl StackCampaign {
+    /// Runs the scenario, prints its progress and its result, and writes the report.
+    ///
+    /// # Errors
+    /// Fails if the stack cannot be tested, or if a signal interrupts the run. Every fault has then been reverted
+    /// or is in the journal.
+    pub(crate) async fn run(&self) -> anyhow::Result<RunVerdict> {
+        self.validate()?;
+        let mut journal = FaultUndoJournal::begin(&default_journal_dir())?;
+        let stop = StopFlag::default();
+        let result = stop
+            .handle_signals(Box::pin(self.test(&mut journal, &stop)))
+            .await;
+        journal.end().context(NOT_REVERTED)?;
+        let result = result?;
+
+        let report = self.report.display();
+        std::fs::write(&self.report, page::render(&result, &self.replay).into_string())
+            .with_context(|| format!("could not write the report to {report}"))?;
+        for line in page::summary(&result) {
+            progress(&printable(&line));
+        }
+        progress(&format!("report: {report}"));
+        progress(&format!(
+            "the stack is still deployed; `bulkhead stack rm {}` removes it",
+            result.stack
+        ));
+        Ok(if result.has_passed() {
+            RunVerdict::Pass
+        } else {
+            RunVerdict::Violation
+        })
+    }
+
+    /// Finds the mistakes that would otherwise appear only at the end of the run.
+    fn validate(&self) -> anyhow::Result<()> {
+        probe::validate(&self.probes, self.probe_timeout, &self.scenario.expect)?;
+        self.check.as_deref().map_or(Ok(()), check::validate)?;
+        let directory = Path::new(".").join(self.report.parent().unwrap_or(Path::new("")));
+        let unwritable = || format!("cannot write the report to {}", self.report.display());
+        anyhow::ensure!(!self.report.is_dir(), "{}: it is a directory", unwritable());
+        tempfile::tempfile_in(directory)
+            .with_context(unwritable)
+            .map(drop)
+    }
+
+    async fn test(&self, journal: &mut FaultUndoJournal, stop: &StopFlag) -> anyhow::Result<StackRunResult> {
+        // The cluster of a context stores nothing in the run's directory.
+        let mut cluster = LiveCluster::open(&self.target, &std::env::temp_dir(), journal).await?;
+        test_cluster_timeouts(&mut cluster.client()?).await?;
+        self.validate_faults(&cluster)?;
+        let stack = self.deploy(&cluster).await?;
+        let services = read_specs(&cluster, &stack).await?;
+
+        let record = Arc::new(ChaosRunRecorder::begin(&cluster.nodes));
+        let mut watchers = JoinSet::new();
+        let names = services.iter().map(|spec| spec.name.clone()).collect();
+        watch::start(&cluster, names, &record, &mut watchers)?;
+        let (balancer, _tasks) = start_load_balancer(&cluster, &services, &record).await;
+        let ports = published_ports(&services);
+        let prober = Prober::start(&self.probes, self.probe_timeout, balancer, ports, record.clone());
+
+        let seed = self.scenario.seed;
+        let mut driver =
+            LiveFaultInjector::new(&mut cluster, journal, &record, seed, InjectionFailure::Abort)?;
+        if let Some(problem) = wait_until_ready(&driver, &stack, &prober, stop).await? {
+            anyhow::bail!("the stack is not ready, so no fault was injected: {problem}");
+        }
+        let ready_us = record.now_us();
+        stop.is_graceful.set(true);
+        let injected = self.inject_faults(&mut driver, &stack, &prober, stop).await;
+        let healed = driver.heal().await;
+        stop.is_graceful.set(false);
+        let recovery_problem = injected?;
+        healed.and(stop.check())?;
+
+        let mut requests = prober.finish().await?;
+        // The check counts every request that reached the application, and the report only those of the ready stack.
+        let stats = RequestStats::of(&requests);
+        requests.retain(|request| request.sent_us >= ready_us);
+        // The watchers may renew the context's key, so they must not run while the check uses the CLI.
+        watchers.shutdown().await;
+        let live = ChaosRunResult {
+            faults: std::mem::take(&mut driver.done),
+            nodes: record.nodes.clone(),
+            observed: take_observations(&record),
+            elapsed_us: record.now_us(),
+            ..ChaosRunResult::default()
+        };
+        let mut result = StackRunResult {
+            stack,
+            scenario: self.scenario.name.clone(),
+            expect: self.scenario.expect,
+            services,
+            probes: self.probes.iter().map(ToString::to_string).collect(),
+            requests,
+            live,
+            recovery_problem,
+            check: None,
+        };
+        if let Some(command) = &self.check {
+            progress(&format!("running the check: {command}"));
+            let environment = [
+                ("BULKHEAD_STACK", result.stack.clone()),
+                (
+                    "BULKHEAD_SUCCEEDED_REQUESTS",
+                    (stats.total - stats.failed).to_string(),
+                ),
+                ("BULKHEAD_FAILED_REQUESTS", stats.failed.to_string()),
+            ];
+            result.check = Some(check::run(command, &environment).await?);
+        }
+        Ok(result)
+    }
+
+    /// Fails unless the cluster can inject every fault of the scenario.
+    fn validate_faults(&self, cluster: &LiveCluster) -> anyhow::Result<()> {
+        let has_worker = cluster.nodes.len() > cluster.managers();
+        anyhow::ensure!(
+            has_worker,
+            "the cluster has no worker on which the stack could run"
+        );
+        for scheduled in &self.scenario.schedule {
+            if let Some(reason) = cluster.hosting().unsupported_reason(scheduled.fault) {
+                anyhow::bail!(
+                    "this cluster cannot inject the fault {}: {reason}",
+                    scheduled.fault
+                );
+            }
+        }
+        validate_targets(&self.scenario.schedule, &cluster.names(0..cluster.nodes.len()))
+    }
+
+    /// Runs `bulkhead stack deploy` in the user's terminal, and returns the stack's name.
+    async fn deploy(&self, cluster: &LiveCluster) -> anyhow::Result<String> {
+        let mut deploy = tokio::process::Command::new(&cluster.cli_command[0]);
+        deploy.args(&cluster.cli_command[1..]).args(["stack", "deploy"]);
+        deploy.args(&self.file_flags).args(&self.stack).kill_on_drop(true);
+        let status = deploy
+            .status()
+            .await
+            .context("could not run `bulkhead stack deploy`")?;
+        anyhow::ensure!(status.success(), "the stack was not deployed ({status})");
+        if let Some(name) = &self.stack {
+            return Ok(name.clone());
+        }
+        let mut arguments = vec!["stack", "config"];
+        arguments.extend(self.file_flags.iter().map(String::as_str));
+        let config: serde_json::Value = serde_json::from_str(&cluster.bulkhead(&arguments).await?)?;
+        let name = config["name"]
+            .as_str()
+            .context("the stack has no name: specify --stack")?;
+        Ok(name.to_owned())
+    }
+
+    /// Injects the scenario's faults, and waits for the stack to recover after each round. If it does not recover,
+    /// skips the remaining rounds and returns the problem.
+    async fn inject_faults(
+        &self,
+        driver: &mut LiveFaultInjector<'_>,
+        stack: &str,
+        prober: &Prober,
+        stop: &StopFlag,
+    ) -> anyhow::Result<Option<String>> {
+        let rounds = scenarios::rounds(&self.scenario.schedule, &driver.cluster.nodes);
+        let length = self.scenario.length.0;
+        for (number, round) in (1..).zip(&rounds) {
+            progress(&format!(
+                "{}: round {number} of {}, {} s",
+                self.scenario.name,
+                rounds.len(),
+                length.as_secs()
+            ));
+            driver.run(round, Instant::now(), length, stop).await?;
+            stop.check()?;
+            driver.record.event(ChaosRunEventKind::FaultsReverted);
+            if let Some(problem) = wait_until_ready(driver, stack, prober, stop).await? {
+                return Ok(Some(problem));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Takes the observations of a finished run. The addresses stay, because the load balancer still uses them.
+fn take_observations(record: &ChaosRunRecorder) -> ClusterObservations {
+    let mut observed = record.observations();
+    let taken = std::mem::take(&mut *observed);
+    observed.addresses.clone_from(&taken.addresses);
+    taken
+}
+
+/// Returns the services of the stack `stack` that are in `listed`, each with its current spec.
+fn members<'a>(listed: &'a [ListItem], stack: &str) -> Vec<(&'a ListItem, &'a ServiceSpec)> {
+    let all = listed
+        .iter()
+        .filter_map(|item| Some((item, current_spec(item.of::<Service>()?)?)));
+    all.filter(|(_, spec)| spec.stack == stack).collect()
+}
+
+/// Returns the specs of a stack's services, except those of scheduled jobs.
+async fn read_specs(cluster: &LiveCluster, stack: &str) -> anyhow::Result<Vec<ServiceSpec>> {
+    let mut control = cluster.control()?;
+    let list = async || {
+        let listed = list_all(&mut control, Kind::Service).await;
+        listed.map_err(|error| tonic::Status::unavailable(format!("{error:#}")))
+    };
+    let listed = retry_unavailable(CONVERGENCE_TIMEOUT, list).await?;
+    let mut specs: Vec<ServiceSpec> = members(&listed, stack)
+        .into_iter()
+        .map(|(_, spec)| spec.clone())
+        .collect();
+    specs.retain(|spec| spec.schedule.is_none());
+    anyhow::ensure!(!specs.is_empty(), "stack {stack} has no service to test");
+    Ok(specs)
+}
+
+/// Starts the load balancer through which the probes reach the stack. For the user's check, it also listens on
+/// localhost, unless the cluster has its own load balancer. It runs until the returned tasks are dropped.
+async fn start_load_balancer(
+    cluster: &LiveCluster,
+    services: &[ServiceSpec],
+    record: &Arc<ChaosRunRecorder>,
+) -> (Arc<LoadBalancer>, Vec<AbortOnDropHandle<()>>) {
+    let balancer = Arc::new(LoadBalancer::default());
+    let (record, managers) = (record.clone(), cluster.managers());
+    let workers = move || record.observations().addresses[managers..].to_vec();
+    let mut tasks = vec![AbortOnDropHandle::new(tokio::spawn(
+        balancer.clone().check_health(workers),
+    ))];
+    if !cluster.is_containerized() {
+        for port in published_ports(services) {
+            match balancer.clone().listen(port).await {
+                Ok(listener) => tasks.push(listener),
+                Err(error) => progress(&format!(
+                    "warning: the probes reach port {port} of the stack, but other clients of localhost do not: {error}"
+                )),
+            }
+        }
+    }
+    (balancer, tasks)
+}
+
+/// Waits until all nodes are ready, all replicas run and the probes succeed. Returns the remaining problem if that
+/// takes too long.
+async fn wait_until_ready(
+    driver: &LiveFaultInjector<'_>,
+    stack: &str,
+    prober: &Prober,
+    stop: &StopFlag,
+) -> anyhow::Result<Option<String>> {
+    let (deadline, since_us) = (Instant::now() + CONVERGENCE_TIMEOUT, driver.record.now_us());
+    let mut managers = driver.cluster.client()?;
+    loop {
+        sleep(READY_POLL_INTERVAL).await;
+        stop.check()?;
+        let problem = cluster_problem(&mut managers, stack).await;
+        match problem.or_else(|| prober.problem(since_us)) {
+            None => return Ok(None),
+            Some(problem) if Instant::now() >= deadline => {
+                return Ok(Some(format!(
+                    "after {} s, {problem}",
+                    CONVERGENCE_TIMEOUT.as_secs()
+                )));
+            }
+            Some(_) => {}
+        }
+    }
+}
+
+/// Returns why the cluster or one of the stack's services is not ready, or `None` if all are.
+async fn cluster_problem(managers: &mut ManagerClients, stack: &str) -> Option<String> {
+    if let Err((_, problem)) = check_converged(managers, &[], 0).await {
+        return Some(problem);
+    }
+    let listed = async { list_all(&mut managers.control(0)?, Kind::Service).await };
+    let listed = match listed.await {
+        Ok(listed) => listed,
+        Err(error) => return Some(format!("the services cannot be listed: {error:#}")),
+    };
+    let mut services = members(&listed, stack).into_iter();
+    let (item, spec) =
+        services.find(|(item, spec)| spec.schedule.is_none() && item.running + item.done < item.desired)?;
+    Some(format!(
+        "{} has {} of {} replicas running",
+        spec.name, item.running, item.desired
+    ))
+}

@@ -1,0 +1,328 @@
+//! The report of a stack's run: one HTML page, and a summary for the terminal.
+//!
+//! The page has no scripts and loads nothing. Maud escapes every value, so the stack file, the application and the
+//! check cannot add markup.
+
+use std::collections::BTreeMap;
+
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+
+use super::advice::{Advice, advise};
+use super::chart;
+use super::result::{StackRunResult, duration_text, optional_duration_text};
+use crate::live::judge::FaultRecord;
+use crate::live::report::{HANDSHAKE, UNANSWERED, timeline};
+use crate::report::timeline::BROKEN;
+
+const STYLE: &str = include_str!("page.css");
+/// The number of distinct errors that the page lists.
+const MAX_ERRORS: usize = 10;
+
+/// Returns the lines that summarize a run in the terminal.
+pub(super) fn summary(result: &StackRunResult) -> Vec<String> {
+    let mut lines = vec![String::new()];
+    for fault in result.live.faults.iter().filter(|_| !result.probes.is_empty()) {
+        let stats = result.stats_during(fault);
+        lines.push(format!(
+            "#{} {} {}: {} downtime, {} of {} requests failed",
+            fault.number,
+            fault.fault,
+            target_text(fault),
+            duration_text(stats.downtime_us),
+            stats.failed,
+            stats.total
+        ));
+    }
+    lines.extend(
+        advise(result)
+            .iter()
+            .map(|advice| format!("advice: {}", advice.finding)),
+    );
+    for criterion in result.criteria() {
+        let (name, measured) = (criterion.name.to_lowercase(), &criterion.measured);
+        lines.push(if criterion.is_met {
+            format!("ok: {name}: {measured}")
+        } else {
+            format!("failed: {name}: {measured} (required: {})", criterion.required)
+        });
+    }
+    lines.push(format!(
+        "{}: {} in {}",
+        verdict(result.has_passed()),
+        result.stack,
+        result.scenario
+    ));
+    lines
+}
+
+/// Renders the page. `replay` is the command that repeats the run.
+pub(super) fn render(result: &StackRunResult, replay: &str) -> Markup {
+    let managers = result.live.nodes.iter().filter(|node| node.manager).count();
+    let workers = result.live.nodes.len() - managers;
+    let has_passed = result.has_passed();
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
+                title { (verdict(has_passed)) ": " (result.stack) " in " (result.scenario) }
+                style { (PreEscaped(STYLE)) }
+            }
+            body {
+                header {
+                    h1 { (badge(has_passed)) " " (result.stack) span class="muted" { " / " (result.scenario) } }
+                    p class="muted" {
+                        "Bulkhead chaos report · " (count(result.live.faults.len(), "fault")) " in "
+                        (duration_text(result.live.elapsed_us)) " · "
+                        (count(managers, "manager")) " and " (count(workers, "worker"))
+                    }
+                }
+                @if !result.probes.is_empty() { (totals(result)) }
+                section { h2 { "Timeline" } div class="scroll" { (chart::render(result)) } }
+                (advice(result))
+                (criteria(result))
+                (faults(result))
+                (errors(result))
+                @if let Some(check) = &result.check {
+                    section { h2 { "Check" } pre { "$ " (check.command) "\n" (check.output) } }
+                }
+                (nodes(result))
+                section { h2 { "Repeat this run" } pre { (replay) } }
+            }
+        }
+    }
+}
+
+fn verdict(has_passed: bool) -> &'static str {
+    if has_passed { "PASSED" } else { "FAILED" }
+}
+
+fn badge(has_passed: bool) -> Markup {
+    let class = if has_passed {
+        "badge passed"
+    } else {
+        "badge failed"
+    };
+    html! { span class=(class) { (verdict(has_passed)) } }
+}
+
+fn count(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+fn target_text(fault: &FaultRecord) -> String {
+    let (nodes, target) = (fault.describe_nodes(), fault.target.to_string());
+    if nodes.is_empty() {
+        "all nodes".to_owned()
+    } else if nodes == target {
+        nodes
+    } else {
+        format!("{nodes} ({target})")
+    }
+}
+
+fn totals(result: &StackRunResult) -> Markup {
+    let stats = result.stats();
+    let totals = [
+        (
+            duration_text(result.longest_downtime_us()),
+            "longest downtime".to_owned(),
+        ),
+        (
+            stats.success_rate_text(),
+            format!("of {} succeeded", count(stats.total, "request")),
+        ),
+        (
+            optional_duration_text(stats.median_us),
+            "median latency".to_owned(),
+        ),
+        (optional_duration_text(stats.p99_us), "p99 latency".to_owned()),
+    ];
+    html! {
+        div class="totals" {
+            @for (value, label) in totals { div { strong { (value) } span class="muted" { (label) } } }
+        }
+    }
+}
+
+fn advice(result: &StackRunResult) -> Markup {
+    // Findings with the same effect and the same fix share a box.
+    let mut groups: Vec<Vec<Advice>> = Vec::new();
+    for advice in advise(result) {
+        let is_same = |other: &Advice| other.effect == advice.effect && other.fix == advice.fix;
+        match groups.iter().position(|group| is_same(&group[0])) {
+            Some(at) => groups[at].push(advice),
+            None => groups.push(vec![advice]),
+        }
+    }
+    html! {
+        @if !groups.is_empty() {
+            section {
+                h2 { "Advice" }
+                @for group in &groups {
+                    @let advice = &group[0];
+                    div class="advice" {
+                        @for member in group { h3 { (member.finding) } }
+                        p {
+                            (advice.effect) " "
+                            // The text marks code with backticks.
+                            @for (at, part) in advice.fix.split('`').enumerate() {
+                                @if at.is_multiple_of(2) { (part) } @else { code { (part) } }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn criteria(result: &StackRunResult) -> Markup {
+    html! {
+        section {
+            h2 { "Criteria" }
+            table {
+                tr { th { "Result" } th { "Criterion" } th { "Measured" } th { "Required" } }
+                @for criterion in result.criteria() {
+                    tr {
+                        td { (badge(criterion.is_met)) }
+                        td { (criterion.name) }
+                        td { (criterion.measured) }
+                        td { (criterion.required) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn faults(result: &StackRunResult) -> Markup {
+    html! {
+        section {
+            h2 { "Faults" }
+            table {
+                tr {
+                    th { "#" } th { "Fault" } th { "Target" }
+                    @for heading in ["Start", "Duration", "Downtime", "Failed requests", "p99 latency"] {
+                        th class="number" { (heading) }
+                    }
+                }
+                @for fault in &result.live.faults {
+                    @let stats = result.stats_during(fault);
+                    @let class = if stats.failed > 0 { "number bad" } else { "number" };
+                    tr {
+                        td { (fault.number) }
+                        td { (fault.fault.to_string()) }
+                        td { (target_text(fault)) }
+                        td class="number" { (duration_text(fault.start_us)) }
+                        td class="number" { (duration_text(fault.end_us.saturating_sub(fault.start_us))) }
+                        td class=(class) { (optional_duration_text((stats.total > 0).then_some(stats.downtime_us))) }
+                        td class="number" { (stats.failed) " of " (stats.total) }
+                        td class="number" { (optional_duration_text(stats.p99_us)) }
+                    }
+                }
+            }
+            p class="muted" {
+                "Downtime is the time during which a new request to any probe failed. It counts from the start of a "
+                "fault to the start of the next."
+            }
+        }
+    }
+}
+
+fn errors(result: &StackRunResult) -> Markup {
+    let mut counts: BTreeMap<(usize, &str), usize> = BTreeMap::new();
+    for request in &result.requests {
+        if let Some(error) = &request.error {
+            *counts.entry((request.probe, error.as_str())).or_default() += 1;
+        }
+    }
+    let mut counts = Vec::from_iter(counts);
+    counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+    html! {
+        @if !counts.is_empty() {
+            section {
+                h2 { "Most frequent errors" }
+                table {
+                    tr { th { "Probe" } th { "Error" } th class="number" { "Requests" } }
+                    @for ((probe, error), count) in counts.into_iter().take(MAX_ERRORS) {
+                        tr { td { (result.probes[probe]) } td { (error) } td class="number" { (count) } }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Embeds the timeline of the cluster's own tests, which shows leaders and root CAs. That chart escapes its text.
+fn nodes(result: &StackRunResult) -> Markup {
+    let mut chart = timeline(&result.live);
+    chart
+        .legend
+        .retain(|(color, _)| ![UNANSWERED, HANDSHAKE, BROKEN].contains(color));
+    html! { section { h2 { "Nodes" } div class="scroll" { (PreEscaped(chart.draw().svg())) } } }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::live::record::ObservedTask;
+    use crate::live::stack::check::CheckResult;
+    use crate::live::stack::result::tests::run;
+
+    #[test]
+    fn page_shows_the_verdict_and_the_downtime_of_each_fault() {
+        let result = run(&[("kill", "worker-1", 10..20)], 10..22);
+        let page = render(&result, "bulkhead chaos run failover").into_string();
+        for part in [
+            "<title>FAILED: shop",
+            ">12.0 s</td>",
+            "240 of 1000",
+            "HTTP 502",
+            "class=\"failure\"",
+        ] {
+            assert!(page.contains(part), "{part}");
+        }
+        let summary = summary(&result).join("\n");
+        assert!(
+            summary.contains("failed: longest downtime: 12.0 s (required: at most 5.0 s)"),
+            "{summary}"
+        );
+    }
+
+    #[test]
+    fn untrusted_text_cannot_add_markup_to_the_page() {
+        const ATTACK: &str = "\"><script>alert(1)</script>";
+        let text = || ATTACK.to_owned();
+        let mut result = run(&[("kill", ATTACK, 10..20)], 0..0);
+        (result.stack, result.scenario, result.probes[0]) = (text(), text(), text());
+        (result.requests[200].error, result.recovery_problem) = (Some(text()), Some(text()));
+        result.live.nodes[1].name = text();
+        result.services.push(bulkhead_proto::wire::ServiceSpec {
+            name: text(),
+            ..Default::default()
+        });
+        let task = ObservedTask {
+            service: text(),
+            node: text(),
+            absent_us: 0,
+            seen_us: 0,
+            gone_us: None,
+        };
+        result.live.observed.runs.insert(vec![1], task);
+        result.check = Some(CheckResult {
+            command: text(),
+            has_passed: false,
+            status: text(),
+            output: text(),
+        });
+        let page = render(&result, ATTACK).into_string();
+        assert!(page.contains("&lt;script&gt;") && !page.contains("<script"));
+        assert!(
+            !page.contains("src=") && !page.contains("href="),
+            "the page must load nothing"
+        );
+    }
+}

@@ -1,0 +1,329 @@
+//! Evaluates a finished run of a stack: the downtime of each fault, and the criteria that decide the exit code. It
+//! does no I/O.
+
+use std::time::Duration;
+
+use bulkhead_proto::wire::ServiceSpec;
+
+use super::check::CheckResult;
+use super::probe::{ProbeRequest, REQUEST_INTERVAL};
+use crate::live::judge::{ChaosRunResult, FaultRecord};
+use crate::live::micros;
+use crate::live::scenario::ScenarioExpectations;
+use crate::report::rank;
+
+/// The limit on the downtime of each fault if the user sets no threshold for requests.
+const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(5);
+
+/// Everything that was observed during a run of a stack.
+#[derive(Debug, Default)]
+pub(super) struct StackRunResult {
+    pub(super) stack: String,
+    pub(super) scenario: String,
+    pub(super) expect: ScenarioExpectations,
+    pub(super) services: Vec<ServiceSpec>,
+    /// The URLs of the probes.
+    pub(super) probes: Vec<String>,
+    /// The requests, in the order in which they started.
+    pub(super) requests: Vec<ProbeRequest>,
+    /// The nodes, the faults and the tasks.
+    pub(super) live: ChaosRunResult,
+    /// The reason why the stack did not recover after the faults, if it did not.
+    pub(super) recovery_problem: Option<String>,
+    pub(super) check: Option<CheckResult>,
+}
+
+/// A summary of some requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RequestStats {
+    pub(super) total: usize,
+    pub(super) failed: usize,
+    /// The total time during which a new request to any of the URLs failed.
+    pub(super) downtime_us: u64,
+    /// The median and the 99th percentile of the successful requests' latencies.
+    pub(super) median_us: Option<u64>,
+    pub(super) p99_us: Option<u64>,
+}
+
+/// A condition that a run must meet.
+#[derive(Debug)]
+pub(super) struct Criterion {
+    pub(super) name: &'static str,
+    pub(super) measured: String,
+    pub(super) required: String,
+    pub(super) is_met: bool,
+}
+
+impl RequestStats {
+    /// Summarizes requests that are sorted by their start time.
+    pub(super) fn of(requests: &[ProbeRequest]) -> Self {
+        let successful = requests.iter().filter(|request| request.error.is_none());
+        let mut latencies: Vec<u64> = successful.map(|request| request.latency_us).collect();
+        latencies.sort_unstable();
+        let percentile = |percent| latencies.get(rank(latencies.len(), percent)).copied();
+        let mut downtime_us = 0;
+        let mut batches = requests.chunk_by(|a, b| a.sent_us == b.sent_us).peekable();
+        while let Some(batch) = batches.next() {
+            if batch.iter().any(|request| request.error.is_some()) {
+                let until_next = batches.peek().map(|next| next[0].sent_us - batch[0].sent_us);
+                downtime_us += until_next.unwrap_or(micros(REQUEST_INTERVAL));
+            }
+        }
+        Self {
+            total: requests.len(),
+            failed: requests.len() - latencies.len(),
+            downtime_us,
+            median_us: percentile(50),
+            p99_us: percentile(99),
+        }
+    }
+
+    /// Returns the share of successful requests, from 0 to 1.
+    pub(super) fn success_rate(&self) -> f64 {
+        (self.total - self.failed) as f64 / self.total.max(1) as f64
+    }
+
+    /// Formats the success rate. It rounds down, so that 100% means that no request failed.
+    pub(super) fn success_rate_text(&self) -> String {
+        let tenths = (self.total - self.failed) * 1_000 / self.total.max(1);
+        format!("{}.{}%", tenths / 10, tenths % 10)
+    }
+}
+
+impl StackRunResult {
+    /// Summarizes all requests.
+    pub(super) fn stats(&self) -> RequestStats {
+        RequestStats::of(&self.requests)
+    }
+
+    /// Summarizes the requests that `fault` may have affected. An application can fail after a fault has been
+    /// reverted, so these are all requests until the next fault starts after that. Overlapping faults share requests.
+    pub(super) fn stats_during(&self, fault: &FaultRecord) -> RequestStats {
+        let is_next =
+            |other: &&FaultRecord| other.start_us >= fault.end_us && other.start_us > fault.start_us;
+        let next = self.live.faults.iter().find(is_next);
+        // The last request before a fault may still be in progress when the fault starts.
+        let first_affected = |start_us: u64| {
+            let is_earlier = |request: &ProbeRequest| request.sent_us + micros(REQUEST_INTERVAL) <= start_us;
+            self.requests.partition_point(is_earlier)
+        };
+        let end = next.map_or(self.requests.len(), |next| first_affected(next.start_us));
+        RequestStats::of(&self.requests[first_affected(fault.start_us)..end])
+    }
+
+    /// Returns the longest downtime of one fault.
+    pub(super) fn longest_downtime_us(&self) -> u64 {
+        let downtimes = self
+            .live
+            .faults
+            .iter()
+            .map(|fault| self.stats_during(fault).downtime_us);
+        downtimes.max().unwrap_or_default()
+    }
+
+    /// Returns a service's name in the stack file.
+    pub(super) fn short_name<'a>(&self, service: &'a str) -> &'a str {
+        let rest = service.strip_prefix(self.stack.as_str());
+        rest.and_then(|rest| rest.strip_prefix('_')).unwrap_or(service)
+    }
+
+    pub(super) fn has_passed(&self) -> bool {
+        self.criteria().iter().all(|criterion| criterion.is_met)
+    }
+
+    /// Evaluates the thresholds, the recovery and the user's check.
+    pub(super) fn criteria(&self) -> Vec<Criterion> {
+        let (expect, stats) = (&self.expect, self.stats());
+        let at_most = |name, measured_us: Option<u64>, limit: Duration| Criterion {
+            name,
+            measured: optional_duration_text(measured_us),
+            required: format!("at most {}", duration_text(micros(limit))),
+            is_met: measured_us.is_some_and(|measured| measured <= micros(limit)),
+        };
+        let uses_default = !self.probes.is_empty() && !expect.limits_requests();
+        let max_downtime = expect
+            .downtime
+            .map(|limit| limit.0)
+            .or(uses_default.then_some(DEFAULT_MAX_DOWNTIME));
+        let criteria = [
+            max_downtime.map(|limit| at_most("Longest downtime", Some(self.longest_downtime_us()), limit)),
+            expect.success_rate.map(|minimum| Criterion {
+                name: "Successful requests",
+                measured: stats.success_rate_text(),
+                required: format!("at least {minimum}"),
+                is_met: stats.success_rate() >= minimum.share(),
+            }),
+            expect
+                .latency
+                .map(|limit| at_most("Latency (p99)", stats.p99_us, limit.0)),
+            expect.restarts.map(|limit| {
+                let stopped = self
+                    .live
+                    .observed
+                    .runs
+                    .values()
+                    .filter_map(|run| run.gone_us)
+                    .count() as u64;
+                Criterion {
+                    name: "Stopped tasks",
+                    measured: stopped.to_string(),
+                    required: format!("at most {limit}"),
+                    is_met: stopped <= limit,
+                }
+            }),
+            Some(Criterion {
+                name: "Recovery",
+                measured: self
+                    .recovery_problem
+                    .clone()
+                    .unwrap_or_else(|| "complete".to_owned()),
+                required: "all replicas run and all probes succeed".to_owned(),
+                is_met: self.recovery_problem.is_none(),
+            }),
+            self.check.as_ref().map(|check| Criterion {
+                name: "Check",
+                measured: check.status.clone(),
+                required: "exit status: 0".to_owned(),
+                is_met: check.has_passed,
+            }),
+        ];
+        criteria.into_iter().flatten().collect()
+    }
+}
+
+/// Formats a duration, as `12 ms` or `3.4 s`.
+pub(super) fn duration_text(time_us: u64) -> String {
+    match time_us {
+        0 => "0 s".to_owned(),
+        1..1_000_000 => format!("{} ms", time_us.div_ceil(1_000)),
+        _ => format!("{:.1} s", time_us as f64 / 1e6),
+    }
+}
+
+/// Formats a duration that may not have been measured.
+pub(super) fn optional_duration_text(time_us: Option<u64>) -> String {
+    time_us.map_or_else(|| "-".to_owned(), duration_text)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::ops::Range;
+
+    use super::*;
+    use crate::live::cluster::TargetClusterNode;
+    use crate::live::fault::{FaultTarget, LiveFault};
+
+    pub(in crate::live::stack) const SECOND: u64 = 1_000_000;
+
+    pub(in crate::live::stack) fn nodes() -> Vec<TargetClusterNode> {
+        let node = |name: &str| TargetClusterNode {
+            name: name.to_owned(),
+            manager: name.starts_with("manager"),
+            address: std::net::Ipv4Addr::LOCALHOST,
+        };
+        ["manager-1", "worker-1", "worker-2"].map(node).into()
+    }
+
+    /// Returns a run of one minute with two probes. Each fault has a name, a node and a span in seconds. The requests
+    /// of both probes fail during `outage`.
+    pub(in crate::live::stack) fn run(
+        faults: &[(&str, &str, Range<u64>)],
+        outage: Range<u64>,
+    ) -> StackRunResult {
+        let mut result = StackRunResult {
+            stack: "shop".to_owned(),
+            probes: vec!["http://localhost/a".to_owned(), "http://localhost/b".to_owned()],
+            ..StackRunResult::default()
+        };
+        (result.live.nodes, result.live.elapsed_us) = (nodes(), 60 * SECOND);
+        for (number, (name, node, span)) in (1..).zip(faults) {
+            result.live.faults.push(FaultRecord {
+                number,
+                fault: LiveFault::named(name).expect("the fault exists"),
+                target: FaultTarget::Worker,
+                nodes: vec![(*node).to_owned()],
+                same_side: Vec::new(),
+                affected: [(*node).to_owned()].into(),
+                start_us: span.start * SECOND,
+                injected_us: span.start * SECOND,
+                end_us: span.end * SECOND,
+                skipped: None,
+                undo: "",
+                gap_us: None,
+            });
+        }
+        for sent_us in (0..600).map(|tick| tick * SECOND / 10) {
+            result.requests.extend([0, 1].map(|probe| {
+                ProbeRequest {
+                    probe,
+                    sent_us,
+                    latency_us: 2_000,
+                    error: outage
+                        .contains(&(sent_us / SECOND))
+                        .then(|| "HTTP 502".to_owned()),
+                }
+            }));
+        }
+        result
+    }
+
+    fn downtimes(result: &StackRunResult) -> Vec<u64> {
+        let faults = result.live.faults.iter();
+        faults
+            .map(|fault| result.stats_during(fault).downtime_us / SECOND)
+            .collect()
+    }
+
+    #[test]
+    fn downtime_after_a_fault_is_reverted_counts_toward_that_fault() {
+        let faults = [("kill", "worker-1", 10..20), ("kill", "worker-2", 30..40)];
+        assert_eq!(downtimes(&run(&faults, 10..24)), [14, 0]);
+        assert_eq!(downtimes(&run(&faults, 28..35)), [2, 5]);
+    }
+
+    #[test]
+    fn overlapping_faults_share_their_downtime() {
+        let faults = [("kill", "worker-1", 10..30), ("kill-agent", "worker-2", 15..15)];
+        assert_eq!(downtimes(&run(&faults, 12..20)), [8, 5]);
+    }
+
+    #[test]
+    fn thresholds_decide_whether_a_run_passes() {
+        for (thresholds, outage, expected) in [
+            ("{}", 10..15, true),
+            ("{}", 10..16, false),
+            ("{downtime: 6s}", 10..16, true),
+            ("{downtime: 0s}", 10..11, false),
+            ("{success_rate: 90%}", 10..16, true),
+            ("{success_rate: 90.1%}", 10..16, false),
+            ("{latency: 2ms}", 0..0, true),
+            ("{latency: 1ms}", 0..0, false),
+            ("{latency: 1s}", 0..60, false),
+        ] {
+            let mut result = run(&[("kill", "worker-1", 10..20)], outage);
+            result.expect = serde_saphyr::from_str(thresholds).expect(thresholds);
+            assert_eq!(
+                result.has_passed(),
+                expected,
+                "{thresholds}: {:?}",
+                result.criteria()
+            );
+        }
+    }
+
+    #[test]
+    fn run_without_failed_requests_fails_if_the_check_or_the_recovery_does() {
+        let mut result = run(&[("kill", "worker-1", 10..20)], 0..0);
+        assert!(result.has_passed());
+        result.recovery_problem = Some("shop_db has 0 of 1 replicas running".to_owned());
+        assert!(!result.has_passed());
+        result.recovery_problem = None;
+        result.check = Some(CheckResult {
+            command: "false".to_owned(),
+            has_passed: false,
+            status: "exit status: 1".to_owned(),
+            output: String::new(),
+        });
+        assert!(!result.has_passed());
+    }
+}

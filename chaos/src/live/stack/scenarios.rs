@@ -1,0 +1,109 @@
+//! The built-in scenarios of `bulkhead chaos run`, and the expansion of a scenario into rounds.
+
+use std::path::Path;
+
+use crate::live::cluster::TargetClusterNode;
+use crate::live::fault::{FaultTarget, ScheduledFault};
+use crate::live::scenario::{ChaosScenario, Workload};
+
+/// The name and the file of each built-in scenario.
+const BUILT_IN: [(&str, &str); 7] = [
+    ("failover", include_str!("../../../scenarios/stack/failover.yml")),
+    (
+        "lose-leader",
+        include_str!("../../../scenarios/stack/lose-leader.yml"),
+    ),
+    (
+        "lose-worker",
+        include_str!("../../../scenarios/stack/lose-worker.yml"),
+    ),
+    (
+        "partition",
+        include_str!("../../../scenarios/stack/partition.yml"),
+    ),
+    (
+        "slow-network",
+        include_str!("../../../scenarios/stack/slow-network.yml"),
+    ),
+    (
+        "rotate-root",
+        include_str!("../../../scenarios/stack/rotate-root.yml"),
+    ),
+    (
+        "rolling-reboot",
+        include_str!("../../../scenarios/stack/rolling-reboot.yml"),
+    ),
+];
+
+/// Returns the built-in scenario with this name, or reads the scenario file with this path.
+pub(crate) fn load_scenario(name: &str) -> anyhow::Result<ChaosScenario> {
+    let path = Path::new(name);
+    let scenario = match BUILT_IN.iter().find(|(known, _)| *known == name) {
+        Some((_, text)) => ChaosScenario::parse_for(Workload::Stack, text, path)?,
+        None if path.exists() => ChaosScenario::read(path, Workload::Stack)?,
+        None => anyhow::bail!(
+            "unknown scenario '{name}': expected a scenario file or one of {}",
+            BUILT_IN.map(|(known, _)| known).join(", ")
+        ),
+    };
+    anyhow::ensure!(
+        !scenario.schedule.is_empty(),
+        "{name}: the scenario injects no fault"
+    );
+    Ok(scenario)
+}
+
+/// Returns one copy of `schedule` for each node that its target `each-worker` or `each-node` stands for, with that
+/// node as the target. A schedule without these targets has one round.
+pub(super) fn rounds(schedule: &[ScheduledFault], nodes: &[TargetClusterNode]) -> Vec<Vec<ScheduledFault>> {
+    let mut targets = schedule.iter().map(|scheduled| &scheduled.target);
+    let Some(each) = targets.find(|target| matches!(target, FaultTarget::EachWorker | FaultTarget::EachNode))
+    else {
+        return vec![schedule.to_vec()];
+    };
+    let round = |node: &TargetClusterNode| {
+        let mut round = schedule.to_vec();
+        for scheduled in round.iter_mut().filter(|scheduled| scheduled.target == *each) {
+            scheduled.target = FaultTarget::Node(node.name.clone());
+        }
+        round
+    };
+    let nodes = nodes
+        .iter()
+        .filter(|node| !node.manager || *each == FaultTarget::EachNode);
+    nodes.map(round).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::live::stack::result::tests::nodes;
+
+    #[test]
+    fn built_in_scenarios_are_valid_and_have_their_own_names() {
+        for (name, _) in BUILT_IN {
+            assert_eq!(load_scenario(name).expect(name).name, name);
+        }
+    }
+
+    #[test]
+    fn unknown_scenario_is_rejected_with_the_built_in_names() {
+        let error = load_scenario("failvoer").expect_err("no such scenario");
+        assert!(error.to_string().contains("failover, lose-leader"), "{error}");
+    }
+
+    #[test]
+    fn scenario_is_repeated_for_each_worker_or_node() {
+        for (name, expected) in [
+            ("lose-leader", "leader"),
+            ("failover", "leader worker-1, leader worker-2"),
+            ("rolling-reboot", "manager-1, worker-1, worker-2"),
+        ] {
+            let describe = |round: &Vec<ScheduledFault>| {
+                Vec::from_iter(round.iter().map(|scheduled| scheduled.target.to_string())).join(" ")
+            };
+            let rounds = rounds(&load_scenario(name).expect(name).schedule, &nodes());
+            assert_eq!(Vec::from_iter(rounds.iter().map(describe)).join(", "), expected);
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Tests `bulkhead chaos run` with a user's stack on a local cluster.
+
+use std::process::{Command, Stdio};
+
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, may_run};
+use nix::sys::signal::Signal;
+
+/// Returns a `chaos run` command for a scenario with one fault.
+fn chaos_run(cluster: &TestCluster, port: u16, length: &str, fault: &str) -> Command {
+    let scenario = format!("name: own\nlength: {length}\nfaults: [{{at: 1s, {fault}}}]\n");
+    std::fs::write(cluster.directory().join("scenario.yml"), scenario).expect("write the scenario");
+    cluster.command(&format!(
+        "chaos run -c stack.yml --probe http://localhost:{port}/health scenario.yml"
+    ))
+}
+
+#[test]
+fn chaos_run_measures_a_stack_and_reverts_its_faults() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    // The run also listens on 127.0.0.1, which all tests share.
+    let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+    let port = free.expect("find a free port").port();
+    let stack = format!(
+        "name: shop\nvolumes: {{data: {{}}}}\n\
+         services: {{db: {{image: 'web:1', ports: ['{port}:80'], volumes: ['data:/data']}}}}\n"
+    );
+    std::fs::write(cluster.directory().join("stack.yml"), stack).expect("write the stack file");
+    let report = cluster.directory().join("chaos-report.html");
+
+    // A fault that the cluster cannot inject is an error, and nothing is deployed.
+    let rejected = CommandOutput::run(
+        &mut chaos_run(&cluster, port, "3s", "fault: latency, for: 1s"),
+        b"",
+    );
+    assert_eq!(rejected.code, 3, "{}", rejected.describe());
+    assert!(
+        rejected.err.contains("cannot inject the fault latency"),
+        "{}",
+        rejected.err
+    );
+    assert_eq!(cluster.ok("service ls -q").trim(), "");
+
+    // The only worker reboots, so requests fail. The check passes, and reaches the stack on localhost.
+    let mut command = chaos_run(&cluster, port, "3s", "fault: stop, target: each-worker, for: 2s");
+    let check = format!("echo \"<$BULKHEAD_STACK>\" $(curl -sf http://localhost:{port}/health)");
+    let failed = CommandOutput::run(command.args(["--max-downtime", "0s", "--check", &check]), b"");
+    assert_eq!(failed.code, 1, "{}", failed.describe());
+    for line in ["failed: longest downtime", "ok: recovery", "ok: check"] {
+        assert!(failed.out.contains(line), "{line}: {}", failed.describe());
+    }
+    let page = std::fs::read_to_string(&report).expect("the report exists");
+    for part in [
+        "db has one replica and its volume is on the stopped node worker-1",
+        "&lt;shop&gt; ok",
+    ] {
+        assert!(page.contains(part), "{part}: {page}");
+    }
+
+    let mut command = chaos_run(&cluster, port, "2s", "fault: rotate-root");
+    CommandOutput::run(command.args(["--min-success-rate", "50%"]), b"").success();
+
+    // Ctrl-C restarts the killed worker.
+    let mut command = chaos_run(&cluster, port, "5m", "fault: kill, target: worker, for: 4m");
+    let mut child = command.stdout(Stdio::null()).spawn().expect("start the run");
+    cluster.until("worker-1", "killed");
+    bulkhead_harness::send_signal(child.id(), Signal::SIGINT);
+    let status = eventually("the run exits", || {
+        let status = child.try_wait().expect("wait for the run");
+        status.ok_or_else(|| "it still runs".to_owned())
+    });
+    assert_eq!(status.code(), Some(3));
+    cluster.until("worker-1", "ready");
+}
