@@ -12,19 +12,22 @@ BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
 	-p bulkhead-simulated-worker
 
-.PHONY: all setup test test-kernels test-applications test-interop test-rotation test-upgrade golden chaos soak mutants fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
+.PHONY: all setup test test-kernels test-applications test-interop test-rotation test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts lint bench bench-log clean
 
 # Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
+# The second argument names further binaries.
 define link
 	@mkdir -p "$(TARGET_DIR)/$(1)"
-	@for binary in $(BINARIES); do \
+	@for binary in $(BINARIES) $(2); do \
 		ln -f "$(TARGET_DIR)/$(HOST)/$(1)/$$binary" "$(TARGET_DIR)/$(1)/$$binary"; \
 	done
 endef
 
+# bulkhead-chaos contains the simulator, so it has its own Cargo command. See PACKAGES.
 all: setup
 	cargo build --release --locked $(PACKAGES) --bins
-	$(call link,release)
+	cargo build --release --locked -p bulkhead-chaos --bins
+	$(call link,release,bulkhead-chaos)
 
 # Installs the only native dependency: libseccomp's static archive and headers.
 setup:
@@ -93,8 +96,7 @@ chaos: setup
 HOURS ?= 1
 soak: all
 	@bash scripts/setup.sh networks
-	cargo build --release --locked -p bulkhead-chaos
-	BULKHEAD_BIN="$(TARGET_DIR)/release" bash scripts/soak.sh "$(TARGET_DIR)/$(HOST)/release/bulkhead-chaos" $(HOURS)
+	BULKHEAD_BIN="$(TARGET_DIR)/release" bash scripts/soak.sh "$(TARGET_DIR)/release/bulkhead-chaos" $(HOURS)
 
 # Enables one mutant (injected bug) at a time, checks that it is detected, and reports how many seeds detect it.
 mutants: setup
@@ -144,8 +146,18 @@ demo:
 compose-image: all
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/build.sh
 
-# Tests the Compose cluster from `up` to `down -v`. It needs docker, docker-compose and root.
+# Starts the Compose cluster and selects its context. Run it again to start stopped nodes.
+compose-up: all
+	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/cluster.sh up
+
+# Removes the Compose cluster with its data and its context.
+compose-down:
+	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/cluster.sh down
+
+# Tests the Compose cluster from `up` to `down`, and follows the chaos tutorial on it. It needs Docker, Compose and root.
 compose-test: all
+	@bash scripts/setup.sh networks
+	@bash scripts/setup.sh voting
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/test.sh
 
 # Builds the Debian package, the tarball and SHA256SUMS in target/package.

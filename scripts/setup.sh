@@ -41,6 +41,10 @@ if [ "${1:-}" = demo ]; then
     [ "$(id -u)" != 0 ] || command -v busybox >/dev/null || missing+=(busybox-static)
     [ "$(id -u)" = 0 ] || command -v newuidmap >/dev/null || missing+=(uidmap)
 fi
+if [ "${1:-}" = voting ]; then # the software in the image of examples/voting
+    command -v busybox >/dev/null || missing+=(busybox-static)
+    command -v redis-cli >/dev/null || missing+=(redis-tools)
+fi
 if [ "${1:-}" = package ]; then
     command -v strip >/dev/null || missing+=(binutils)
     command -v dpkg-deb >/dev/null || missing+=(dpkg)

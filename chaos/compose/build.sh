@@ -10,7 +10,7 @@ fail() { printf 'compose-image: %s\n' "$*" >&2; exit 1; }
 command -v docker >/dev/null || fail "docker not found; on Debian, install it with: apt-get install -y docker.io"
 docker version >/dev/null 2>&1 || fail "docker is not responding: start it (systemctl start docker), and run as root or as a member of the docker group"
 
-binaries=(bulkhead bulkhead-manager bulkhead-worker bulkhead-proxy bulkhead-launcher bulkhead-probe)
+binaries=(bulkhead bulkhead-manager bulkhead-worker bulkhead-proxy bulkhead-launcher bulkhead-probe bulkhead-chaos)
 for binary in "${binaries[@]}"; do
     [ -x "$bin/$binary" ] || fail "$binary is not in $bin: run 'make' first"
 done

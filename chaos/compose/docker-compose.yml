@@ -1,20 +1,17 @@
 # A test cluster on one host: three managers and two workers, each in a container that holds only the static binaries.
 #
-#   make compose-image                                           # builds the binaries and the image, once
-#   docker-compose -f chaos/compose/docker-compose.yml up -d     # healthy in a few seconds; check with `ps`
-#   alias bh='docker-compose -f chaos/compose/docker-compose.yml run --rm -T cli'
-#   bh node ls                                                   # `bulkhead` as this cluster's first operator
-#   bh image pack /bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
-#   echo secret | bh secret create db-password -
-#   bh service create --name web --replicas 2 --secret db-password --publish 8080:80 web:1
-#   bh service ls                                                # its URLs are reachable from this host
-#   docker-compose -f chaos/compose/docker-compose.yml down -v   # removes everything, including the volumes
+#   make compose-up      # builds the image, starts the cluster and selects its context for the host's `bulkhead`
+#   bulkhead node ls
+#   bulkhead image pack "$(command -v bulkhead-probe)" -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
+#   bulkhead service create --name web --replicas 2 --publish 8080:80 web:1
+#   curl http://localhost:8080/
+#   make compose-down    # removes everything, including the volumes and the context
 #
 # These workers are for testing only. Root in a worker's container has CAP_SYS_ADMIN and no seccomp filter, so an attacker who
 # escapes from a task into the launcher gets those privileges. Tasks are isolated as usual; the node is not. In production, run
 # the daemons directly on hosts (docs/how-to/start-daemons-manually.md). See docs/how-to/test-cluster-in-containers.md for details.
 #
-# Needs: Linux 6.1 or newer, docker engine 20.10, docker-compose 1.29 or newer.
+# Needs: Linux 6.1 or newer, Docker Engine 20.10, and `docker compose` or `docker-compose` 1.29.
 
 x-common: &common
   image: ${BULKHEAD_IMAGE:-localhost/bulkhead}
@@ -69,21 +66,28 @@ services:
     hostname: manager-1
     command: [bulkhead-manager, --data, /data/manager, --socket, /run/bulkhead/manager.sock]
     volumes: ["manager-1:/data/manager", "socket:/run/bulkhead"]
+    # The managers advertise fixed addresses, because the host's `bulkhead` cannot resolve the names of containers. Docker gives
+    # the lowest free addresses to the other containers.
+    networks: {default: {ipv4_address: "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.201"}}
 
   manager-2:
     <<: *manager
     hostname: manager-2
     command: [bulkhead-manager, --data, /data/manager, --socket, /run/bulkhead/manager.sock, --join, "manager-1:7443",
-              --token-file, /tokens/token, --listen, "0.0.0.0:7443", --advertise, "manager-2:7443", --name, manager-2]
+              --token-file, /tokens/token, --listen, "0.0.0.0:7443", --advertise, "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.202:7443",
+              --name, manager-2]
     volumes: ["manager-2:/data/manager", "manager-token:/tokens:ro"]
+    networks: {default: {ipv4_address: "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.202"}}
     tmpfs: ["/run/bulkhead:uid=1879047936,mode=0700"]
 
   manager-3:
     <<: *manager
     hostname: manager-3
     command: [bulkhead-manager, --data, /data/manager, --socket, /run/bulkhead/manager.sock, --join, "manager-1:7443",
-              --token-file, /tokens/token, --listen, "0.0.0.0:7443", --advertise, "manager-3:7443", --name, manager-3]
+              --token-file, /tokens/token, --listen, "0.0.0.0:7443", --advertise, "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.203:7443",
+              --name, manager-3]
     volumes: ["manager-3:/data/manager", "manager-token:/tokens:ro"]
+    networks: {default: {ipv4_address: "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.203"}}
     tmpfs: ["/run/bulkhead:uid=1879047936,mode=0700"]
 
   # Idempotent one-shot job that runs at each `up`. It creates the cluster through the first manager's socket, saves the operator's
@@ -94,8 +98,10 @@ services:
     depends_on: [manager-1]
     healthcheck: {disable: true}
     environment: {BULKHEAD_SOCKET: /run/bulkhead/manager.sock, XDG_CONFIG_HOME: /operator}
-    command: [bulkhead, cluster, init, --if-needed, --listen, "0.0.0.0:7443", --advertise, "manager-1:7443", --name, manager-1,
-              --operator, admin, --allow-fault-injection, --token-dir, /tokens, --token-uses, "2"]
+    command: [bulkhead, cluster, init, --if-needed, --listen, "0.0.0.0:7443", --advertise, "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.201:7443",
+              --name, manager-1, --operator, admin, --allow-fault-injection, --token-dir, /tokens, --token-uses, "2",
+              # The timeouts of a production cluster, so that applications see realistic outages.
+              --election-timeout, "${BULKHEAD_COMPOSE_ELECTION_TIMEOUT:-2s}", --node-timeout, "${BULKHEAD_COMPOSE_NODE_TIMEOUT:-15s}"]
     volumes: ["socket:/run/bulkhead", "operator:/operator", "manager-token:/tokens/manager", "worker-token:/tokens/worker"]
 
   # Each worker's data directory has a different name, because the name determines where its ID ranges start.
@@ -104,7 +110,7 @@ services:
     hostname: worker-1
     environment: {BULKHEAD_SOCKET: /data/worker-1/worker/worker.sock}
     command: [bulkhead-launcher, --data, /data/worker-1, --worker-uid, "1879047936", --,
-              --join, "manager-1:7443", --token-file, /tokens/token, --name, worker-1]
+              --join, "manager-1:7443", --token-file, /tokens/token, --name, worker-1, --health-address, "0.0.0.0:7445"]
     volumes: ["worker-1:/data/worker-1", "worker-token:/tokens:ro"]
 
   worker-2:
@@ -112,10 +118,24 @@ services:
     hostname: worker-2
     environment: {BULKHEAD_SOCKET: /data/worker-2/worker/worker.sock}
     command: [bulkhead-launcher, --data, /data/worker-2, --worker-uid, "1879047936", --,
-              --join, "manager-1:7443", --token-file, /tokens/token, --name, worker-2]
+              --join, "manager-1:7443", --token-file, /tokens/token, --name, worker-2, --health-address, "0.0.0.0:7445"]
     volumes: ["worker-2:/data/worker-2", "worker-token:/tokens:ro"]
 
-  # Not started by `up`. `docker-compose run --rm -T cli …` runs `bulkhead …` with the operator's key.
+  # Makes the cluster's published TCP ports answer on the host's 127.0.0.1, and forwards them to the healthy workers. Docker's own
+  # `ports` cannot do that: they are fixed when a container is created, and lead to one container.
+  load-balancer:
+    <<: *common
+    network_mode: host
+    cap_drop: [ALL]
+    cap_add:
+      - NET_BIND_SERVICE # published ports below 1024; Docker gives capabilities only to root
+      - DAC_OVERRIDE     # opens the first manager's socket, from which it reads the ports and the workers' addresses
+    security_opt: ["no-new-privileges:true"]
+    restart: on-failure
+    command: [bulkhead-chaos, load-balancer, --socket, /run/bulkhead/manager.sock]
+    volumes: ["socket:/run/bulkhead:ro"]
+
+  # Not started by `up`. `docker compose run --rm -T cli …` runs `bulkhead …` with the operator's key.
   cli:
     <<: *manager
     profiles: [cli]
@@ -125,6 +145,11 @@ services:
     entrypoint: [bulkhead]
     tmpfs: [/tmp]      # temporary files while an image is built
     volumes: ["operator:/operator"]
+
+networks:
+  default:
+    ipam:
+      config: [{subnet: "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.0/24"}]
 
 volumes:
   # Data is on volumes, not in the containers' writable layers: a task's root is an overlayfs, whose upper layer cannot be on another.

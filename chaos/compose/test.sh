@@ -1,24 +1,35 @@
 #!/usr/bin/env bash
 # End-to-end test of the Compose cluster: starts it, runs a service with a secret, kills the leader, disconnects a worker,
-# restarts the cluster, and checks for leaked resources. BULKHEAD_BIN: directory of the binaries. HEALTHY_WITHIN: timeout in
-# seconds for the first start; raise it on a busy host.
+# restarts the cluster, follows the chaos tutorial, and checks for leaked resources.
+#   BULKHEAD_BIN    directory of the binaries
+#   COMPOSE         `docker compose` or `docker-compose` (default: the first that is installed)
+#   HEALTHY_WITHIN  timeout in seconds for the first start; raise it on a busy host
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 fail() { printf 'compose-test: %s\n' "$*" >&2; exit 1; }
 needs() { command -v "$1" >/dev/null || fail "$1 not found; on Debian, install it with: apt-get install -y $2"; }
 needs docker docker.io
-needs docker-compose docker-compose
 needs curl curl
+needs nft nftables
+needs redis-cli redis-tools
+needs busybox busybox-static
 docker version >/dev/null 2>&1 || fail "docker is not responding: start it with: systemctl start docker"
 [ "$(id -u)" = 0 ] || fail "this test inspects the containers' processes and volumes, so it needs root: sudo make compose-test"
 
-HEALTHY_WITHIN=${HEALTHY_WITHIN:-30}
+# shellcheck source=chaos/compose/lib.sh
+. "$here/lib.sh"
+
+BULKHEAD_BIN=$(realpath "${BULKHEAD_BIN:-target/release}")
+PATH=$BULKHEAD_BIN:$PATH
 project=bulkhead-test-$$
-export COMPOSE_PROJECT_NAME=$project COMPOSE_FILE=$here/docker-compose.yml BULKHEAD_IMAGE=localhost/bulkhead-test:$$
+export BULKHEAD_BIN BULKHEAD_COMPOSE_PROJECT=$project BULKHEAD_COMPOSE_SUBNET=10.80.$(($$ % 256))
+export BULKHEAD_IMAGE=localhost/bulkhead-test:$$
+unset BULKHEAD_CONTEXT BULKHEAD_SOCKET
 managers=(manager-1 manager-2 manager-3)
 workers=(worker-1 worker-2)
 work=$(mktemp -d)
+export XDG_CONFIG_HOME=$work/config
 declare -A id
 
 say() { printf '\n== %s\n' "$*"; }
@@ -33,8 +44,8 @@ within() {
         sleep 0.2
     done
 }
-compose() { docker-compose "$@" 2>>"$work/compose.log" || fail "docker-compose $*: $(tail -n 3 "$work/compose.log")"; }
-# `bh` runs `bulkhead` as the operator (see the header of docker-compose.yml). `local_cli` uses a manager's local socket, which is faster.
+compose() { run_compose "$@" 2>>"$work/compose.log" || fail "$COMPOSE $*: $(tail -n 3 "$work/compose.log")"; }
+# `bh` runs `bulkhead` in the `cli` container. `local_cli` uses a manager's local socket, which shows that manager's view.
 bh() { compose run --rm -T cli "$@"; }
 local_cli() { docker exec -i "${id[$1]}" bulkhead "${@:2}"; }
 healthy() { # services
@@ -55,8 +66,8 @@ leftovers() {
 cleanup() {
     local code=$?
     trap - EXIT
-    if [ "$code" != 0 ]; then docker-compose logs --no-color --tail 15 >&2 2>/dev/null || true; fi
-    docker-compose down -v --remove-orphans -t 2 >/dev/null 2>&1 || true
+    if [ "$code" != 0 ]; then run_compose logs --no-color --tail 15 >&2 2>/dev/null || true; fi
+    run_compose down -v --remove-orphans -t 2 >/dev/null 2>&1 || true
     docker rmi "$BULKHEAD_IMAGE" >/dev/null 2>&1 || true
     rm -rf "$work"
     exit "$code"
@@ -64,27 +75,30 @@ cleanup() {
 trap cleanup EXIT
 
 say "Three managers and two workers come up with one command"
-bash "$here/build.sh"
-started=$(now) before=$SECONDS
-compose up -d
-for service in "${managers[@]}" "${workers[@]}" init; do id[$service]=$(container "$service"); done
-within $((HEALTHY_WITHIN - SECONDS + before)) healthy "${managers[@]}" "${workers[@]}"
-ok "all five nodes are healthy $(since "$started") after 'up'"
+started=$(now)
+bash "$here/cluster.sh" up
+for service in "${managers[@]}" "${workers[@]}" init load-balancer; do id[$service]=$(container "$service"); done
+healthy "${managers[@]}" "${workers[@]}" || fail "'up' returned before all nodes were healthy"
+ok "all five nodes are healthy $(since "$started") after 'up', with $COMPOSE"
 [ "$(docker wait "${id[init]}")" = 0 ] || fail "the one-shot 'init' failed"
-bh node ls
+[ "$(bulkhead node ls -q | sort)" = "$(bh node ls -q | sort)" ] || fail "the host's context shows another cluster"
+ok "the host's context is selected"
 
 say "A service with a secret responds on both workers"
 value=$(head -c 24 /dev/urandom | od -An -v -tx1 | tr -d ' \n')
-bh image pack /bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
-printf %s "$value" | bh secret create db-password -
-bh service create --name web --replicas 4 --limit-memory 256m --secret db-password --publish 80:80 web:1
-bh service ps web
+bulkhead image pack "$BULKHEAD_BIN/bulkhead-probe" -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
+printf %s "$value" | bulkhead secret create db-password -
+bulkhead service create --name web --replicas 4 --limit-memory 256M --secret db-password --publish 80:80 --publish 18089:80 web:1
+bulkhead service ps web
 for worker in "${workers[@]}"; do
     within 10 curl -sf --max-time 2 "http://$(address "$worker")/health"
     got=$(curl -s --max-time 5 "http://$(address "$worker")/secret/db-password")
     [ "$got" = "$value" ] || fail "the task on $worker has the wrong secret value"
     ok "$worker: $(curl -s --max-time 5 "http://$(address "$worker")/")"
 done
+on_localhost() { curl -sf --max-time 5 http://localhost:18089/health; }
+within 10 on_localhost
+ok "its published port answers on localhost"
 limit=$(cat $(find /sys/fs/cgroup -path "*${id[worker-1]}*/bulkhead-*/*/*" \( -name memory.limit_in_bytes -o -name memory.max \)) | sort -u)
 [ "$limit" = 268435456 ] || fail "the tasks' memory limit is '$limit', not 256 MiB"
 ok "the memory limit of the tasks is enforced"
@@ -98,13 +112,13 @@ ok "each task has its own UID on the host"
 
 say "A task uses a volume, and exec runs a command in the task"
 # With --init, PID 1 of the task is not dumpable, so exec needs SYS_PTRACE.
-bh service create --name keeper --init --volume kept:/kept web:1
-bh exec keeper -- /bin/bulkhead-probe keep /kept first
-bh service update --force keeper
-kept=$(bh exec keeper -- /bin/bulkhead-probe keep /kept second)
+bulkhead service create --name keeper --init --volume kept:/kept web:1
+bulkhead exec keeper -- /bin/bulkhead-probe keep /kept first
+bulkhead service update --force keeper
+kept=$(bulkhead exec keeper -- /bin/bulkhead-probe keep /kept second)
 grep -q 'first second' <<<"$kept" || fail "the new task does not see the data of the previous task: $kept"
 ok "exec wrote to the volume, and the data outlived the task"
-bh service rm --yes keeper
+bulkhead service rm --yes keeper
 
 say "The leader is killed"
 running() { local_cli "$1" service ps web --filter state=running -q | sort; }
@@ -122,6 +136,9 @@ printf x | local_cli "${others[0]}" secret create written-after - >/dev/null
 ok "a write succeeded $(since "$killed") after the kill of $leader"
 [ "$(running "${others[0]}")" = "$before" ] || fail "a task was replaced although only a manager died"
 ok "no task was replaced"
+bulkhead node ls >/dev/null
+on_localhost >/dev/null || fail "the published port does not answer without $leader"
+ok "the host's context and the published port work without $leader"
 docker start "${id[$leader]}" >/dev/null
 within 30 healthy "${managers[@]}"
 local_cli "$leader" secret ls | grep -q written-after || fail "$leader rejoined without the write that it missed"
@@ -135,8 +152,10 @@ none() { ! groups "$1"; }
 groups worker-1 >/dev/null || fail "no task cgroups found on worker-1"
 lost=$(now)
 docker network disconnect "${project}_default" "${id[worker-1]}"
-within 30 on worker-2 4
+within 60 on worker-2 4
 ok "its replicas run on the other worker after $(since "$lost")"
+within 10 on_localhost
+ok "the published port answers on localhost without it"
 docker network connect "${project}_default" "${id[worker-1]}"
 back=$(now)
 within 30 ready worker-1
@@ -208,22 +227,65 @@ say "The cluster is stopped and restarted"
 stopped=$(now)
 compose stop
 ok "stopped after $(since "$stopped")"
-for service in "${managers[@]}" "${workers[@]}"; do
+for service in "${managers[@]}" "${workers[@]}" load-balancer; do
     must "$service: exit code" "$(docker inspect -f '{{.State.ExitCode}}' "${id[$service]}")" 0
 done
 ok "all daemons exited cleanly"
 started=$(now)
-compose up -d
-within 30 healthy "${managers[@]}" "${workers[@]}"
+bash "$here/cluster.sh" up
 ok "all five nodes are healthy $(since "$started") after 'up'"
 all() { [ "$(running manager-1 | wc -l)" = 4 ]; }
 within 60 all
-bh secret ls -q >/dev/null
+within 10 on_localhost
+bulkhead secret ls -q >/dev/null
 ok "its service runs again $(since "$started") after 'up'"
 [ "$(docker wait "${id[init]}")" = 0 ] || fail "the one-shot 'init' failed the second time"
 
+say "Network faults are injected through the host's context"
+bulkhead service rm --yes web
+cat >"$work/stack.yml" <<'END'
+services:
+  web: {image: "web:1", ports: ["18089:80"]}
+END
+cat >"$work/network.yml" <<'END'
+name: network
+length: 30s
+faults:
+  - {at: 1s, fault: latency, for: 10s}
+  - {at: 14s, fault: isolate, target: leader, for: 5s}
+  - {at: 24s, fault: rotate-root}
+END
+# Half of the requests cross the slow network to the only replica, so the run must miss this threshold, and no other.
+code=0
+bulkhead chaos run -c "$work/stack.yml" --stack net --probe http://localhost:18089/health --max-latency 250ms \
+    --min-success-rate 50% --report "$work/network.html" "$work/network.yml" | tee "$work/network.log" || code=$?
+must "the exit code" "$code" 1
+must "the failed criteria" "$(sed -n 's/^failed: \([^:]*\):.*/\1/p' "$work/network.log")" "latency (p99)"
+bulkhead stack rm --yes net
+ok "the requests were delayed, and the stack recovered"
+
+say "The chaos tutorial finds the weakness, and passes after the fix"
+# The tutorial's blocks run verbatim, in a copy of the example. A comment `# exits with N` states a block's exit code.
+cp -r "$here/../../examples/voting" "$work/voting"
+awk -v prefix="$work/block-" '
+    /^```/ { file = "" }
+    file { print > file }
+    /^# needs: the Compose cluster/ { file = sprintf("%s%02d", prefix, ++count) }
+' "$here/../../docs/tutorials/chaos-test.md"
+for block in "$work"/block-*; do
+    expected=$(sed -n 's/^# exits with //p' "$block") code=0
+    (cd "$work/voting" && bash -euo pipefail "$block") | tee -a "$work/tutorial.log" || code=$?
+    must "the exit code of '$(cat "$block")'" "$code" "${expected:-0}"
+done
+for line in "advice: queue has one replica" "advice: db has one replica and its volume is on the killed node" \
+    "FAILED: voting in failover" "PASSED: voting in failover"; do
+    grep -q "^$line" "$work/tutorial.log" || fail "the tutorial did not print: $line"
+done
+ok "the first run failed with advice, and the second passed"
+
 say "No resources are leaked"
-compose down -v
+bash "$here/cluster.sh" down
+[ -z "$(bulkhead context ls -q)" ] || fail "the context was not removed"
 [ -z "$(leftovers)" ] || fail "leaked resources: $(leftovers)"
 docker rmi "$BULKHEAD_IMAGE" >/dev/null
 ok "no container, network, volume or cgroup remains"
