@@ -33,7 +33,7 @@ fn rows<T>(path: &str, keys: &[SchemaKey<T>]) -> String {
     let row = |(name, key): (&str, &SchemaKey<T>)| {
         let support = match key.support {
             SchemaKeySupport::Supported => "supported",
-            SchemaKeySupport::NotImplemented => "parsed, not implemented yet",
+            SchemaKeySupport::NotApplied => "not applied, with a warning",
             SchemaKeySupport::Denied => "denied",
             SchemaKeySupport::IgnoredWithWarning => "ignored with a warning",
             SchemaKeySupport::Ignored => "ignored",

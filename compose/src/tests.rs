@@ -210,7 +210,7 @@ services:
 ";
     let expected = [
         "latest :2 x-both.image",
-        "ignored :3 x-both.mac_address",
+        "not-applied :3 x-both.mac_address",
         "password-in-environment :4 x-both.environment.DB_PASSWORD",
         "unset-variable :4 x-both.environment.NOTE",
         "loopback-port :8 services.a.ports[0]",

@@ -15,11 +15,11 @@ use crate::syntax::yaml::{YamlNode, YamlValue};
 pub(crate) enum SchemaKeySupport {
     /// The key is fully supported.
     Supported,
-    /// The key is parsed and shown by `stack config`, but has no effect yet. The user gets a note about that.
-    NotImplemented,
+    /// The key has no effect, although the application may rely on it. The user gets a warning of its own.
+    NotApplied,
     /// The key requests something that the sandbox denies.
     Denied,
-    /// The key is ignored with a warning.
+    /// The key is ignored with a warning that needs no action.
     IgnoredWithWarning,
     /// The key is ignored silently, which is harmless.
     Ignored,
@@ -104,8 +104,8 @@ impl<T> SchemaKey<T> {
         self.with(SchemaKeySupport::Supported, note)
     }
 
-    pub(crate) const fn not_implemented(self, note: &'static str) -> Self {
-        self.with(SchemaKeySupport::NotImplemented, note)
+    pub(crate) const fn not_applied(self, note: &'static str) -> Self {
+        self.with(SchemaKeySupport::NotApplied, note)
     }
 
     pub(crate) const fn denied(self, note: &'static str) -> Self {
@@ -181,7 +181,12 @@ impl StackFileReader<'_> {
         let note = key.note;
         match key.support {
             SchemaKeySupport::Supported | SchemaKeySupport::Denied | SchemaKeySupport::Ignored => {}
-            SchemaKeySupport::NotImplemented => self.note(format!("'{name}' has no effect: {note}")),
+            SchemaKeySupport::NotApplied => self.add(
+                FindingKind::NotApplied,
+                location,
+                format!("{name} has no effect"),
+                note,
+            ),
             SchemaKeySupport::IgnoredWithWarning => self.add(
                 FindingKind::Ignored,
                 location,

@@ -45,7 +45,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         .note("each deployment pins the tag to a digest, which all replicas run"),
     SchemaKey::custom("pull_policy", pull_policy)
         .note("by default, each deployment checks whether the tag of a pulled image has moved"),
-    SchemaKey::unread("pull_refresh_after").ignored_with_warning("write pull_policy: every_DURATION"),
+    SchemaKey::unread("pull_refresh_after").not_applied("write pull_policy: every_DURATION"),
     SchemaKey::custom("platform", platform)
         .note("its tasks run only on nodes of this platform, like linux/arm64")
         .export(|object| json!(object.spec.platform)),
@@ -189,23 +189,23 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     })
     .denied(""),
     SchemaKey::unread("external_links")
-        .ignored_with_warning("services in the same network find each other by name"),
+        .not_applied("services in the same network find each other by name"),
     SchemaKey::unread("expose")
         .ignored_with_warning("services in the same network can reach all of each other's ports"),
     SchemaKey::unread("logging")
         .ignored_with_warning("use 'bulkhead service logs'; logs are limited in size"),
     SchemaKey::unread("develop").ignored_with_warning("it only applies to development machines"),
-    SchemaKey::unread("mac_address").ignored_with_warning("a task has no network interface of its own"),
+    SchemaKey::unread("mac_address").not_applied("a task has no network interface of its own"),
     SchemaKey::unread("oom_kill_disable")
-        .ignored_with_warning("a task that exceeds its memory limit is killed"),
+        .not_applied("a task that exceeds its memory limit is killed"),
     SchemaKey::unread("cpu_shares")
         .ignored_with_warning("reserve CPUs with deploy.resources.reservations.cpus"),
     SchemaKey::unread("cpu_quota cpu_period cpu_count cpu_percent")
-        .ignored_with_warning("limit CPUs with deploy.resources.limits.cpus"),
+        .not_applied("limit CPUs with deploy.resources.limits.cpus"),
     SchemaKey::unread("oom_score_adj mem_swappiness memswap_limit cpu_rt_runtime cpu_rt_period")
         .ignored_with_warning(NODE_MANAGED_NOTE),
-    SchemaKey::unread("cpuset cgroup_parent blkio_config").ignored_with_warning(NODE_MANAGED_NOTE),
-    SchemaKey::unread("storage_opt").ignored_with_warning("use a volume with a size instead"),
+    SchemaKey::unread("cpuset cgroup_parent blkio_config").not_applied(NODE_MANAGED_NOTE),
+    SchemaKey::unread("storage_opt").not_applied("use a volume with a size instead"),
     SchemaKey::unread("annotations").ignored("for other tools"),
     SchemaKey::unread("attach").ignored("for 'docker compose up'"),
     SchemaKey::unread("stdin_open tty").ignored("a service has no terminal; 'bulkhead exec -it' gives one"),
@@ -384,11 +384,10 @@ fn host_namespace(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut Ser
 fn networks(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     const NETWORK: &[SchemaKey<Vec<String>>] = &[
         SchemaKey::field("aliases", Texts(|list| list)),
-        SchemaKey::unread("ipv4_address ipv6_address").ignored_with_warning(
-            "a service has one stable address, which the cluster assigns: use its name",
-        ),
+        SchemaKey::unread("ipv4_address ipv6_address")
+            .not_applied("a service has one stable address, which the cluster assigns: use its name"),
         SchemaKey::unread("link_local_ips mac_address")
-            .ignored_with_warning("a task has no network interface of its own"),
+            .not_applied("a task has no network interface of its own"),
         SchemaKey::unread("interface_name priority gw_priority driver_opts").ignored(""),
     ];
     let mut shown = Map::new();
