@@ -36,6 +36,14 @@ fn prefixed(stack: &str, name: &str) -> String {
     }
 }
 
+/// Returns the cluster's name for a service or network. Unlike in Compose, it has no uppercase letters or dots.
+fn member_name(stack: &str, name: &str) -> String {
+    match stack {
+        "" => name.to_owned(),
+        stack => prefixed(stack, &name.to_lowercase().replace('.', "-")),
+    }
+}
+
 /// Builds the specs for the stack called `stack`. Uploaded files are attached later.
 pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackSpecs {
     let mut all = StackSpecs::default();
@@ -109,13 +117,13 @@ fn spec(
     notes: &mut Vec<String>,
 ) -> ServiceSpec {
     let mut spec = service.spec.clone();
-    spec.name = prefixed(stack, &service.name);
+    spec.name = member_name(stack, &service.name);
     spec.stack = stack.to_owned();
     for dependency in &mut spec.depends_on {
-        dependency.service = prefixed(stack, &dependency.service);
+        dependency.service = member_name(stack, &dependency.service);
     }
     for link in &mut spec.upstreams {
-        link.service = prefixed(stack, &link.service);
+        link.service = member_name(stack, &link.service);
     }
     networks(stack, application, service, &mut spec);
     if spec.host_network && !spec.ports.is_empty() {
@@ -202,7 +210,14 @@ fn networks(
     for member in &mut spec.networks {
         let is_external = known(&member.name).is_some_and(|network| network.external);
         member.optional = !is_external && others.iter().all(|other| other.name != member.name);
-        member.name = cluster_name(stack, &member.name, &application.networks);
+        member.name = match known(&member.name).filter(|network| !network.name.is_empty()) {
+            Some(network) => network.name.clone(),
+            None => member_name(stack, &member.name),
+        };
+        let alias = service.name.to_lowercase();
+        if alias.contains('.') && !member.aliases.contains(&alias) {
+            member.aliases.push(alias);
+        }
     }
     // The managers create only networks with the stack's prefix and a valid name.
     let can_be_created =

@@ -150,6 +150,12 @@ fn later_document_overrides_each_key_as_in_compose() {
             "/environment",
             json!({ "dns": "b" }),
         ),
+        (
+            "extra_hosts: ['a:192.0.2.1']",
+            "extra_hosts: {a: '::1'}",
+            "/extra_hosts",
+            json!({ "a": "192.0.2.1 ::1" }),
+        ),
         ("command: [a]", "command: null", "/command", Value::Null),
         (
             "cap_drop: [A, B]",
@@ -254,6 +260,22 @@ secrets: {key: {external: true}}
         (&json!(8000), &json!("0400"))
     );
     assert_eq!(application.services[0].spec.depends_on, []);
+}
+
+#[test]
+fn names_with_uppercase_letters_and_dots_get_valid_cluster_names() {
+    let text = "\
+services:
+  App.test: {image: 'a:1', networks: [BackEnd]}
+  web: {image: 'a:1', networks: [BackEnd], depends_on: [App.test]}
+networks: {BackEnd: }
+";
+    let specs = build_specs("shop", &Project::new(&[("compose.yaml", text)]).load());
+    assert_eq!(specs.errors, [""; 0]);
+    let (app, web) = (&specs.services[0], &specs.services[1]);
+    assert_eq!([&app.name, &web.depends_on[0].service], ["shop_app-test"; 2]);
+    assert_eq!(app.networks[0].name, "shop_backend");
+    assert_eq!(app.networks[0].aliases, ["app.test"]);
 }
 
 #[test]

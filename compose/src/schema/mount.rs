@@ -66,6 +66,12 @@ const TMPFS_OPTIONS: &[SchemaKey<MountSpec>] = &[
 /// Reads a service's `volumes`.
 pub(crate) fn volumes(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     for item in reader.items(node, LIST_HINT) {
+        if let Some(kind @ ("image" | "cluster" | "npipe")) = item.get("type").and_then(YamlNode::text) {
+            let what = format!("a mount of type {kind} is not supported");
+            let help = "use a volume, or copy the files into the image";
+            reader.add(FindingKind::Unsupported, &item.location, what, help);
+            continue;
+        }
         let wanted = match item.text() {
             Some(text) => parse_short_syntax(text),
             None => Ok(reader.item(item, LONG_SYNTAX, MountSpec::default())),

@@ -13,7 +13,6 @@ const MAP_LIKE_LISTS: &[&str] = &[
     "labels",
     "annotations",
     "sysctls",
-    "extra_hosts",
     "depends_on",
     "networks",
     "additional_contexts",
@@ -38,6 +37,9 @@ pub(crate) fn merge(base: &YamlNode, over: &YamlNode) -> YamlNode {
     }
     if MAP_LIKE_LISTS.contains(&name) && (is_list(base) || is_list(over)) {
         return merge_maps(&keyed(base), &keyed(over), merge);
+    }
+    if name == "extra_hosts" && !is_service(over) && (is_map(base) || is_map(over)) {
+        return merge(&host_list(base), &host_list(over));
     }
     if name == "build" && base.text().or(over.text()).is_some() && (is_map(base) || is_map(over)) {
         return merge(&with_context_key(base), &with_context_key(over));
@@ -74,6 +76,22 @@ fn listed(node: &YamlNode) -> YamlNode {
         YamlValue::Text(_) => node.with(YamlValue::List(Rc::new(vec![node.clone()]))),
         _ => node.clone(),
     }
+}
+
+/// Converts a map of `extra_hosts` to a list of `NAME=ADDRESS`. A host can have several addresses, so an override
+/// adds to them.
+fn host_list(node: &YamlNode) -> YamlNode {
+    let YamlValue::Map(hosts) = &node.value else {
+        return node.clone();
+    };
+    let mut items = Vec::new();
+    for (name, addresses) in hosts.iter() {
+        for address in addresses.one_or_more() {
+            let entry = format!("{name}={}", address.text().unwrap_or_default());
+            items.push(address.with(YamlValue::Text(entry.into())));
+        }
+    }
+    node.with(YamlValue::List(Rc::new(items)))
 }
 
 /// Converts `build: PATH` to `build: {context: PATH}`.
@@ -127,10 +145,9 @@ pub(crate) fn keyed(node: &YamlNode) -> YamlNode {
         return node.clone();
     };
     let by_name = !matches!(node.location.name(), "depends_on" | "networks");
-    let is_separator = |c: char| c == '=' || (c == ':' && node.location.name() == "extra_hosts");
     let one = |item: &YamlNode| {
         let text = item.text()?;
-        let (name, value) = match text.split_once(is_separator) {
+        let (name, value) = match text.split_once('=') {
             Some((name, value)) => (name, YamlValue::Text(value.into())),
             None => (text, YamlValue::Null),
         };
