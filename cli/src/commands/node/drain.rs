@@ -201,7 +201,8 @@ fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> 
     }
     let policy = spec.restart.unwrap_or_default();
     let is_replaced = !spec.global && spec.schedule.is_none() && !policy.once && old.slot <= spec.replicas;
-    let state = newest.state();
+    let status = newest.status.clone().unwrap_or_default();
+    let state = status.state();
     let has_exited = [TaskState::Complete, TaskState::Failed, TaskState::Rejected].contains(&state);
     if old_is_live {
         ReplicaDrainProgress::Moving(line)
@@ -212,7 +213,7 @@ fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> 
     } else if newest.is_serving() || !old.is_serving() {
         // A replica that was not healthy before the drain only has to leave the node.
         ReplicaDrainProgress::Done(line)
-    } else if !has_exited || restart::should_restart(state, newest.restarts, &policy) {
+    } else if !has_exited || restart::should_restart(&status, newest.restarts, &policy) {
         ReplicaDrainProgress::Moving(line)
     } else if state == TaskState::Complete {
         ReplicaDrainProgress::Done(line)
