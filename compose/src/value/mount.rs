@@ -4,7 +4,7 @@ use bulkhead_proto::grant::is_device;
 use bulkhead_proto::wire::{BindMount, ServiceSpec, TmpfsMount, VolumeMount};
 
 /// Placeholder for the replica's slot number in a volume name.
-pub(crate) const SLOT: &str = "{{.Task.Slot}}";
+pub const SLOT: &str = "{{.Task.Slot}}";
 
 /// A volume, tmpfs or bind mount.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -47,6 +47,9 @@ services:
     image: web:1
     ports: ["8080:80"]
     secrets: [absent]
+    volumes: ["rows:/data"]
+volumes:
+  rows: {external: true}
 secrets:
   absent: {external: true}
 "#;
@@ -84,6 +87,7 @@ fn stacks_are_deployed_atomically_and_their_services_can_connect_and_roll_back()
         "bulkhead grant create bind-mount /srv/reports --stack broken --read-only\n",
         "already publishes port 8080",
         "bulkhead secret create absent",
+        "bulkhead volume create rows",
     ] {
         plan = plan.assert_contains(problem);
     }

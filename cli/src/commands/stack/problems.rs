@@ -4,11 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_compose::value::mount::SLOT;
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::{ResourceDefinition, StackFileFinding, render_warnings};
 use bulkhead_proto::object::StateObject;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{Config, Secret, StackChange, StackProblem};
+use bulkhead_proto::wire::{Config, Secret, StackChange, StackProblem, Volume};
 
 use super::{DeployOptions, LoadedStack, count, format_placement};
 use crate::app::CliInvocation;
@@ -198,6 +199,9 @@ impl LoadedStack {
         problems.extend(missing_external::<Secret>(connection, secrets, &self.application.secrets).await?);
         let configs = specs().flat_map(|spec| &spec.configs).map(|config| &config.name);
         problems.extend(missing_external::<Config>(connection, configs, &self.application.configs).await?);
+        // A task would create a missing volume, and start without its data.
+        let volumes = specs().flat_map(|spec| &spec.volumes).map(|mount| &mount.source);
+        problems.extend(missing_external::<Volume>(connection, volumes, &self.application.volumes).await?);
         for (name, policy) in self.images_to_pull(wanted) {
             // With these policies, nothing is pulled, and the image must be in the cluster.
             if matches!(policy, Some(PullPolicy::Never | PullPolicy::Build)) {
@@ -222,7 +226,10 @@ async fn missing_external<T: StateObject + Default>(
     let external = used
         .filter_map(|key| defined.get(key))
         .filter(|resource| resource.external);
-    let names: BTreeSet<&String> = external.map(|resource| &resource.name).collect();
+    // A name with the slot placeholder stands for one volume per replica, which the replicas create.
+    let names = external.map(|resource| &resource.name);
+    let names: BTreeSet<&String> = names.filter(|name| !name.contains(SLOT)).collect();
+    let arguments = if T::KIND == Volume::KIND { "" } else { " FILE" };
     let noun = T::ABOUT.noun;
     let mut problems = Vec::new();
     for name in names {
@@ -231,7 +238,7 @@ async fn missing_external<T: StateObject + Default>(
             Err(error) if error.code() == Code::NotFound => {
                 let (subject, reason) = (format!("{noun} {name}"), "it is external, but not in the cluster");
                 let quoted = shlex::try_quote(name).unwrap_or("NAME".into());
-                let command = format!("bulkhead {noun} create {quoted} FILE");
+                let command = format!("bulkhead {noun} create {quoted}{arguments}");
                 problems.push(Problem::new(Code::UnknownReference, &subject, reason, &command));
             }
             Err(error) => return Err(error),
