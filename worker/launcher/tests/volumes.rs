@@ -487,6 +487,31 @@ fn image_mount_stays_visible_below_other_mounts_and_can_be_read_only() {
 }
 
 #[test]
+fn image_volume_inside_a_volume_is_created_if_missing() {
+    if !is_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let nested = |spec: &mut TaskSpec| {
+        spec.volumes = vec![at(Some("data"), "/data")];
+        spec.options.image_volumes = vec!["/data/a/db".into(), "/database".into()];
+    };
+    for (task, expected) in [("one", "one"), ("two", "one two")] {
+        let listing = append_and_list(
+            &mut node,
+            task,
+            vec![LayerArchiveBuilder::scratch()],
+            ["/data/a/db", task],
+            nested,
+        );
+        assert_eq!(
+            listing,
+            format!("1000:1001 755\nkept 1000:1001 644 {expected} \n")
+        );
+    }
+}
+
+#[test]
 fn chown_in_a_bind_mount_works_and_never_yields_a_host_account() {
     if !is_root() {
         return;

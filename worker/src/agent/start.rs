@@ -126,7 +126,7 @@ pub fn task_spec(
         bind_mounts: bind_mounts.iter().map(host_path).collect(),
         image_mounts: uploads.iter().map(image_mount).collect(),
         host_network: *host_network,
-        options: options(assignment, services),
+        options: options(assignment, image, services),
         limits: task_limits(
             limit.unwrap_or_default(),
             default_limit.unwrap_or_default(),
@@ -276,7 +276,8 @@ fn task_limits(
     }
 }
 
-fn options(assignment: &TaskAssignment, services: &Services) -> ProcessOptions {
+fn options(assignment: &TaskAssignment, image: &AssignedImage, services: &Services) -> ProcessOptions {
+    let image_volumes = image.config.volumes.iter().take(limits::MAX_TASK_VOLUMES);
     let spec = &assignment.spec;
     let ulimit = |limit: &wire::Ulimit| Ulimit {
         name: limit.name.clone(),
@@ -296,6 +297,7 @@ fn options(assignment: &TaskAssignment, services: &Services) -> ProcessOptions {
         resolver: names::resolver_settings(assignment, services),
         shm_bytes: spec.shm_bytes,
         writable_system_directories: spec.read_only == Some(false),
+        image_volumes: image_volumes.map(|path| normalize_path(path)).collect(),
     }
 }
 

@@ -330,7 +330,7 @@ impl StagedMounts {
     /// Sets the owners of the task's secrets and configs, and of each new volume whose path does not exist in
     /// the image. Then makes the secrets, the configs and the read-only volumes read-only.
     pub(crate) fn apply_ownership(&self, spec: &TaskSpec, user: &ResolvedUser) -> Result<(), LauncherError> {
-        for PendingMount { mount, kind, .. } in &self.mounts {
+        for PendingMount { path, mount, kind } in &self.mounts {
             match kind {
                 MountKind::Internal | MountKind::Host(_) | MountKind::Image => {}
                 MountKind::Secrets => secrets::apply_ownership(mount, spec, user)?,
@@ -345,6 +345,9 @@ impl StagedMounts {
                     volumes::apply_ownership(mount, user).step("change the owner of a volume")?;
                     if *read_only {
                         make_read_only(mount).step("make a volume read-only")?;
+                    } else {
+                        volumes::create_directories(mount, path, &spec.options.image_volumes, user)
+                            .step("create a directory of the image in a volume")?;
                     }
                 }
             }

@@ -79,6 +79,10 @@ pub struct ProcessOptions {
     /// Whether a writable root file system includes the system's binary and library directories, such as `/usr/bin`.
     #[serde(default)]
     pub writable_system_directories: bool,
+    /// Absolute paths at which the image expects a volume. If one lies inside a writable volume that lacks it, the
+    /// launcher creates the directory for the task's user.
+    #[serde(default)]
+    pub image_volumes: Vec<String>,
 }
 
 /// A resource limit (getrlimit(2)), capped at the launcher's own.

@@ -39,6 +39,32 @@ pub(super) fn apply_ownership(mount: &OwnedFd, user: &ResolvedUser) -> io::Resul
     .map(drop)
 }
 
+/// Creates those of the `wanted` directories that lie inside the volume at `path` and are missing from it.
+pub(super) fn create_directories(
+    mount: &OwnedFd,
+    path: &str,
+    wanted: &[String],
+    user: &ResolvedUser,
+) -> io::Result<()> {
+    let relative_paths = wanted
+        .iter()
+        .filter_map(|wanted| wanted.strip_prefix(path)?.strip_prefix('/'));
+    for relative_path in relative_paths {
+        let mut directory = mount.try_clone()?;
+        for name in relative_path.split('/') {
+            match mkdirat(&directory, name, Mode::from_raw_mode(0o755)) {
+                Ok(()) => change_owner(&directory, name, user.uid, user.gid)?,
+                Err(Errno::EXIST) => {}
+                // The application has put a file or a symlink there.
+                Err(Errno::NOTDIR) => break,
+                Err(error) => return Err(error.into()),
+            }
+            directory = open_below(&directory, name)?;
+        }
+    }
+    Ok(())
+}
+
 /// Initializes a new volume by applying `change` to its directory. Does nothing if the volume is already
 /// initialized, or if another task initializes it first.
 fn init_once(mount: &OwnedFd, change: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::Result<OwnedFd> {
