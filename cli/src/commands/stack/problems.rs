@@ -9,7 +9,7 @@ use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::{ResourceDefinition, StackFileFinding, render_warnings};
 use bulkhead_proto::object::StateObject;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{Config, Secret, StackChange, StackProblem, Volume};
+use bulkhead_proto::wire::{Config, Secret, ServiceSpec, StackChange, StackProblem, Volume};
 
 use super::{DeployOptions, LoadedStack, count, format_placement};
 use crate::app::CliInvocation;
@@ -92,17 +92,20 @@ impl LoadedStack {
         problems
             .iter()
             .for_each(|problem| app.print_stderr(&problem.text));
+        let denied = self.application.denied.iter();
+        let grantable: Vec<_> = denied.filter(|finding| finding.is_grantable).collect();
         if let Some(error) = connection.as_ref().err().filter(|_| !problems.is_empty()) {
-            let grantable = self
-                .application
-                .denied
+            grantable
                 .iter()
-                .filter(|finding| finding.is_grantable);
-            grantable.for_each(|finding| app.print_stderr(&finding.render(&self.file)));
+                .for_each(|finding| app.print_stderr(&finding.render(&self.file)));
             app.info(&format!(
                 "the stack was not checked against a cluster: {}",
                 error.reason()
             ));
+        } else if !grantable.is_empty() && !problems.is_empty() {
+            app.info(
+                "besides its grant, a host resource needs an entry in /etc/bulkhead/allowlist on the host",
+            );
         }
         self.conclude(app, &problems)?;
         connection
@@ -209,9 +212,17 @@ impl LoadedStack {
                 problems.extend(resolved.err().map(Problem::from));
             }
         }
-        // A service that no node can run does not stop a deployment, but the user should learn of it now.
+        // A service that no node can run does not stop a deployment, but the user should learn of it now. A missing
+        // grant has that effect too, and is already listed.
         if !problems.is_empty() {
-            problems.extend(response.changes.iter().filter_map(unplaceable));
+            let is_listed =
+                |spec: &ServiceSpec| response.problems.iter().any(|found| found.service == spec.name);
+            let changes = response.changes.iter();
+            problems.extend(
+                changes
+                    .filter(|change| !change.after.as_ref().is_some_and(is_listed))
+                    .filter_map(unplaceable),
+            );
         }
         Ok(())
     }
