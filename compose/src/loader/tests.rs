@@ -240,6 +240,7 @@ services:
     image: !custom a:1
     *key : nobody
     init: Yes
+    runtime: runc
     command: [sh, -c, 'echo $(date) $1 a$']
     mem_limit: 1 GB
     cpus: 0.3333

@@ -212,7 +212,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::unread("isolation").ignored("for Windows"),
     SchemaKey::unread("device_cgroup_rules").unsupported(DEVICE_NOTE),
     SchemaKey::unread("volumes_from").unsupported("name the volumes in both services"),
-    SchemaKey::unread("runtime").unsupported("every task runs in the cluster's own sandbox"),
+    SchemaKey::custom("runtime", runtime).note("runc, or the default; every task runs in the cluster's own sandbox"),
     SchemaKey::unread("credential_spec").unsupported("it is for Windows"),
     SchemaKey::unread("provider").unsupported("run what it provides as a service"),
     SchemaKey::unread("models").unsupported("run the model as a service, and connect to that"),
@@ -290,6 +290,16 @@ fn privileged(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut Service
         let help = "remove 'privileged', and request only the access that the application needs: \
             devices, bind mounts or the host's network";
         reader.add(FindingKind::Privileged, &node.location, what, help);
+    }
+}
+
+fn runtime(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
+    let is_default = |name: &String| matches!(&**name, "" | "runc" | "io.containerd.runc.v2");
+    if let Some(name) = reader.text(node).filter(|name| !is_default(name)) {
+        let what = format!("the runtime {name} would replace the cluster's sandbox");
+        let help =
+            "remove the key; for WebAssembly, use a Linux image that contains the module and its runtime";
+        reader.add(FindingKind::Unsupported, &node.location, what, help);
     }
 }
 
