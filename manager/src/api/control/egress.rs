@@ -102,7 +102,9 @@ fn is_granted(state: &State, spec: &ServiceSpec, port: u32, node: Option<&Node>)
 /// and for requests that an HTTP policy denied.
 pub(super) fn denial_hint(state: &State, stats: &TrafficStats) -> Option<String> {
     let is_http_request = stats.request.contains(' ');
-    if stats.denied == 0 || is_http_request {
+    // Under a rule such as `any`, the name of a service on another network is looked up outside, and is not found.
+    let is_failed_lookup = stats.port == 0 && stats.failed > 0;
+    if (stats.denied == 0 && !is_failed_lookup) || is_http_request {
         return None;
     }
     let spec = current_spec(state.named::<Service>(&stats.source)?)?;
@@ -115,6 +117,9 @@ pub(super) fn denial_hint(state: &State, stats: &TrafficStats) -> Option<String>
         .any(|upstream| upstream.service == stats.destination)
     {
         return Some("there is no such service".into());
+    }
+    if stats.denied == 0 {
+        return None;
     }
     // A task chooses the name, so only a valid host may become part of a command.
     let host = match stats.destination.parse::<EgressHost>() {
@@ -284,6 +289,25 @@ mod tests {
             assert_error(&status, Code::Denied, rule, command);
             let unchanged = check(&state, &spec(rule), Some(&spec(rule)), &stack_ports);
             assert!(unchanged.is_ok(), "an existing rule does not block an update");
+        }
+    }
+
+    #[test]
+    fn failure_has_a_hint_only_if_it_is_the_lookup_of_a_service_on_another_network() {
+        let state = cluster();
+        for (destination, port, has_hint) in [("db", 0, true), ("db", 80, false), ("example.com", 0, false)] {
+            let stats = TrafficStats {
+                source: "shop_web".into(),
+                destination: destination.into(),
+                port,
+                failed: 1,
+                ..Default::default()
+            };
+            assert_eq!(
+                denial_hint(&state, &stats).is_some(),
+                has_hint,
+                "{destination}:{port}"
+            );
         }
     }
 

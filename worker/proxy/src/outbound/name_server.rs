@@ -11,7 +11,7 @@ use super::cluster_host::dns_servers;
 use crate::dns::{DnsAnswer, DnsQuery, DnsTransport, MAX_QUERY_BYTES};
 use crate::handshake::PendingClient;
 use crate::routing_table::{RoutingTable, TaskRoutes};
-use crate::stats::{ConnectError, ServiceGraphEdge};
+use crate::stats::ServiceGraphEdge;
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::dial::with_timeout;
 use bulkhead_platform::net::resolver;
@@ -95,6 +95,11 @@ fn resolve(table: &RoutingTable, task: TaskId, routes: &TaskRoutes, query: &DnsQ
     } else {
         Resolution::Denied
     }
+}
+
+/// Returns the edge under which a query is counted. Its port is 0, because the task has not chosen one yet.
+fn lookup_edge(routes: &TaskRoutes, query: &DnsQuery) -> ServiceGraphEdge {
+    ServiceGraphEdge::new(&routes.service, &query.name(), 0).with_request("DNS".into())
 }
 
 /// Returns `example.com` for a name such as `_ldap._tcp.example.com`.
@@ -191,9 +196,7 @@ impl LocalTask {
             Resolution::Forward if query.name() == OWN_HOST => Some(self.virtual_address(routes, OWN_HOST)),
             Resolution::Forward => None,
             Resolution::Denied => {
-                // The port is not known yet.
-                let edge = ServiceGraphEdge::new(&routes.service, &query.name(), 0);
-                self.mesh.stats.record_error(&edge, &ConnectError::NOT_ALLOWED);
+                self.mesh.stats.record_denied(&lookup_edge(routes, query), 1, "");
                 Some(DnsAnswer::NoSuchName)
             }
         }
@@ -231,6 +234,9 @@ impl LocalTask {
             return Ok(self.virtual_address(routes, &name));
         }
         let records = resolver::look_up_records(query.question.name().clone(), record_type, servers).await?;
+        if wants_address && records.is_none() {
+            self.mesh.stats.record_failed(&lookup_edge(routes, query), 1);
+        }
         Ok(records.map_or(DnsAnswer::NoSuchName, DnsAnswer::Records))
     }
 }
