@@ -10,6 +10,7 @@ use crate::inbound::connect::StreamEndpoint as _;
 use crate::mesh::pause_after_accept_error;
 use crate::raw_socket::{RawSockets, Transport};
 use bulkhead_platform::sync::lock;
+use futures::FutureExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -184,10 +185,7 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
             };
             if connections.len() < MAX_CONNECTIONS && syn_id.is_none_or(|syn_id| known_syns.insert(syn_id)) {
                 let connection = listeners.connections.track_future(route(client, to));
-                connections.spawn(async move {
-                    connection.await;
-                    syn_id
-                });
+                connections.spawn(connection.map(move |()| syn_id));
             }
         }
     };

@@ -98,11 +98,12 @@ impl LocalTask {
         let Some(routes) = table.local_tasks.get(&self.id) else {
             return client.refuse();
         };
+        // The boxes keep the memory of an idle connection to a service small.
         if to == DNS {
-            return self.serve_dns_stream(client).await;
+            return Box::pin(self.serve_dns_stream(client)).await;
         }
         if table.is_discovery_api(self.id, to) {
-            return self.serve_discovery_api(client, to).await;
+            return Box::pin(self.serve_discovery_api(client, to)).await;
         }
         let (edge, route) = self.route(&table, routes, to, false).await;
         let result = match route {
@@ -110,7 +111,7 @@ impl LocalTask {
                 let proxied = mesh.proxy_tcp(client, from, &replicas).await;
                 proxied.map_err(ConnectError::of_replica)
             }
-            Ok(Route::Egress(target)) => self.proxy_egress(client, target, &edge).await,
+            Ok(Route::Egress(target)) => Box::pin(self.proxy_egress(client, target, &edge)).await,
             Err(error) => {
                 client.refuse();
                 Err(error)
@@ -180,7 +181,7 @@ impl LocalTask {
             );
         };
         let route = self.route_egress(table, routes, &host, HostPort::new(to.port(), is_udp));
-        (edge(&host), route.await)
+        (edge(&host), Box::pin(route).await)
     }
 
     /// Decides how the task reaches a host that one of its egress rules allows.
