@@ -95,7 +95,8 @@ services:
   init:
     <<: *manager
     network_mode: none
-    depends_on: [manager-1]
+    # A tmpfs volume is emptied when its last container stops, so the nodes must have started before this job writes their tokens.
+    depends_on: [manager-1, manager-2, manager-3, worker-1, worker-2]
     healthcheck: {disable: true}
     environment: {BULKHEAD_SOCKET: /run/bulkhead/manager.sock, XDG_CONFIG_HOME: /operator}
     command: [bulkhead, cluster, init, --if-needed, --listen, "0.0.0.0:7443", --advertise, "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.201:7443",
