@@ -40,7 +40,7 @@ const MAX_SECRETS: usize = 200;
 /// The outcome of a write request.
 #[derive(Debug)]
 pub(crate) enum WriteRequestOutcome<T> {
-    /// The write was applied. The flag is true if it took only one attempt.
+    /// The write was applied. Holds the response, and whether the first attempt succeeded.
     Done(T, bool),
     Rejected,
     Unknown,
@@ -58,7 +58,7 @@ pub(crate) struct ControlApiClient {
     pub(crate) managers: ManagerClients,
     pub(crate) history: SharedClientHistory,
     pub(crate) rng: SimRng,
-    /// The lower limit for the timeout of each attempt, which a slow network needs.
+    /// The minimum timeout of each attempt of a request. A slow network needs this lower limit.
     pub(crate) min_timeout: Duration,
     number: u64,
     serial: u64,

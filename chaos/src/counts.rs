@@ -59,9 +59,9 @@ pub(crate) enum RunEventCounter {
     LeadershipTransfers,
     /// The number of forged Raft messages that malicious members sent.
     HostileMessages,
-    /// Faults that must cause no election.
+    /// The number of injected faults that the cluster must tolerate without a leader election.
     ToleratedFaults,
-    /// Raft terms that had a leader.
+    /// The number of Raft terms that had a leader.
     Terms,
     /// The number of root CA rotations that were started.
     Rotations,

@@ -90,8 +90,8 @@ pub(crate) struct SimulationPlan {
     pub(crate) events: usize,
     /// Whether faults are injected. If not, the run applies only load.
     pub(crate) faults: bool,
-    /// Whether the cluster has the default timeouts and gets only faults that it must tolerate. Otherwise it has
-    /// the shortest timeouts.
+    /// Whether the cluster has the default timeouts and gets only faults that it must tolerate without an
+    /// election. Otherwise it has the shortest timeouts.
     pub(crate) tolerated: bool,
     /// The sequence numbers of the faults to skip. Skipping faults reduces a failing run to a minimal one.
     pub(crate) without: BTreeSet<u32>,
@@ -108,7 +108,8 @@ impl SimulationPlan {
         }
     }
 
-    /// Derives the parameters of a Raft-only simulation from `seed`. Seeds that end in 9 inject tolerated faults.
+    /// Derives the parameters of a Raft-only simulation from `seed`. Seeds that end in 9 inject only faults
+    /// that must cause no election.
     pub(crate) fn for_core(seed: u64) -> Self {
         let plan = Self::for_severe_faults(seed);
         if seed % 10 != 9 {

@@ -76,7 +76,7 @@ kinds! {
     UndefinedSecret = "undefined-secret", Error;
     /// Services that depend on each other in a cycle.
     DependencyCycle = "dependency-cycle", Error;
-    /// A writable local path that may hold either data or configuration.
+    /// A writable local path whose purpose is unclear: it may hold either data or configuration.
     AmbiguousMount = "ambiguous-mount", Error;
     /// A privileged container.
     Privileged = "privileged", Denied;
@@ -115,7 +115,7 @@ kinds! {
     Profile = "profile", Warned;
     /// A variable without a value.
     UnsetVariable = "unset-variable", Warned;
-    /// A file with a default name that is not read, because another one takes precedence.
+    /// A stack file with a default name is not read, because another file takes precedence.
     UnusedFile = "unused-file", Warned;
     /// A key that has no effect, so that the application may behave differently than under Compose.
     NotApplied = "not-applied", Warned;
@@ -186,7 +186,8 @@ impl StackFileFinding {
     }
 }
 
-/// Formats warnings for display. Those that need no action are folded into one line at the end.
+/// Formats a stack file's warnings for display. Those that need no action are summarized in one line at the
+/// end.
 pub fn render_warnings(warnings: &[StackFileFinding], stack_file: &str) -> Vec<String> {
     let mut lines = Vec::new();
     let mut folded: BTreeMap<&str, usize> = BTreeMap::new();

@@ -29,7 +29,8 @@ use crate::value::pull_policy::PullPolicy;
 /// The variable that sets the stack's name. Stack files can always read the name from it.
 const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
-/// The inputs of [`load`]. What is left empty follows the `COMPOSE_*` variables and the defaults of Compose.
+/// The inputs of [`load`]. Empty fields default to the `COMPOSE_*` environment variables, and then to Docker
+/// Compose's defaults.
 #[derive(Debug, Clone, Default)]
 pub struct LoadOptions {
     /// The stack file, followed by the files that override it. The path `-` means stdin.
@@ -44,7 +45,7 @@ pub struct LoadOptions {
     pub name: Option<String>,
     /// The directory in which the search for a stack file starts. Empty means the current directory.
     pub working_directory: PathBuf,
-    /// Whether services with a `build` key use an existing image.
+    /// Whether services with a `build` key use an existing image instead of building one.
     pub no_build: bool,
 }
 

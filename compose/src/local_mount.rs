@@ -28,12 +28,14 @@ pub(crate) struct LocalMount {
     pub(crate) source: LocalPath,
     pub(crate) target: String,
     pub(crate) read_only: bool,
-    /// The value of `x-persist`.
+    /// The value of the mount's `x-persist` key, which chooses between a volume (`true`) and uploaded files
+    /// (`false`).
     pub(crate) persist: Option<bool>,
     pub(crate) location: SourceLocation,
 }
 
-/// Turns the local mounts that `reader` has collected into volumes and uploaded files of the application's services.
+/// Converts the mounts of local paths that `reader` has collected into volumes or uploaded files of the
+/// application's services.
 pub(crate) fn resolve(reader: &mut StackFileReader<'_>, application: &mut ComposeApplication) {
     let mounts = std::mem::take(&mut reader.local_mounts);
     let mut by_source: BTreeMap<&str, Vec<&LocalMount>> = BTreeMap::new();
@@ -85,12 +87,14 @@ pub(crate) fn resolve(reader: &mut StackFileReader<'_>, application: &mut Compos
     }
 }
 
-/// Returns whether the stack file leaves the purpose of a path to be inferred.
+/// Returns whether the loader must infer the purpose of a mounted local path (data or source files). That is
+/// the case if a mount of it is writable and no mount sets `x-persist`.
 fn is_inferred(mounts: &[&LocalMount]) -> bool {
     mounts.iter().all(|mount| mount.persist.is_none()) && mounts.iter().any(|mount| !mount.read_only)
 }
 
-/// Returns the purpose of a path, given all its mounts. Reports an error and returns `None` if the path cannot be used.
+/// Decides whether a mounted local path holds data or source files, given all its mounts. Reports an error
+/// and returns `None` if the path cannot be used.
 fn decide(reader: &mut StackFileReader<'_>, mounts: &[&LocalMount]) -> Option<PathPurpose> {
     let writable: Vec<&LocalMount> = mounts.iter().copied().filter(|mount| !mount.read_only).collect();
     let first = writable.first().unwrap_or(&mounts[0]);
@@ -161,7 +165,7 @@ fn has_file_extension(path: &str) -> bool {
     extension.is_some_and(|text| text != "d" && text.starts_with(|letter: char| letter.is_ascii_alphabetic()))
 }
 
-/// Adds a mount to its service. `in_volumes` lists the paths that become volumes.
+/// Adds the mount of a local path to its service. `in_volumes` lists the local paths that become volumes.
 fn add_mount(
     reader: &mut StackFileReader<'_>,
     service: &mut ServiceDefinition,

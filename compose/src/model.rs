@@ -45,7 +45,8 @@ pub struct ComposeApplication {
     pub secrets: Resources,
     pub denied: Vec<StackFileFinding>,
     pub warned: Vec<StackFileFinding>,
-    /// The local paths that become volumes, and those whose upload was inferred.
+    /// The mounted local paths that become volumes, and those that are uploaded because the loader inferred
+    /// that they hold source files.
     #[serde(skip)]
     pub local_directories: Vec<LocalDirectory>,
 }
@@ -96,7 +97,7 @@ pub struct ServiceDefinition {
     /// The condition under which a deployment pulls the image, if the file specifies one.
     #[serde(skip)]
     pub pull_policy: Option<PullPolicy>,
-    /// How the service's image is built, if a deployment builds it.
+    /// The instructions for building the service's image, if a deployment builds it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build: Option<BuildDefinition>,
     /// Local files and directories that are uploaded with the service.
@@ -129,7 +130,7 @@ pub struct LocalDirectory {
     pub volume: String,
     /// Whether the services mount the volume. If not, the path is uploaded with each deployment.
     pub is_persistent: bool,
-    /// Whether the path has files with which a new volume must start.
+    /// Whether the local path has files that must be copied into a newly created volume.
     pub has_content: bool,
 }
 

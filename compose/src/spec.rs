@@ -73,7 +73,7 @@ pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackSpecs 
     all
 }
 
-/// Returns an error if an earlier service builds the same image name from other inputs.
+/// Returns an error if an earlier service builds an image of the same name from different inputs.
 fn conflicting_build(application: &ComposeApplication, service: &ServiceDefinition) -> Option<String> {
     let image = &service.spec.image_name;
     let mut built = application.services.iter().filter(|other| other.build.is_some());
@@ -158,7 +158,8 @@ fn spec(
     spec
 }
 
-/// Returns the restart condition of a service that does not specify one, unless that is `any`.
+/// Returns the restart condition to use for a service that does not specify one. Returns `None` if the
+/// service specifies a condition, or if the default, `any`, applies.
 fn implied_restart_condition(
     application: &ComposeApplication,
     service: &ServiceDefinition,

@@ -112,7 +112,7 @@ impl BackupEncryptor {
     /// bytes of the file.
     ///
     /// # Errors
-    /// [`BackupEncryptionError`].
+    /// Fails with [`BackupEncryptionError`].
     pub fn begin(
         header: &BackupHeader,
         entropy: &dyn Entropy,
@@ -210,13 +210,13 @@ fn parse_preamble(bytes: &[u8]) -> Result<Option<BackupPreamble>, BackupError> {
 /// key, so it detects only accidental corruption.
 ///
 /// # Errors
-/// [`BackupError`].
+/// Fails with [`BackupError`].
 pub fn read_header(bytes: &[u8]) -> Result<Option<BackupHeader>, BackupError> {
     Ok(parse_preamble(bytes)?.map(|head| head.header))
 }
 
-/// Returns the offset at which the part that starts at `start` ends, or `None` if the part is truncated or malformed.
-/// This needs no key, and reads only the lengths of the chunks.
+/// Returns the offset at which the part of a backup file that starts at `start` ends, or `None` if the part
+/// is truncated or malformed. This needs no key, and reads only the lengths of the chunks.
 ///
 /// # Errors
 /// Fails if the file cannot be read.
@@ -279,8 +279,8 @@ impl<'k> BackupDecryptor<'k> {
         }
     }
 
-    /// Creates a reader for the part of a volume, which starts at `offset` in the file. Unlike the state, a volume is
-    /// never held in memory, so its size is not limited.
+    /// Creates a decryptor for the part of a backup that holds a volume, which starts at `offset` in the
+    /// file. Unlike the cluster state, a volume is never held in memory, so its size is not limited.
     pub fn for_volume(key: &'k RecoveryKey, offset: u64) -> Self {
         Self {
             offset,
@@ -298,7 +298,7 @@ impl<'k> BackupDecryptor<'k> {
     /// authentic, but only [`BackupDecryptor::finish`] confirms that none is missing.
     ///
     /// # Errors
-    /// [`BackupError`], after which the reader is unusable.
+    /// Fails with [`BackupError`], after which the reader is unusable.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<Zeroizing<Vec<u8>>>, BackupError> {
         if self.offset + (self.buffer.len() + bytes.len()) as u64 > self.max_bytes {
             return Err(BackupError::TooLarge);
@@ -322,7 +322,7 @@ impl<'k> BackupDecryptor<'k> {
     /// Signals the end of the backup file.
     ///
     /// # Errors
-    /// [`BackupError::Truncated`] if the last chunk is missing.
+    /// Fails with [`BackupError::Truncated`] if the last chunk is missing.
     pub fn finish(&self) -> Result<(), BackupError> {
         match self.ended {
             true => Ok(()),

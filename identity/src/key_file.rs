@@ -64,7 +64,8 @@ pub struct KeyFile {
 pub struct ManagerKeyFileState {
     /// The manager's Raft member id.
     pub member: MemberId,
-    /// The cluster epoch of the manager's store.
+    /// The cluster epoch of the manager's Raft store. The epoch increases when the cluster is restored or
+    /// recovered.
     pub epoch: u64,
     /// The Raft store's random id, which is part of the associated data of everything that the store encrypts.
     pub store: [u8; 16],
@@ -183,7 +184,7 @@ impl KeyFile {
     /// Reads a key file, using `unlock` if it is locked.
     ///
     /// # Errors
-    /// [`KeyFileError`].
+    /// Fails with [`KeyFileError`].
     pub fn open(path: &Path, unlock: Option<&UnlockKey>) -> Result<Self, KeyFileError> {
         Self::parse(&read(path)?, path, unlock)
     }
@@ -191,7 +192,7 @@ impl KeyFile {
     /// Parses a key file. `path` is used only in errors.
     ///
     /// # Errors
-    /// As [`KeyFile::open`].
+    /// Fails in the same cases as [`KeyFile::open`].
     pub fn parse(bytes: &[u8], path: &Path, unlock: Option<&UnlockKey>) -> Result<Self, KeyFileError> {
         let corrupt = |what| KeyFileError::Corrupt {
             path: path.to_owned(),
@@ -228,8 +229,8 @@ impl KeyFile {
     /// the plaintext is also overwritten. That erases it only on file systems that write in place.
     ///
     /// # Errors
-    /// [`KeyFileError`], in which case the old file remains. A failure to overwrite the old contents is only
-    /// logged.
+    /// Fails with [`KeyFileError`], in which case the old file remains. A failure to overwrite the old
+    /// contents is only logged.
     pub fn save(&self, path: &Path) -> Result<(), KeyFileError> {
         let io_error = |source| KeyFileError::Io {
             path: path.to_owned(),

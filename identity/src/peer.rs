@@ -54,7 +54,7 @@ pub type LocalConnection = Connection<net::Stream>;
 /// Listens on a daemon's Unix socket, and identifies each client as a [`PeerIdentity::Local`].
 ///
 /// # Errors
-/// As [`unix_socket::listen`].
+/// Fails in the same cases as [`unix_socket::listen`].
 pub fn listen_local(
     path: &Path,
     own: DaemonKind,

@@ -124,8 +124,8 @@ impl ClusterCa {
         &self.ring
     }
 
-    /// Signs a certificate with the current issuing root CA. Return the certificate to a client only after committing
-    /// it to the node object.
+    /// Signs a certificate with the root CA that currently issues certificates. The caller must commit the
+    /// certificate to the node object before it sends it to a client.
     ///
     /// # Errors
     /// See [`CaError`]. An external signer fails within [`bulkhead_proto::limits::SIGNER_REQUEST_TIMEOUT`].

@@ -37,8 +37,8 @@ pub struct ManagerContext {
     pub sessions: WorkerSessionTable,
     /// The workers' heartbeats.
     pub heartbeats: WorkerHeartbeats,
-    /// The workers' task status reports. Its [`ReportCommitter`](crate::workers::ReportCommitter) must be
-    /// running.
+    /// The queue for the workers' task status reports. Its
+    /// [`ReportCommitter`](crate::workers::ReportCommitter) must be running.
     pub reports: ReportSender,
     /// The buffer of denied requests for the audit log.
     pub notes: AuditBuffer,

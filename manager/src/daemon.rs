@@ -68,7 +68,7 @@ pub struct ManagerConfig {
     pub socket: PathBuf,
     /// Options for joining automatically if the manager is not in a cluster yet.
     pub join: Option<UnattendedJoinOptions>,
-    /// The addresses to apply at startup if the manager is already in a cluster.
+    /// The listen and advertise addresses to apply at startup if the manager is already in a cluster.
     pub addresses: SetAddressesRequest,
     /// Path of the unlock key, for an unattended start with autolock.
     pub unlock_key_file: Option<PathBuf>,
@@ -93,7 +93,8 @@ pub(crate) struct ManagerDaemon {
     role: Role,
     /// The addresses from the command line.
     address_flags: SetAddressesRequest,
-    /// More addresses at which the other managers may be, from `--join` or from the host's administrator.
+    /// Additional addresses at which to look for the other managers, from `--join` or from the host's
+    /// administrator.
     candidate_addresses: Mutex<BTreeSet<String>>,
     stage: Mutex<DaemonStage>,
     attempts: JoinAttempts,

@@ -38,9 +38,11 @@ use crate::replication::address_book::ManagerAddressBook;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{contention_error, denied, error_status, failed_precondition, internal, invalid};
 
-/// Burst size and refill interval of a node's renewals. Each renewal is a Raft log entry.
+/// Burst size and refill interval of the rate limit on a node's certificate renewals. Each renewal is a Raft
+/// log entry.
 const RENEWAL_RATE_LIMIT: RateLimit = RateLimit::events(5, Duration::from_secs(60));
-/// Maximum number of nodes with a renewal limit of their own. Any others share one limit.
+/// Maximum number of nodes that have their own rate limit for certificate renewals. All further nodes share
+/// one limit.
 const MAX_RATE_LIMITED_NODES: usize = 4_096;
 /// Maximum number of certificates that this manager issues concurrently. If a thousand nodes renew at once,
 /// their requests wait for this limit instead of piling up in the Raft log. A backlog in the log would delay
@@ -65,7 +67,7 @@ pub(crate) struct EnrollmentService {
 struct SignRequest<'a> {
     actor: &'a str,
     node: NodeId,
-    /// The listed key with which the node authenticated, and the role in that key's certificate.
+    /// The cluster-registered key with which the node authenticated, and the role in that key's certificate.
     presented: KeyId,
     presented_role: Role,
     key: PublicKey,
@@ -386,7 +388,8 @@ impl EnrollmentService {
         enrollment_response(&context.replica.state(), node, &sign_request.key)
     }
 
-    /// Reports a caller with a superseded key as a clone, and returns the error for it.
+    /// Reports a caller whose key has been replaced as a clone of its node, and returns the error for that
+    /// caller.
     fn deny_clone(&self, caller: &Principal, node: NodeId, key: KeyId) -> Status {
         self.context.notes.report_clone(ClonedNodeReport {
             node,
@@ -397,7 +400,7 @@ impl EnrollmentService {
         clone_detection::superseded_key_error()
     }
 
-    /// Returns the state, unless the Raft replica is stale or this manager's clock is skewed.
+    /// Returns the cluster state. Fails if the Raft replica is out of date or this manager's clock is skewed.
     fn fresh_state(&self) -> Result<State, Status> {
         let fresh = &self.context.fresh;
         if fresh.is_fresh() && !fresh.is_clock_skewed() {

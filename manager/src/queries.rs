@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{NodeId, Role};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
 
-/// Returns the cluster's timeouts for failure detection.
+/// Returns the cluster's heartbeat timeouts for detecting failed nodes.
 pub fn timeouts(state: &State) -> HeartbeatTimeouts {
     HeartbeatTimeouts::of(state.cluster())
 }

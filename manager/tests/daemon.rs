@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Detects a hung daemon. Far longer than any step takes.
+/// The timeout after which a test considers the daemon hung. It is far longer than any step takes.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct RunningManager {

@@ -27,7 +27,7 @@ pub trait Entropy: fmt::Debug + Send + Sync + 'static {
     /// Fills the buffer.
     ///
     /// # Errors
-    /// [`EntropyError`]; the buffer's content is then not random and must not be used.
+    /// Fails with [`EntropyError`]; the buffer's content is then not random and must not be used.
     fn fill(&self, buffer: &mut [u8]) -> Result<(), EntropyError>;
 }
 
@@ -39,7 +39,7 @@ pub struct EntropyError;
 /// Returns `N` random bytes.
 ///
 /// # Errors
-/// [`EntropyError`].
+/// Fails with [`EntropyError`].
 pub fn random<const N: usize>(entropy: &dyn Entropy) -> Result<[u8; N], EntropyError> {
     let mut bytes = [0; N];
     entropy.fill(&mut bytes)?;
@@ -58,7 +58,7 @@ pub struct SystemClock {
 }
 
 impl SystemClock {
-    /// A clock whose monotonic time starts now.
+    /// Creates a clock whose monotonic time starts now.
     #[expect(clippy::disallowed_methods, reason = "this is the system clock")]
     pub fn start() -> Self {
         Self {

@@ -110,7 +110,7 @@ impl TrustAnchor {
     /// Parses one DER certificate. Any key type that TLS 1.3 supports is accepted.
     ///
     /// # Errors
-    /// [`TrustAnchorError`].
+    /// Fails with [`TrustAnchorError`].
     pub fn from_der(der: &[u8]) -> Result<Self, TrustAnchorError> {
         if der.len() > limits::MAX_SIGNER_CA_BYTES {
             return Err(TrustAnchorError::TooLarge);
@@ -131,7 +131,7 @@ impl TrustAnchor {
     /// Returns the public roots plus one private CA.
     ///
     /// # Errors
-    /// As [`TrustAnchor::from_der`].
+    /// Fails in the same cases as [`TrustAnchor::from_der`].
     pub fn public_and(der: &[u8]) -> Result<Self, TrustAnchorError> {
         let mut store = RootCertStore::clone(&Self::from_der(der)?.0);
         store.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
@@ -154,7 +154,7 @@ pub async fn open(
 /// Connects to `host:port` without a client certificate. The caller sets the handshake timeout.
 ///
 /// # Errors
-/// As [`open`].
+/// Fails in the same cases as [`open`].
 pub async fn connect_anonymously(
     address: &str,
     anchor: &TrustAnchor,

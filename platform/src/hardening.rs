@@ -171,14 +171,15 @@ const SOCKETS: &str = "accept accept4 bind connect epoll_create1 epoll_ctl epoll
 /// System calls for random bytes.
 const RANDOM: &str = "getrandom";
 
-/// CLONE_NEW* flags (clone(2)).
+/// The `CLONE_NEW*` flags, which create namespaces (clone(2)).
 const NAMESPACES: u64 = 0x7e02_0080;
 const CLONE_THREAD: u64 = 0x0001_0000;
 const PROT_EXEC: u64 = 4;
 const PR_SET_NAME: u64 = 15;
-/// AF_UNIX, AF_INET, AF_INET6.
+/// The socket address families that the seccomp filter allows: `AF_UNIX`, `AF_INET` and `AF_INET6`.
 const SOCKET_FAMILIES: [u64; 3] = [1, 2, 10];
-/// TCGETS (is it a terminal), FIONREAD, FIONBIO, FIOCLEX.
+/// The ioctl requests that the seccomp filter allows: `TCGETS` (to detect a terminal), `FIONREAD`, `FIONBIO`
+/// and `FIOCLEX`.
 const IOCTL_REQUESTS: [u64; 4] = [0x5401, 0x541b, 0x5421, 0x5451];
 /// An upper bound on system call numbers, with headroom for years of new calls.
 const SYSCALL_NUMBER_LIMIT: i32 = 640;

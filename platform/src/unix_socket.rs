@@ -213,7 +213,7 @@ fn may_connect(uid: u32, own: u32) -> bool {
 }
 
 /// Returns a gRPC channel to the daemon on the Unix socket at `path`. The socket's file name determines which
-/// kind of daemon is expected. The channel connects on the first RPC. If a different program is listening,
+/// kind of daemon is expected. The channel connects on the first RPC. If a different process is listening,
 /// that RPC fails with a [`DialError`] as its cause.
 pub fn connect(path: &Path) -> Channel {
     let path = path.to_owned();

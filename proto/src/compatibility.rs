@@ -7,14 +7,14 @@ use prost::Message as _;
 use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
-/// Relative to the crate's directory, in which Cargo runs the tests.
+/// The path of the golden file, relative to the crate's directory, in which Cargo runs the tests.
 const GOLDEN_FILE: &str = "tests/golden/api.txt";
 
 fn descriptors() -> FileDescriptorSet {
     FileDescriptorSet::decode(crate::wire::DESCRIPTORS).expect("the build script wrote them")
 }
 
-/// Returns one line for each element that a peer or a stored message can depend on.
+/// Describes the protobuf API, with one line for each element that a peer or a stored message can depend on.
 fn describe_api(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for file in &descriptors.file {

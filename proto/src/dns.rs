@@ -23,8 +23,8 @@ pub fn is_valid_name(text: &str) -> bool {
     text.len() <= MAX_DNS_NAME_CHARS && is_alphanumeric_or(text, "._-") && text.split('.').all(is_label)
 }
 
-/// Returns the name of a slot, `SERVICE-SLOT`, which is also the default host name of its tasks. The service name is
-/// truncated if the result would exceed the 63 characters of a DNS label.
+/// Returns the DNS name of one replica, `SERVICE-SLOT`, which is also the default host name of its tasks. The
+/// service name is truncated if the result would exceed the 63 characters of a DNS label.
 pub fn slot_name(service: &str, slot: u32) -> String {
     let suffix = format!("-{slot}");
     let plain = service.replace('_', "-"); // some applications reject underscores in host names

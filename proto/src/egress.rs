@@ -109,7 +109,7 @@ pub fn is_blocked_address(address: IpAddr) -> bool {
 }
 
 impl EgressHost {
-    /// Returns whether this matches `name`, which must be lowercase.
+    /// Returns whether the host of this egress rule matches the DNS name `name`, which must be lowercase.
     pub fn matches_name(&self, name: &str) -> bool {
         match self {
             Self::Any => true,
@@ -119,7 +119,8 @@ impl EgressHost {
         }
     }
 
-    /// Returns whether this matches a connection made directly to `address`, without a name.
+    /// Returns whether the host of this egress rule matches a connection that is made directly to `address`,
+    /// without a DNS name.
     pub fn matches_address(&self, address: Ipv4Addr) -> bool {
         match self {
             Self::Any => true,
@@ -131,7 +132,8 @@ impl EgressHost {
         }
     }
 
-    /// Returns whether every destination that this matches is blocked, so that a rule with it can never work.
+    /// Returns whether all addresses that this egress host matches are blocked, so that a rule with it can
+    /// never work.
     fn is_blocked(&self) -> bool {
         match self {
             Self::Any => false,

@@ -82,13 +82,13 @@ pub fn covers(grant: &Grant, spec: &ServiceSpec, requested: HostAccess<'_>) -> b
     is_grantee(grant, spec) && matches_resource
 }
 
-/// Returns the first requested resource that no grant covers.
+/// Returns the first host resource that a service requests and that no grant covers.
 pub fn missing<'a>(grants: &[&Grant], spec: &'a ServiceSpec) -> Option<HostAccess<'a>> {
     let is_covered = |requested| grants.iter().any(|grant| covers(grant, spec, requested));
     HostAccess::of(spec).find(|requested| !is_covered(*requested))
 }
 
-/// Returns the command that grants the service exactly this resource.
+/// Returns the CLI command that grants the service access to exactly this host resource.
 pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
     let scope_flag = scope_flag(spec);
     let what = match requested {
@@ -109,7 +109,7 @@ pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
     format!("bulkhead grant create {what} {scope_flag}{read_only}")
 }
 
-/// Returns the command that lets the service connect to a port on the host of `node`, or of every node.
+/// Returns the CLI command that lets the service connect to a port on the host of `node`, or of every node.
 pub fn host_port_command(spec: &ServiceSpec, port: u32, node: Option<&str>) -> String {
     let node_flag = node.map(|name| format!(" --node {name}")).unwrap_or_default();
     format!(

@@ -81,7 +81,7 @@ pub const MAX_REASON_CHARS: usize = 500;
 pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
 /// Maximum size of a volume: 16 TiB, the limit of its file system.
 pub const VOLUME_BYTES_MAX: u64 = 16 << 40;
-/// Size of the encryption key of a sized volume.
+/// Size of the encryption key of a size-limited volume.
 pub const VOLUME_KEY_BYTES: usize = 64;
 /// Default time limit for pausing tasks while their volume is exported.
 pub const VOLUME_PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -163,7 +163,7 @@ pub const MAX_BACKUP_HEADER_BYTES: usize = 4 << 10;
 pub const MAX_FORGET_ENTRIES: usize = 256;
 /// Default time that a root CA rotation waits for all nodes to renew their certificates.
 pub const ROTATION_DEADLINE: Duration = Duration::from_secs(3_600);
-/// Allowed range for the rotation deadline.
+/// Allowed range for the time that a root CA rotation waits for all nodes.
 pub const ROTATION_DEADLINE_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(10)..=Duration::from_secs(30 * 86_400);
 /// Default interval at which the cluster generates a new version of the key that encrypts secrets.
@@ -286,7 +286,7 @@ pub const PULLED_IMAGE_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 /// Allowed range for the retention of unused images.
 pub const IMAGE_RETENTION_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(3_600)..=Duration::from_secs(3_653 * 86_400);
-/// The image retention, in milliseconds, that stands for "never delete".
+/// The value of the image retention setting, in milliseconds, that stands for "never delete".
 pub const KEEP_IMAGES_FOREVER_MS: u64 = u64::MAX;
 /// Size of the log that a worker keeps per task, split over two files.
 pub const TASK_LOG_BYTES: u64 = 16 << 20;

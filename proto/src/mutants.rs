@@ -36,7 +36,7 @@ macro_rules! bugs {
             /// Every bug that can be injected for mutation testing.
             pub const ALL: &[Bug] = &[$($(Bug::$bug,)*)*];
 
-            /// Returns the subsystem that the mutant is in.
+            /// Returns the subsystem that contains this injected bug.
             pub fn part(self) -> InjectedBugSubsystem {
                 match self {
                     $($(Bug::$bug)|* => InjectedBugSubsystem::$part,)*
@@ -82,7 +82,7 @@ bugs! {
         AppliesDifferently,
         /// Injected bug: a Raft log entry is occasionally skipped.
         SkipsEntry,
-        /// A successful write is reported as rejected.
+        /// Injected bug: a successful write is reported as rejected.
         ReportsSuccessAsRejected,
         /// Injected bug: a write with an unknown outcome is reported as successful.
         ReportsUnknownAsSuccess,
@@ -117,7 +117,7 @@ bugs! {
         /// Injected bug: a new Raft leader serves requests before it has applied the entries that previous
         /// leaders acknowledged, as in redisraft#316.
         LeadsBeforeApplied,
-        /// A rejected write is reported as successful.
+        /// Injected bug: a rejected write is reported as successful.
         ReportsRejectedAsSuccess,
         /// Injected bug: a write with an unknown outcome is reported as rejected.
         ReportsUnknownAsRejected,
@@ -187,7 +187,7 @@ bugs! {
     Tasks {
         /// Injected bug: a manager acknowledges a worker's task status reports without committing them.
         AcknowledgesLostReports,
-        /// The scheduler cache misses node changes.
+        /// Injected bug: the scheduler cache misses node changes.
         CacheMissesNodeChanges,
         /// Injected bug: the scheduler releases a terminated task's reserved resources twice.
         ReleasesReservationTwice,
@@ -196,7 +196,8 @@ bugs! {
         /// Injected bug: the scheduler places the replacement of a task on a down node, but does not mark that
         /// task as lost, so the replica runs twice.
         RunsTaskTwice,
-        /// Injected bug: the tasks of a suspect node are replaced, as if the node were down.
+        /// Injected bug: the tasks of a node that has only missed a few heartbeats are replaced, as if the
+        /// node were down.
         ReplacesTasksOfSuspectNode,
     }
     Defenses {
@@ -207,7 +208,7 @@ bugs! {
         /// Injected bug: a manager accepts a worker's log lines for any task, even one that is not assigned
         /// to that worker.
         AcceptsForeignLogLines,
-        /// A worker's reports are not rate-limited.
+        /// Injected bug: a worker's task status reports are not rate-limited.
         SkipsReportRateLimit,
     }
     Traffic {
@@ -236,7 +237,7 @@ static MUTANT: std::sync::LazyLock<std::sync::atomic::AtomicU8> = std::sync::Laz
     std::sync::atomic::AtomicU8::new(bug.map_or(NONE, |bug| *bug as u8))
 });
 
-/// Enables `bug` in this process and disables any other. `None` disables all mutants.
+/// Enables the injected bug `bug` in this process and disables any other. `None` disables all injected bugs.
 #[cfg(feature = "mutants")]
 pub fn inject(bug: Option<Bug>) {
     MUTANT.store(
@@ -245,13 +246,13 @@ pub fn inject(bug: Option<Bug>) {
     );
 }
 
-/// Returns whether `bug` is enabled.
+/// Returns whether the injected bug `bug` is enabled in this process.
 #[cfg(feature = "mutants")]
 pub fn is_injected(bug: Bug) -> bool {
     MUTANT.load(std::sync::atomic::Ordering::Relaxed) == bug as u8
 }
 
-/// Returns `false`, because mutants are not compiled in.
+/// Returns `false`, because this build contains no injected bugs for mutation testing.
 #[cfg(not(feature = "mutants"))]
 pub const fn is_injected(_: Bug) -> bool {
     false

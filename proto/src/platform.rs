@@ -18,7 +18,7 @@ const ALIASES: [(&str, &str); 5] = [
 ];
 const MAX_ARCHITECTURE_BYTES: usize = 32;
 
-/// The text is not a Linux platform.
+/// An error for text that does not name a Linux platform.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0:.80}' is not a Linux platform; write linux/amd64 or linux/arm64")]
 pub struct PlatformError(String);

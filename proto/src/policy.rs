@@ -55,7 +55,8 @@ struct HttpAccessRule {
     method: String,
     resource: String,
     allow: BTreeSet<String>,
-    /// `None` if the expression is malformed, in which case it matches nothing.
+    /// The compiled regular expression of a permission, or `None` if the expression is malformed, in which
+    /// case it matches nothing.
     compiled: OnceLock<Option<Regex>>,
 }
 
@@ -238,7 +239,7 @@ impl PermissionError {
 /// Validates the method of a permission.
 ///
 /// # Errors
-/// [`PermissionError::Method`].
+/// Fails with [`PermissionError::Method`].
 pub fn check_method(method: &str) -> Result<(), PermissionError> {
     // RFC 9110, section 9.1: a method is a case-sensitive token.
     let is_method = !method.is_empty()

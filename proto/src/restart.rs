@@ -13,8 +13,8 @@ pub fn condition(policy: &RestartPolicy) -> RestartCondition {
 
 /// Returns whether `policy` restarts a task that terminated with `status` after `restarts` restarts.
 ///
-/// The condition `none` is about the application's own exit. An interrupted task is restarted, because under Docker
-/// it would still be running.
+/// The restart condition `none` applies only if the application exits on its own. An interrupted task is
+/// restarted, because under Docker it would still be running.
 pub fn should_restart(status: &TaskStatus, restarts: u32, policy: &RestartPolicy) -> bool {
     let wanted = match condition(policy) {
         RestartCondition::None => status.interrupted && !policy.once,

@@ -94,7 +94,7 @@ impl NameError {
 /// names may predate the stricter [`validate_new_name`].
 ///
 /// # Errors
-/// [`NameError::Characters`].
+/// Fails with [`NameError::Characters`].
 pub fn validate_name(text: &str) -> Result<(), NameError> {
     let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let good = text.len() <= MAX_NAME_CHARS
@@ -112,7 +112,7 @@ pub fn validate_name(text: &str) -> Result<(), NameError> {
 /// name and a name from its stack file, joined by an underscore.
 ///
 /// # Errors
-/// [`NameError::Characters`].
+/// Fails with [`NameError::Characters`].
 pub fn validate_member_name(text: &str) -> Result<(), NameError> {
     let Some((stack, own)) = text.split_once('_') else {
         return validate_name(text);
@@ -133,7 +133,7 @@ pub fn validate_member_name(text: &str) -> Result<(), NameError> {
 /// Container engines allow the same names.
 ///
 /// # Errors
-/// [`NameError`].
+/// Fails with [`NameError`].
 pub fn validate_new_file_name(text: &str) -> Result<(), NameError> {
     let inner = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -147,7 +147,7 @@ pub fn validate_new_file_name(text: &str) -> Result<(), NameError> {
 /// Validates the name of a new object.
 ///
 /// # Errors
-/// [`NameError`].
+/// Fails with [`NameError`].
 pub fn validate_new_name(text: &str) -> Result<(), NameError> {
     validate_name(text)?;
     if is_id(text) {

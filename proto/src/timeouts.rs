@@ -12,13 +12,15 @@ pub const ELECTION_TIMEOUTS: RangeInclusive<Duration> =
 pub const NODE_TIMEOUTS: RangeInclusive<Duration> =
     HeartbeatTimeouts::SHORTEST.node..=Duration::from_secs(600);
 
-/// The value of `lost_after_ms` with which the tasks of a down node are never replaced.
+/// The value of a service's `lost_after_ms` setting which means that its tasks on a down node are never
+/// replaced.
 pub const NEVER_MS: u64 = u64::MAX;
 
 /// The cluster's two heartbeat timeouts: one for Raft leader election, and one for marking a worker down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeartbeatTimeouts {
-    /// The time within which the managers replace a silent leader. They tolerate silence for 3/4 of it.
+    /// The time within which the managers replace an unresponsive Raft leader. They start an election after
+    /// 3/4 of this time.
     pub election: Duration,
     /// The time without a heartbeat after which a worker is marked down.
     pub node: Duration,
@@ -49,7 +51,7 @@ impl HeartbeatTimeouts {
     /// Returns these timeouts with the values of a request, in milliseconds. Zero leaves a value unchanged.
     ///
     /// # Errors
-    /// [`TimeoutError`] if a value is outside its allowed range.
+    /// Fails with [`TimeoutError`] if a value is outside its allowed range.
     pub fn updated(self, election_ms: u64, node_ms: u64) -> Result<Self, TimeoutError> {
         let choose = |name, millis, current, allowed: RangeInclusive<Duration>| match millis {
             0 => Ok(current),
@@ -74,8 +76,8 @@ impl HeartbeatTimeouts {
         election.saturating_mul(3).checked_div(2).expect("2 is not zero")
     }
 
-    /// Returns the time without a heartbeat after which a worker is suspect: 3 s, or less if the node timeout
-    /// is very short.
+    /// Returns the time without a heartbeat after which a worker is marked as suspect, the stage before down:
+    /// 3 s, or less if the node timeout is very short.
     pub fn suspect(node: Duration) -> Duration {
         Duration::from_secs(3).min(node * 4 / 5)
     }

@@ -121,7 +121,7 @@ impl<'a> EncryptedFrame<'a> {
     /// Parses the frame at the start of `bytes`.
     ///
     /// # Errors
-    /// [`FrameError`].
+    /// Fails with [`FrameError`].
     pub fn read(part: RaftStoreSection, bytes: &'a [u8]) -> Result<Self, FrameError> {
         let bytes = bytes
             .get(..Self::total_len(bytes)?)

@@ -50,7 +50,7 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// Locks a directory exclusively until the lock is dropped.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if it is already locked.
+    /// Fails with [`io::ErrorKind::WouldBlock`] if it is already locked.
     fn lock(&self, directory: &Path) -> io::Result<Box<dyn DirectoryLock>>;
 }
 
@@ -59,7 +59,7 @@ pub trait OpenFile: fmt::Debug + Send + Sync {
     /// Fills the buffer from an offset.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short.
+    /// Fails with [`io::ErrorKind::UnexpectedEof`] if the file is too short.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of the data at an offset; the file grows as needed.
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()>;

@@ -161,7 +161,7 @@ impl LogStore {
     /// Opens a Raft store's log, or creates an empty one. Blocks while it reads at most a few segments.
     ///
     /// # Errors
-    /// [`OpenStoreError`]. Nothing was modified, except for a store that was being created.
+    /// Fails with [`OpenStoreError`]. Nothing was modified, except for a store that was being created.
     pub fn open(store: &RaftStoreConfig) -> Result<Self, OpenStoreError> {
         let (disk, view) = recovery::open(store)?;
         let guard = WriterGuard::start(disk, view).map_err(OpenStoreError::io(&store.directory))?;

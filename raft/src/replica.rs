@@ -281,12 +281,12 @@ impl RaftReplica {
         self.index() >= index || is_injected(Bug::ReadsBeforeApplied)
     }
 
-    /// Returns the index after which all events are still retained.
+    /// Returns the Raft log index after which all watch events are still retained.
     pub fn events_from(&self) -> u64 {
         self.0.view.now().events.floor()
     }
 
-    /// Returns the events after `index`.
+    /// Returns the watch events (object changes) that were committed after the Raft log index `index`.
     ///
     /// # Errors
     /// Returns [`EventsCompactedError`] if some of these events are no longer retained.

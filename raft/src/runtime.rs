@@ -29,7 +29,8 @@ pub fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F::Output
     SEED.scope(Cell::new(seed), future)
 }
 
-/// Returns the next random number of the current scope, or an unseeded one outside any scope.
+/// Returns the next random number from the current task's seeded generator, or an unseeded number if the task
+/// has none.
 fn next_random() -> u64 {
     SEED.try_with(|seed| {
         let drawn = seed.get();

@@ -52,7 +52,7 @@ pub struct State {
     recent: RecentChanges,
 }
 
-/// An object and its contribution to the state's digest.
+/// An object in the cluster state, with the hash that it contributes to the state's digest.
 #[derive(Clone, Debug)]
 struct HashedObject {
     object: Arc<Object>,

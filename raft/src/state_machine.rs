@@ -49,7 +49,8 @@ pub(crate) struct ReaderVisibleState {
 }
 
 impl AppliedStateView {
-    /// Locks the published state. Publishing blocks while the guard is held.
+    /// Locks the latest applied state that readers see. The state machine cannot publish a newer state while
+    /// the guard is held.
     pub(crate) fn now(&self) -> MutexGuard<'_, ReaderVisibleState> {
         lock(&self.published)
     }
@@ -66,8 +67,8 @@ pub(crate) struct SnapshotStore {
     writing: Mutex<()>,
     /// Whether to take the next requested snapshot even if it is not due.
     pub(crate) force_next: AtomicBool,
-    /// Whether a snapshot has to be triggered because of the bytes applied since the last one. openraft only
-    /// counts entries.
+    /// Whether so many bytes have been applied since the last snapshot that a new one must be triggered.
+    /// openraft only counts entries.
     pub(crate) overdue: AtomicBool,
     /// The index up to which the Raft log should be purged now, even if fewer entries than usual would
     /// remain. It is 0 if no such purge is due.

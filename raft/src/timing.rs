@@ -9,7 +9,7 @@ use bulkhead_proto::timeouts::HeartbeatTimeouts;
 /// Raft timeouts, and snapshot and retention thresholds.
 #[derive(Clone, Debug)]
 pub struct RaftTiming {
-    /// The time within which a silent leader is replaced. All other Raft timers are fractions of it.
+    /// The time within which an unresponsive leader is replaced. All other Raft timers are fractions of it.
     pub election_timeout: Duration,
     /// Number of new Raft log entries after which the replica checks whether to take a snapshot. It takes one
     /// only if the log has grown enough relative to the snapshot's size.
@@ -56,8 +56,8 @@ impl RaftTiming {
         self.election_timeout / 2
     }
 
-    /// Returns the leader's lease: how long a follower tolerates silence. The rest of the election timeout is left
-    /// for the election.
+    /// Returns the leader's lease, which is how long a follower waits without a message from the leader. The
+    /// rest of the election timeout is left for the election.
     pub(crate) fn lease(&self) -> Duration {
         self.election_timeout * 3 / 4
     }

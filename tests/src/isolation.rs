@@ -65,12 +65,12 @@ impl TestResourceReservation {
         }
     }
 
-    /// Returns the directory, which other users can traverse.
+    /// Returns the test's directory, which other users can traverse.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Returns the first three octets of the loopback network.
+    /// Returns the first three octets of the test's loopback network.
     pub fn network(&self) -> &str {
         &self.network
     }

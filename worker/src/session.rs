@@ -212,7 +212,7 @@ impl ManagerSession {
         }))
     }
 
-    /// Opens the stream and receives the manager's welcome.
+    /// Opens the session stream to a manager, and receives the manager's first message.
     async fn open_stream(
         &mut self,
         manager: &str,
@@ -410,7 +410,7 @@ struct SessionStream {
     channel: Channel,
     /// The manager's first message.
     welcome: wire::Welcome,
-    /// Changes when the node's certificate is replaced.
+    /// A counter that changes when the node's certificate is replaced.
     rekeyed: watch::Receiver<u64>,
     /// Whether the worker's first message in this session reported that the host is shutting down.
     announced_shutdown: bool,

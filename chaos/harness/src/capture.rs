@@ -19,7 +19,7 @@ use crate::scan::{SecretOccurrence, SecretPatterns};
 
 /// Upper bound for a frame, including coalesced segments (Linux, `GSO_MAX_SIZE`).
 const MAX_FRAME_BYTES: usize = 512 << 10;
-/// Size of the socket's receive buffer.
+/// Size of the capture socket's receive buffer.
 const QUEUE_BYTES: usize = 64 << 20;
 /// Minimum buffer space that one frame occupies.
 const MIN_QUEUED_BYTES: usize = 512;

@@ -51,7 +51,7 @@ impl OperatorCredentials {
         }
     }
 
-    /// Loads the key file of a context.
+    /// Loads an operator's credentials from the key file of a CLI context.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -78,7 +78,7 @@ impl OperatorCredentials {
         })
     }
 
-    /// Returns a new client for the manager at `address`. It connects on the first call.
+    /// Returns a new control API client for the manager at `address`. It connects on the first call.
     ///
     /// # Errors
     /// Fails if the address is invalid.

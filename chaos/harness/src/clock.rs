@@ -106,7 +106,7 @@ fn any_thread_inside(pid: u32, start: u64, patches: &[VdsoPatch]) -> anyhow::Res
 /// Checks that clocks can be skewed on this machine.
 ///
 /// # Errors
-/// Returns the reason why they cannot.
+/// Returns the reason why clocks cannot be skewed.
 pub fn check_supported() -> anyhow::Result<()> {
     patches(0).map(drop)
 }
@@ -120,7 +120,7 @@ fn vdso(pid: u32) -> anyhow::Result<Option<Range<u64>>> {
         .map(|mapping| mapping.range))
 }
 
-/// Returns this process's own vDSO, which is the same for all processes and is never patched.
+/// Returns the content of this process's own vDSO, which is the same for all processes and is never patched.
 fn image() -> anyhow::Result<Vec<u8>> {
     let Range { start, end } = vdso(std::process::id())?.context("this kernel has no vDSO")?;
     ensure!(

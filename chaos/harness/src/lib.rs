@@ -44,17 +44,17 @@ pub use system::{send_signal, supervisors};
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that daemons get to exit after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(8);
-/// The port of every manager.
+/// The TCP port on which every manager of a test cluster listens.
 pub const PORT: u16 = 7443;
 
-/// The location of the binaries and the setup of a test cluster.
+/// The configuration of a test cluster: where its binaries and files are, and how its nodes are set up.
 #[derive(Debug, Clone)]
 pub struct TestClusterConfig {
     /// The directory with the binaries.
     pub bin_dir: PathBuf,
     /// The directory in which the cluster's own directory is created.
     pub parent_dir: PathBuf,
-    /// The name prefix of the cluster's directory.
+    /// The prefix for the name of the test cluster's directory.
     pub prefix: &'static str,
     /// The network between the nodes.
     pub network: TestNetworkKind,

@@ -62,7 +62,7 @@ pub fn tree(root: u32) -> Vec<u32> {
     found
 }
 
-/// Returns these processes and their descendants, without duplicates.
+/// Returns the given pids and the pids of all their descendants, without duplicates.
 pub fn trees(roots: impl IntoIterator<Item = u32>) -> Vec<u32> {
     let all: BTreeSet<u32> = roots.into_iter().flat_map(tree).collect();
     all.into_iter().collect()

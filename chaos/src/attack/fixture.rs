@@ -56,7 +56,8 @@ pub(super) struct StolenKeys {
     pub(super) retired_root: CertificateAuthority,
     /// Two key files of the demoted manager: its last one, and one from before the last rotation.
     pub(super) former_manager: [KeyFile; 2],
-    /// A current manager's superseded key file, from before the last rotation.
+    /// A key file of a current manager from before the last root CA rotation. The manager has replaced that
+    /// key since.
     pub(super) superseded: KeyFile,
     /// The demoted manager's host, whose daemon was killed.
     pub(super) former_host: TestMachine,

@@ -20,9 +20,9 @@ use super::fixture::AttackFixture;
 use super::rogue_worker::{enroll, enrollment};
 use super::{AttackOutcome, AttackResult};
 
-/// The default limit on open files, unless a systemd unit raises it.
+/// The default limit on open files of a daemon, unless its systemd unit raises it.
 const DESCRIPTORS: u64 = 1_024;
-/// A method that needs no authentication.
+/// The path of a gRPC method that needs no authentication.
 const GET_ROOT: &str = "/bulkhead.v1.Enrollment/GetRoot";
 /// Timeout for a response; longer than an operator would wait.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

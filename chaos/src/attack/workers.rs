@@ -311,7 +311,7 @@ pub(super) async fn flood_of_announcements(fixture: &mut AttackFixture) -> Attac
     )))
 }
 
-/// Returns a report that differs from the previous one in every field that can change.
+/// Returns a task status report that differs from the previous one in every field that can change.
 fn report(task: &Task, number: u64) -> TaskReport {
     TaskReport {
         task_id: task.id.clone(),

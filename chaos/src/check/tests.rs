@@ -178,7 +178,8 @@ fn history_check_rejects_raft_log_indexes_that_contradict_responses_or_request_o
     );
 }
 
-/// Checks linearizability by trying every order of the operations. This is slow, but obviously correct.
+/// Returns whether the operations are linearizable, by trying every order of them. This is slow, but
+/// obviously correct.
 fn brute_force_check(operations: &[ClientOperation], placed: &mut Vec<usize>, value: Option<u64>) -> bool {
     let open: Vec<usize> = (0..operations.len())
         .filter(|number| !placed.contains(number))
@@ -228,9 +229,9 @@ impl Specification for RegisterModel {
     }
 }
 
-/// Checks linearizability with the independent `todc-utils` crate (Wing and Gong's search, as described by
-/// Horn and Kroening). That crate does not support unknown outcomes, so each such operation is either left
-/// out or treated as returning last.
+/// Returns whether the operations are linearizable according to the independent `todc-utils` crate (Wing and
+/// Gong's search, as described by Horn and Kroening). That crate does not support unknown outcomes, so each
+/// such operation is either left out or treated as returning last.
 fn reference_check(operations: &[ClientOperation]) -> bool {
     let unknown = operations
         .iter()

@@ -232,7 +232,7 @@ fn namespaces(
     Ok(ClusterKind::Namespaces { config, nodes })
 }
 
-/// Returns the part of a replay command that selects a Compose cluster.
+/// Returns the command-line arguments that select a Compose cluster, for the command that repeats a run.
 fn compose_arguments(file: &Path, project: Option<&str>) -> String {
     match project {
         Some(name) => format!("{} --project {name}", file.display()),

@@ -26,7 +26,7 @@ pub(super) struct MutantsArgs {
 /// The check that must detect a mutant (a deliberately injected bug).
 enum MutantKillingCheck {
     Seeds(SimulationLevel),
-    /// A `bulkhead-chaos` command that must report a violation.
+    /// A `bulkhead-chaos` command that must report an invariant violation while the bug is enabled.
     Campaign(&'static [&'static str]),
     /// The unit tests of root CA rotation, which try every order of events.
     Tests,

@@ -45,13 +45,13 @@ pub(crate) struct FaultInjectionCampaign {
     pub(crate) report: PathBuf,
     /// The directory of the undo log, which records how to revert each injected fault.
     pub(crate) state: PathBuf,
-    /// The parent of the cluster's directory.
+    /// The directory in which the test cluster's own directory is created.
     pub(crate) parent_dir: PathBuf,
     /// The command line that reproduces this run.
     pub(crate) replay: String,
 }
 
-/// A request to stop a run early.
+/// A flag that asks a fault injection run to stop early.
 #[derive(Debug, Default)]
 pub(super) struct StopFlag {
     /// Whether the run may have active faults. If so, a run that is asked to stop reverts them before it exits.
@@ -60,8 +60,8 @@ pub(super) struct StopFlag {
 }
 
 impl StopFlag {
-    /// Runs `work`, and requests a stop when a signal arrives. Drops `work` instead if the stop need not be graceful,
-    /// or on the second signal. Only the journal reverts the changes then.
+    /// Runs `work`, and asks it to stop when a signal arrives. Cancels `work` immediately if it has no faults
+    /// to revert, or on a second signal. In that case only the undo log can revert the injected faults.
     pub(super) async fn handle_signals<T>(
         &self,
         work: impl Future<Output = anyhow::Result<T>>,
@@ -83,7 +83,7 @@ impl StopFlag {
         }
     }
 
-    /// Fails if a stop was requested.
+    /// Returns an error if the run has been asked to stop.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         anyhow::ensure!(!self.requested.get(), INTERRUPTED);
         Ok(())

@@ -26,7 +26,7 @@ pub(super) struct CanarySecret {
     pinned: bool,
 }
 
-/// The name of a service's secret, if it has one.
+/// Returns the name of a service's test secret, if it has one.
 pub(super) fn secret_name(service: &ScenarioService) -> Option<String> {
     let name = format!("bulkhead-chaos-canary-{}", service.name);
     service.canary.then_some(name)

@@ -152,7 +152,8 @@ impl LiveCluster {
         })
     }
 
-    /// Returns how the nodes run, which determines the faults that can be injected.
+    /// Returns how the nodes run (as processes, containers or remote machines), which determines the faults
+    /// that can be injected.
     pub(super) fn hosting(&self) -> NodeHosting {
         match &self.backend {
             ClusterBackend::Namespaces(_) => NodeHosting::Namespaces,

@@ -218,7 +218,8 @@ impl<'a> LiveFaultInjector<'a> {
         Ok(())
     }
 
-    /// Restarts the active latency faults, because a container has lost its routes or has a new address.
+    /// Restarts the active network latency faults. This is needed after a container has lost its routes or
+    /// has got a new address.
     async fn restart_latency(&mut self) -> anyhow::Result<()> {
         for active in self
             .active

@@ -66,7 +66,7 @@ pub(super) enum FaultAction {
 pub(super) enum FaultImpactOnNode {
     /// The node keeps working, although it may be slower.
     Tolerated,
-    /// The node keeps running, but other nodes may not reach it.
+    /// The node keeps running, but other nodes may be unable to reach it.
     Silence,
     /// A manager loses its process, or a worker loses its tasks.
     Crash,
@@ -271,22 +271,22 @@ impl<'de> Deserialize<'de> for LiveFault {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum FaultTarget {
-    /// The current leader.
+    /// The fault targets the current Raft leader.
     #[default]
     Leader,
-    /// Any manager except the leader.
+    /// The fault targets any one manager other than the leader.
     Follower,
     /// The fault targets any one manager.
     Manager,
     /// The fault targets any one worker.
     Worker,
-    /// All managers simultaneously.
+    /// The fault targets all managers simultaneously.
     AllManagers,
-    /// One worker after another. The scenario is repeated for each.
+    /// The fault targets one worker at a time, and the scenario is repeated for each worker.
     EachWorker,
-    /// One node after another. The scenario is repeated for each.
+    /// The fault targets one node at a time, and the scenario is repeated for each node.
     EachNode,
-    /// The node with this name.
+    /// The fault targets the node with this name.
     #[serde(untagged)]
     Node(String),
 }

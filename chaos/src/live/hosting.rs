@@ -5,15 +5,15 @@ use super::fault::{FaultAction, LiveFault};
 /// The way in which the nodes of a cluster run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NodeHosting {
-    /// Child processes of this tool, each in its own network namespace.
+    /// The nodes are child processes of this tool, each in its own network namespace.
     Namespaces,
-    /// The containers of a Compose project on this machine.
+    /// The nodes are the containers of a Compose project on this machine.
     Containers,
     /// Like `Containers`, but this tool is not root and controls them only through Docker.
     ContainersWithoutRoot,
-    /// The processes of `bulkhead dev`, which share this machine's network.
+    /// The nodes are the processes of `bulkhead dev`, which share this machine's network.
     LocalProcesses,
-    /// Other machines, which this tool reaches only through the cluster's API.
+    /// The nodes are other machines, which this tool reaches only through the cluster's API.
     Remote,
 }
 
@@ -21,13 +21,14 @@ pub(super) enum NodeHosting {
 #[derive(Clone, Copy)]
 enum RequiredAccess {
     Api,
-    /// Stopping and starting nodes.
+    /// The fault must be able to stop and start nodes.
     Power,
-    /// Changing the processes or files of a node.
+    /// The fault must be able to change the processes or files of a node.
     Processes,
-    /// Changing the network namespace of a node, or loading the machine that all nodes share.
+    /// The fault must be able to change the network namespace of a node, or to put load on the machine that
+    /// all nodes share.
     Network,
-    /// A size-limited disk for each manager.
+    /// The fault needs a size-limited disk for each manager.
     Disk,
 }
 

@@ -79,7 +79,7 @@ impl fmt::Display for UndoAction {
 }
 
 impl UndoAction {
-    /// Creates an entry that runs a command.
+    /// Creates an undo log entry that reverts a change by running a command.
     pub(super) fn run(what: impl Into<String>, words: &[&str], unless: Option<&str>) -> Self {
         Self::Run {
             what: what.into(),
@@ -88,7 +88,7 @@ impl UndoAction {
         }
     }
 
-    /// Reverts the change.
+    /// Performs this undo action, which reverts the recorded change.
     pub(super) fn perform(&self) -> anyhow::Result<()> {
         match self {
             Self::Remove { directory } => remove(directory),

@@ -171,8 +171,8 @@ impl ChaosRunResult {
         self.untested_if(!rotated, &[InvariantRule::RotationCompletes]);
     }
 
-    /// Checks that a fault required each stopped task, each election and each failed request. With timeouts
-    /// below the defaults, a busy machine alone causes elections, so only the tasks are checked.
+    /// Checks that every stopped task, election and failed request is explained by an injected fault. With
+    /// timeouts below the defaults, a busy machine alone causes elections, so only the tasks are checked.
     pub(super) fn check_disruptions(
         &mut self,
         history: &ClientHistoryData,

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::sim::rng::SimRng;
 
-/// Half of the round-trip time between any two nodes.
+/// The delay that the latency fault adds to each packet: half of the round-trip time between any two nodes.
 const ONE_WAY_DELAY: Duration = Duration::from_millis(150);
 /// The packet loss rate in each direction.
 const LOST_PERCENT: usize = 1;

@@ -40,7 +40,7 @@ const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONNECTIONS_PER_PORT: usize = 4_096;
 
-/// The workers that receive connections.
+/// A test load balancer, which spreads connections across the cluster's healthy workers.
 #[derive(Debug, Default)]
 pub(super) struct LoadBalancer {
     targets: watch::Sender<Vec<Ipv4Addr>>,
@@ -128,8 +128,8 @@ pub(super) fn published_ports<'a>(services: impl IntoIterator<Item = &'a Service
         .collect()
 }
 
-/// Forwards all published ports of the cluster whose manager has the local socket `socket`, until SIGTERM. While
-/// that manager is unavailable, the last known ports and workers stay in use.
+/// Runs a load balancer for all published ports of a cluster, until SIGTERM. `socket` is the local socket of
+/// one of its managers. While that manager is unavailable, the last known ports and workers stay in use.
 pub(crate) async fn serve(socket: &Path) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let balancer = Arc::new(LoadBalancer::default());
@@ -178,7 +178,8 @@ async fn read_routes(control: &mut Control) -> anyhow::Result<(Vec<Ipv4Addr>, BT
     Ok((addresses.collect(), published_ports(specs)))
 }
 
-/// Listens on exactly `ports`. A port that cannot be opened has the value `None`, and is tried again at each call.
+/// Opens and closes listeners so that they match `ports`. A port that cannot be opened is stored as `None`,
+/// and is tried again at each call.
 async fn update_listeners(
     balancer: &Arc<LoadBalancer>,
     ports: &BTreeSet<u16>,

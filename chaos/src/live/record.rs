@@ -27,7 +27,7 @@ pub(super) struct ObservedTask {
     pub(super) service: String,
     /// The name of the task's node.
     pub(super) node: String,
-    /// The last time at which the task was known not to run yet.
+    /// The last time at which the task was known not to have started yet.
     pub(super) absent_us: u64,
     /// When the task was last seen running.
     pub(super) seen_us: u64,

@@ -38,7 +38,7 @@ const MAX_SAMPLES: usize = 200;
 /// period, because processes are still growing to their normal size.
 const WARM_UP_PERCENT: usize = 40;
 
-/// The counters that this report includes.
+/// The counters of client operations that the report of a run includes.
 const OPERATIONS: [RunEventCounter; 8] = [
     RunEventCounter::AcknowledgedWrites,
     RunEventCounter::RejectedWrites,

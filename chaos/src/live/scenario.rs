@@ -141,7 +141,7 @@ pub struct ChaosScenario {
 /// The application that runs during a scenario.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Workload {
-    /// The scenario's own `services`, for `bulkhead-chaos run`.
+    /// The services that the scenario file defines, as in `bulkhead-chaos run`.
     Services,
     /// A user's stack, for `bulkhead chaos run`.
     Stack,
@@ -329,7 +329,8 @@ pub(crate) struct ScenarioExpectations {
 }
 
 impl ScenarioExpectations {
-    /// Returns whether any threshold applies to the requests of a stack's probes.
+    /// Returns whether the scenario sets any threshold on the requests that probe a stack, such as a success
+    /// rate or a latency.
     pub(super) fn limits_requests(&self) -> bool {
         self.success_rate.is_some() || self.downtime.is_some() || self.latency.is_some()
     }

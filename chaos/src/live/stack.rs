@@ -100,7 +100,8 @@ impl StackCampaign {
         })
     }
 
-    /// Finds the mistakes that would otherwise appear only at the end of the run.
+    /// Checks the run's settings up front, to catch mistakes that would otherwise appear only at the end of
+    /// the run.
     fn validate(&self) -> anyhow::Result<()> {
         probe::validate(&self.probes, self.probe_timeout, &self.scenario.expect)?;
         self.check.as_deref().map_or(Ok(()), check::validate)?;
@@ -250,7 +251,8 @@ impl StackCampaign {
     }
 }
 
-/// Takes the observations of a finished run. The addresses stay, because the load balancer still uses them.
+/// Removes and returns the observations of a finished run. The nodes' addresses are kept, because the load
+/// balancer still uses them.
 fn take_observations(record: &ChaosRunRecorder) -> ClusterObservations {
     let mut observed = record.observations();
     let taken = std::mem::take(&mut *observed);

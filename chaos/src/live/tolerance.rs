@@ -24,7 +24,7 @@ const BOOT_US: u64 = 5_000_000;
 #[derive(Clone, Copy, Debug)]
 struct NodeOutage {
     node: usize,
-    /// Whether the node lost its processes. Otherwise it was only silent.
+    /// Whether the node lost its processes. Otherwise it was only unreachable.
     crashed: bool,
     start_us: u64,
     end_us: u64,
@@ -51,11 +51,12 @@ struct ObservedLeader {
     since_us: u64,
 }
 
-/// The disruptions that the faults of a finished run require.
+/// The disruptions that are expected from the faults injected in a finished run. Any other disruption is a
+/// violation.
 pub(super) struct ExpectedFaultEffects<'a> {
     run: &'a ChaosRunResult,
     timeouts: HeartbeatTimeouts,
-    /// All outages, except for silences of managers that are too short to matter to Raft.
+    /// All node outages, except for periods in which a manager was unreachable too briefly to affect Raft.
     outages: Vec<NodeOutage>,
     /// The leaders, in the order of their terms.
     leaders: Vec<ObservedLeader>,
@@ -101,7 +102,7 @@ impl<'a> ExpectedFaultEffects<'a> {
         }
     }
 
-    /// Returns a violation for each task that stopped although no fault required it.
+    /// Returns a violation for each task that stopped although no injected fault explains it.
     pub(super) fn needless_task_stops(&self) -> Vec<InvariantViolation> {
         let violation = |task: &ObservedTask| {
             let gone_us = task
@@ -114,7 +115,7 @@ impl<'a> ExpectedFaultEffects<'a> {
         self.run.observed.runs.values().filter_map(violation).collect()
     }
 
-    /// Returns a violation for each election that no fault required.
+    /// Returns a violation for each election that no injected fault explains.
     pub(super) fn needless_elections(&self) -> Vec<InvariantViolation> {
         let name = |leader: ObservedLeader| &self.run.nodes[leader.node].name;
         let violation = |pair: &[ObservedLeader]| {
@@ -136,7 +137,8 @@ impl<'a> ExpectedFaultEffects<'a> {
         self.leaders.windows(2).filter_map(violation).collect()
     }
 
-    /// Returns a violation for each failed request, to a manager or to one of `services`, that no fault required.
+    /// Returns a violation for each failed request, to a manager or to one of `services`, that no injected
+    /// fault explains.
     pub(super) fn needless_failures(
         &self,
         api_requests: &[FailedApiRequest],
@@ -168,8 +170,9 @@ impl<'a> ExpectedFaultEffects<'a> {
         self.outages.iter().filter(move |outage| outage.node == node)
     }
 
-    /// A crash stops the tasks that the worker had at that time. A silence stops them only once it has lasted
-    /// for the node timeout.
+    /// Returns whether an injected fault explains why the task stopped. A worker's crash stops the tasks that
+    /// it had at that time. An unreachable worker's tasks stop only once the outage has lasted for the node
+    /// timeout.
     fn requires_stop(&self, task: &ObservedTask, gone_us: u64) -> bool {
         let Some(node) = self.run.nodes.iter().position(|node| node.name == task.node) else {
             return false;
@@ -206,7 +209,8 @@ impl<'a> ExpectedFaultEffects<'a> {
         (0..managers).filter(is_out).count() * 2 >= managers
     }
 
-    /// A manager may fail a request during its own outage, without a quorum, and until a lost leader is replaced.
+    /// Returns whether an injected fault explains a failed request to a manager. A manager may fail a request
+    /// during its own outage, without a quorum, and until a lost leader is replaced.
     fn requires_api_failure(&self, request: &FailedApiRequest) -> bool {
         let (from_us, to_us) = (request.sent_us, request.done_us);
         let is_failing_over = |outage: &NodeOutage| {
@@ -225,8 +229,9 @@ impl<'a> ExpectedFaultEffects<'a> {
             || self.lacks_quorum(from_us, to_us)
     }
 
-    /// A request to a service may fail during an outage of the worker that receives it. During an outage of
-    /// another worker, it may fail until traffic avoids that worker, or if no other worker has a replica.
+    /// Returns whether an injected fault explains a failed request to a service. The request may fail during
+    /// an outage of the worker that receives it. During an outage of another worker, it may fail until
+    /// traffic avoids that worker, or if no other worker has a replica.
     fn requires_service_failure(&self, request: &ServiceRequestRecord, services: &[ScenarioService]) -> bool {
         let mut outages = self.outages.iter().filter(|outage| {
             !self.run.nodes[outage.node].manager && outage.overlaps(request.at_us, request.done_us)

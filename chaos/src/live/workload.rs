@@ -35,7 +35,8 @@ const CONTENDERS: u64 = 3;
 /// The delay between one client's operations.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(20);
 const CLIENTS_PER_SERVICE: usize = 2;
-/// The timeout of requests in a run with latency, where one request takes several round trips between nodes.
+/// The request timeout in a run that injects network latency, where one request takes several round trips
+/// between nodes.
 const LATENCY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kinds and names of the objects that a run created. Only these are removed from an existing cluster.

@@ -51,7 +51,7 @@ pub(super) struct NetworkLinkFaults {
     pub(super) long_distance: bool,
     /// The `(client, server)` pairs whose new connections a firewall refuses.
     pub(super) rejected: Vec<(u64, u64)>,
-    /// The hostile member, if any.
+    /// The Raft member that sends forged messages, if there is one.
     pub(super) hostile: Option<MaliciousRaftMember>,
 }
 
@@ -120,7 +120,7 @@ impl SimTransport {
         }
     }
 
-    /// Resolves when the request arrives, which may be never.
+    /// Waits until a simulated request reaches its destination, which may never happen.
     async fn send(self, to: u64, method: Method, request: RaftMessage) -> Result<RaftMessage, Status> {
         if self.transmit(self.me, to).await {
             self.wait_until_resumed(to).await;
@@ -155,7 +155,8 @@ impl SimTransport {
         }
     }
 
-    /// Resolves when the response arrives, which may be never. A hostile member may forge it.
+    /// Waits until a simulated response arrives, which may never happen. A malicious member may forge the
+    /// response.
     async fn receive(self, from: ProcessIncarnation, method: Method, response: RpcResult) -> RpcResult {
         if let Err(status) = &response
             && matches!(

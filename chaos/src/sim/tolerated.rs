@@ -16,17 +16,18 @@ use super::shape::PartitionTopology;
 use crate::counts::RunEventCounter;
 use crate::rules::InvariantRule;
 
-/// The base of the RNG stream numbers of tolerated faults.
+/// The first id of the random number streams for faults that the cluster must tolerate without an election.
 const RNG_BASE: u64 = 500_000;
 const LEADER_PAUSE: Duration = Duration::from_millis(500);
-/// The duration of every other tolerated fault. It is longer than the default election timeout.
+/// The duration of each fault that must cause no election, other than a pause of the leader. It is longer
+/// than the default election timeout.
 const FAULT_DURATION: Duration = Duration::from_secs(3);
 /// The fault-free time before each fault, in which delayed messages arrive.
 const QUIET_TIME: Duration = Duration::from_millis(600);
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum time to the next write if the leader's port refuses connections.
+/// Maximum time until a write succeeds again after the leader's port starts to refuse connections.
 const MAX_REFUSED_FAILOVER: Duration = Duration::from_millis(250);
-/// Maximum time to the next write if the leader is silent.
+/// Maximum time until a write succeeds again after the leader stops responding.
 const MAX_SILENT_FAILOVER: Duration = Duration::from_secs(2);
 
 /// A fault that the cluster must tolerate without electing a new leader.
@@ -67,7 +68,8 @@ pub(super) async fn idle_across_regions(cluster: &SimRaftCluster) {
     }
 }
 
-/// Runs the fault phase of a simulation with tolerated faults.
+/// Runs the fault phase of a simulation that injects only faults that the cluster must tolerate without an
+/// election.
 pub(super) async fn inject_faults(cluster: &Arc<SimRaftCluster>) {
     let (record, plan) = (&cluster.record, &cluster.record.plan);
     sleep(QUIET_TIME).await;
@@ -104,13 +106,13 @@ pub(super) async fn inject_faults(cluster: &Arc<SimRaftCluster>) {
 struct FaultToleranceTest<'a> {
     cluster: &'a Arc<SimRaftCluster>,
     client: SimClient,
-    /// The first leader, which no tolerated fault may depose.
+    /// The first elected leader. It must stay the leader during all faults that the cluster has to tolerate.
     leader: Arc<SimProcess>,
     term: u64,
 }
 
 impl FaultToleranceTest<'_> {
-    /// Injects a random tolerated fault, and reverts it.
+    /// Injects a random fault that must cause no election, and then reverts it.
     async fn tolerate(&mut self, number: u32, rng: &SimRng) {
         use FaultWithoutElection::{
             CutFollower, LongDistance, PauseFollower, PauseLeader, RejectFollower, ResetConnections,

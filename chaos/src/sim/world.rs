@@ -35,7 +35,7 @@ const KEY_BYTES: usize = 138;
 struct SimEnvironment {
     clock: SimClock,
     entropy: SimRng,
-    /// The number of keys handed out.
+    /// The number of private keys that the simulation has given to nodes.
     keys: Cell<usize>,
     local: RefCell<BTreeMap<PathBuf, mpsc::Sender<Box<dyn AsyncByteStream>>>>,
 }

@@ -17,7 +17,8 @@ use crate::rules::InvariantRule;
 use crate::sim::SimulationPlan;
 use crate::sim::rng::SimRng;
 
-/// The worker that is cut off. The service [`PINNED`] can run only there.
+/// The name of the worker that the simulated outage cuts off from the network. The service [`PINNED`] can run
+/// only on that worker.
 const VICTIM: &str = "w1";
 /// The one-way latency of a link between regions.
 const DISTANT_LATENCY: Duration = Duration::from_millis(150);
@@ -29,15 +30,16 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// A network outage of one worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WorkerOutage {
-    /// The worker becomes suspect, but returns before the default node timeout. Its round trip to the managers
-    /// is 300 ms. Every task must keep running.
+    /// The worker misses heartbeats and becomes suspect, but reconnects before the default node timeout. Its
+    /// round trip to the managers is 300 ms. Every task must keep running.
     Short,
-    /// The worker is marked as down. The task that can run nowhere else must keep running.
+    /// The outage lasts until the worker is marked as down. The task that can run on no other node must keep
+    /// running.
     Long,
 }
 
 impl WorkerOutage {
-    /// Returns the outage of a run. Half of the seeds have one.
+    /// Returns the worker outage that a simulation run injects, if any. Half of the seeds have one.
     pub(super) fn of(plan: &SimulationPlan) -> Option<Self> {
         match plan.seed % 4 {
             1 if plan.faults => Some(Self::Short),

@@ -9,12 +9,14 @@ use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon::local_status;
 use crate::error::{CliError, Code};
 
-/// Timeout for the request, and for the restart or the reconnection that follows it.
+/// Timeout for the request that sets a daemon's addresses, and for the restart or reconnection that follows
+/// it.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends the addresses, and waits until the daemon runs with them. A manager restarts its server if its listen address
-/// changes. The wait does not need a quorum, because the other managers may not have their new addresses yet.
+/// Sends new addresses to a local daemon, and waits until it runs with them. A manager restarts its server if
+/// its listen address changes. The wait does not need a quorum, because the other managers may not have their
+/// new addresses yet.
 pub(crate) async fn set(
     daemon: &ApiConnection,
     request: SetAddressesRequest,
@@ -25,8 +27,9 @@ pub(crate) async fn set(
     Ok(response)
 }
 
-/// Returns whether a repeated join should give `addresses` to the daemon instead of failing. That is the case for a
-/// worker of the same cluster that has no session, or does not know one of the addresses.
+/// Returns whether running `join` on a host that is already in a cluster should update the daemon's manager
+/// addresses instead of failing. That is the case for a worker of the same cluster that has no session, or
+/// does not know one of the `addresses`.
 pub(crate) fn needs_addresses(status: &LocalStatus, cluster_id: &[u8], addresses: &[String]) -> bool {
     let is_new = |address: &String| !status.managers.contains(address);
     status.role().runs_tasks()

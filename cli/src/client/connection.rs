@@ -539,7 +539,7 @@ pub(crate) async fn call_once<T>(
     }
 }
 
-/// The hint for a manager that did not respond.
+/// The hint shown to the user when a manager did not respond.
 pub(crate) const READ_LOG_HINT: &str = "see the manager's log; 'bulkhead health --socket' shows its state";
 
 /// Returns the request that lists all objects of a kind.

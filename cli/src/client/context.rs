@@ -13,7 +13,7 @@ use crate::error::{CliError, CliResultExt as _, Code};
 
 /// The name of a new context if none is specified.
 pub(crate) const DEFAULT: &str = "default";
-/// Maximum number of addresses in a context. A cluster has far fewer managers.
+/// Maximum number of manager addresses in a CLI context. A cluster has far fewer managers.
 const MAX_ADDRESSES: usize = 64;
 const PERMISSIONS_HINT: &str = "check the directory's owner and mode";
 

@@ -9,7 +9,7 @@ use super::CommandLine;
 const GOLDEN_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/help.txt");
 const HELP_WIDTH: usize = 110;
 
-/// Makes the help independent of the terminal and of the environment.
+/// Makes a command's help text independent of the terminal and of the environment, for the golden test.
 fn reproducible(command: Command) -> Command {
     command
         .term_width(HELP_WIDTH)

@@ -94,7 +94,7 @@ struct ManagerAddressArgs {
     advertise: Option<String>,
 }
 
-/// The timeouts of failure detection.
+/// Flags that set the heartbeat timeouts for detecting failed nodes.
 #[derive(Debug, Default, Clone, Copy, Args)]
 pub(crate) struct TimeoutFlags {
     /// Time within which the managers replace a silent leader: 450ms to 10s [initially 2s]

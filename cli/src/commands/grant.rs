@@ -106,7 +106,8 @@ pub(crate) async fn run(command: GrantCommand, app: &mut CliInvocation<'_>) -> R
     }
 }
 
-/// Returns a grant in which only the resource is set, or `None` if the argument does not fit the kind.
+/// Parses the argument that names a host resource, and returns a grant in which only that resource is set.
+/// Returns `None` if the argument is invalid for the kind of grant.
 fn parse_resource(kind: GrantKind, argument: Option<String>) -> Option<Grant> {
     let mut grant = Grant::default();
     match kind {

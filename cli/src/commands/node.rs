@@ -144,7 +144,7 @@ pub(crate) struct NodeChangeArgs {
     waiting: WaitOptions,
 }
 
-/// Machines whose join is pending approval.
+/// Arguments that select machines whose join is pending approval.
 #[derive(Debug, Args)]
 pub(crate) struct PendingJoinArgs {
     /// Names, IDs or keys that 'node ls' shows as waiting; 12 characters of an ID or key are enough

@@ -34,7 +34,7 @@ pub(crate) enum ObjectCommand {
     Rm(ObjectSelectorArgs),
 }
 
-/// Objects of one kind.
+/// Arguments that select cluster objects of one kind.
 #[derive(Debug, Args)]
 pub(crate) struct ObjectSelectorArgs {
     /// The kind, like network

@@ -82,7 +82,7 @@ pub(crate) enum PolicyCommand {
     },
 }
 
-/// The request to evaluate.
+/// Arguments that describe the request to evaluate against a traffic policy.
 #[derive(Debug, Args)]
 pub(crate) struct PolicyRequestArgs {
     /// HTTP method, like GET

@@ -233,7 +233,7 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
     wait_for(app, &mut connection, &[spec.name], update.waiting).await
 }
 
-/// Returns a service to the spec with the number `to`, or to its previous spec.
+/// Rolls a service back to the spec with the version number `to`, or else to its previous spec.
 async fn roll_back(
     app: &mut CliInvocation<'_>,
     service: &Service,
@@ -245,7 +245,7 @@ async fn roll_back(
     change_each(app, vec![(text::id(&service.id), ())], change, waiting).await
 }
 
-/// Changes services one after the other, prints their names, and waits for all of them.
+/// Changes services one after the other, prints their names, and waits until all of them have converged.
 async fn change_each<T: Copy>(
     app: &mut CliInvocation<'_>,
     services: Vec<(String, T)>,

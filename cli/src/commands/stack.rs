@@ -317,7 +317,8 @@ impl LoadedStack {
         }
     }
 
-    /// Returns the images that are not built, with their pull policies. `--pull` overrides the policies in the file.
+    /// Returns the stack's images that are pulled rather than built, with their pull policies. `--pull`
+    /// overrides the policies in the stack file.
     fn images_to_pull(&self, wanted: &DeployOptions) -> BTreeSet<(String, Option<PullPolicy>)> {
         let services = self.specs.services.iter().zip(&self.application.services);
         services

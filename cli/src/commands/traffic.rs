@@ -15,11 +15,12 @@ use crate::view::spec::format_service_port;
 
 /// Poll interval for `--live`.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Time limit for fetching the hints that another command prints in addition to its result.
+/// Time limit for fetching the hints about denied traffic that other commands print in addition to their
+/// result.
 const HINTS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of hints that a command prints.
+/// Maximum number of hints about denied traffic that a command prints.
 const MAX_HINTS: usize = 10;
-/// The source label for external clients.
+/// The label that is shown as the source of traffic from external clients.
 const OUTSIDE: &str = "(outside)";
 
 /// Flags of `traffic`.
@@ -119,7 +120,8 @@ pub(crate) async fn fetch_stats(
         .await
 }
 
-/// Returns how to allow the traffic from `service` that was denied. Returns no hints if the statistics are unavailable.
+/// Returns hints on how to allow the denied traffic from `service`. Returns no hints if the traffic
+/// statistics are unavailable.
 pub(crate) async fn fetch_denial_hints(connection: &mut ApiConnection, service: &str) -> Vec<String> {
     let request = GetTrafficStatsRequest {
         service: service.into(),
@@ -179,7 +181,7 @@ fn source_label(stats: &TrafficStats) -> &str {
     text::or(&stats.source, OUTSIDE)
 }
 
-/// Returns the destination with its port. A DNS query has none.
+/// Formats the destination of traffic with its port. The port is omitted for a DNS query.
 fn destination_label(stats: &TrafficStats) -> String {
     format_service_port(&stats.destination, stats.port)
 }

@@ -17,7 +17,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 const GOLDEN_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/errors.txt");
 const SOURCE_DIRECTORIES: [&str; 2] = ["src", "../manager/src"];
-/// The heading of texts whose error code is chosen elsewhere.
+/// The heading in the golden file for error texts whose error code is chosen in another place.
 const NO_CODE_HEADING: &str = "code chosen at run time";
 
 /// A Rust token, or a group of tokens in brackets.

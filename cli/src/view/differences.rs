@@ -6,8 +6,8 @@ use bulkhead_proto::{limits, restart};
 
 use crate::output::text;
 
-/// Returns one line for each difference. A line starts with the stack file key that changes the default, or with
-/// `always` if there is none.
+/// Returns one line for each way in which a service behaves differently than under Docker Compose. A line
+/// starts with the stack file key that changes the behavior, or with `always` if there is none.
 pub(crate) fn of_service(spec: &ServiceSpec) -> Vec<String> {
     let (limit, default_limit) = (
         spec.limit.unwrap_or_default(),
@@ -64,8 +64,8 @@ pub(crate) fn of_service(spec: &ServiceSpec) -> Vec<String> {
     applicable.map(|(_, line)| line.to_owned()).collect()
 }
 
-/// Formats the differences of several services. Each is listed once, with the names of its services unless it
-/// applies to all of them.
+/// Formats the ways in which a stack's services behave differently than under Docker Compose. Each difference
+/// is listed once, with the names of its services unless it applies to all of them.
 pub(crate) fn of_stack(specs: &[&ServiceSpec]) -> String {
     let mut differences: Vec<(String, Vec<&str>)> = Vec::new();
     for spec in specs {

@@ -23,7 +23,8 @@ const OVERRIDE_NAMES: &[&str] = &[
     "docker-compose.override.yml",
     "docker-compose.override.yaml",
 ];
-/// Names that are common for Swarm stacks. They count only in the working directory, and have no override file.
+/// File names that are common for Swarm stacks. They are searched for only in the working directory, and have
+/// no override file.
 const SWARM_NAMES: &[&str] = &["docker-stack.yml", "stack.yml"];
 
 /// Returns the stack files in the order in which they are merged, and the variables for them. There are no files

@@ -240,7 +240,7 @@ impl<'r, 'a> FileMerger<'r, 'a> {
     }
 }
 
-/// Applies a document to the result of the earlier documents.
+/// Merges a document over the result of the earlier documents, so that its values override theirs.
 fn overridden(earlier: Option<YamlNode>, document: YamlNode) -> YamlNode {
     without_removed(&match earlier {
         Some(earlier) => merge(&earlier, &document),

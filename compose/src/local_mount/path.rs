@@ -13,7 +13,7 @@ const PLACEHOLDERS: [&str; 4] = [".DS_Store", ".gitignore", ".gitkeep", ".keep"]
 /// Maximum number of directory entries that are inspected.
 const MAX_INSPECTED_ENTRIES: usize = 10_000;
 
-/// A path that is in the stack file's directory, or does not exist.
+/// A local path that a stack file mounts. It is either inside the stack file's directory, or does not exist.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalPath {
     /// The normalized path relative to the stack file's directory. A missing path outside it is kept as written.
@@ -56,7 +56,7 @@ impl LocalPath {
         }
     }
 
-    /// Returns the key of the volume that replaces the path: `local.db.data` for `./db/data`.
+    /// Returns the key of the volume that stores this local path's data: `local.db.data` for `./db/data`.
     pub(super) fn volume_key(&self) -> String {
         let parts = self.name.split('/').map(|part| match part {
             "." => "project".to_owned(),

@@ -5,11 +5,12 @@
 
 use std::path::Path;
 
-/// Words that name a data directory. A word that ends in `data`, such as `pgdata`, does too.
+/// Words in a directory's name which suggest that it holds data. So does any word that ends in `data`, such
+/// as `pgdata`.
 const DATA_WORDS: &str =
     "acme backup backups cache database db downloads files letsencrypt log logs media pihole
     state storage store upload uploads volume volumes";
-/// Words that name a directory of configuration, code or static content.
+/// Words in a directory's name which suggest that it holds configuration, code or static content.
 const SOURCE_WORDS: &str =
     "app assets bin cfg code conf config configs configuration dashboards dist etc htdocs
     html project provisioning public rules scripts site src static templates www";
@@ -17,24 +18,27 @@ const SOURCE_WORDS: &str =
 const CONFIGURATION_ROOTS: [&str; 2] = ["/etc", "/usr/local/etc"];
 /// The directories in which each application has a subdirectory for its data.
 const DATA_ROOTS: [&str; 3] = ["/var/lib", "/var/log", "/var/opt"];
-/// The directory from which database images read scripts. Its source often has a name such as `db`.
+/// The directory from which database images read initialization scripts. The local directory that is mounted
+/// there often has a name such as `db`, although it holds no data.
 const INIT_SCRIPTS: &str = "/docker-entrypoint-initdb.d";
-/// A directory that some images only read, and in which many others keep all their state.
+/// A mount point that is ambiguous: some images only read configuration from it, and many others keep all
+/// their state in it.
 const CONFIG_OR_STATE: &str = "/config";
-/// Files that applications write.
+/// File names which suggest that a directory holds data that an application writes.
 const DATA_FILES: &str = "PG_VERSION WiredTiger acme.json ibdata1";
 const DATA_EXTENSIONS: &str = "aof db mdb rdb sqlite sqlite3";
-/// Files at the top of a source tree.
+/// File names which suggest that a directory is the top of a source tree.
 const SOURCE_FILES: &str =
     "Cargo.toml Containerfile Dockerfile Gemfile composer.json go.mod package.json pom.xml
     pyproject.toml requirements.txt";
 
-/// The purpose of a local path.
+/// The purpose of a local path that a stack file mounts, which decides whether it becomes a volume or is
+/// uploaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathPurpose {
-    /// Tasks write the files, which must outlive them.
+    /// The path holds data: tasks write the files, and the files must outlive the tasks.
     Data,
-    /// The author maintains the files: configuration, code or static content.
+    /// The path holds files that the stack's author maintains: configuration, code or static content.
     Source,
 }
 
@@ -55,8 +59,8 @@ pub(super) enum LocalContent {
     File,
 }
 
-/// Returns the purpose of the local path `source`, which tasks can write at `targets`. Returns `None` if there is no
-/// evidence, or if the evidence is contradictory.
+/// Infers whether the local path `source`, which tasks can write to at `targets`, holds data or source files.
+/// Returns `None` if there is no evidence, or if the evidence is contradictory.
 pub(super) fn infer(source: &str, content: &LocalContent, targets: &[&str]) -> Option<PathPurpose> {
     match content {
         LocalContent::Missing | LocalContent::EmptyDirectory | LocalContent::UnreadableDirectory => {
@@ -99,7 +103,8 @@ fn purposes_of_target(target: &str) -> impl Iterator<Item = PathPurpose> {
         .chain(purpose_of_name(file_name(target)))
 }
 
-/// Returns the purpose that a directory's name suggests. The last known word decides, as in `app-data` or `db_config`.
+/// Returns whether a directory's name suggests data or source files. The last known word decides, as in
+/// `app-data` or `db_config`.
 fn purpose_of_name(name: &str) -> Option<PathPurpose> {
     let name = name.to_lowercase();
     name.rsplit(|letter: char| !letter.is_ascii_alphabetic())

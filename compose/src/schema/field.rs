@@ -22,7 +22,8 @@ pub(crate) enum SchemaField<T: 'static> {
     Pairs(FieldAccessor<T, StringMap>),
     Bool(FieldAccessor<T, bool>),
     Number(FieldAccessor<T, u32>),
-    /// A limit. Docker's -1 (unlimited) leaves the cluster's own limit in effect.
+    /// A numeric limit, such as a process limit. Docker's -1 (unlimited) leaves the cluster's own limit in
+    /// effect.
     Limit(FieldAccessor<T, u32>),
     /// A number of replicas, where 0 means all.
     Parallelism(FieldAccessor<T, u32>),

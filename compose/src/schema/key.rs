@@ -15,7 +15,8 @@ use crate::syntax::yaml::{YamlNode, YamlValue};
 pub(crate) enum SchemaKeySupport {
     /// The key is fully supported.
     Supported,
-    /// The key has no effect, although the application may rely on it. The user gets a warning of its own.
+    /// The key has no effect, although the application may rely on it. The user gets a separate warning for
+    /// it.
     NotApplied,
     /// The key requests something that the sandbox denies.
     Denied,

@@ -184,7 +184,8 @@ impl MountSpec {
         }))
     }
 
-    /// Adds a mount of a path: a local path, or a bind mount.
+    /// Adds a mount whose source is a path. It becomes either a mount of a local path next to the stack file,
+    /// or a bind mount.
     fn add_path(
         &self,
         reader: &mut StackFileReader<'_>,

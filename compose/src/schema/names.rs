@@ -14,8 +14,9 @@ use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::{YamlNode, YamlValue};
 use crate::value::service::extra_host;
 
-/// Reads a list of `SERVICE` or `SERVICE:ALIAS`. A link with an alias becomes an upstream. As in Compose, the service
-/// also starts after the services that it links to.
+/// Reads a service's `links`: a list of `SERVICE` or `SERVICE:ALIAS`. A link with an alias lets the service
+/// connect to the linked service under that name. As in Compose, the service also starts after the services
+/// that it links to.
 pub(super) fn links(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let mut shown = Vec::new();
     for (location, link) in reader.texts(node) {
@@ -46,7 +47,8 @@ pub(super) fn links(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut 
     reader.show("links", shown);
 }
 
-/// Reads a list of `NAME:ADDRESS` or `NAME=ADDRESS`, or a map from names to one or more addresses.
+/// Reads a service's `extra_hosts`: a list of `NAME:ADDRESS` or `NAME=ADDRESS`, or a map from names to one or
+/// more addresses.
 pub(super) fn extra_hosts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let mut entries = Vec::new();
     if let YamlValue::Map(_) = node.value {
@@ -78,7 +80,8 @@ pub(super) fn extra_hosts(reader: &mut StackFileReader<'_>, node: &YamlNode, to:
     reader.show("extra_hosts", json!(shown));
 }
 
-/// Adds `container_name` as an alias, and notes the DNS settings that have no effect without an egress rule.
+/// Completes a service's DNS settings: adds `container_name` as an alias, and tells the user about DNS
+/// settings that have no effect without an egress rule.
 pub(super) fn finish(
     reader: &mut StackFileReader<'_>,
     spec: &mut ServiceSpec,

@@ -65,7 +65,8 @@ pub(crate) fn merge(base: &YamlNode, over: &YamlNode) -> YamlNode {
     }
 }
 
-/// Returns whether a node is a service, whose name may be the same as a key.
+/// Returns whether a YAML node is the definition of a service. The check is needed because a service's name
+/// may equal a key such as `command`.
 fn is_service(node: &YamlNode) -> bool {
     node.location.key().strip_prefix("services.") == Some(node.location.name())
 }
@@ -118,7 +119,8 @@ fn merge_maps(base: &YamlNode, over: &YamlNode, combine: fn(&YamlNode, &YamlNode
     over.with_entries(entries)
 }
 
-/// Drops the values that are marked as removed. Until then, a mark also removes the value from the files below.
+/// Drops the values that `!reset` marks as removed. Until this runs, the mark also removes the value from
+/// each earlier file that is merged.
 pub(crate) fn without_removed(node: &YamlNode) -> YamlNode {
     let is_kept = |node: &YamlNode| node.merge != YamlMergeMode::Remove;
     let value = match &node.value {

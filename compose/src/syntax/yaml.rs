@@ -15,7 +15,8 @@ use crate::location::{SourceFile, SourceLocation, YamlKeyOrIndex};
 const MAX_DEPTH: usize = 64;
 /// Maximum number of values in one file, including those that aliases repeat.
 const MAX_VALUES: usize = 100_000;
-/// A long string counts as one more value for each this many bytes.
+/// For the limit on the number of YAML values, a long string counts as one more value for each this many
+/// bytes.
 const BYTES_PER_VALUE: usize = 256;
 
 /// A value with its location.

@@ -77,7 +77,7 @@ pub struct JoinOutcome {
     pub name: String,
     /// For a manager, the Raft member id.
     pub member: Option<MemberId>,
-    /// The cluster epoch.
+    /// The cluster epoch, a counter that increases when the cluster is restored or recovered.
     pub epoch: u64,
     /// The commit index of the entry that added the node to the cluster.
     pub index: u64,
@@ -152,7 +152,7 @@ impl JoinError {
 /// retry counts as the same node.
 ///
 /// # Errors
-/// [`JoinError`] of the last address that was tried.
+/// Fails with the [`JoinError`] of the last address that was tried.
 pub async fn enroll(
     mut request: JoinOptions,
     attempts: &JoinAttempts,

@@ -170,7 +170,7 @@ impl CertificateRenewalError {
 /// accepted.
 ///
 /// # Errors
-/// [`CertificateRenewalError`].
+/// Fails with [`CertificateRenewalError`].
 pub async fn reenroll(
     current: &Credentials,
     address: &str,

@@ -21,7 +21,7 @@ impl CertificateRenewal {
     /// Starts a certificate renewal by generating the node's new private key.
     ///
     /// # Errors
-    /// [`CertificateRenewalError::Key`], [`CertificateRenewalError::Entropy`].
+    /// Fails with [`CertificateRenewalError::Key`] or [`CertificateRenewalError::Entropy`].
     pub fn new(entropy: &dyn Entropy) -> Result<Self, CertificateRenewalError> {
         let key = PrivateKey::generate()?;
         let request = RenewRequest {
@@ -43,7 +43,7 @@ impl CertificateRenewal {
     /// The caller must store the new credentials.
     ///
     /// # Errors
-    /// [`CertificateRenewalError`].
+    /// Fails with [`CertificateRenewalError`].
     pub async fn send(&self, channel: Channel) -> Result<Credentials, CertificateRenewalError> {
         Ok(self.send_with_response(channel).await?.0)
     }
@@ -52,7 +52,7 @@ impl CertificateRenewal {
     /// that becomes a manager.
     ///
     /// # Errors
-    /// [`CertificateRenewalError`].
+    /// Fails with [`CertificateRenewalError`].
     pub async fn send_with_response(
         &self,
         channel: Channel,

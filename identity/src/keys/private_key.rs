@@ -97,7 +97,7 @@ impl PrivateKey {
     /// Signs `message` with ECDSA and SHA-256, in ASN.1 encoding.
     ///
     /// # Errors
-    /// [`KeyError::Sign`].
+    /// Fails with [`KeyError::Sign`].
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
         let signature = self
             .private
@@ -111,7 +111,7 @@ impl PrivateKey {
     /// cluster assigns names.
     ///
     /// # Errors
-    /// [`KeyError::Sign`].
+    /// Fails with [`KeyError::Sign`].
     pub fn csr(&self) -> Result<Vec<u8>, KeyError> {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();

@@ -84,7 +84,7 @@ impl RecoveryKey {
     /// Parses a key file: one line with the key, and optional comment lines that start with `#`.
     ///
     /// # Errors
-    /// [`RecoveryKeyError`], which omits the input because it may contain most of a real key.
+    /// Fails with [`RecoveryKeyError`], which omits the input because it may contain most of a real key.
     pub fn parse(text: &str) -> Result<Self, RecoveryKeyError> {
         let mut lines = text
             .lines()

@@ -91,7 +91,7 @@ impl UnlockKey {
     /// Decrypts data that was encrypted with this key and the same `context`.
     ///
     /// # Errors
-    /// [`DecryptError`].
+    /// Fails with [`DecryptError`].
     pub(crate) fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, DecryptError> {
         let (nonce, msg) = sealed.split_first_chunk::<NONCE_BYTES>().ok_or(DecryptError)?;
         let aad = &self.associated_data(context);

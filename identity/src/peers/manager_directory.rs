@@ -55,7 +55,8 @@ pub struct ManagerDirectory(Mutex<ManagerContactState>);
 struct ManagerContactState {
     last_contact: Option<Instant>,
     discovered: Option<(Instant, Vec<ManagerAddress>)>,
-    /// The managers that were queried for `discovered`. The result is discarded when their addresses change.
+    /// The managers that were queried to obtain the list in `discovered`. That list is discarded when their
+    /// addresses change.
     queried: Vec<ManagerAddress>,
 }
 
@@ -78,7 +79,7 @@ impl ManagerDirectory {
     /// powered off cannot distinguish this case from an attack.
     ///
     /// # Errors
-    /// [`DiscoveryError`].
+    /// Fails with [`DiscoveryError`].
     pub async fn trusted_managers(
         &self,
         current: &Credentials,

@@ -97,7 +97,7 @@ pub enum DiscoveryError {
 /// manager stays trusted until the same holds for omitting it. The same rules apply to each key of a manager.
 ///
 /// # Errors
-/// [`DiscoveryError`].
+/// Fails with [`DiscoveryError`].
 pub fn select_trusted(
     own: NodeId,
     known: &[ManagerAddress],

@@ -66,7 +66,7 @@ impl From<ManagerSearchError> for Status {
 /// Checks the number and the format of manager addresses from outside this process.
 ///
 /// # Errors
-/// [`ManagerSearchError::InvalidAddresses`].
+/// Fails with [`ManagerSearchError::InvalidAddresses`].
 pub fn check_addresses(addresses: &[String]) -> Result<(), ManagerSearchError> {
     let is_valid = |address: &String| dial::split(address).is_ok();
     if addresses.len() <= MAX_ADDRESSES && addresses.iter().all(is_valid) {
@@ -76,8 +76,9 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), ManagerSearchError> {
     }
 }
 
-/// Returns the addresses at which managers in `known` proved a pinned key. Tries the `candidates`, and then the
-/// addresses that the responding managers report for the others.
+/// Searches for managers whose addresses have changed. Returns the addresses at which managers in `known`
+/// authenticated with a pinned key. Tries the `candidates`, and then the addresses that the responding
+/// managers report for the others.
 ///
 /// A manager passes its own address as `advertise`, so that the others can find it in turn.
 pub async fn locate(

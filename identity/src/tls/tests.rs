@@ -332,7 +332,7 @@ async fn joining_node_trusts_only_root_ca_that_matches_join_token() {
     assert!(server.recorder.secrets.lock().expect("secrets").is_empty());
 }
 
-/// The library's defaults, and with them the cost of a handshake, change between versions.
+/// The TLS library's default algorithms, and with them the cost of a handshake, change between versions.
 #[test]
 fn tls_key_exchange_groups_and_cipher_suites_are_pinned() {
     use rustls::{CipherSuite, NamedGroup};
@@ -520,7 +520,7 @@ impl RotationFixture {
         Self { old, new, cross }
     }
 
-    /// Returns the credentials of a node at the given stage.
+    /// Returns the credentials that a node has at the given stage of a root CA rotation.
     fn credentials_at(&self, stand: RotationStage, role: Role, node: u8) -> Credentials {
         use RotationStage::{After, Away, Renewed, TrustsBoth};
         let roots: &[&CertificateAuthority] = match stand {

@@ -265,7 +265,8 @@ fn check_extensions(
     }
 }
 
-/// Checks the extended key usage: managers are servers and clients, all other roles only clients.
+/// Returns whether a certificate's extended key usage suits its role: managers are servers and clients, and
+/// all other roles are only clients.
 fn usage_matches_role(usage: &ExtendedKeyUsage<'_>, role: Role) -> bool {
     let others = usage.any
         || usage.code_signing

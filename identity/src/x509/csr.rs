@@ -19,7 +19,7 @@ impl PublicKey {
     /// Parses a SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// [`CsrError::Key`] if it is not an uncompressed P-256 key.
+    /// Fails with [`CsrError::Key`] if it is not an uncompressed P-256 key.
     pub fn from_spki(spki_der: &[u8]) -> Result<Self, CsrError> {
         match is_p256_spki(spki_der) {
             true => Ok(Self {

@@ -40,7 +40,7 @@ const PRIVATE_KEY: &str = "PRIVATE KEY";
 /// Returns the only certificate in a PEM file, in DER.
 ///
 /// # Errors
-/// [`PemError`].
+/// Fails with [`PemError`].
 pub fn certificate(text: &[u8]) -> Result<Vec<u8>, PemError> {
     let found = single_block(CertificateDer::pem_slice_iter(text), CERTIFICATE)?;
     Ok(found.as_ref().to_vec())
@@ -49,7 +49,7 @@ pub fn certificate(text: &[u8]) -> Result<Vec<u8>, PemError> {
 /// Returns the only private key in a PEM file, as unencrypted PKCS#8 DER.
 ///
 /// # Errors
-/// [`PemError`].
+/// Fails with [`PemError`].
 pub fn private_key(text: &[u8]) -> Result<Zeroizing<Vec<u8>>, PemError> {
     match single_block(PrivatePkcs8KeyDer::pem_slice_iter(text), PRIVATE_KEY) {
         Ok(found) => Ok(Zeroizing::new(found.secret_pkcs8_der().to_vec())),

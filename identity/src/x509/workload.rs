@@ -189,7 +189,7 @@ impl TrustedWorkloadIssuers {
     /// Parses the issuers' DER certificates.
     ///
     /// # Errors
-    /// [`WorkloadIdentityError::Issuers`].
+    /// Fails with [`WorkloadIdentityError::Issuers`].
     pub fn from_ders<'a>(ders: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, WorkloadIdentityError> {
         let mut store = RootCertStore::empty();
         for der in ders {

@@ -88,8 +88,8 @@ pub(crate) struct ControlService {
 }
 
 impl ControlService {
-    /// Returns the Raft membership for a request about the node `selector`. For the forced removal of a manager,
-    /// the result also says which members are alive.
+    /// Returns the Raft membership that is needed to decide a request about the node `selector`. For the
+    /// forced removal of a manager, the result also says which members are alive.
     async fn raft_members(&self, selector: &str, is_forced_removal: bool) -> Result<RaftMembership, Status> {
         match is_forced_removal
             .then(|| nodes::affected_member(&self.state(), selector))

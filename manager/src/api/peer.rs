@@ -34,7 +34,7 @@ use crate::workers::execs::ExecOutputStream;
 
 /// Maximum length of a manager's address, including the port.
 const MAX_ADDRESS_LEN: usize = 255 + 6;
-/// Hint for errors that the calling manager retries.
+/// The hint text for errors after which the calling manager retries.
 const RETRY_HINT: &str = "the caller retries automatically";
 
 /// The `Peer` gRPC service, which the other managers call.

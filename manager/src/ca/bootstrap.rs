@@ -39,18 +39,19 @@ pub(crate) struct FirstOperator {
     pub(crate) node: NodeId,
     /// The requested name.
     pub(crate) name: String,
-    /// The key of its certificate request.
+    /// The public key in the operator's certificate signing request.
     pub(crate) key: PublicKey,
 }
 
 /// Options for a new cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct InitOptions {
-    /// Whether fault injection is allowed.
+    /// Whether the cluster allows fault injection for testing.
     pub(crate) allow_fault_injection: bool,
-    /// Whether autolock is enabled from the start.
+    /// Whether autolock, which encrypts the managers' key files with an unlock key, is enabled from the
+    /// start.
     pub(crate) autolock: bool,
-    /// The timeouts of failure detection. `None` selects their lower limits.
+    /// The heartbeat timeouts for detecting failed nodes. `None` selects the lowest allowed values.
     pub(crate) timeouts: Option<HeartbeatTimeouts>,
 }
 

@@ -77,13 +77,13 @@ pub(crate) fn superseded(record: &Node, key: KeyId) -> Option<&SupersededKey> {
         .find(|old_key| old_key.key_id == key.as_bytes())
 }
 
-/// Returns whether the use of a superseded key, on a connection opened at `opened_ms`, indicates a copy of
-/// the node.
+/// Returns whether a connection that was opened at `opened_ms` with a key that its node has since replaced
+/// indicates a clone of the node.
 pub(crate) fn is_clone(key: &SupersededKey, opened_ms: i64) -> bool {
     opened_ms > key.at.saturating_add(millis(limits::SUPERSEDED_GRACE))
 }
 
-/// Returns the error for a caller with a superseded key.
+/// Returns the error for a caller whose key has been replaced by a newer key of the same node.
 pub(crate) fn superseded_key_error() -> Status {
     denied(
         Code::SupersededKey,

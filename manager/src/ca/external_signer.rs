@@ -66,13 +66,13 @@ pub enum SignerError {
     /// The response has an unexpected format.
     #[error("the signer's response does not follow docs/reference/external-signer.md: {0}")]
     Format(&'static str),
-    /// The certificate does not match the template.
+    /// The certificate that the external signer returned differs from the requested one.
     #[error("the external signer returned a certificate that does not match the request")]
     Mismatch(#[from] TemplateMismatchError),
 }
 
 impl SignerError {
-    /// Returns a hint on what to do next.
+    /// Returns a hint that tells the operator how to fix this external signer error.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
             SignerError::Url(_) => "use the format https://signer.example:8443/sign",
@@ -115,12 +115,12 @@ pub(crate) struct ExternalSignerHealth {
     last_request_at: i64,
     /// Time of the last success; 0 if there was none.
     last_success_at: i64,
-    /// Start time of the current failure, and the latest error.
+    /// The time at which the external signer started failing, and its latest error. `None` while it works.
     failing: Option<(i64, String)>,
 }
 
 impl ExternalSignerHealth {
-    /// Returns whether the last request succeeded.
+    /// Returns whether the last request to the external signer succeeded.
     fn is_healthy(&self) -> bool {
         self.failing.is_none() && self.last_success_at != 0
     }

@@ -62,7 +62,7 @@ pub(crate) enum ImportRootError {
 }
 
 impl ImportRootError {
-    /// Returns a hint on what to do next.
+    /// Returns a hint that tells the operator how to fix the rejected root CA import.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
             ImportRootError::Root(RootCertificateError::Profile(

@@ -17,7 +17,7 @@ use super::{clone_detection, listed_key, renewal};
 pub(crate) struct IdentityClaim<'a> {
     pub(crate) node_id: &'a [u8],
     pub(crate) key_id: &'a [u8],
-    /// The caller's certificate for that key, and its chain.
+    /// The certificate for the key that the caller claims to hold, and its chain.
     pub(crate) certificate: &'a [u8],
     pub(crate) chain: &'a [Vec<u8>],
     pub(crate) challenge: &'a [u8],
@@ -30,10 +30,10 @@ pub(crate) struct IdentityClaim<'a> {
 pub(crate) struct VerifiedClaim<'a> {
     pub(crate) node: NodeId,
     pub(crate) record: &'a Node,
-    /// The certificate of that key.
+    /// The certificate for the key that the node proved to hold.
     pub(crate) certificate: Certificate,
-    /// The caller's key, if the cluster state does not list it because the state was restored from before the
-    /// key was certified. See [`crate::ca::renewal::accept_unlisted_key`].
+    /// The caller's key, if it is missing from the cluster state because the cluster was restored to a time
+    /// before the key was certified. See [`crate::ca::renewal::accept_unlisted_key`].
     pub(crate) unlisted: Option<NodeKey>,
 }
 

@@ -7,7 +7,8 @@ use bulkhead_proto::wire::{Cluster, RotationPhase};
 use super::{CaError, new_root, trust};
 use crate::keys::key_ring::KeyRing;
 
-/// Returns the cluster with an issuing root CA whose key is stored in the cluster.
+/// Returns a copy of the cluster object whose issuing root CA has its key stored in the cluster, rather than
+/// with an external signer.
 ///
 /// A root CA that nodes already trust is preferred: the old root CA of a rotation to an external signer, or the new
 /// root CA of a rotation away from one. Otherwise a new root CA is generated, and every node has to rejoin.

@@ -27,8 +27,9 @@ pub(crate) fn node_to_replace<'a>(state: &'a State, name: &str, role: Role) -> O
     })
 }
 
-/// Returns whether a node may be replaced now. A node that is connected or only suspect is not the one that was
-/// reinstalled, and a machine in quarantine must not pass on its volumes.
+/// Returns whether a reinstalled machine may replace this node now. Returns `false` for a node that is
+/// connected or only suspect, because it was not reinstalled, and for a machine in quarantine, which must not
+/// pass on its volumes.
 pub(super) fn is_replaceable(state: &State, node: &Node) -> bool {
     let is_connected = match node.status() {
         NodeStatus::Ready | NodeStatus::NotReady | NodeStatus::Suspect => true,
@@ -52,7 +53,7 @@ pub(super) fn replaced_node<'a>(state: &'a State, join_token: &JoinToken) -> Opt
 pub(super) struct NodeReplacement {
     /// The changes that remove the old node. They precede the creation of the new one, which needs the name.
     pub(super) removal: AtomicChangeSet,
-    /// The changes that pass the volumes and grants to the new node.
+    /// The changes that pass the old node's volumes and host access grants to the new node.
     pub(super) transfer: AtomicChangeSet,
     pub(super) labels: Vec<Label>,
     pub(super) availability: Availability,

@@ -23,7 +23,7 @@ const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of node records whose clock offset is updated in one transaction.
 const MAX_BATCH_RECORDS: usize = 64;
 
-/// Stores clock readings periodically until `stop` is canceled.
+/// Periodically stores the measured clock offsets of nodes in their node objects, until `stop` is canceled.
 pub(crate) async fn record_clock_offsets(context: Arc<ManagerContext>, stop: CancellationToken) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &stop);
     let mut conflicted = BTreeSet::new();

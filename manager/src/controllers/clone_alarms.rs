@@ -18,7 +18,7 @@ use crate::plan::AtomicChangeSet;
 const MAX_ATTEMPTS: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Commits queued clone reports until `stop` is cancelled.
+/// Commits the queued reports of cloned nodes to the cluster state, until `stop` is cancelled.
 pub(crate) async fn watch(context: Arc<ManagerContext>, stop: CancellationToken) {
     let alarms = &context.notes.clones;
     let process_queue = async {

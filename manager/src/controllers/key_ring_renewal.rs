@@ -36,10 +36,10 @@ const RECOVERY_ROOT_ROTATION_DELAY: Duration =
 enum RenewalAction {
     /// Start a new epoch, that is, add a new encryption key to the ring.
     StartEpoch {
-        /// Whether a former manager can decrypt the newest key of the ring.
+        /// Whether a former manager can decrypt the cluster's newest encryption key.
         exposed: bool,
     },
-    /// Re-encrypt the values of older epochs.
+    /// Re-encrypt the values that are still encrypted with an older version of the key.
     Reseal,
     /// Remove the older versions of the encryption key, because no value is encrypted with them anymore.
     RemoveOldEpochs,
@@ -148,7 +148,7 @@ fn reseal_batch(ring: &KeyRing, state: &State, cluster: &Cluster) -> Result<Atom
     Ok(step)
 }
 
-/// Returns the age at which the key ring's newest key is replaced.
+/// Returns the age at which the cluster's newest encryption key is rotated.
 fn lifetime(cluster: &Cluster) -> Duration {
     match cluster
         .settings

@@ -26,8 +26,9 @@ const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for the leader's response before a forced removal, and for the leadership transfer that may follow.
 const PREPARE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the Raft membership from which any manager can decide about the forced removal of `member`. Asks the leader
-/// which members are alive. If `member` is the leader, waits until it has transferred leadership.
+/// Returns the Raft membership, including which members are alive, so that any manager can decide whether
+/// `member` may be removed by force. Asks the leader for it. If `member` is the leader, waits until it has
+/// transferred leadership.
 pub(crate) async fn members_for_removal(
     context: &ManagerContext,
     peers: &PeerManagers,

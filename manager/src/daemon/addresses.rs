@@ -34,7 +34,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// receive that address.
 const WORKER_NOTICE: Duration = Duration::from_secs(1);
 
-/// Returns the addresses of a manager after a change. An empty `listen` or `advertise` was not specified.
+/// Returns the listen and advertise addresses that a manager has after a requested change. An empty `listen`
+/// or `advertise` means that the request does not specify it.
 ///
 /// An address that is not specified follows the other one if the two matched before. A wildcard listen address matches
 /// any advertise address with the same port.
@@ -137,7 +138,8 @@ pub(super) async fn set(
     }
 }
 
-/// Returns the addresses after the requested change, if this host can listen on the new listen address.
+/// Returns the manager's listen and advertise addresses after the requested change. Fails if this host cannot
+/// listen on the new listen address.
 async fn checked(old: &StandbyRecord, request: &SetAddressesRequest) -> Result<StandbyRecord, Status> {
     let new = changed(old, &request.listen, &request.advertise)?;
     if new.listen == old.listen {
@@ -171,7 +173,8 @@ async fn commit_advertise_address(member: &ActiveManager) {
     member.update_own_record(|node| node.address = advertise).await;
 }
 
-/// Keeps the address book and this manager's node object up to date, until the manager stops.
+/// Keeps the known addresses of the other managers, and this manager's address in its node object, up to date
+/// until the manager stops.
 pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &member.stop);
     while ticker.next().await {

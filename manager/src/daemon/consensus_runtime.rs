@@ -13,7 +13,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// Number of threads for consensus. One can apply a large entry while the other handles heartbeats.
 const THREADS: usize = 2;
 
-/// A handle to the consensus runtime. The default value uses the caller's runtime instead, as a simulation must.
+/// A handle to the separate async runtime that runs Raft. The default value uses the caller's runtime
+/// instead, as a simulation must.
 #[derive(Debug, Clone, Default)]
 pub struct ConsensusRuntime(Option<Handle>);
 
@@ -43,8 +44,8 @@ impl ConsensusRuntime {
         ))
     }
 
-    /// Polls `future` in the current task. The tasks that it spawns and the sockets that it opens belong to the
-    /// consensus runtime.
+    /// Polls `future` in the current async task. The tasks that it spawns and the sockets that it opens
+    /// belong to the separate runtime for Raft.
     pub(super) async fn enter<F: Future>(self, future: F) -> F::Output {
         let mut future = pin!(future);
         poll_fn(|context| {

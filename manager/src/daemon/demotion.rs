@@ -26,7 +26,7 @@ use crate::ticker::Ticker;
 /// Interval between checks for a pending demotion.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Carries out a demotion when an operator requests one. Runs until the member stops.
+/// Demotes this manager to a standby when an operator requests it. Runs until the manager stops.
 pub(super) async fn follow(member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &member.stop);
     let mut pending = None;

@@ -52,12 +52,13 @@ pub struct ManagerEnvironment {
     pub timing: RaftTiming,
     /// The async runtime for Raft.
     pub consensus: ConsensusRuntime,
-    /// Observer for replicas. Set only in simulations.
+    /// A callback that receives each Raft replica when it starts. Set only in simulations.
     pub observer: Option<ReplicaObserver>,
 }
 
 impl ManagerEnvironment {
-    /// Returns the production environment.
+    /// Returns the real clock, random source and file system, for a manager that does not run in a
+    /// simulation.
     pub fn real(data: PathBuf) -> Self {
         Self {
             data,
@@ -76,9 +77,9 @@ impl ManagerEnvironment {
         self.data.join("keys")
     }
 
-    /// Returns the directory of the Raft log and snapshot for `epoch`. A restore or recovery creates the
-    /// store of a new epoch in a new directory, and the key file records which epoch is current. A crash
-    /// therefore leaves either the old or the new store intact.
+    /// Returns the directory of the Raft log and snapshot for the cluster epoch `epoch`. A restore or
+    /// recovery starts a new epoch and creates its store in a new directory, and the key file records which
+    /// epoch is current. A crash therefore leaves either the old or the new store intact.
     pub(super) fn store_directory(&self, epoch: u64) -> PathBuf {
         match epoch {
             1 => self.data.join("raft"),

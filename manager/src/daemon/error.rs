@@ -60,7 +60,7 @@ pub enum DaemonError {
     /// The system's random number generator failed.
     #[error(transparent)]
     Entropy(#[from] EntropyError),
-    /// The key, the certificate and the roots do not match.
+    /// The node's private key, its certificate and the trusted root CAs do not match.
     #[error("the private key, the certificate and the root CAs in the key file do not belong together")]
     Credentials(#[from] CredentialsError),
     /// The threads for Raft cannot be created.
@@ -77,7 +77,7 @@ pub enum DaemonError {
          docs/how-to/recover-quorum.md"
     )]
     Lost {
-        /// Description of what happened to the store.
+        /// A description of what happened to the Raft store.
         lost: String,
         /// The error from the other managers.
         why: String,

@@ -293,10 +293,11 @@ impl local_server::Local for UnixSocketService {
 }
 
 impl UnixSocketService {
-    /// Runs an operation that starts the Raft replica and its listener, even if the client disconnects.
+    /// Runs an operation that starts the Raft replica and its listener to completion, even if the client
+    /// disconnects.
     ///
-    /// The server drops a handler when its client goes away. That would leave a running replica in an
-    /// uninitialized daemon.
+    /// The server cancels a request handler when its client disconnects. That would leave a running replica
+    /// in an uninitialized daemon.
     async fn run_to_completion<T: Send + 'static>(
         &self,
         operation: impl Future<Output = Result<T, Status>> + Send + 'static,

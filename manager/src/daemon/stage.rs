@@ -60,7 +60,8 @@ impl ManagerDaemon {
         lock(&self.stage)
     }
 
-    /// Marks the daemon as entering a cluster. Fails unless the daemon is outside any cluster.
+    /// Marks the daemon as creating or joining a cluster. Fails if the daemon is already in a cluster or is
+    /// entering one.
     pub(super) fn enter(self: &Arc<Self>) -> Result<StageTransitionGuard, Status> {
         let failed = "the last attempt to create or join a cluster failed; see the log";
         self.enter_from(DaemonStage::Empty(failed.to_owned()))

@@ -56,7 +56,7 @@ pub(super) struct TrustedPeers {
     /// The managers listed in the key file, used while the state is empty.
     from_key_file: Vec<ManagerAddress>,
     discovered: Mutex<Option<DiscoveredManagerList>>,
-    /// Signaled when an unknown manager connects.
+    /// Signaled when a manager connects that is not in the list of trusted managers.
     unknown_peer: Notify,
 }
 
@@ -92,7 +92,8 @@ impl TrustedPeers {
         PinnedKeys::from_fn(move |node, keys| own.member(node, keys, own.clock.now_ms()).is_some())
     }
 
-    /// Discovers the current managers whenever contact with the quorum is lost, until `stop` is canceled.
+    /// Asks the other managers for the current list of managers whenever contact with the Raft quorum is
+    /// lost, until `stop` is canceled.
     pub(super) async fn follow(self: Arc<Self>, addresses: ManagerAddressBook, stop: CancellationToken) {
         let (mut last_error, mut backoff) = (None, RETRY_BACKOFF.start());
         loop {

@@ -17,10 +17,11 @@ use crate::auth::authz::{Principal, stale_replica_error};
 use crate::context::ManagerContext;
 use crate::workers::endpoints::authorized_identity;
 
-/// The number of task keys that one worker may have certified. The burst covers the restart of a node with thousands
-/// of tasks, and the sustained rate costs a few percent of one CPU.
+/// The rate limit on the task certificates that one worker may request. The burst covers the restart of a
+/// node with thousands of tasks, and the sustained rate costs a few percent of one CPU.
 const KEY_RATE_LIMIT: RateLimit = RateLimit::events(8_192, Duration::from_millis(5));
-/// Maximum number of requests for which a manager signs at the same time. Further requests wait in order.
+/// Maximum number of requests for task certificates that a manager signs concurrently. Further requests wait
+/// in order.
 const MAX_CONCURRENT_REQUESTS: usize = 2;
 
 /// The issuer of task certificates, which limits the CPU time that workers can make a manager spend on signing.
@@ -66,7 +67,8 @@ impl TaskCertifier {
         signed.await.map_err(|_| failed())?
     }
 
-    /// Charges a request with this many keys to a worker's rate limit. Returns `false` if the worker must wait.
+    /// Counts a request for this many task certificates against a worker's rate limit. Returns `false` if the
+    /// worker must wait.
     fn try_charge(&self, node: NodeId, keys: usize, now: Duration) -> bool {
         // Even a request without keys decrypts the issuer's key.
         let cost = keys.clamp(1, limits::MAX_TASK_KEYS);

@@ -9,13 +9,13 @@ use super::image::{self, ImageError};
 /// Maximum number of platforms that an error message lists.
 const MAX_LISTED_PLATFORMS: usize = 10;
 
-/// Parses an index. Returns `None` if the document is a manifest.
+/// Parses an OCI image index. Returns `None` if the document is a manifest.
 pub(super) fn parse(content: &[u8]) -> Result<Option<OciImageIndex>, ImageError> {
     OciImageIndex::parse(content).map_err(|error| image::malformed("manifest", error))
 }
 
-/// Follows an index, and the indexes nested in it, to the manifest for `architecture`. `load` returns the verified
-/// content of the document with a digest and a size.
+/// Finds the manifest for `architecture` in an OCI image index, following nested indexes. `load` returns the
+/// verified content of the document that has the given digest and size.
 pub(super) async fn find_manifest<E: From<ImageError>, F: Future<Output = Result<Vec<u8>, E>>>(
     root: &OciImageIndex,
     architecture: &str,
@@ -68,8 +68,9 @@ pub(super) fn entry(manifest: &[u8], architecture: &str) -> IndexEntry {
     IndexEntry::new(descriptor, None, Some(Platform::linux(architecture)))
 }
 
-/// Returns the index to push together with the `pushed` manifests. A registry rejects an index that lists a manifest
-/// that it does not have, so the `original` is used only if it lists no others.
+/// Returns the OCI image index to push together with the `pushed` manifests. A registry rejects an index that
+/// lists a manifest that the registry lacks, so the `original` index is used only if it lists no other
+/// manifests.
 pub(super) fn for_push(original: Vec<u8>, pushed: Vec<IndexEntry>) -> Result<Vec<u8>, ImageError> {
     let is_pushed = |listed: &IndexEntry| {
         pushed

@@ -30,14 +30,15 @@ pub(crate) use exchange::{ImageTransfer, TransferProgress};
 
 /// Maximum number of consecutive redirects. Storage services need one or two.
 const MAX_REDIRECTS: usize = 5;
-/// Maximum number of consecutive attempts without progress.
+/// Maximum number of consecutive attempts of a blob transfer that make no progress.
 const MAX_ATTEMPTS: u32 = 5;
 /// Backoff between attempts, before jitter.
 const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(250),
     max: Duration::from_secs(4),
 };
-/// Longest `Retry-After` to wait for. A longer one is reported to the operator.
+/// The longest `Retry-After` delay that the client waits for. A longer delay is reported to the operator as
+/// an error.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Minimum transfer rate of a blob, after its first minute.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;

@@ -38,7 +38,8 @@ pub(crate) enum AutolockError {
     KeyRing(#[from] KeyRingError),
 }
 
-/// Returns the autolock state with a new key, which takes effect once it is confirmed.
+/// Returns a copy of the autolock state with a new unlock key, which takes effect once an operator confirms
+/// it.
 ///
 /// # Errors
 /// Returns [`AutolockError`] if too many keys are kept or the key ring fails.
@@ -79,8 +80,8 @@ pub(crate) fn pending(cluster: &Cluster) -> u32 {
     }
 }
 
-/// Returns the autolock state with autolock turned off. The unlock keys are kept, because a manager that is
-/// down still needs one to decrypt its key file.
+/// Returns a copy of the autolock state with autolock turned off. The unlock keys are kept, because a manager
+/// that is down still needs one to decrypt its key file.
 pub(crate) fn disable(cluster: &Cluster) -> Option<Autolock> {
     let mut lock = cluster.autolock.clone().filter(|lock| lock.on)?;
     lock.on = false;

@@ -103,18 +103,18 @@ impl KeyRing {
     /// can decrypt that key.
     ///
     /// # Errors
-    /// Returns [`KeyRingError`] if the ring is empty or the envelope cannot be opened.
+    /// Returns [`KeyRingError`] if the ring is empty or this manager's copy of the key cannot be decrypted.
     pub fn newest(&self, cluster: &Cluster) -> Result<u32, KeyRingError> {
         let newest = cluster.key_ring.last().ok_or(KeyRingError::Empty)?.epoch;
         self.with_epoch(cluster, newest, |_| ())?;
         Ok(newest)
     }
 
-    /// Encrypts a value with the newest cluster encryption key. The result can be decrypted only for
-    /// `object`.
+    /// Encrypts a value with the newest cluster encryption key. The ciphertext is bound to `object`, and
+    /// cannot be decrypted as the value of another object.
     ///
     /// # Errors
-    /// Returns [`KeyRingError`] if the epoch key or random bytes are unavailable.
+    /// Returns [`KeyRingError`] if the encryption key or random bytes are unavailable.
     pub fn seal(
         &self,
         cluster: &Cluster,
@@ -144,7 +144,7 @@ impl KeyRing {
     /// Decrypts a value that was encrypted for `object`.
     ///
     /// # Errors
-    /// Returns [`KeyRingError`] if the epoch key is unavailable or authentication fails. No plaintext is
+    /// Returns [`KeyRingError`] if the encryption key is unavailable or authentication fails. No plaintext is
     /// returned in that case.
     pub fn open(
         &self,
@@ -183,11 +183,11 @@ impl KeyRing {
             .collect()
     }
 
-    /// Returns the key ring with a copy of every key version encrypted to the manager `node`. Replaces any
-    /// existing copies for that manager.
+    /// Returns an updated key ring in which every key version is also encrypted to the manager `node`.
+    /// Replaces any existing copies for that manager.
     ///
     /// # Errors
-    /// Returns [`KeyRingError`] if this manager cannot open an epoch or the public key is invalid.
+    /// Returns [`KeyRingError`] if this manager cannot decrypt a key version or the public key is invalid.
     pub fn with_envelopes_for(
         &self,
         cluster: &Cluster,
@@ -232,7 +232,7 @@ impl KeyRing {
     /// encryption key.
     ///
     /// # Errors
-    /// Returns [`KeyRingError`] if this manager cannot open an epoch.
+    /// Returns [`KeyRingError`] if this manager cannot decrypt a key version.
     pub fn issuers(&self, cluster: &Cluster) -> Result<Vec<WorkloadCertIssuer>, KeyRingError> {
         let id = ClusterId::try_from(&cluster.id[..]).map_err(|_| KeyRingError::Empty)?;
         let epochs = cluster.key_ring.iter().map(|entry| entry.epoch);

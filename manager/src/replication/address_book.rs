@@ -13,8 +13,8 @@ use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::ManagerAddress;
 use bulkhead_raft::RaftMemberInfo;
 
-/// Time for which the address at which a manager was found takes precedence over its node object. A manager keeps
-/// announcing a new address until that address is committed.
+/// Time for which an address at which a manager has authenticated takes precedence over the address in its
+/// node object. A manager keeps announcing a new address until that address is committed.
 const FOUND_ADDRESS_TTL: Duration = Duration::from_secs(30);
 
 /// The addresses of the managers. Clones share their state.
@@ -25,7 +25,7 @@ pub(crate) struct ManagerAddressBook(Arc<Mutex<ManagerAddresses>>);
 struct ManagerAddresses {
     /// The addresses in the managers' node objects.
     listed: BTreeMap<NodeId, String>,
-    /// The addresses at which managers have proved their keys, and when.
+    /// For each manager, the address at which it last authenticated, and the time of that.
     found: BTreeMap<NodeId, (String, Duration)>,
     /// The addresses that managers have announced, which are not verified yet.
     announced: BTreeMap<NodeId, String>,
@@ -39,7 +39,7 @@ impl ManagerAddressBook {
         found.or(addresses.listed.get(&node)).cloned()
     }
 
-    /// Returns the Raft member with the address to dial.
+    /// Returns a copy of the Raft member with the address at which to dial it.
     pub(crate) fn resolve(&self, member: &RaftMemberInfo) -> RaftMemberInfo {
         RaftMemberInfo {
             node: member.node,
@@ -49,7 +49,7 @@ impl ManagerAddressBook {
         }
     }
 
-    /// Returns the managers with the addresses to dial.
+    /// Returns copies of the managers' entries, each with the address at which to dial that manager.
     pub(crate) fn resolve_all(&self, mut managers: Vec<ManagerAddress>) -> Vec<ManagerAddress> {
         for manager in &mut managers {
             if let Some(address) = node_of(manager).and_then(|node| self.address(node)) {
@@ -59,7 +59,8 @@ impl ManagerAddressBook {
         managers
     }
 
-    /// Stores the addresses from the managers' node objects, and drops the found addresses that have expired.
+    /// Stores the addresses from the managers' node objects, and drops the addresses that were discovered too
+    /// long ago.
     pub(crate) fn set_listed(&self, managers: &[ManagerAddress], now: Duration) {
         let entry = |manager: &ManagerAddress| Some((node_of(manager)?, manager.address.clone()));
         let ManagerAddresses { listed, found, .. } = &mut *lock(&self.0);
@@ -69,7 +70,7 @@ impl ManagerAddressBook {
         });
     }
 
-    /// Records that a manager has proved its key at `address`.
+    /// Records that a manager was reached and authenticated at `address`.
     pub(crate) fn record_found(&self, node: NodeId, address: String, now: Duration) {
         lock(&self.0).found.insert(node, (address, now));
     }

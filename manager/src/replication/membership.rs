@@ -23,7 +23,7 @@ use crate::status_error::failed_precondition;
 /// The next action that the leader takes to change the Raft membership.
 #[derive(Debug, PartialEq)]
 pub(crate) enum MembershipAction {
-    /// Commit a change to the desired state.
+    /// Commit a change to the desired Raft membership in the cluster state.
     Commit(AtomicChangeSet),
     /// Change the Raft voters to this set, and remove Raft members that have no node object.
     Reconcile {

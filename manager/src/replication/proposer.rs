@@ -200,9 +200,10 @@ impl RaftProposer {
 
     /// Submits the transaction to the current Raft leader.
     ///
-    /// If forwarding ends without a response, the transaction is submitted once more, so that a failover does not
-    /// fail the request. The state machine recognizes the request id. Only a success settles the outcome then,
-    /// because the second attempt may be rejected for the very reason that the first was committed.
+    /// If forwarding ends without a response, the transaction is submitted once more, so that a failover does
+    /// not fail the request. The state machine recognizes the request id. After such a retry, only a success
+    /// is conclusive, because the second attempt may be rejected for the very reason that the first was
+    /// committed.
     async fn submit_to_leader(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
         let until = Instant::now() + LEADER_TIMEOUT;
         let is_follower = self.replica.leadership().borrow().leader != Some(self.replica.member());

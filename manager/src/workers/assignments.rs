@@ -28,7 +28,8 @@ const ID_BYTES: usize = 20;
 pub struct SentAssignments {
     tasks: BTreeMap<TaskId, (DesiredTaskFields, Option<RestartPolicy>)>,
     secrets: BTreeSet<SecretId>,
-    /// The manifest digest of each image. It changes if another machine with another architecture takes over the node.
+    /// The manifest digest of each image that was sent. A digest changes if the node is replaced by a machine
+    /// with another architecture.
     images: BTreeMap<ImageId, Vec<u8>>,
     dropped_volumes: BTreeSet<VolumeId>,
     upstreams: UpstreamServices,
@@ -202,7 +203,8 @@ pub(crate) fn image_for_node<'a>(state: &'a State, node_id: &[u8], spec: &Servic
         .for_architecture(architecture)
 }
 
-/// Returns the service's image and the image of the files that are overlaid on it. The files suit every architecture.
+/// Returns the service's image, and the image with additional files that is layered on top of it. The
+/// additional files are the same for every architecture.
 fn images_of<'a>(
     state: &'a State,
     node: NodeId,
@@ -266,7 +268,8 @@ fn restart_policy(state: &State, task: &Task) -> Option<RestartPolicy> {
 /// Returns what the worker should do with the task.
 ///
 /// A terminated or lost task is always sent as shut down, whatever its desired state. Otherwise a worker that
-/// lost its own records would start it again. A task that waits for preempted tasks is only prepared.
+/// lost its own records would start it again. A task that waits for preempted tasks is sent with the
+/// instruction to prepare but not to start.
 pub(crate) fn task_intent(task: &Task) -> DesiredTaskFields {
     let desired = match task.is_live() {
         false => task.desired.max(DesiredState::Shutdown.into()),

@@ -16,7 +16,7 @@ use bulkhead_raft::state::State;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum DnsNamePrecedence {
     Full,
-    /// The name without the stack prefix, for a client in the same stack.
+    /// The service's name without the stack prefix, for a client in the same stack.
     Short,
     /// The name qualified with the stack, such as `db.shop`.
     WithStack,
@@ -65,12 +65,13 @@ pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]
     aliases
 }
 
-/// Returns whether `upstream` is `client` itself, or belongs to its stack.
+/// Returns whether the service `upstream` is the service `client` itself, or belongs to the same stack.
 fn is_own(client: &ServiceSpec, upstream: &ServiceSpec) -> bool {
     client.name == upstream.name || (!client.stack.is_empty() && client.stack == upstream.stack)
 }
 
-/// Returns the DNS names under which `client` can reach a service on a shared network, unless another service has them.
+/// Returns the DNS names that a service on a shared network requests for itself, as `client` sees them.
+/// Another service may win any of these names.
 fn claimed_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(DnsNamePrecedence, String)> {
     let is_common = |network: &&NetworkMember| {
         let mut joined = client.networks.iter();
@@ -102,7 +103,8 @@ fn claimed_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(DnsNamePr
         .collect()
 }
 
-/// Returns whether `name` is the name of a slot of `upstream`, or a host name in the stack of `client`.
+/// Returns whether the DNS name `name` refers to a replica of the service `upstream`, or is a host name in
+/// the stack of `client`.
 fn is_slot_name(client: &ServiceSpec, upstream: &ServiceSpec, name: &str) -> bool {
     let last_number = name.rsplit_once('-').and_then(|(_, slot)| slot.parse().ok());
     let has_hostname = |slot| {
@@ -120,7 +122,8 @@ fn is_slot_name(client: &ServiceSpec, upstream: &ServiceSpec, name: &str) -> boo
             && numbered_slots(upstream).any(has_hostname))
 }
 
-/// Returns the names of a service's slots. `tasks` are the tasks that the node can reach, the serving ones first.
+/// Returns the DNS names of a service's slots (replica positions). `tasks` are the tasks that the node can
+/// reach, the serving ones first.
 pub(super) fn slots(state: &State, service: &Service, spec: &ServiceSpec, tasks: &[&Task]) -> Vec<SlotNames> {
     let mut slots: BTreeMap<u32, Option<&Task>> = numbered_slots(spec).map(|slot| (slot, None)).collect();
     for &task in tasks {
@@ -150,8 +153,8 @@ pub(super) fn slots(state: &State, service: &Service, spec: &ServiceSpec, tasks:
     slots.into_iter().map(names).collect()
 }
 
-/// Returns the slots whose names resolve even without a task. The slots of a global service are not consecutive, and a
-/// node cannot reach all slots of a very large service.
+/// Returns the slots (replica positions) whose DNS names resolve even while they have no task. The slots of a
+/// global service are not consecutive, and a node cannot reach all slots of a very large service.
 fn numbered_slots(spec: &ServiceSpec) -> impl Iterator<Item = u32> {
     let is_small = usize::try_from(spec.replicas).is_ok_and(|count| count <= limits::MAX_UPSTREAM_ENDPOINTS);
     1..=if is_small && !spec.global {
@@ -169,8 +172,8 @@ fn service_values(spec: &ServiceSpec) -> TemplateValues<'_> {
     }
 }
 
-/// Returns the lowercase names that the spec's `hostname` and `domainname` give a slot, the fully qualified one first. A
-/// name is omitted while one of its placeholders has no value.
+/// Returns the lowercase host names that the spec's `hostname` and `domainname` give one replica, the fully
+/// qualified one first. A name is omitted while one of its placeholders has no value.
 fn hostnames(spec: &ServiceSpec, values: &TemplateValues<'_>) -> Vec<String> {
     let custom = (!spec.hostname.is_empty()).then(|| values.expand(&spec.hostname));
     let hostname = custom

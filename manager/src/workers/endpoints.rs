@@ -98,7 +98,8 @@ struct InboundRules<'a> {
     allow_from: &'a [String],
     policy: Option<&'a AccessPolicy>,
     networks: &'a [NetworkMember],
-    /// The replica count, host name and domain name, from which the names of the slots are derived.
+    /// The replica count, host name and domain name, from which the DNS names of individual replicas are
+    /// derived.
     slots: (u32, &'a str, &'a str),
 }
 
@@ -333,7 +334,8 @@ pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> 
     declared.chain(members.map(|name| verdict(name, 0))).collect()
 }
 
-/// If the change is a task for which `predicate` has changed, returns the latest spec of its service.
+/// If a state change alters whether a task satisfies `predicate`, returns the latest spec of the task's
+/// service.
 pub(crate) fn task_changed<'a>(
     state: &'a State,
     difference: &ObjectDifference<'_>,

@@ -9,7 +9,8 @@ use bulkhead_raft::state::{ObjectDifference, State};
 
 use super::published::host_address;
 
-/// Returns the host ports that `node` may reach on behalf of its tasks, which have the given specs.
+/// Returns the granted ports on cluster hosts that the tasks of `node` may connect to. The tasks have the
+/// given specs.
 pub(super) fn for_node<'a>(
     state: &State,
     node: NodeId,
@@ -42,7 +43,7 @@ pub(super) fn for_node<'a>(
     granted
 }
 
-/// Returns the names of the services whose granted host ports may differ after a state change.
+/// Returns the names of the services whose grants for ports on cluster hosts may differ after a state change.
 pub(super) fn affected_services<'a>(
     state: &'a State,
     difference: &ObjectDifference<'a>,

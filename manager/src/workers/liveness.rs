@@ -36,8 +36,8 @@ const FREEZE_THRESHOLD_PERCENT: usize = 20;
 /// timeout.
 const RESTART_EXTENSION_TIMEOUTS: u32 = 2;
 
-/// A leader that did not run its failure detector for this long was stalled. It then suspects no worker for
-/// the same time, in which it reads the heartbeats that have arrived meanwhile.
+/// A leader that has not run its failure detector for this long counts as stalled. It then marks no worker as
+/// suspect for the same length of time, while it reads the heartbeats that arrived meanwhile.
 const LEADER_STALL: Duration = Duration::from_secs(1);
 
 /// The heartbeat deadlines of the workers, on the leader's monotonic clock.
@@ -163,8 +163,8 @@ impl FailureDetector {
             .retain(|node, _| self.deadlines.contains_key(node));
     }
 
-    /// Returns the workers that have been silent for long enough to be suspect. A worker that announced a restart
-    /// is not suspect, because its tasks and its proxy keep running.
+    /// Returns the workers that have missed enough heartbeats to be marked as suspect. A worker that
+    /// announced a restart is not suspect, because its tasks and its proxy keep running.
     pub(crate) fn find_suspects(&mut self, now: Duration) -> BTreeSet<NodeId> {
         if std::mem::replace(&mut self.last_check, now) + LEADER_STALL <= now {
             self.catching_up_until = now + LEADER_STALL;

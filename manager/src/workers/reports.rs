@@ -85,8 +85,8 @@ pub fn check(state: &State, node: NodeId, batch: StatusBatch) -> Result<Vec<Task
     Ok(observed)
 }
 
-/// Returns whether applying the report would change nothing: the task is further along, has terminated, or
-/// already has this status.
+/// Returns whether applying a task status report would change nothing: the task is in a later state, has
+/// terminated, or already has this status.
 fn is_redundant(known: &TaskStatus, status: &TaskStatus) -> bool {
     known.state > status.state || known.state >= i32::from(TaskState::Complete) || known == status
 }

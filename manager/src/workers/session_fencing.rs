@@ -32,7 +32,8 @@ pub(crate) enum SessionState {
     Replaced(String),
 }
 
-/// Returns the state of `session`. `was_current` specifies whether it was committed earlier.
+/// Returns whether a worker's `session` is current, not yet committed, or replaced. `was_current` specifies
+/// whether it was committed earlier.
 pub(crate) fn session_state(
     state: &State,
     worker: NodeId,
@@ -63,7 +64,7 @@ pub(crate) async fn is_still_sending(
     matches!(timeout(ACTIVITY_TIMEOUT, up.next()).await, Ok(Some(Ok(_))))
 }
 
-/// Formats an address for a node record.
+/// Formats a worker's source address for its node object.
 pub(crate) fn format_address(address: Option<IpAddr>) -> String {
     address.map_or_else(String::new, |ip| ip.to_string())
 }

@@ -131,7 +131,7 @@ impl WorkerSessionTable {
         }
     }
 
-    /// Sets the peers to query about sessions on other managers.
+    /// Sets the other managers, which this manager asks about the worker sessions that they hold.
     pub(crate) fn set_peers(&self, peers: PeerManagers) {
         let first = self.0.peers.set(peers);
         debug_assert!(first.is_ok(), "the peers are set only once");
@@ -210,7 +210,8 @@ impl WorkerSessionTable {
         lock(&self.0.execs)
     }
 
-    /// Returns the task and the reader's channel, if this log stream was requested from this worker.
+    /// Returns the task of a log stream and the channel to the client that reads it. Returns `None` unless
+    /// this manager requested the stream from this worker.
     pub(crate) fn requested_log(&self, node: NodeId, stream: u64) -> Option<(TaskId, mpsc::Sender<LogUp>)> {
         let logs = lock(&self.0.logs);
         let log = logs.get(&stream).filter(|log| log.node == node)?;

@@ -21,17 +21,17 @@ use tree::LayerFileTree;
 /// malicious layer from exhausting a node's disk or memory.
 #[derive(Debug, Clone)]
 pub struct LayerLimits {
-    /// Sum of file sizes.
+    /// The maximum sum of the file sizes in a layer.
     pub bytes: u64,
-    /// The size of the uncompressed archive.
+    /// The maximum size of a layer's uncompressed archive.
     pub archive_bytes: u64,
-    /// The number of entries in the layer, including parent directories that its archive does not list.
+    /// The maximum number of entries in a layer, including parent directories that its archive does not list.
     pub entries: u64,
-    /// The nesting depth of directories.
+    /// The maximum nesting depth of directories in a layer.
     pub depth: usize,
-    /// The length of one path.
+    /// The maximum length of one path in a layer.
     pub path_bytes: usize,
-    /// The total length of all names and link targets, which are kept in memory.
+    /// The maximum total length of all names and link targets in a layer, which are kept in memory.
     pub name_bytes: usize,
 }
 

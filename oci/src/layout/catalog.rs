@@ -11,7 +11,8 @@ pub(super) struct CatalogEntry {
     pub(super) name: Option<String>,
     /// The image's manifest or index.
     pub(super) root: ContentDescriptor,
-    /// The content of `root`, if that is an index that the layout itself does not contain.
+    /// The content of the index that `root` refers to, if that index was generated because the layout does
+    /// not contain one.
     pub(super) generated_index: Option<String>,
 }
 

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// Maximum size of the uncompressed archive.
 const MAX_ARCHIVE_BYTES: u64 = 64 << 30;
-/// The directory of the file unless `$TMPDIR` is set. Unlike `/tmp`, it is rarely kept in memory.
+/// The directory of the temporary file for a decompressed archive, unless `$TMPDIR` is set. Unlike `/tmp`, it
+/// is rarely kept in memory.
 const DEFAULT_DIRECTORY: &str = "/var/tmp";
 const TAR_BLOCK_BYTES: u64 = 512;
 

@@ -66,7 +66,7 @@ pub fn ensure_format(directory: &Path, supported: u32) -> Result<(), DataFormatE
     }
 }
 
-/// Writes the version file atomically, so that a power cut cannot leave it empty.
+/// Writes the version file atomically, so that a power failure cannot leave it empty.
 fn write_version(path: &Path, version: u32) -> io::Result<()> {
     let draft = path.with_extension("new");
     let mut file = File::options()

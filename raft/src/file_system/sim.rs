@@ -81,7 +81,7 @@ struct SimFileWrite {
 }
 
 impl SimFileWrite {
-    /// Writes this part of the data into a file's content.
+    /// Applies this simulated write to a file's content.
     fn apply(&self, part: Range<usize>, content: &mut Vec<u8>) {
         let start = self.offset + part.start;
         let end = self.offset + part.end;
@@ -226,7 +226,7 @@ impl SimFileSystem {
     /// Durably flips one bit of a file, to simulate bit rot.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`], or [`io::ErrorKind::UnexpectedEof`] past the end.
+    /// Fails with [`io::ErrorKind::NotFound`], or [`io::ErrorKind::UnexpectedEof`] past the end.
     pub fn flip_bit(&self, path: &Path, bit: u64) -> io::Result<()> {
         let mut disk = self.disk();
         let inode = disk.find(path)?;

@@ -192,9 +192,9 @@ struct LogScanner<'a> {
     stale: Vec<u64>,
     /// The offset and length of the last frame in the last segment.
     last: (u64, usize),
-    /// Entries below this index precede the first segment that was read.
+    /// The log entries below this index are older than the first segment file that the scanner has read.
     before: u64,
-    /// The point at which reading stopped.
+    /// The segment and offset at which the scanner stopped reading, and the reason.
     stop: StopPoint,
     /// The point at which reading stopped before the most recent gap between log segments.
     gap: StopPoint,

@@ -312,7 +312,7 @@ impl LogStore {
 }
 
 impl SharedLogState {
-    /// Locks the queue, or returns the error of an earlier failed write.
+    /// Locks the queue of pending log writes, or returns the error of an earlier failed write.
     pub(super) fn queue(&self) -> io::Result<MutexGuard<'_, LogWriteQueue>> {
         let queue = lock(&self.queue);
         match &queue.failed {
@@ -397,7 +397,7 @@ pub(super) struct WriterGuard {
 }
 
 impl WriterGuard {
-    /// Starts the writer.
+    /// Starts the writer that flushes the Raft log to disk.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.

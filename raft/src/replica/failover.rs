@@ -24,7 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use crate::transport::{FollowerViewOfLeader, RaftClientFactory};
 use crate::{LogId, Raft, RaftTiming};
 
-/// The voters that have lost the leader, each with the last entry of its log.
+/// The Raft voters that have lost contact with the leader, each with the last entry of its log.
 type LeaderlessVoters = BTreeMap<u64, Option<LogId>>;
 
 /// Runs the heartbeat and failover timers of a Raft replica until the future is dropped.
@@ -60,7 +60,8 @@ async fn send_heartbeats(raft: &Raft, timing: &RaftTiming) {
     }
 }
 
-/// Checks the leader while it is suspected, and while its heartbeats are overdue.
+/// Probes the Raft leader when there is reason to suspect that it has failed, and while its heartbeats are
+/// overdue.
 async fn watch_leader(raft: &Raft, network: &RaftClientFactory, timing: &RaftTiming) {
     let overdue = timing.heartbeat_interval() * 2;
     let mut suspected_at: Option<Instant> = None;
@@ -84,7 +85,8 @@ async fn watch_leader(raft: &Raft, network: &RaftClientFactory, timing: &RaftTim
     }
 }
 
-/// Starts an election if a majority has lost the leader and this member is the best candidate.
+/// Starts an election if a majority of the voters have lost contact with the leader and this member is the
+/// best candidate.
 async fn replace_if_lost(
     raft: &Raft,
     network: &RaftClientFactory,
@@ -109,8 +111,8 @@ async fn replace_if_lost(
     }
 }
 
-/// Returns the voters that have lost the leader, including this one. Once they are a majority, the others get
-/// one more heartbeat interval to respond, because one of them may be the better candidate.
+/// Returns the voters that have lost contact with the leader, including this one. Once they are a majority,
+/// the others get one more heartbeat interval to respond, because one of them may be the better candidate.
 async fn poll_voters(
     me: u64,
     network: &RaftClientFactory,
@@ -148,7 +150,8 @@ fn should_campaign(me: u64, voter_sets: &[BTreeSet<u64>], leaderless: &Leaderles
     is_best && (is_quorum(voter_sets, leaderless) || is_injected(Bug::CampaignsWithoutMajority))
 }
 
-/// Returns whether `leaderless` is a majority of each voter set. There are two sets during joint consensus.
+/// Returns whether the voters in `leaderless`, which have lost contact with the leader, are a majority of
+/// each voter set. There are two sets during joint consensus.
 fn is_quorum(voter_sets: &[BTreeSet<u64>], leaderless: &LeaderlessVoters) -> bool {
     voter_sets.iter().all(|voters| {
         let agreeing = voters.iter().filter(|id| leaderless.contains_key(id));

@@ -63,7 +63,8 @@ impl TaskPauseSwitch {
         self.hold(ready(())).await;
     }
 
-    /// Runs a future so that closing this gate pauses it, along with every task that Raft spawns from it.
+    /// Runs a future so that closing this switch pauses it, along with every async task that Raft spawns from
+    /// it.
     pub async fn hold<F: Future>(self, future: F) -> F::Output {
         let mut future = pin!(GATE.scope(self.clone(), future));
         poll_fn(|context| {

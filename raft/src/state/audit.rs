@@ -38,7 +38,7 @@ pub struct AuditLog {
 }
 
 impl AuditLog {
-    /// Creates a log whose records up to `anchor` have been evicted.
+    /// Creates an audit log whose records up to `anchor` have been evicted.
     pub(super) fn after(anchor: AuditChainHead) -> Self {
         Self {
             anchor,

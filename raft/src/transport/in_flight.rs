@@ -84,7 +84,8 @@ pub(super) struct InFlightAppends {
 #[derive(Debug, Default)]
 struct InFlightAppendsState {
     pending: VecDeque<PendingAppend>,
-    /// Whether openraft has received a response and not polled for the next one yet.
+    /// Whether openraft is still processing a response: it has received one, and has not polled for the next
+    /// yet.
     delivering: bool,
     waiting: Option<Waker>,
 }

@@ -68,7 +68,8 @@ impl FollowerViewOfLeader {
         self.last_contact.elapsed()
     }
 
-    /// Returns whether the follower has received nothing from any leader or candidate since this view was read.
+    /// Returns whether this view of the leader is still up to date: the follower has received nothing from
+    /// any leader or candidate since the view was read.
     pub(crate) async fn is_current(&self, raft: &Raft) -> bool {
         let now = Self::read(raft).await;
         now.is_some_and(|now| (now.vote, now.last_contact) == (self.vote, self.last_contact))
@@ -76,7 +77,8 @@ impl FollowerViewOfLeader {
 }
 
 impl RaftClientFactory {
-    /// Waits until there is a reason to check the leader before its heartbeats are overdue.
+    /// Waits until there is a reason to suspect that the leader has failed, even before its heartbeats are
+    /// overdue.
     pub(crate) async fn leader_suspected(&self) {
         self.leader_suspected.notified().await;
     }
@@ -121,7 +123,8 @@ impl RaftClientFactory {
         false
     }
 
-    /// Asks `voter` whether it has lost the leader too. If so, returns its id and the last entry of its log.
+    /// Asks `voter` whether it has also lost contact with the leader. If so, returns its id and the last
+    /// entry of its log.
     pub(crate) async fn ask_if_lost(
         &self,
         voter: u64,
@@ -141,8 +144,9 @@ impl RaftClientFactory {
         response.vote_granted.then_some((voter, response.last_log_id))
     }
 
-    /// Responds to another voter's [`RaftClientFactory::ask_if_lost`]. This member checks the leader itself, so the
-    /// other voter's word counts for nothing.
+    /// Responds to another voter's [`RaftClientFactory::ask_if_lost`], which asks whether this member has
+    /// also lost contact with the leader. This member probes the leader itself, and does not rely on the
+    /// other voter's claim.
     pub(super) async fn answer_if_lost(&self, raft: &Raft, candidate: Vote) -> VoteResponse<TypeConfig> {
         let is_previous =
             |leader: &FollowerViewOfLeader| leader.vote.leader_id().term + 1 == candidate.leader_id().term;

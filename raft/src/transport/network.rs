@@ -98,8 +98,8 @@ pub struct RaftClientFactory {
     pub(super) heartbeats: Arc<dyn RaftTransport>,
     pub(super) local: LocalRaftMember,
     acknowledged: AcknowledgedEntries,
-    /// Signaled when an incoming stream of appends breaks, or another voter's question shows that the leader
-    /// is lost.
+    /// Signaled when the leader may have failed: an incoming stream of appends has broken, or a query from
+    /// another voter has shown that the leader is unreachable.
     pub(super) leader_suspected: Arc<Notify>,
 }
 

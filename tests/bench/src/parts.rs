@@ -212,7 +212,8 @@ impl BenchmarkRun {
         }
     }
 
-    /// Stops the current cluster, and starts one that has the default timeouts instead of the shortest.
+    /// Stops the current cluster, and starts one that has the default heartbeat timeouts instead of the
+    /// shortest.
     async fn production_cluster(&mut self, managers: u8, workers: u8) -> anyhow::Result<TestCluster> {
         self.cluster = None;
         let config = TestClusterConfig {

@@ -54,8 +54,8 @@ pub fn file(path: &Path) -> String {
     )
 }
 
-/// Tries to replace the file at `path`: by writing to it, and by moving each of its parents away. Describes the
-/// results in one line.
+/// Tries to replace the file at `path`, by writing to it and by renaming each of its parent directories.
+/// Describes the results in one line.
 pub fn tamper(path: &str) -> String {
     let written =
         fs::write(path, "evil").map_or_else(|error| error.kind().to_string(), |()| "written".to_owned());

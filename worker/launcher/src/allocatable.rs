@@ -7,16 +7,17 @@ use bulkhead_launcher_protocol::message::TaskResourceLimits;
 use clap::Args;
 use std::num::{NonZeroU32, NonZeroU64};
 
-/// The bounds of the memory that is withheld from tasks by default. Between them, it is a tenth of the total.
+/// The lower and upper bound of the host memory that is reserved for the system by default, and that tasks
+/// cannot use. Within the bounds, a tenth of the total memory is reserved.
 const MIN_WITHHELD_MEMORY_BYTES: u64 = 384 << 20;
 const MAX_WITHHELD_MEMORY_BYTES: u64 = 4 << 30;
-/// The distance from the allocatable memory to the limit that the kernel enforces. It gives the launcher time to
-/// choose a task before the OOM killer chooses a process.
+/// The amount by which the kernel's memory limit for all tasks exceeds the allocatable memory. This margin
+/// gives the launcher time to kill a task of its choice before the OOM killer acts.
 const MEMORY_MARGIN_BYTES: u64 = 128 << 20;
-/// The number of tasks without a process limit that it takes to use up the allocatable pids.
+/// A task without its own process limit may use the node's allocatable pids divided by this number.
 const PID_SHARES: u64 = 4;
 
-/// The flags that set the allocatable amounts.
+/// The flags that set how much memory and how many pids all tasks of this node may use together.
 #[derive(Debug, Args)]
 pub(crate) struct AllocatableArgs {
     /// Memory that all tasks share, like 12g [default: the host's memory minus 10%, which is at least 384m and at
@@ -53,7 +54,8 @@ impl AllocatableArgs {
 }
 
 impl Capacity {
-    /// Returns the limits that the kernel enforces on all tasks together, if this is the allocatable capacity.
+    /// Returns this allocatable capacity plus a safety margin. The result is the cgroup limit for all tasks
+    /// together.
     pub(crate) fn with_margin(self) -> Capacity {
         Capacity {
             memory_bytes: self.memory_bytes.saturating_add(MEMORY_MARGIN_BYTES),
@@ -61,7 +63,8 @@ impl Capacity {
         }
     }
 
-    /// Returns the limits of a task, with defaults for those that it does not request.
+    /// Returns the `requested` limits of a task. An unset memory or process limit gets a default that is
+    /// derived from this allocatable capacity.
     pub(crate) fn task_limits(self, requested: &TaskResourceLimits) -> TaskResourceLimits {
         let mut limits = requested.clone();
         if limits.memory_bytes == 0 {

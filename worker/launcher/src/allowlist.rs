@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 
 /// Maximum size of the allowlist file.
 const MAX_FILE_BYTES: u64 = 64 << 10;
-/// The suffix that marks a path as read-only.
+/// The suffix that marks a path in the host's allowlist file as read-only.
 const READ_ONLY: &str = "read-only";
-/// The line that allows the host network.
+/// The line in the host's allowlist file that lets tasks use the host network.
 const NETWORK: &str = "network";
 
 /// The parsed allowlist of a host.
@@ -47,7 +47,7 @@ pub enum AllowlistError {
     Overlap(PathBuf, #[source] PathOverlapError),
 }
 
-/// An error in the allowlist's text.
+/// An error in the content of the host's allowlist file.
 #[derive(Debug, thiserror::Error)]
 pub enum AllowlistParseError {
     #[error("line {line}: {name} is listed twice; remove the duplicate")]

@@ -47,7 +47,7 @@ const INHERITED_ENV_VARS: &[&str] = &[
 /// paths, and this one works even if a parent directory is inaccessible.
 const CWD_PATH: &str = "/proc/self/cwd/.";
 
-/// The flag that gives a child's data directory.
+/// The command-line flag that passes the data directory to the worker or the proxy.
 pub(crate) const DATA_FLAG: &str = "--data";
 
 /// The kind of a long-lived child process.
@@ -67,7 +67,7 @@ impl ChildDaemonKind {
     pub(crate) const ALL: [Self; 3] = [Self::Worker, Self::Proxy, Self::PreviousProxy];
 }
 
-/// The origin of a request, to which its reply is sent.
+/// Identifies the child process and the request to which the launcher must send a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestOrigin {
     pub kind: ChildDaemonKind,
@@ -245,7 +245,7 @@ impl ChildDaemon {
         self.running.is_none().then_some(self.start_at)
     }
 
-    /// Handles the exit of process `pid` if it is this child.
+    /// Schedules a restart of this child if `pid`, which has exited, was its process.
     pub(crate) fn handle_exit(&mut self, pid: u32) {
         if let Some((_, since)) = self.running.take_if(|(process, _)| process.pid == pid) {
             let now = clock::monotonic();
@@ -344,8 +344,8 @@ pub(crate) fn environment() -> impl Iterator<Item = (&'static str, OsString)> {
         .filter_map(|&name| Some((name, std::env::var_os(name)?)))
 }
 
-/// Returns the next restart delay and the time of the next start. The delay doubles while the child keeps
-/// failing.
+/// Returns the backoff delay for the worker's or proxy's next failure, and the time at which to restart it
+/// now. The delay doubles while the process keeps failing.
 fn next_start(wait: Duration, uptime: Duration, now: Duration) -> (Duration, Duration) {
     let wait = if uptime >= STABLE_UPTIME {
         RESTART_BACKOFF.0

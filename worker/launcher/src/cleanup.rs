@@ -40,7 +40,7 @@ fn recorded_cgroups(state: &Path) -> io::Result<BTreeSet<PathBuf>> {
     }
 }
 
-/// Removes the cgroups and the claims on host uid ranges when a launcher exits without tasks.
+/// Removes the launcher's cgroups and frees its reserved host uid ranges when it exits without tasks.
 pub(crate) fn release_host_state(data: &Path, cgroups: &CgroupSet) {
     // A failure leaves only an empty cgroup or a claim, which the next launcher of this directory reuses.
     if let Err(error) = cgroups

@@ -79,7 +79,7 @@ pub(crate) fn total_capacity(hierarchies: &[CgroupHierarchy], id_map_mode: IdMap
     }
 }
 
-/// Logs and records the fallback for each missing feature.
+/// Logs a warning for each optional feature that the host lacks, and adds it to `host_info.fallbacks`.
 fn note_fallbacks(host_info: &mut HostInfo, is_root: bool, wants_network: bool) {
     let mut note = |fallback: &str| {
         tracing::warn!(%fallback, "this host lacks an optional kernel feature; the launcher uses a fallback");

@@ -158,8 +158,9 @@ impl IdRangeAllocator {
         fs::read_to_string(self.path(block)).ok()
     }
 
-    /// Tries to reserve a block of uid ranges for this launcher. This succeeds if the block is free, or if
-    /// the data directory of the launcher that reserved it no longer exists.
+    /// Tries to reserve a block of uid ranges for this launcher, and returns whether it succeeded. It
+    /// succeeds if the block is free, or if the data directory of the launcher that reserved it no longer
+    /// exists.
     fn claim(&self, block: u32) -> io::Result<bool> {
         match self.owner_of(block) {
             Some(owner) if owner == self.owner => return Ok(true),

@@ -23,9 +23,9 @@ use std::process::Command;
 #[derive(Debug)]
 pub(crate) struct HelperProcessSpawner {
     binary: OwnedFd,
-    /// The filters for tasks.
+    /// The seccomp filters for tasks.
     pub task_filters: OwnedFd,
-    /// The filters for supervisors.
+    /// The seccomp filters for the processes that supervise tasks.
     pub supervisor_filters: OwnedFd,
     /// The seccomp filters for the helper processes that unpack image layers.
     pub unpacker_filters: OwnedFd,

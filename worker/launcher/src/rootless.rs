@@ -81,7 +81,8 @@ pub(crate) fn enter(data: &Path, worker_uid: u32) -> Result<IdMapMode, RootlessE
     Ok(IdMapMode::Rootless)
 }
 
-/// Makes the first system calls that need capabilities in the user namespace.
+/// Creates a mount namespace and drops the supplementary groups. These are the first system calls that need
+/// capabilities in the new user namespace.
 fn use_capabilities() -> Result<(), HostError> {
     unshare_mounts()
         .map_err(io::Error::other)

@@ -131,7 +131,7 @@ pub(crate) struct LauncherServer {
     pub(crate) supervisor_cgroups: Vec<PathBuf>,
     /// The memory and the pids that all tasks share.
     pub(crate) allocatable: Capacity,
-    /// The time at which the tasks' use of the allocatable capacity is measured next.
+    /// The time at which the launcher next measures how much memory and how many pids the tasks use.
     pub(crate) pressure_check_at: Duration,
     /// The allocator of host uid ranges for tasks. `None` in rootless mode, where all tasks share the uid
     /// range that owns the image files.
@@ -199,7 +199,7 @@ impl LauncherServer {
         }
     }
 
-    /// Waits for a signal, a message or the next deadline.
+    /// Waits for a signal, a message or the next deadline. Returns `false` if the deadline came first.
     fn wait(&self, signals: &SignalFd, phase: LauncherPhase) -> io::Result<bool> {
         let cleaning = self
             .tasks

@@ -64,7 +64,8 @@ struct TaskSupervisor {
     streams: [Option<PipeReader>; 2],
     log: LogWriter,
     output_tail: OutputTail,
-    /// Whether the memory limit in `spec` was requested, and is not the node's allocatable memory.
+    /// Whether the task has its own memory limit. If not, the limit in `spec` is the node's allocatable
+    /// memory.
     has_memory_limit: bool,
     directory: OwnedFd,
     listener: OwnedFd,

@@ -18,13 +18,14 @@ const FIRST_SERVICE_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
 /// excludes a few reserved addresses at both ends of a range.
 const RANGE_SIZE: u32 = (1 << 19) - 8;
 
-/// Returns a task's virtual IP address, which is that of its slot. The services that the task connects to see it as the
-/// source address.
+/// Returns a task's virtual IP address, which is the address of its slot (replica position). The services
+/// that the task connects to see it as the source address.
 pub fn of_task(task: TaskId) -> Ipv4Addr {
     of_slot(SlotKey::of_task(task))
 }
 
-/// Returns the virtual IP address of a slot. Slots of different services may have the same address.
+/// Returns the virtual IP address of a slot (replica position). Slots of different services may have the same
+/// address.
 pub(crate) fn of_slot(key: SlotKey) -> Ipv4Addr {
     Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + key.0 % RANGE_SIZE)
 }

@@ -22,12 +22,12 @@ pub(crate) enum DnsTransport {
     Tcp,
 }
 
-/// The answer to a query.
+/// The answer to a task's DNS query.
 #[derive(Debug, PartialEq)]
 pub(crate) enum DnsAnswer {
     /// The virtual addresses of the name. If there are none, the name does not exist.
     Addresses(Vec<Ipv4Addr>),
-    /// The name of the address in a reverse lookup.
+    /// The host name that answers a reverse lookup.
     HostName(String),
     /// Records from an external DNS server.
     Records(Vec<Record>),
@@ -37,7 +37,7 @@ pub(crate) enum DnsAnswer {
     Unsupported,
 }
 
-/// A query with one question.
+/// A DNS query with one question.
 #[derive(Debug)]
 pub(crate) struct DnsQuery {
     metadata: Metadata,
@@ -69,13 +69,14 @@ impl DnsQuery {
             && ![RecordType::AXFR, RecordType::IXFR].contains(&self.question.query_type())
     }
 
-    /// Returns the name in lowercase, without the trailing dot.
+    /// Returns the queried name in lowercase, without the trailing dot.
     pub(crate) fn name(&self) -> String {
         let name = self.question.name().to_ascii().to_ascii_lowercase();
         name.strip_suffix('.').unwrap_or(&name).to_owned()
     }
 
-    /// Returns the address that the name stands for, if it is a complete name in `in-addr.arpa` or `ip6.arpa`.
+    /// Returns the IP address of a reverse lookup, or `None` unless the queried name is a complete name in
+    /// `in-addr.arpa` or `ip6.arpa`.
     pub(crate) fn reverse_address(&self) -> Option<IpAddr> {
         let network = self.question.name().parse_arpa_name().ok()?;
         (network.prefix_len() == network.max_prefix_len()).then(|| network.addr())

@@ -140,7 +140,7 @@ impl HostListeners {
     }
 }
 
-/// A failure to get the connection to the previous or the next proxy.
+/// A failure to connect to the other proxy process during a proxy upgrade.
 #[derive(Debug, thiserror::Error)]
 pub enum HandoverError {
     #[error(transparent)]

@@ -23,24 +23,25 @@ use tokio::time::timeout;
 
 /// Maximum number of concurrent connections per task. A further SYN is ignored, and the task's kernel retransmits it.
 const MAX_CONNECTIONS: usize = 10_000;
-/// Maximum time for the handshake on the task's loopback interface. It passes only if the client has given up.
+/// Maximum time for the TCP handshake on the task's loopback interface. This timeout expires only if the
+/// client has given up.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of a TCP header without options.
 const MIN_HEADER_BYTES: usize = 20;
 const RST: u8 = 0x04;
 const ACK: u8 = 0x10;
 
-/// A client whose destination the proxy has not reached yet.
+/// A client that waits while the proxy connects to its destination.
 #[derive(Debug)]
 pub(crate) enum PendingClient {
     /// The client waits for the response to its SYN.
     Held(Syn, Arc<Handshakes>),
-    /// The handshake is already complete, as on a published port.
+    /// The client's TCP handshake is already complete, as on a published port.
     Accepted(TcpStream),
 }
 
 impl PendingClient {
-    /// Completes the handshake. Returns `None` if the client has given up.
+    /// Completes the client's TCP handshake. Returns `None` if the client has given up.
     pub(crate) async fn accept(self) -> Option<TcpStream> {
         let stream = match self {
             Self::Held(syn, handshakes) => handshakes.complete(&syn).await?,
@@ -101,11 +102,12 @@ impl Syn {
     }
 }
 
-/// The handshakes that the proxy is completing for one task.
+/// The TCP handshakes that the proxy is completing for one task's outbound connections.
 #[derive(Debug)]
 pub(crate) struct Handshakes {
     raw: Arc<RawSockets>,
-    /// The connections whose SYN was sent to the listener, and that it has not returned yet.
+    /// The connections whose SYN the proxy has passed to the listener, and that the listener has not accepted
+    /// yet.
     expected: Mutex<BTreeMap<Addresses, oneshot::Sender<TcpStream>>>,
 }
 
@@ -122,8 +124,8 @@ impl Handshakes {
         accepted.ok()?.ok()
     }
 
-    /// Passes an accepted connection to the handshake that expects it. Returns the connection and its destination if
-    /// there is none, for example because the previous proxy process sent the SYN.
+    /// Passes an accepted connection to the TCP handshake that is waiting for it. If no handshake is waiting,
+    /// for example because the previous proxy process began it, returns the connection and its destination.
     fn deliver(&self, stream: TcpStream, from: SocketAddr) -> Option<(TcpStream, SocketAddr)> {
         let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         let to = canonical(stream.local_addr().ok()?);

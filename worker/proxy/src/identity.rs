@@ -56,7 +56,7 @@ struct CachedSvid {
 #[derive(Debug, Default)]
 struct TaskCertificateCache {
     svids: BTreeMap<SourceTask, CachedSvid>,
-    /// The tasks that keep their certificates while they do not run.
+    /// The tasks that the worker may restart without a manager. They keep their certificates after they exit.
     restartable: BTreeSet<SourceTask>,
     /// The certificates (DER) of the trusted issuing CAs. A CA that the managers no longer list has a
     /// deadline, and stays trusted until then.

@@ -42,9 +42,9 @@ const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, bulkhead_proto::dns::POR
 
 /// The way in which the proxy carries a connection or a UDP flow.
 enum Route {
-    /// To a replica of a service, through its virtual address or a published port.
+    /// The traffic goes to a replica of a service, through the service's virtual address or a published port.
     Replicas(ConnectionOrigin, Arc<Mutex<LoadBalancer>>),
-    /// From this node's own address.
+    /// The traffic leaves the mesh, with this node's own address as its source.
     Egress(EgressTarget),
 }
 
@@ -159,7 +159,8 @@ impl LocalTask {
         Ok(())
     }
 
-    /// Decides where the task's traffic to `to` goes. Also returns the edge under which it is counted.
+    /// Returns the route for the task's traffic to the address `to`, and the key under which the statistics
+    /// count that traffic.
     async fn route(
         &self,
         table: &RoutingTable,
@@ -215,7 +216,8 @@ impl LocalTask {
         Ok(Route::Replicas(ConnectionOrigin::External(client), replicas))
     }
 
-    /// Waits until the grant that a route depends on has been revoked or has expired.
+    /// Waits until the permission to connect to a port on a cluster host, which a route depends on, is
+    /// revoked or expires.
     async fn grant_revoked(&self, route: EgressRoute) {
         match route {
             EgressRoute::Granted(grant) => {

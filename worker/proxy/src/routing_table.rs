@@ -34,13 +34,13 @@ pub struct ServiceRoutes {
     pub allowed_sources: BTreeSet<String>,
     /// The service's ready and starting tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
     pub(crate) tasks: BTreeMap<TaskId, SocketAddr>,
-    /// The tasks whose nodes are suspect or down.
+    /// The service's tasks whose nodes have missed heartbeats or are down.
     pub(crate) suspects: BTreeSet<TaskId>,
     /// The tasks that have not passed their health check yet.
     pub(crate) starting: BTreeSet<TaskId>,
     /// The service's stack, or an empty string.
     pub(crate) stack: String,
-    /// The names of the service's slots, by their virtual addresses.
+    /// The DNS names of the service's slots (replica positions), by virtual IP address.
     pub(crate) slots: BTreeMap<Ipv4Addr, SlotNames>,
     /// The DNS aliases of this service, keyed by client service. A client service is listed if it has tasks
     /// on this node and shares a network with this service.
@@ -56,14 +56,16 @@ impl ServiceRoutes {
         tasks.filter(move |(task, _)| Some(self.rank(*task)) == best)
     }
 
-    /// Returns the task of the slot that has this virtual address. During an update, a slot can have two tasks.
+    /// Returns the task of the slot (replica position) that has this virtual IP address. During an update, a
+    /// slot can have two tasks.
     fn task_at(&self, slot_address: Ipv4Addr) -> Option<(TaskId, SocketAddr)> {
         let tasks = self.tasks.iter().map(|(task, at)| (*task, *at));
         let in_slot = tasks.filter(|(task, _)| address::of_task(*task) == slot_address);
         in_slot.min_by_key(|(task, _)| self.rank(*task))
     }
 
-    /// Returns the key by which tasks are ordered for new connections. The lowest is the best.
+    /// Returns the sort key of a task when one is chosen for a new connection. Tasks with a lower key are
+    /// preferred.
     fn rank(&self, task: TaskId) -> (bool, bool) {
         (self.starting.contains(&task), self.suspects.contains(&task))
     }
@@ -269,7 +271,7 @@ impl TaskRoutes {
         }
     }
 
-    /// Returns the name that has this virtual address.
+    /// Returns the DNS name that resolves to this virtual IP address for the task.
     pub(crate) fn name_at(&self, at: Ipv4Addr) -> Option<&String> {
         self.names
             .iter()
@@ -344,7 +346,7 @@ fn network_upstreams<'a>(service: &'a str, services: &'a Services) -> impl Itera
     })
 }
 
-/// Returns the names by which a client resolves an upstream.
+/// Returns the DNS names under which a client reaches a service that it connects to.
 fn names_of(upstream: &Upstream) -> impl Iterator<Item = &str> {
     let Upstream {
         service,
@@ -363,11 +365,11 @@ pub(crate) struct VirtualAddressTarget<'a> {
     pub(crate) replicas: TargetReplicas,
 }
 
-/// The replicas of a service that a virtual address stands for.
+/// The replicas of a service that receive the connections to a virtual IP address.
 #[derive(Debug, PartialEq)]
 pub(crate) enum TargetReplicas {
     All,
-    /// One slot, with its task if it has one.
+    /// A single slot (replica position), with its task if it has one.
     Slot(Option<Backend>),
 }
 
@@ -376,7 +378,8 @@ pub(crate) enum TargetReplicas {
 pub(crate) struct RoutingTable {
     /// The services that have tasks on this node, and the services that those tasks connect to.
     pub(crate) services: Services,
-    /// The addresses of the cluster's nodes. Egress reaches only their published and granted ports.
+    /// The addresses of the cluster's nodes. Tasks may connect to these hosts only on ports that are
+    /// published or that an operator has granted.
     pub(crate) nodes: BTreeSet<IpAddr>,
     /// The ports that are published on every worker.
     pub(crate) ingress_ports: BTreeSet<HostPort>,

@@ -27,7 +27,7 @@ pub(crate) struct ServiceGraphEdge {
     /// The destination service or egress host.
     pub(crate) destination: String,
     pub(crate) port: u16,
-    /// Method and path pattern. Empty for plain connections.
+    /// The HTTP method and path pattern. Empty for traffic that is counted per connection.
     pub(crate) request: String,
 }
 
@@ -66,7 +66,8 @@ impl ConnectError {
     /// The error for traffic that no rule allows.
     pub(crate) const NOT_ALLOWED: Self = Self::Denied(DenialReason::Unspecified);
 
-    /// Converts the error of a connection to a replica.
+    /// Converts the I/O error of a failed connection to a replica. `PermissionDenied` becomes a policy
+    /// denial, and any other error a connection failure.
     pub(crate) fn of_replica(kind: io::ErrorKind) -> Self {
         match kind {
             io::ErrorKind::PermissionDenied => Self::NOT_ALLOWED,

@@ -17,7 +17,7 @@ pub struct TaskAssignment {
     pub service: ServiceId,
     /// The service's name, for the task's host name and for messages.
     pub service_name: String,
-    /// The id of this node, for templates.
+    /// The id of this node, for expanding template placeholders in the service spec.
     pub node: Option<NodeId>,
     /// The replica's slot number.
     pub slot: u32,

@@ -60,7 +60,7 @@ pub struct AgentState {
     /// Whether the host is shutting down. A task that is assigned during the shutdown starts only after the
     /// host has rebooted, or on another node.
     pub host_shutting_down: bool,
-    /// Whether the worker has no manager, and therefore restarts terminated tasks itself.
+    /// Whether the worker cannot reach any manager, and therefore restarts terminated tasks itself.
     pub managers_unreachable: bool,
     /// Unix time in milliseconds.
     pub now_ms: i64,
@@ -77,8 +77,9 @@ impl AgentState {
         self.observed.get(&task).map_or(0, |status| status.restarts)
     }
 
-    /// Returns whether an earlier task of the same slot is still stopping. The managers may have replaced that
-    /// task without knowing that it runs: it was marked as lost, or this worker restarted it.
+    /// Returns whether an earlier task of the same replica is still stopping on this node. The managers may
+    /// have replaced that task without knowing that it runs: it was marked as lost, or this worker restarted
+    /// it.
     fn has_stopping_predecessor(&self, assignment: &TaskAssignment) -> bool {
         let alive = self.launched.iter().filter(|status| status.is_alive());
         let mut tasks = alive.filter_map(|status| find_assignment(&self.assignments, status));

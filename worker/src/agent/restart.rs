@@ -24,7 +24,7 @@ pub(super) struct PlannedRestart {
     pub(super) restarts: u32,
 }
 
-/// Returns the restart of a task that has terminated, or `None` if the task must not be restarted.
+/// Decides when to restart a terminated task. Returns `None` if the task must not be restarted.
 /// `started_at_ms` is the start time of its last run, or `None` if that run did not start.
 pub(super) fn decide(
     assignment: &TaskAssignment,

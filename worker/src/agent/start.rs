@@ -254,7 +254,8 @@ pub(super) fn expand_template(text: &str, assignment: &TaskAssignment) -> String
     values.expand(text)
 }
 
-/// Combines the limits of a service with the cluster's defaults. The launcher fills in those that remain 0.
+/// Returns a task's resource limits: those of its service, or else the cluster's defaults. The launcher
+/// chooses a value for each limit that is still 0.
 fn task_limits(
     requested: wire::Resources,
     default: wire::Resources,

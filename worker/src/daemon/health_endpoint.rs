@@ -28,10 +28,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a request's head. This is the lowest limit that hyper supports.
 const MAX_REQUEST_BYTES: usize = 8 << 10;
 
-/// The facts that decide the result of the node's health check.
+/// The worker state from which the node's HTTP health endpoint computes its response.
 #[derive(Debug, Clone)]
 pub(super) struct NodeHealth {
-    /// Unspecified until the first heartbeat from a manager.
+    /// The node's availability. It is unspecified until the first heartbeat from a manager arrives.
     pub(super) availability: watch::Receiver<Availability>,
     pub(super) agent_summary: watch::Receiver<AgentSummary>,
 }

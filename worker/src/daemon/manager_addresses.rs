@@ -11,8 +11,8 @@ use tokio::time::sleep;
 /// Interval between searches for the managers while the worker has no session.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Applies manager addresses that the host's administrator has given. If the worker has a session, or the managers
-/// there have no quorum yet, [`search_while_disconnected`] continues with these addresses.
+/// Applies new manager addresses from the host's administrator. If the worker has a session, or the managers
+/// at those addresses have no quorum yet, [`search_while_disconnected`] tries the addresses later.
 pub(super) async fn set(member: &JoinedWorker, addresses: Vec<String>) -> Result<(), ManagerSearchError> {
     // The request accepts any manager of a trusted root CA. A worker with a session has a better list, and an old join
     // token may name a manager that has since been removed.
@@ -31,7 +31,8 @@ pub(super) async fn set(member: &JoinedWorker, addresses: Vec<String>) -> Result
     Ok(())
 }
 
-/// Looks for the known managers at the candidate addresses whenever the worker has no session.
+/// Searches for the cluster's managers at the addresses from `--join` or the host's administrator, whenever
+/// the worker has no session.
 pub(super) async fn search_while_disconnected(member: Arc<JoinedWorker>) {
     loop {
         sleep(SEARCH_INTERVAL).await;

@@ -56,7 +56,8 @@ pub(crate) struct JoinedWorker {
     /// The latest information from the managers: their addresses, the trusted root CAs and the generation
     /// number of the cluster's keys.
     pub(crate) managers: watch::Sender<wire::Managers>,
-    /// More addresses at which the managers may be, from `--join` or from the host's administrator.
+    /// Additional addresses at which to look for the managers, from `--join` or from the host's
+    /// administrator.
     pub(crate) candidate_addresses: watch::Sender<BTreeSet<String>>,
 }
 

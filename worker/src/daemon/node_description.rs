@@ -5,7 +5,8 @@ use crate::host::host_name;
 use bulkhead_launcher_protocol::message::{AllowedPath, GenericHostResource, HostInfo};
 use bulkhead_proto::wire;
 
-/// The highest feature version that this worker supports.
+/// The highest feature version that this worker supports. A feature version numbers the set of commands that
+/// a release understands.
 const FEATURE_VERSION: u32 = 1;
 
 /// Builds the node's description from the facts that the launcher detected.

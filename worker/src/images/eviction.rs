@@ -2,7 +2,7 @@
 
 use bulkhead_proto::Digest;
 
-/// The worker keeps one part in this many of its disk free, for volumes, logs and its own records.
+/// The worker keeps its disk size divided by this number free, for volumes, logs and its own records.
 const RESERVE_DIVISOR: u64 = 10;
 /// Upper limit of the space that the worker keeps free.
 const MAX_RESERVE_BYTES: u64 = 2 << 30;
@@ -44,8 +44,8 @@ pub(crate) struct UnusedImageContent {
     pub(crate) bytes: u64,
 }
 
-/// Returns the content to delete, least recently used first, so that the incoming images fit and the reserve
-/// stays free.
+/// Returns the unused blobs and layers to delete, least recently used first, so that new images fit and the
+/// reserved disk space stays free.
 pub(crate) fn choose(
     mut unused: Vec<UnusedImageContent>,
     pressure: DiskPressure,

@@ -15,7 +15,8 @@ use super::UnusedBlobs;
 #[derive(Debug)]
 pub(crate) struct ImageIndex {
     unused: UnusedBlobs,
-    /// `None` if the tree cannot be opened. The index is then kept only in memory.
+    /// The sled tree that stores the index, or `None` if it cannot be opened. The index is then kept only in
+    /// memory.
     tree: Option<sled::Tree>,
 }
 

@@ -50,8 +50,8 @@ impl ReconnectPolicy {
     /// Returns the timeout for connecting to a manager and receiving its first message.
     ///
     /// In the first round of attempts over all managers, the timeout is 24% of the node timeout, after which
-    /// the managers mark a silent node as down. The worker abandons a silent session after 60% of the node
-    /// timeout. It therefore has time to skip one unreachable manager and reach another.
+    /// the managers mark an unresponsive node as down. The worker abandons a silent session after 60% of the
+    /// node timeout. It therefore has time to skip one unreachable manager and reach another.
     pub(super) fn open_timeout(&self, managers: usize, node_timeout: Duration) -> Duration {
         let first_round = node_timeout * 24 / 100;
         if self.failures < managers {

@@ -131,7 +131,8 @@ impl TestNode {
         self.launcher.wait().unwrap().success()
     }
 
-    /// Makes the next launcher see a new proxy binary.
+    /// Changes the modification time of the proxy's binary, so that the next launcher treats it as an
+    /// upgrade.
     pub(crate) fn upgrade_proxy(&self) {
         let binary = fs::File::open(self.dir.path().join("bulkhead-proxy")).unwrap();
         binary.set_modified(std::time::UNIX_EPOCH).unwrap();

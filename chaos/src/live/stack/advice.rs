@@ -9,10 +9,10 @@ use super::result::{RequestStats, StackRunResult, duration_text};
 use crate::live::fault::FaultAction;
 use crate::live::judge::FaultRecord;
 
-/// The growth of the latency above which a slow network is worth reporting.
+/// The increase in request latency above which the report gives advice about a slow network.
 const NOTABLE_SLOWDOWN_US: u64 = 500_000;
 
-/// A weakness of the stack.
+/// A weakness of the user's stack that a fault injection run has revealed.
 #[derive(Debug)]
 pub(super) struct Advice {
     pub(super) finding: String,
@@ -67,7 +67,8 @@ pub(super) fn advise(result: &StackRunResult) -> Vec<Advice> {
     all
 }
 
-/// Returns the adjective for a node whose tasks are unavailable during this fault, or `None` if they stay available.
+/// Returns the word with which the report describes a node whose tasks this fault makes unavailable, or
+/// `None` if the tasks stay available.
 fn unavailable_as(fault: &FaultRecord) -> Option<&'static str> {
     match fault.fault.action {
         FaultAction::Kill => Some("killed"),
@@ -161,7 +162,8 @@ fn effect(result: &StackRunResult, fault: &FaultRecord) -> String {
     }
 }
 
-/// Returns advice if a service ran during the test, and its restart policy then left it without a task.
+/// Returns advice for the user if a service ran during the test, but its restart policy then left it without
+/// a task.
 fn not_restarted(result: &StackRunResult, service: &ServiceSpec) -> Option<Advice> {
     let policy = service.restart.as_ref()?;
     let gives_up = policy.condition() == RestartCondition::None || policy.max_attempts > 0;
@@ -175,7 +177,7 @@ fn not_restarted(result: &StackRunResult, service: &ServiceSpec) -> Option<Advic
     })
 }
 
-/// Returns advice if added latency between the nodes slows requests by several round trips.
+/// Returns advice for the user if added latency between the nodes slowed requests by several round trips.
 fn slowdown(result: &StackRunResult) -> Option<Advice> {
     let fault = result
         .live
@@ -197,7 +199,8 @@ fn slowdown(result: &StackRunResult) -> Option<Advice> {
     })
 }
 
-/// Returns advice if the check failed and services without a volume were restarted.
+/// Returns advice for the user if their check command failed and services without a volume were restarted,
+/// and so may have lost state.
 fn lost_state(result: &StackRunResult) -> Option<Advice> {
     result.check.as_ref().filter(|check| !check.has_passed)?;
     let was_restarted = |service: &&ServiceSpec| {

@@ -27,7 +27,7 @@ const PROBE_HEIGHT: u64 = HEADING_HEIGHT + LATENCY_HEIGHT + 10 + ROW_HEIGHT;
 /// The approximate width of a character.
 const CHARACTER_WIDTH: u64 = 7;
 
-/// Draws the timeline of a run.
+/// Draws the timeline chart of a fault injection run.
 pub(super) fn render(result: &StackRunResult) -> Markup {
     let chart = StackChart { result };
     let mut rows: BTreeMap<(&str, &str), Vec<&ObservedTask>> = BTreeMap::new();
@@ -71,7 +71,7 @@ impl StackChart<'_> {
         LEFT + PLOT_WIDTH * at_us.min(self.length_us()) / self.length_us()
     }
 
-    /// Draws a rectangle that covers a time span. An instant is two pixels wide.
+    /// Draws a rectangle that covers a time span in the chart. A span of zero length is two pixels wide.
     fn span(&self, class: &str, from_us: u64, to_us: u64, top: u64, height: u64) -> Markup {
         let width = self.x(to_us).saturating_sub(self.x(from_us)).max(2);
         html! { rect class=(class) x=(self.x(from_us)) y=(top) width=(width) height=(height) {} }
@@ -115,7 +115,8 @@ impl StackChart<'_> {
         }
     }
 
-    /// Draws the slowest successful request and the failures in each column of the plot.
+    /// Draws the results for one probed URL: in each column of the chart, the slowest successful request and
+    /// the failures.
     fn probe(&self, probe: usize, url: &str, top: u64) -> Markup {
         let width = (PLOT_WIDTH * micros(REQUEST_INTERVAL))
             .div_ceil(self.length_us())
@@ -158,7 +159,8 @@ impl StackChart<'_> {
         }
     }
 
-    /// Returns when a task stopped. The cluster learns that a node has crashed only later.
+    /// Returns the time at which a task stopped, for the chart. After a node crash, this is earlier than the
+    /// time at which the cluster noticed.
     fn task_end_us(&self, run: &ObservedTask) -> u64 {
         let crashes = self.result.live.faults.iter().filter(|fault| {
             matches!(fault.fault.action, FaultAction::Kill | FaultAction::Stop)
@@ -178,7 +180,8 @@ fn bar_height(latency_us: u64) -> f64 {
         .clamp(1.0, LATENCY_HEIGHT as f64)
 }
 
-/// Draws the label of a row. A long label loses its beginning, and is complete in its tooltip.
+/// Draws the label of a chart row. A long label is truncated at the start, and its tooltip shows the full
+/// text.
 fn label(text: &str, baseline: u64) -> Markup {
     html! { text x=(LEFT - 8) y=(baseline) text-anchor="end" { title { (text) } (text) } }
 }

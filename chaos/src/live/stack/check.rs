@@ -14,10 +14,10 @@ use tokio::time::timeout;
 use crate::live::progress;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
-/// The number of bytes at the end of the check's output that are kept.
+/// The number of bytes that are kept from the end of the output of the user's check command.
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
-/// The result of the user's check.
+/// The result of the user's check command, which verifies the application after the faults.
 #[derive(Debug)]
 pub(super) struct CheckResult {
     pub(super) command: String,
@@ -28,7 +28,7 @@ pub(super) struct CheckResult {
     pub(super) output: String,
 }
 
-/// Fails if the command is only the path of a script that cannot be executed.
+/// Fails if the user's check command consists only of the path of a script that cannot be executed.
 pub(super) fn validate(command: &str) -> anyhow::Result<()> {
     let is_plain = command.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
     if is_plain && command.contains('/') {
@@ -38,7 +38,8 @@ pub(super) fn validate(command: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the command with additional environment variables, and prints its output. Its processes do not outlive it.
+/// Runs the user's check command with additional environment variables, and prints its output. Any processes
+/// that it leaves behind are killed.
 pub(super) async fn run(command: &str, environment: &[(&str, String)]) -> anyhow::Result<CheckResult> {
     let mut shell = tokio::process::Command::new("sh");
     shell

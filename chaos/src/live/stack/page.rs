@@ -15,7 +15,7 @@ use crate::live::report::{HANDSHAKE, UNANSWERED, timeline};
 use crate::report::timeline::BROKEN;
 
 const STYLE: &str = include_str!("page.css");
-/// The number of distinct errors that the page lists.
+/// Maximum number of distinct request errors that the HTML report lists.
 const MAX_ERRORS: usize = 10;
 
 /// Returns the lines that summarize a run in the terminal.
@@ -55,7 +55,7 @@ pub(super) fn summary(result: &StackRunResult) -> Vec<String> {
     lines
 }
 
-/// Renders the page. `replay` is the command that repeats the run.
+/// Renders the HTML report of a run. `replay` is the command that repeats the run.
 pub(super) fn render(result: &StackRunResult, replay: &str) -> Markup {
     let managers = result.live.nodes.iter().filter(|node| node.manager).count();
     let workers = result.live.nodes.len() - managers;
@@ -256,7 +256,8 @@ fn errors(result: &StackRunResult) -> Markup {
     }
 }
 
-/// Embeds the timeline of the cluster's own tests, which shows leaders and root CAs. That chart escapes its text.
+/// Embeds the chart of the nodes' timeline, which shows Raft leaders and root CAs, in the HTML report. The
+/// chart's text is already escaped.
 fn nodes(result: &StackRunResult) -> Markup {
     let mut chart = timeline(&result.live);
     chart

@@ -30,7 +30,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of consecutive successful requests after which a URL counts as available.
 const SUCCESSES_UNTIL_READY: usize = 10;
 
-/// The `http://` URL of a probe.
+/// An `http://` URL that is requested repeatedly during a run, to measure the stack's availability.
 #[derive(Clone, Debug)]
 pub(crate) struct ProbeUrl {
     uri: Uri,
@@ -67,7 +67,8 @@ impl fmt::Display for ProbeUrl {
     }
 }
 
-/// Checks the probes and their timeout, and that no threshold lacks the requests to which it applies.
+/// Validates the probe URLs and their timeout. Also rejects thresholds on requests if the run would send no
+/// requests.
 pub(super) fn validate(
     probes: &[ProbeUrl],
     time_limit: Duration,
@@ -89,32 +90,33 @@ pub(super) fn validate(
     Ok(())
 }
 
-/// A finished request.
+/// A finished HTTP request to one of the URLs that a run probes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ProbeRequest {
     /// The index of the probe's URL.
     pub(super) probe: usize,
-    /// The start time. The requests to all URLs that start together have the same value.
+    /// The time at which the request was sent. Requests that are sent to all URLs together have the same
+    /// value.
     pub(super) sent_us: u64,
     pub(super) latency_us: u64,
     /// The reason why the request failed, if it did.
     pub(super) error: Option<String>,
 }
 
-/// The state that all requests of a run share.
+/// The state shared by all HTTP requests with which a run probes the stack.
 struct ProbeClient {
     urls: Vec<ProbeUrl>,
     time_limit: Duration,
     balancer: Arc<LoadBalancer>,
-    /// The stack's published ports. A request to one of them on localhost goes to the workers directly, so that it
-    /// cannot reach another program that has the port on this machine.
+    /// The stack's published ports. A request to one of them on localhost goes to the workers directly, so
+    /// that it cannot reach another process that listens on that port on this machine.
     ports: BTreeSet<u16>,
     record: Arc<ChaosRunRecorder>,
     /// The requests, in the order in which they finished.
     finished: watch::Sender<Vec<ProbeRequest>>,
 }
 
-/// A handle to the task that sends the requests.
+/// A handle to the async task that sends HTTP requests to the probed URLs.
 pub(super) struct Prober {
     client: Arc<ProbeClient>,
     shutdown: CancellationToken,
@@ -122,7 +124,7 @@ pub(super) struct Prober {
 }
 
 impl Prober {
-    /// Starts to send requests.
+    /// Starts sending HTTP requests to the probed URLs in the background.
     pub(super) fn start(
         urls: &[ProbeUrl],
         time_limit: Duration,

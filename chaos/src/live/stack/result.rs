@@ -15,25 +15,25 @@ use crate::report::rank;
 /// The limit on the downtime of each fault if the user sets no threshold for requests.
 const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(5);
 
-/// Everything that was observed during a run of a stack.
+/// Everything that was observed during a fault injection run against a user's stack.
 #[derive(Debug, Default)]
 pub(super) struct StackRunResult {
     pub(super) stack: String,
     pub(super) scenario: String,
     pub(super) expect: ScenarioExpectations,
     pub(super) services: Vec<ServiceSpec>,
-    /// The URLs of the probes.
+    /// The URLs that were requested during the run to measure availability.
     pub(super) probes: Vec<String>,
     /// The requests, in the order in which they started.
     pub(super) requests: Vec<ProbeRequest>,
-    /// The nodes, the faults and the tasks.
+    /// The observed nodes, faults and tasks of the run.
     pub(super) live: ChaosRunResult,
     /// The reason why the stack did not recover after the faults, if it did not.
     pub(super) recovery_problem: Option<String>,
     pub(super) check: Option<CheckResult>,
 }
 
-/// A summary of some requests.
+/// Success and latency statistics for a set of requests to the probed URLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RequestStats {
     pub(super) total: usize,
@@ -45,7 +45,7 @@ pub(super) struct RequestStats {
     pub(super) p99_us: Option<u64>,
 }
 
-/// A condition that a run must meet.
+/// A condition that a fault injection run must meet in order to pass.
 #[derive(Debug)]
 pub(super) struct Criterion {
     pub(super) name: &'static str,
@@ -91,13 +91,14 @@ impl RequestStats {
 }
 
 impl StackRunResult {
-    /// Summarizes all requests.
+    /// Returns the success and latency statistics of all requests in the run.
     pub(super) fn stats(&self) -> RequestStats {
         RequestStats::of(&self.requests)
     }
 
-    /// Summarizes the requests that `fault` may have affected. An application can fail after a fault has been
-    /// reverted, so these are all requests until the next fault starts after that. Overlapping faults share requests.
+    /// Returns the statistics of the requests that `fault` may have affected. An application can keep failing
+    /// after a fault is reverted, so the period lasts until the next fault that starts after the revert.
+    /// Overlapping faults share requests.
     pub(super) fn stats_during(&self, fault: &FaultRecord) -> RequestStats {
         let is_next =
             |other: &&FaultRecord| other.start_us >= fault.end_us && other.start_us > fault.start_us;
@@ -131,7 +132,8 @@ impl StackRunResult {
         self.criteria().iter().all(|criterion| criterion.is_met)
     }
 
-    /// Evaluates the thresholds, the recovery and the user's check.
+    /// Evaluates the conditions for passing the run: the scenario's thresholds, the stack's recovery and the
+    /// user's check command.
     pub(super) fn criteria(&self) -> Vec<Criterion> {
         let (expect, stats) = (&self.expect, self.stats());
         let at_most = |name, measured_us: Option<u64>, limit: Duration| Criterion {

@@ -53,8 +53,8 @@ pub(crate) fn load_scenario(name: &str) -> anyhow::Result<ChaosScenario> {
     Ok(scenario)
 }
 
-/// Returns one copy of `schedule` for each node that its target `each-worker` or `each-node` stands for, with that
-/// node as the target. A schedule without these targets has one round.
+/// Expands a fault schedule that targets `each-worker` or `each-node` into one copy per node, with that node
+/// as the target. Any other schedule is returned as the only copy.
 pub(super) fn rounds(schedule: &[ScheduledFault], nodes: &[TargetClusterNode]) -> Vec<Vec<ScheduledFault>> {
     let mut targets = schedule.iter().map(|scheduled| &scheduled.target);
     let Some(each) = targets.find(|target| matches!(target, FaultTarget::EachWorker | FaultTarget::EachNode))

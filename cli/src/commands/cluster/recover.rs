@@ -188,7 +188,7 @@ async fn request_recovery(
 }
 
 /// Waits until the manager is ready after `cluster recover`. A recovery increments the cluster epoch, so the
-/// recovery has failed if the manager comes back with the old epoch.
+/// recovery has failed if the manager restarts with the old epoch.
 async fn wait_for_recovery(manager: &ApiConnection, epoch: u64) -> Result<(), CliError> {
     let until = Instant::now() + RECOVER_TIMEOUT;
     let help = "see the manager's log for the cause; 'bulkhead health --socket' shows its state";

@@ -193,7 +193,7 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
     items
 }
 
-/// Returns a warning if the managers list a worker at another address than the one that it advertises.
+/// Returns a warning if the managers use a different address for a worker than the one that it advertises.
 fn rejected_address(node: &Node) -> Option<String> {
     let advertised = &node.description.as_ref()?.advertise;
     (!advertised.is_empty() && *advertised != node.address).then(|| {

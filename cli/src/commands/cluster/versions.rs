@@ -6,10 +6,12 @@ use serde_json::{Value, json};
 
 use crate::commands::node::ClusterHost;
 
-/// Maximum number of versions that the summary names. Each worker can report a version of its choice.
+/// Maximum number of Bulkhead versions that the cluster status lists. The list needs a limit, because a
+/// worker can report any version.
 const MAX_LISTED_VERSIONS: usize = 4;
 
-/// The number of machines that run each version. A machine whose daemons differ counts for both versions.
+/// The number of machines that run each Bulkhead version. A machine whose two daemons have different versions
+/// counts for both.
 #[derive(Debug)]
 pub(super) struct ClusterVersions<'a>(BTreeMap<&'a str, usize>);
 
@@ -30,7 +32,8 @@ impl<'a> ClusterVersions<'a> {
         self.0.len() > 1
     }
 
-    /// Returns the cluster's version or the progress of an upgrade, unless no node reports a version.
+    /// Describes the cluster's Bulkhead version or the progress of an upgrade. Returns `None` if no node
+    /// reports a version.
     pub(super) fn summary(&self) -> Option<String> {
         if !self.is_upgrade_in_progress() {
             return self.0.keys().next().map(ToString::to_string);

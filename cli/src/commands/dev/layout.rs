@@ -52,7 +52,7 @@ impl DevNodeKind {
         self.binaries()[0]
     }
 
-    /// Returns the name of the node's binary that connects to the managers.
+    /// Returns the name of the binary that connects to the managers for this kind of development node.
     pub(super) fn agent(self) -> &'static str {
         self.binaries()[usize::from(self == DevNodeKind::Worker)]
     }
@@ -317,7 +317,8 @@ impl ClusterDir {
         self.node(node).join("data")
     }
 
-    /// Returns the path of the workers' host allowlist, which is optional.
+    /// Returns the path of the optional allowlist file, which lists the host resources that the workers'
+    /// tasks may use.
     pub(super) fn allowlist(&self) -> PathBuf {
         self.root.join("allowlist")
     }

@@ -169,7 +169,7 @@ async fn update_service(
 
 /// Returns the name under which to store a secret or config. `found` is the result of looking up the object.
 ///
-/// An update, for which `existing` is set, needs the object to exist. A creation needs the name to be free.
+/// For an update (`existing` is set), the object must exist. For a creation, the name must be unused.
 fn resolve_store_name(
     annotations: &NameAndLabels,
     existing: Option<&str>,

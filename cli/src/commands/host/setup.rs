@@ -94,7 +94,8 @@ impl NodeSetupArgs {
         }
     }
 
-    /// Returns the IP address in `--advertise`, which a manager's worker advertises too. A host name has none.
+    /// Returns the IP address in `--advertise`, which the worker on a manager's host also advertises. Returns
+    /// `None` if the flag holds a host name.
     fn advertised_ip(&self) -> Option<String> {
         let address: SocketAddr = self.advertise.as_ref()?.parse().ok()?;
         Some(address.ip().to_string())

@@ -187,7 +187,7 @@ impl PrintableObject for Image {
     }
 }
 
-/// Describes the image of one platform.
+/// Returns the JSON description of an image's manifest for one platform.
 fn manifest_json(image: &Image) -> Value {
     let config = image.config.clone().unwrap_or_default();
     json!({

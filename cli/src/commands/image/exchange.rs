@@ -36,7 +36,8 @@ pub(super) async fn find_stored(
     }
 }
 
-/// Returns a message with both digests if the name of `previous` now refers to other content.
+/// Returns a message with the old and the new digest if the name of the image `previous` now refers to a
+/// different image.
 pub(super) fn describe_move(previous: &Image, new_digest: &[u8]) -> Option<String> {
     let (old, new) = (digest(&previous.manifest_digest), digest(new_digest));
     (old != new).then(|| format!("tag {} has moved: {old} → {new}", previous.name))

@@ -24,7 +24,7 @@ pub(crate) struct PullArgs {
 }
 
 impl PullArgs {
-    /// Returns the policy that the flags specify.
+    /// Returns the image pull policy that the flags specify.
     pub(crate) fn policy(self) -> Option<PullPolicy> {
         self.pull.or(self.no_resolve_image.then_some(PullPolicy::Missing))
     }
@@ -34,7 +34,7 @@ fn parse_policy(text: &str) -> Result<PullPolicy, String> {
     PullPolicy::parse(text).ok_or_else(|| format!("expected {}", PullPolicy::EXPECTED))
 }
 
-/// What to do about an image that the cluster already has.
+/// The decision whether to pull an image that the cluster already has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RefreshDecision {
     /// Do not contact the registry.
@@ -65,9 +65,9 @@ fn decide(selector: &str, stored: &Image, policy: Option<PullPolicy>, now_ms: i6
     }
 }
 
-/// What applying a pull policy found out about a tag.
+/// The status of an image tag after the pull policy has been applied.
 enum TagStatus {
-    /// The tag has not moved, was pulled for the first time, or did not need to be checked.
+    /// The tag still refers to the same digest, was pulled for the first time, or did not need to be checked.
     Current,
     /// The tag refers to a new digest.
     Moved { digest: Vec<u8>, message: String },
@@ -75,7 +75,8 @@ enum TagStatus {
     Unchecked(CliError),
 }
 
-/// Pulls an image if `policy` requires it, and reports a tag that has moved or could not be checked.
+/// Pulls an image if the pull policy requires it. Tells the user if the tag now refers to a new digest or
+/// could not be checked.
 pub(crate) async fn resolve(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
@@ -116,7 +117,8 @@ pub(crate) async fn resolve_quietly(
     }
 }
 
-/// Returns a message with both digests if a service keeps its image name, but runs other content.
+/// Returns a message with the old and the new digest if a service keeps its image name, but the name now
+/// refers to a different image.
 pub(crate) fn describe_digest_change(old: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
     let (from, to) = (digest(&old.image_digest), digest(&new.image_digest));
     (old.image_name == new.image_name && from != to).then(|| {
@@ -134,7 +136,7 @@ fn pull_request(name: &str) -> PullImageRequest {
     }
 }
 
-/// Prints the status of a tag, and returns its new digest if it has moved.
+/// Prints the status of an image tag, and returns its new digest if that has changed.
 fn report(app: &mut CliInvocation<'_>, name: &str, status: TagStatus) -> Option<Vec<u8>> {
     match status {
         TagStatus::Current => None,
@@ -192,7 +194,7 @@ async fn apply_policy(
     ))))
 }
 
-/// Pulls an image that the cluster does not have. A dry run only checks that the policy allows that.
+/// Pulls an image that the cluster does not have. A dry run only checks that the pull policy allows the pull.
 async fn pull_missing(
     progress: &mut ProgressDisplay<'_>,
     connection: &mut ApiConnection,

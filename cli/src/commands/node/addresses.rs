@@ -32,7 +32,7 @@ pub(super) struct NodeAddressArgs {
 }
 
 impl NodeAddressArgs {
-    /// Returns the request for these flags, or `None` if none is set.
+    /// Returns the request that sets the node addresses given in these flags, or `None` if no flag is set.
     pub(super) fn into_request(self) -> Option<SetAddressesRequest> {
         let request = SetAddressesRequest {
             listen: self.listen.unwrap_or_default(),
@@ -84,8 +84,8 @@ pub(super) async fn update(
     app.print_id(&named.node_id)
 }
 
-/// Sends a worker its own address, which restarts it, and then the managers' addresses. If the host `has_manager`, the
-/// advertise address may be a host name, which applies only to the manager.
+/// Sends a worker its new advertise address, which restarts it, and then the managers' addresses. If
+/// `has_manager` is set, the advertise address may be a host name, which applies only to the host's manager.
 async fn update_worker(
     worker: &ApiConnection,
     request: &SetAddressesRequest,

@@ -28,14 +28,15 @@ type DrainedTasks = BTreeMap<String, BTreeMap<u32, Task>>;
 enum ReplicaDrainProgress {
     /// The replica runs on another node, or needs no replacement.
     Done(String),
-    /// The replica waits until other replicas of its service have moved and are healthy.
+    /// The replica waits to move until other replicas of its service have moved and are healthy.
     Queued,
     Moving(String),
-    /// The replica has stopped and runs nowhere, for this reason.
+    /// The replica has stopped and runs on no other node, for the given reason.
     Stranded(String),
 }
 
-/// The result of one poll: a line for each replica that does not run elsewhere.
+/// The progress of a node drain at one poll, with a line for each replica that does not run on another node
+/// yet.
 #[derive(Debug, Default)]
 struct DrainStatus {
     moving: Vec<String>,
@@ -175,8 +176,8 @@ async fn poll_replicas(
     Ok(status)
 }
 
-/// Returns the progress of a replica. `old` is its task as it was first seen on the drained node, and `attempts`
-/// are all its tasks now.
+/// Returns how far a replica has got in moving off a drained node. `old` is its task as it was first seen on
+/// that node, and `attempts` are all its current tasks.
 fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> ReplicaDrainProgress {
     let stopped = || ReplicaDrainProgress::Done("stopped".into());
     let Some(&(newest, item)) = attempts.iter().max_by_key(|(task, _)| task.attempt) else {

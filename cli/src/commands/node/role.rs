@@ -19,7 +19,8 @@ const DEMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Promotes nodes one at a time, because each promotion changes the quorum.
 ///
-/// A machine that runs only a worker has no manager daemon, and its worker cannot start one. `ssh_destination` starts it.
+/// A machine that runs only a worker has no manager daemon, and its worker cannot start one. If
+/// `ssh_destination` is given, the daemon is started over SSH.
 pub(super) async fn promote(
     app: &mut CliInvocation<'_>,
     nodes: Vec<String>,

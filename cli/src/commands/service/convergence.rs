@@ -28,7 +28,7 @@ const MAX_REPLICA_LINES: usize = 50;
 /// The result of polling a service once.
 #[derive(Debug, PartialEq)]
 struct ServiceProgress<'a> {
-    /// A line for each replica.
+    /// One progress line for each replica, with the replica's number.
     lines: Vec<(u32, String)>,
     verdict: ConvergenceState<'a>,
 }

@@ -29,7 +29,7 @@ pub(super) struct DockerOnlyFlags {
 }
 
 impl DockerOnlyFlags {
-    /// Returns a note for each flag that is set and has no effect.
+    /// Returns a note for the user about each given Docker flag that has no effect in Bulkhead.
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
         let flags = [
             (
@@ -58,7 +58,7 @@ impl DockerOnlyFlags {
     }
 }
 
-/// Returns a value parser that rejects every value.
+/// Returns a clap value parser that rejects every value, for a Docker flag that Bulkhead does not support.
 fn reject(reason: &'static str) -> impl Fn(&str) -> Result<Infallible, &'static str> + Clone {
     move |_| Err(reason)
 }

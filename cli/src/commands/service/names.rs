@@ -7,7 +7,7 @@ use clap::Args;
 use super::spec::{add, missing, remove};
 use crate::error::CliError;
 
-/// The flags that both commands have.
+/// The flags for a task's host name that `service create` and `service update` share.
 #[derive(Debug, Args)]
 struct HostnameFlags {
     /// Host name of the tasks, like 'db-{{.Task.Slot}}'. Services that may connect to this one resolve it. An empty
@@ -30,7 +30,7 @@ impl HostnameFlags {
     }
 }
 
-/// The flags of `service create`.
+/// The flags of `service create` for host names, DNS and supplementary groups.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Names and groups")]
 pub(super) struct CreateNameFlags {
@@ -64,7 +64,7 @@ impl CreateNameFlags {
     }
 }
 
-/// The flags of `service update`.
+/// The flags of `service update` for host names, DNS and supplementary groups.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Names and groups")]
 pub(super) struct UpdateNameFlags {

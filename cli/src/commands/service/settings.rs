@@ -13,7 +13,8 @@ use super::value;
 use crate::args::field::{FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER, clap_parser};
 use crate::args::quantity::{cpus, millis, size};
 
-/// All groups of settings.
+/// The flags for service settings that `service create` and `service update` share: user, sandbox, rollout,
+/// resources, health check and process.
 #[derive(Debug, Args)]
 pub(super) struct ServiceSettingsArgs {
     /// Run as USER[:GROUP], by name or ID. An empty value restores the image's user

@@ -413,7 +413,8 @@ impl SpecChangeArgs {
         self.names.apply(spec)
     }
 
-    /// Applies the `-rm` flags of the lists to which the shared settings add.
+    /// Applies the `-rm` flags for list settings such as placement preferences, generic resources, ulimits
+    /// and sysctls.
     fn remove_settings(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         remove(&mut spec.spread, &self.placement_pref_rm, String::eq)
             .map_err(|label| missing("--placement-pref-rm", format!("is not spread over '{label}'")))?;

@@ -29,7 +29,7 @@ enum ImageBuilder {
 }
 
 impl ImageBuilder {
-    /// Returns Docker if its engine responds, and otherwise Buildah.
+    /// Returns the tool with which to build images: Docker if its engine responds, and otherwise Buildah.
     async fn find() -> Option<Self> {
         for builder in [Self::Docker, Self::Buildah] {
             let mut command = builder.command();
@@ -48,7 +48,8 @@ impl ImageBuilder {
         }
     }
 
-    /// Returns a command whose output goes to stderr, because stdout is for the deployment's result.
+    /// Returns a command that runs the image builder with its output on stderr, because stdout is reserved
+    /// for the deployment's result.
     fn command(self) -> Command {
         let mut command = Command::new(self.binary());
         command
@@ -94,8 +95,8 @@ impl ImageBuilder {
     }
 }
 
-/// Returns a local name for an image. Buildah would read a name such as `dir:x` as a transport and a path to
-/// write to. No transport has a dot or a slash in its name.
+/// Returns the name under which Buildah stores an image locally. Buildah would read a name such as `dir:x` as
+/// a transport and a path to write to. No transport has a dot or a slash in its name.
 fn buildah_tag(name: &str) -> String {
     match name
         .split_once(':')
@@ -109,7 +110,7 @@ fn buildah_tag(name: &str) -> String {
     }
 }
 
-/// Joins an option and its value into one argument.
+/// Joins a command-line option and its value into one argument.
 fn option(prefix: &str, value: impl AsRef<OsStr>) -> OsString {
     let mut argument = OsString::from(prefix);
     argument.push(value);
@@ -137,7 +138,7 @@ impl LoadedStack {
             .any(|(name, _)| name.trim_end_matches(":latest") == image)
     }
 
-    /// Returns a line of the plan for each image that a deployment builds.
+    /// Returns one line for the deployment plan for each image that the deployment builds.
     pub(super) fn describe_builds(&self) -> Vec<String> {
         let describe = |(name, build): (&str, &BuildDefinition)| {
             let mut line = format!(

@@ -21,7 +21,7 @@ use crate::error::{CliError, Code};
 #[derive(Debug)]
 struct Problem {
     code: Code,
-    /// The description, with the fix on a line of its own.
+    /// The description of the problem, with the fix on a line of its own.
     text: String,
 }
 
@@ -40,7 +40,7 @@ impl From<CliError> for Problem {
 }
 
 impl LoadedStack {
-    /// Runs the checks that need no cluster, and prints every finding.
+    /// Runs the checks of a stack that need no cluster, and prints every warning and problem.
     pub(super) fn validate(&self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         let application = &self.application;
         let mut findings = vec![&application.errors, &application.denied];
@@ -60,8 +60,8 @@ impl LoadedStack {
         Ok(())
     }
 
-    /// Runs all checks and prints the warnings and the problems. Returns a connection to the cluster if there is
-    /// no problem.
+    /// Runs all checks of a stack, and prints the warnings and the problems. Returns a connection to the
+    /// cluster if there is no problem.
     pub(super) async fn check(
         &self,
         app: &mut CliInvocation<'_>,
@@ -111,7 +111,8 @@ impl LoadedStack {
         connection
     }
 
-    /// Fails if there are problems. Otherwise prints where the services will differ from the file.
+    /// Fails if the stack has problems. Otherwise prints how the deployed services will differ from the stack
+    /// file.
     fn conclude(&self, app: &mut CliInvocation<'_>, problems: &[Problem]) -> Result<(), CliError> {
         if let Some(code) = summary_code(problems) {
             let reason = format!("the stack has {}", count(problems.len(), "problem"));
@@ -130,7 +131,8 @@ impl LoadedStack {
         Ok(())
     }
 
-    /// Returns the errors in the files, and the settings that no grant can allow.
+    /// Returns the problems in the stack's files: errors, and settings that Bulkhead denies regardless of any
+    /// grant.
     fn finding_problems(&self) -> Vec<Problem> {
         let problem = |code, finding: &StackFileFinding| Problem {
             code,
@@ -228,7 +230,8 @@ impl LoadedStack {
     }
 }
 
-/// Returns a problem for each of the `used` resources that is external and not in the cluster.
+/// Returns a problem for each resource in `used` that the stack file marks as external, but that does not
+/// exist in the cluster.
 async fn missing_external<T: StateObject + Default>(
     connection: &mut ApiConnection,
     used: impl Iterator<Item = &String>,
@@ -274,7 +277,8 @@ fn unplaceable(change: &StackChange) -> Option<Problem> {
     })
 }
 
-/// Returns the error code for a list of problems: an invalid file comes first, and then a denied setting.
+/// Returns the error code that summarizes a list of problems. The code for an invalid file takes precedence,
+/// followed by the code for a denied setting.
 fn summary_code(problems: &[Problem]) -> Option<Code> {
     let codes = || problems.iter().map(|problem| problem.code);
     let preferred = [Code::Invalid, Code::Denied].into_iter();

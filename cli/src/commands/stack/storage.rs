@@ -14,7 +14,7 @@ use crate::commands::{service, volume};
 use crate::error::{CliError, Code};
 use crate::output::text;
 
-/// A local directory of the stack file, and the volume that keeps its data.
+/// A local directory that the stack file mounts, and the volume that stores its data in the cluster.
 #[derive(Debug)]
 pub(super) struct LocalVolume {
     directory: LocalDirectory,
@@ -25,7 +25,7 @@ pub(super) struct LocalVolume {
 }
 
 impl LocalVolume {
-    /// Describes where the directory's data lives.
+    /// Describes to the user which volume and node store the local directory's data.
     fn describe(&self) -> String {
         let (name, path) = (&self.name, &self.directory.path);
         match &self.node {
@@ -44,8 +44,9 @@ impl LocalVolume {
     }
 }
 
-/// Prints where the data of each local directory lives, and returns the volumes. Fails if the deployment would stop
-/// mounting a volume without being told to.
+/// Prints which volume stores the data of each local directory in the stack file, and returns those volumes.
+/// Fails if a directory whose data is in a volume would now be uploaded instead, unless the file sets
+/// `x-persist`.
 pub(super) async fn report_local_volumes(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,

@@ -59,7 +59,7 @@ pub(super) async fn move_volume(
     Ok(())
 }
 
-/// Copies the content of one volume to another through this process.
+/// Copies the content of one volume to another, streaming it through the CLI process.
 async fn relay(
     source: &mut ApiConnection,
     export: CopyRequest,
@@ -176,7 +176,8 @@ async fn current_node(connection: &mut ApiConnection, volume: &Volume) -> Result
     Ok(node)
 }
 
-/// Replaces a volume with a new one on `node`. `fill` must run the import that it is given.
+/// Replaces a volume with a new one on `node`. The callback `fill` receives an import request for the new
+/// volume, and must run it to copy the data.
 pub(super) async fn replace(
     connection: &mut ApiConnection,
     original: &Volume,

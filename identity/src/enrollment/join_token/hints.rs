@@ -23,8 +23,8 @@ pub struct JoinTokenMetadata {
 }
 
 impl JoinTokenMetadata {
-    /// Creates the hints for a join token. Addresses at the end of the list are dropped if they do not fit
-    /// into the token.
+    /// Creates the cluster id, role and manager addresses to embed in a join token. Addresses at the end of
+    /// the list are dropped if they do not fit into the token.
     pub fn new(cluster: ClusterId, role: Role, managers: impl IntoIterator<Item = String>) -> Self {
         let mut bytes = 0;
         let fitting = managers

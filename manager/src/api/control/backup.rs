@@ -12,7 +12,8 @@ use crate::context::ManagerContext;
 use crate::recovery::backup::{CreateBackupError, create_backup};
 use crate::status_error::{failed_precondition, internal};
 
-/// Returns the cluster object with the requested recovery key, to which future backups are encrypted.
+/// Sets the recovery key, to which future backups are encrypted, to the public key in the request. Returns
+/// the updated cluster object.
 pub(super) fn set_key(
     cluster: &Cluster,
     request: &SetRecoveryKeyRequest,

@@ -336,8 +336,8 @@ pub(super) fn validate_signer_update(
     Ok(signer)
 }
 
-/// Returns the cluster object with `signer` as the external signer of `root`. `root` is either the current
-/// root CA or the new root CA of a rotation.
+/// Returns a copy of the cluster object in which `signer` is the external signer of `root`. `root` is either
+/// the current root CA or the new root CA of a rotation.
 pub(super) fn with_signer(cluster: &Cluster, root: &[u8], signer: ExternalSigner) -> Cluster {
     let mut new = cluster.clone();
     match &mut new.rotation {

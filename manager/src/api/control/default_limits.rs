@@ -10,7 +10,7 @@ use tonic::Status;
 use super::check;
 use crate::api::validate::{MAX_PIDS, MEMORY_BYTES};
 
-/// Stores the default limits of a request in the cluster's settings.
+/// Copies the default resource limits for tasks from a request into the cluster's settings.
 pub(super) fn update(cluster: &mut Cluster, request: &UpdateClusterRequest) -> Result<(), Status> {
     if let Some(bytes) = request.default_limit_memory_bytes {
         if bytes != 0 && !MEMORY_BYTES.contains(&bytes) {
@@ -32,8 +32,9 @@ pub(super) fn update(cluster: &mut Cluster, request: &UpdateClusterRequest) -> R
     Ok(())
 }
 
-/// Sets the default limits of a spec, and ignores those that the client sent. A service keeps the defaults of its
-/// `current` spec until its tasks are replaced for another reason, so that scaling it never restarts them.
+/// Sets the cluster's default resource limits in a service spec, replacing any that the client sent. A
+/// service keeps the defaults of its `current` spec until its tasks are replaced for another reason, so that
+/// scaling it never restarts them.
 pub(super) fn apply(spec: &mut ServiceSpec, current: Option<&ServiceSpec>, settings: &ClusterSettings) {
     spec.default_limit = current.and_then(|current| current.default_limit);
     if current.is_some_and(|current| task_template(current) == task_template(spec)) {

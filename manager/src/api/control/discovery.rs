@@ -20,7 +20,7 @@ use crate::auth::authz::Principal;
 use crate::queries;
 use crate::workers::assignments::may_still_run;
 
-/// Returns the spec fields that are needed for discovery.
+/// Returns a copy of a service spec with only the fields that tasks may read through the discovery API.
 fn public_spec(spec: &ServiceSpec) -> ServiceSpec {
     ServiceSpec {
         name: spec.name.clone(),
@@ -54,7 +54,7 @@ fn redact_task(task: &mut Task) {
     }
 }
 
-/// Returns a node without its credentials.
+/// Returns a copy of a node object without its credentials, for the discovery API.
 fn public_node(node: &Node) -> Node {
     Node {
         meta: node.meta.clone(),
@@ -98,7 +98,7 @@ impl ControlService {
         DiscoveryServer::new(self).max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
     }
 
-    /// Returns the state, if the requesting task may use the discovery API.
+    /// Returns the cluster state if the requesting task may use the discovery API, and an error otherwise.
     fn authorized_state(&self, request: &Request<DiscoveryRequest>) -> Result<State, Status> {
         let (subject, _) = Principal::of(request)?.node_and_key()?;
         let state = self.state();

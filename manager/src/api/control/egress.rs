@@ -46,7 +46,7 @@ pub(super) fn check(
     ))
 }
 
-/// Returns each rule that [`check`] rejects, with the command that grants its port.
+/// Returns each egress rule that [`check`] rejects, with the CLI command that grants access to its host port.
 pub(super) fn missing_grants(
     state: &State,
     spec: &ServiceSpec,
@@ -98,8 +98,8 @@ fn is_granted(state: &State, spec: &ServiceSpec, port: u32, node: Option<&Node>)
     })
 }
 
-/// Returns how to allow a service's denied connections or DNS queries. Returns `None` if the current spec allows them,
-/// and for requests that an HTTP policy denied.
+/// Returns a hint that tells the operator how to allow a service's denied connections or DNS queries. Returns
+/// `None` if the service's spec already allows them, and for requests that an HTTP policy denied.
 pub(super) fn denial_hint(state: &State, stats: &TrafficStats) -> Option<String> {
     let is_http_request = stats.request.contains(' ');
     // Under a rule such as `any`, the name of a service on another network is looked up outside, and is not found.
@@ -168,7 +168,8 @@ fn upstream_hint(state: &State, client: &ServiceSpec, upstream: &ServiceSpec, po
     }
 }
 
-/// Returns the egress rule to add. A DNS query has the port 0.
+/// Returns a hint that names the egress rule which would allow a service's denied connection or DNS query.
+/// Returns `None` if the spec already has such a rule. For a DNS query, `port` is 0.
 fn egress_hint(spec: &ServiceSpec, host: &EgressHost, port: u32) -> Option<String> {
     let mut rules = spec
         .egress

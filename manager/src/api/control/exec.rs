@@ -62,7 +62,7 @@ pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(ExecStart
     Ok((start, command))
 }
 
-/// Resolves the requested task or volume in the current state.
+/// Finds the task or volume that an exec request targets in the cluster state.
 pub(crate) fn target<'a>(
     state: &'a State,
     requested: &ExecStart,

@@ -43,7 +43,7 @@ pub(super) fn exposure(state: &State, request: &GetExposureRequest) -> Result<Ex
     })
 }
 
-/// Returns the services that may read a secret, each with the audit record of its grant.
+/// Returns the services that may read a secret, each with the audit record of the change that gave it access.
 fn uses(state: &State, secret: &[u8]) -> Vec<SecretUse> {
     let uses = |spec: &&ServiceSpec| spec.secrets.iter().any(|reference| reference.secret_id == secret);
     let services = state.services().filter_map(|service| {

@@ -63,7 +63,7 @@ pub(super) fn create(
     Ok(PlannedTransaction::about(&grant.id).create(grant.clone()))
 }
 
-/// Checks that a grant names exactly one valid resource.
+/// Checks that a grant names exactly one valid host resource: a path, the host network or a port.
 fn check_resource(grant: &Grant) -> Result<(), Status> {
     let has_path = !grant.host_path.is_empty() || grant.read_only;
     match (has_path, grant.host_network, grant.host_port) {

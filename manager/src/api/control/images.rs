@@ -13,8 +13,8 @@ use super::{ControlService, check};
 use crate::images::{self, ImageError};
 use crate::status_error::error_status;
 
-/// Checks that the content with this digest may be stored under `name`. A pull must not replace a loaded image by
-/// accident: anyone may own the registry repository that happens to have its name.
+/// Checks that the image with this digest may be stored under `name`. A pull must not accidentally replace an
+/// image that was loaded from an archive, because anyone may own the registry repository of the same name.
 pub(super) fn check_name(
     state: &State,
     name: &str,
@@ -90,8 +90,8 @@ fn plan_store(
     })
 }
 
-/// Returns the architectures to read from the image's index. They include those that the cluster already stores for
-/// the same index, because an archive may contain only some platforms.
+/// Returns the architectures to read from an image's OCI index. They include those that the cluster already
+/// stores for the same index, because an archive may contain only some platforms.
 fn architectures(state: &State, name: &str, request: &CreateImageRequest) -> Vec<String> {
     let is_same_index = |stored: &&Image| stored.manifest_digest == request.manifest_digest;
     let stored = state.named::<Image>(name).filter(is_same_index);
@@ -120,11 +120,11 @@ pub(super) fn image_error_status(image: impl std::fmt::Display, error: ImageErro
 /// The source of a new image, which decides how long the managers keep it while it is unused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ImageOrigin {
-    /// The image's name refers to the registry that it was pulled from.
+    /// The image was pulled from the registry that its name refers to.
     Pulled,
-    /// Like [`ImageOrigin::Pulled`], and the image may replace one that was loaded.
+    /// Like [`ImageOrigin::Pulled`], but the image may replace one that was loaded from an archive.
     ForcePulled,
-    /// The cluster cannot obtain the image again by its name.
+    /// The image was uploaded by a client, so the cluster cannot pull it again by its name.
     Loaded,
 }
 

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::check;
 
-/// Validates a new network.
+/// Validates the name and the labels of a new network.
 pub(super) fn check(network: &Network) -> Result<(), Status> {
     match network.stack.is_empty() {
         true => check::name(&network.name)?,

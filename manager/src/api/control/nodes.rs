@@ -221,7 +221,8 @@ pub(super) fn remove(
 
 /// Combines the plans for a machine's node objects, of which it has one per role.
 ///
-/// The id of a worker selects only the worker, so that its key can be revoked while the manager keeps running.
+/// If the request gives a worker's id, only the worker is affected, so that its key can be revoked while the
+/// manager keeps running.
 fn each_record(
     state: &State,
     node: &Node,

@@ -56,8 +56,8 @@ pub(super) fn update(
     Ok(PlannedTransaction::change(service, new))
 }
 
-/// Returns the service with `spec` as its newest spec version. If the service is at its limit of spec
-/// versions, first prunes the versions that no live task uses.
+/// Returns a copy of the service with `spec` as its newest spec version. If the service is at its limit of
+/// spec versions, first prunes the versions that no live task uses.
 pub(super) fn revised(
     state: &State,
     service: &Service,

@@ -28,7 +28,7 @@ pub(super) struct StackDeploymentPlan {
     /// The changes to commit. Empty if the deployed stack already matches the request.
     pub(super) plan: PlannedTransaction,
     pub(super) changes: Vec<StackChange>,
-    /// All reasons why a real deployment would fail. Only a dry run has any.
+    /// All reasons why a real deployment would fail. Empty unless this is a dry run.
     pub(super) problems: Vec<StackProblem>,
 }
 

@@ -12,7 +12,7 @@ use super::change::PlannedTransaction;
 use super::object::StateObject;
 use crate::status_error::failed_precondition;
 
-/// Plans storing the secret or config `new`, which replaces `old` if that is given. `successor` selects the
+/// Plans to store the secret or config `new`, which replaces `old` if that is given. `successor` selects the
 /// field of `old` that points to its replacement.
 pub(super) fn store<T: StateObject>(
     state: &State,

@@ -16,8 +16,8 @@ use super::secrets;
 use super::volumes::check_no_live_tasks;
 use crate::status_error::failed_precondition;
 
-/// Extends the plan that creates `replacement`: links it to the original, and removes the replacements that
-/// interrupted attempts have left.
+/// Extends the plan that creates `replacement`, the new volume for a move or restore. Links it to the
+/// original volume, and removes the replacements that interrupted attempts have left.
 pub(super) fn begin(
     mut plan: PlannedTransaction,
     state: &State,
@@ -38,7 +38,7 @@ pub(super) fn begin(
     }))
 }
 
-/// Checks that writing to `volume` cannot cause a replacement to lose data.
+/// Checks that importing data into `volume` cannot lose data while a volume is being moved or restored.
 pub(super) fn check_import(state: &State, volume: &Volume) -> Result<(), Status> {
     if let Ok(replacement) = existing(state, &volume.replacement) {
         return Err(Code::InUse.to_status(
@@ -56,7 +56,8 @@ pub(super) fn check_import(state: &State, volume: &Volume) -> Result<(), Status>
     }
 }
 
-/// Plans to give a replacement the name and the labels of its original, and to remove the original.
+/// Plans the last step of a volume move or restore: the new volume gets the name and the labels of the
+/// original, and the original is removed.
 pub(super) fn finish(state: &State, request: &ReplaceVolumeRequest) -> Result<PlannedTransaction, Status> {
     let replacement = existing(state, &request.replacement_id)?;
     if replacement.replaces.is_empty() {

@@ -9,7 +9,7 @@ use bulkhead_proto::{NodeId, ServiceId, TaskId, dns, limits};
 
 use super::{FieldValidator, MAX_LIST_ENTRIES, quoted};
 
-/// Maximum number of DNS servers. The node queries all of them at once.
+/// Maximum number of DNS servers in a service spec. The node queries all of them at once.
 const MAX_DNS_SERVERS: usize = 8;
 const NAME_HINT: &str = "use letters, digits, '-', '_' and '.'";
 
@@ -52,7 +52,8 @@ impl FieldValidator {
         }
     }
 
-    /// Checks the host name of the last slot, which is the longest. The node's host name is not known yet.
+    /// Checks the host name that the spec's template gives the highest-numbered replica, which is the
+    /// longest. The node's host name is not known yet.
     fn check_hostname(&mut self, spec: &ServiceSpec) {
         let values = TemplateValues {
             service_id: Some(ServiceId::from_bytes([0; 16])),

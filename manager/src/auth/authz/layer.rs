@@ -58,7 +58,7 @@ impl<S> Layer<S> for AuthzLayer {
     }
 }
 
-/// A service wrapped by [`AuthzLayer`].
+/// A gRPC service that [`AuthzLayer`] has wrapped, so that each request is authorized first.
 #[derive(Debug, Clone)]
 pub(crate) struct AuthzService<S> {
     authorizer: Arc<RpcAuthorizer>,
@@ -228,7 +228,8 @@ impl RpcAuthorizer {
         decide(method, principal.caller, self.key(principal), age)
     }
 
-    /// Returns whether the caller's key is currently listed, replaced or unknown in the cluster state.
+    /// Returns the status of the caller's key in the cluster state: listed, replaced by a newer key, or
+    /// unknown.
     pub(super) fn key(&self, principal: &Principal) -> CallerKeyStatus {
         principal
             .certificate

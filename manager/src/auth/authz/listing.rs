@@ -63,7 +63,8 @@ impl KeyRegistry {
         }
     }
 
-    /// Returns the current status of the key of a connection that was opened at `opened_ms`.
+    /// Returns whether a caller's key is listed, replaced or unknown in the cluster state. `opened_ms` is the
+    /// time at which the caller's connection was opened.
     pub fn lookup(&self, subject: &CertificateSubject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
         key_state(&self.replica.state(), subject, key, opened_ms)
     }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SignerError;
 
-/// The only version of the protocol.
+/// The only version of the protocol between managers and external signers.
 const VERSION: u32 = 1;
 const JSON: &str = "application/json";
 /// Maximum number of characters shown of a signer's error message.

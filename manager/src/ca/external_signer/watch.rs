@@ -13,7 +13,7 @@ use super::CertificateSigningUrgency;
 use crate::ca::{ClusterCa, trust};
 use crate::ticker::Ticker;
 
-/// Interval between checks for new signers and due probes.
+/// Interval at which the manager looks for new external signers and for health probes that are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks the health of the external certificate signers periodically, until `stop` is canceled.

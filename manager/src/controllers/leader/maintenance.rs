@@ -18,7 +18,8 @@ use crate::ticker::Ticker;
 /// without this delay.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs the maintenance loop until `stop` is canceled. Acts only while this manager is the leader.
+/// Runs the loop that advances root CA and encryption key rotations, until `stop` is canceled. Acts only
+/// while this manager is the leader.
 pub(crate) async fn run_maintenance(context: Arc<ManagerContext>, ca: ClusterCa, stop: CancellationToken) {
     let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
     while ticker.next().await {

@@ -31,7 +31,7 @@ const EXPIRY_SWEEP_INTERVAL_MS: i64 = 60_000;
 pub struct WorkQueue {
     cache: SchedulerCache,
     changes: PendingChanges,
-    /// The services in the last plan.
+    /// The services that the leader reconciled in its last plan.
     planned: BTreeSet<ObjectKey>,
     /// The service that was reconciled last. The next pass starts with the service after it, so that a large
     /// service cannot starve the others.
@@ -52,9 +52,10 @@ struct PendingChanges {
     capacity_changed: bool,
     /// Whether a network may have lost its last service, so that unused networks must be looked for.
     networks_changed: bool,
-    /// Whether a grant (a stored permission) was added or removed since the last plan.
+    /// Whether a grant (a service's permission to use a host resource) was added or removed since the last
+    /// plan.
     grants_changed: bool,
-    /// Secrets and configs that have been replaced.
+    /// The secrets and configs that have been replaced by a new value.
     replaced_values: BTreeSet<ObjectKey>,
     /// Whether the leader must check again for services that still use a replaced secret or config. It is set
     /// when such a secret or config changes, or a service or task that uses one.
@@ -69,7 +70,7 @@ impl WorkQueue {
         queue
     }
 
-    /// Advances to a newer state, and records the differences.
+    /// Advances the work queue to a newer cluster state, and records the work that the changes cause.
     pub fn follow(&mut self, state: &State) {
         let changes = &mut self.changes;
         self.cache

@@ -20,7 +20,7 @@ use crate::queries::spec_of;
 /// work queue ignores the routine progress of the tasks that they wait for.
 pub(super) const RECHECK_INTERVAL_MS: i64 = 500;
 
-/// Returns whether the task is serving on a drained node.
+/// Returns whether the task still serves traffic on a node that is being drained, and must therefore move.
 pub(super) fn must_move(state: &State, task: &Task) -> bool {
     task.is_serving()
         && state
@@ -47,8 +47,8 @@ pub(super) fn can_move(state: &State, task: &Task, replicas: u32) -> bool {
     eligible.take(needed).count() == needed
 }
 
-/// Returns the slots whose task must stay on its drained node for now. `slots` must hold all slots of the
-/// service, and `renew` lists those that a rolling update replaces in the same pass.
+/// Returns the slots (replica positions) whose task must wait before it leaves its drained node. `slots` must
+/// hold all slots of the service, and `renew` lists those that a rolling update replaces in the same pass.
 pub(super) fn waiting_slots(
     state: &State,
     service: &Service,

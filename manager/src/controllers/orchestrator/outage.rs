@@ -30,7 +30,8 @@ impl<'a> TaskOnDownNode<'a> {
         is_down.then_some(Self { task, node })
     }
 
-    /// Returns the task that `replacement` takes over from, if that task is still stranded and meant to run.
+    /// Returns the task on a down node that `replacement` takes over from, if that task is still meant to
+    /// run.
     pub(crate) fn replaced_by(state: &'a State, replacement: &Task) -> Option<Self> {
         let task = state.by_id::<Task>(&replacement.replaces_task_id)?;
         Self::of(state, task).filter(|_| task.desired() < DesiredState::Shutdown)
@@ -49,7 +50,8 @@ impl<'a> TaskOnDownNode<'a> {
         step.unless_changed(self.task);
     }
 
-    /// Returns the time from which the task may be replaced, in Unix milliseconds, or `None` for never.
+    /// Returns the time from which this task on a down node may be replaced, in Unix milliseconds, or `None`
+    /// if it is never replaced.
     fn replaceable_at(self, state: &State, spec: &ServiceSpec) -> Option<i64> {
         let of_service = spec.restart.and_then(|policy| policy.lost_after_ms);
         let of_cluster = || Some(state.cluster()?.settings?.lost_after_ms);
@@ -59,7 +61,8 @@ impl<'a> TaskOnDownNode<'a> {
         }
     }
 
-    /// Builds the pending task that takes over the slot. It does not count as a restart.
+    /// Builds the pending task that replaces this task on a down node. The replacement does not count as a
+    /// restart.
     fn replacement(self, state: &State, now_ms: i64) -> Task {
         let stranded = self.task;
         Task {
@@ -76,7 +79,7 @@ impl<'a> TaskOnDownNode<'a> {
     }
 }
 
-/// Returns whether a task is meant to replace a stranded task, and has no node yet.
+/// Returns whether a task is meant to replace a task on a down node, and has not been scheduled yet.
 pub(crate) fn is_pending_replacement(task: &Task) -> bool {
     !task.replaces_task_id.is_empty() && task.node_id.is_empty() && task.is_live()
 }

@@ -22,7 +22,7 @@ pub(super) enum RestartDecision {
     Nothing,
 }
 
-/// Decides whether to replace a task that [cannot be running](super::task::is_over).
+/// Decides whether to replace a task that [has terminated or was never assigned](super::task::is_over).
 pub(super) fn decide(terminated: &wire::Task, spec: &wire::ServiceSpec) -> RestartDecision {
     let state = terminated.state();
     let policy = spec.restart.unwrap_or_default();

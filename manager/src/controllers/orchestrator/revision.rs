@@ -42,7 +42,7 @@ pub fn create(id: ServiceId, mut spec: wire::ServiceSpec, now_ms: i64) -> wire::
     }
 }
 
-/// Returns the service with a new spec. Submitting the same spec again retries a paused update.
+/// Returns a copy of the service with a new spec. Submitting the same spec again retries a paused update.
 pub fn revise(
     service: &wire::Service,
     mut spec: wire::ServiceSpec,
@@ -88,7 +88,7 @@ fn start_schedule(spec: &mut wire::ServiceSpec, now_ms: i64) {
     new.for_each(|schedule| schedule.since = now_ms);
 }
 
-/// Returns the service marked for removal. The leader stops its tasks, then deletes it.
+/// Returns a copy of the service that is marked for removal. The leader stops its tasks, then deletes it.
 pub fn remove(service: &wire::Service) -> wire::Service {
     wire::Service {
         removing: true,
@@ -112,7 +112,7 @@ pub(super) fn up_to_date_versions(service: &wire::Service) -> BTreeSet<u64> {
     same.map(|version| version.number).collect()
 }
 
-/// Removes the versions that no task needs, except for the latest and the rollback target.
+/// Removes the service's spec versions that no task needs, except for the latest and the rollback target.
 pub fn prune_versions(service: &mut wire::Service, needed: &BTreeSet<u64>) {
     let kept = [service.versions.last(), rollback_target(service)]
         .map(|candidate| candidate.map(|version| version.number));

@@ -10,8 +10,9 @@ pub(super) fn is_over(task: &wire::Task) -> bool {
     !task.is_live() || task.node_id.is_empty()
 }
 
-/// Derives a task id from service, slot and attempt, so that planning the same attempt twice creates only one
-/// task. The id ends with the key of the slot, so that a replacement has the address of its predecessor.
+/// Derives a task id from service, slot (replica position) and attempt, so that planning the same attempt
+/// twice creates only one task. The id ends with a key that identifies the slot, so that a replacement gets
+/// the same virtual IP address as its predecessor.
 pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
     let digest = Sha256::new()
         .chain_update(b"bulkhead task 1\0")
@@ -23,7 +24,7 @@ pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
     SlotKey::new(service, slot).task_id(unique).to_wire()
 }
 
-/// Builds a pending task for one attempt of a slot.
+/// Builds a new pending task for one attempt to run a replica of a service.
 pub(super) fn new(
     state: &State,
     service_id: &[u8],
@@ -45,8 +46,8 @@ pub(super) fn new(
     }
 }
 
-/// Returns the task with its desired state advanced to `desired`. An unassigned task is also marked as shut down,
-/// because no worker will report that.
+/// Returns a copy of the task with its desired state advanced to `desired`. An unassigned task is also marked
+/// as shut down, because no worker will report that.
 pub(crate) fn with_desired_state(task: &wire::Task, desired: DesiredState, now_ms: i64) -> wire::Task {
     let mut task = task.clone();
     task.desired = desired.into();
@@ -58,7 +59,8 @@ pub(crate) fn with_desired_state(task: &wire::Task, desired: DesiredState, now_m
     task
 }
 
-/// Returns the task marked as lost. It may still be running, so its node must stop it after reconnecting.
+/// Returns a copy of the task that is marked as lost. It may still be running, so its node must stop it after
+/// reconnecting.
 pub(super) fn lost(task: &wire::Task, why: &str, now_ms: i64) -> wire::Task {
     let mut task = task.clone();
     if task.desired() < DesiredState::Shutdown {

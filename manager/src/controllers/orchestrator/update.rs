@@ -54,7 +54,7 @@ pub(super) fn rollback_failed(failed: wire::UpdateStatus, reason: &str) -> wire:
 /// The actions of a service's rolling update in one reconciliation pass.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct UpdateDecision {
-    /// Slots to move to the latest spec now.
+    /// The slots (replica positions) whose tasks are to be replaced with the latest spec now.
     pub(super) renew: BTreeSet<u32>,
     /// The new update status, if it changed.
     pub(super) status: Option<wire::UpdateStatus>,
@@ -84,7 +84,7 @@ pub(super) fn plan_scheduled(
     }
 }
 
-/// Plans the update of a service whose latest spec has version `number`.
+/// Plans the next step in the rolling update of a service whose latest spec has version `number`.
 pub(super) fn plan(
     service: &wire::Service,
     number: u64,
@@ -221,7 +221,7 @@ pub(super) fn delay_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64
     monitor_deadline(running, policy).saturating_add(i64::try_from(policy.delay_ms).unwrap_or(i64::MAX))
 }
 
-/// Returns whether the task counts as a failure of the update.
+/// Returns whether the task counts as a failure of its service's rolling update.
 pub(super) fn has_failed(task: &wire::Task, spec: &wire::ServiceSpec) -> bool {
     match task.state() {
         TaskState::Failed | TaskState::Rejected => true,

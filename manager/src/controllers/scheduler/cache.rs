@@ -80,7 +80,7 @@ impl SchedulerCache {
         cache
     }
 
-    /// Advances to a newer state, and calls `on_change` for each difference.
+    /// Advances the scheduler cache to a newer cluster state, and calls `on_change` for each changed object.
     pub(crate) fn follow(&mut self, state: State, mut on_change: impl FnMut(&ObjectDifference<'_>)) {
         let older = std::mem::replace(&mut self.state, state.clone());
         for difference in state.since(&older) {
@@ -136,7 +136,8 @@ impl SchedulerCache {
         tasks.filter_map(|(_, task)| self.state.one(ObjectKey::new(Kind::Task, task.to_be_bytes())))
     }
 
-    /// Returns the live task that must stop before `task` may start, if `task` is a stop-first replacement.
+    /// Returns the live task that must stop before `task` may start, if `task` replaces it in a stop-first
+    /// update.
     pub(super) fn predecessor_of(&self, task: &Task) -> Option<&Task> {
         if task.desired() != DesiredState::Ready {
             return None;
@@ -158,7 +159,8 @@ impl SchedulerCache {
         }
     }
 
-    /// Tracks a task if it needs a node or waits for preempted tasks.
+    /// Adds a task to the cache's lists of waiting tasks, if it needs a node or waits for preempted tasks to
+    /// stop.
     fn track(&mut self, state: &State, task: &Task, object: &Arc<Object>) {
         self.pending
             .extend(PendingTask::of(state, task).map(|key| (key, object.clone())));

@@ -136,8 +136,8 @@ pub(super) fn summary(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Ve
     lines.take(MAX_SUMMARY_LINES).collect()
 }
 
-/// Groups the nodes by rejection reasons. Sorted by group size, then by reasons, so the order does not depend
-/// on how the state was built.
+/// Groups the nodes by the reasons why the scheduler rejects them. The groups are sorted by size, then by
+/// reasons, so that the order is deterministic.
 fn group(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<(Vec<FilterReason>, Vec<String>)> {
     let mut groups: BTreeMap<Vec<FilterReason>, Vec<String>> = BTreeMap::new();
     for info in infos {

@@ -36,7 +36,8 @@ struct ParsedConstraint {
 }
 
 impl<'a> PlacementRequest<'a> {
-    /// Builds the request for a task of this service. Returns `None` if the service id is malformed.
+    /// Collects the node requirements for a task of this service. Returns `None` if the service id is
+    /// malformed.
     pub(crate) fn new(state: &State, service: &[u8], spec: &'a wire::ServiceSpec) -> Option<Self> {
         let secret_exposure = if spec.secrets.is_empty() {
             SecretExposure::NoSecrets

@@ -28,12 +28,12 @@ pub(super) fn host_access_requests<'a>(state: &State, spec: &'a ServiceSpec) -> 
 }
 
 impl HostAccessRequest<'_> {
-    /// Returns whether any grant is restricted to a specific node.
+    /// Returns whether any grant for this host resource applies only to a specific node.
     pub(super) fn is_node_specific(&self) -> bool {
         self.granted_on.iter().any(|id| !id.is_empty())
     }
 
-    /// Returns the reason why `node` cannot provide the resource, if any.
+    /// Returns the reason why the service may not use this host resource on `node`, if there is one.
     pub(super) fn filter_reason(&self, node: &Node) -> Option<FilterReason> {
         let what = || self.resource.to_string();
         let mut granted = self.granted_on.iter();

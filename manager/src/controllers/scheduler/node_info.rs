@@ -143,7 +143,7 @@ impl NodeInfo {
         wire::Node::of(&self.worker().1).expect("the summary was built from a node object")
     }
 
-    /// Returns a copy of the node without any tasks.
+    /// Returns a copy of the node's scheduling information, as if the node ran no tasks.
     pub(super) fn without_tasks(&self) -> Self {
         Self {
             worker: self.worker.clone(),

@@ -28,11 +28,12 @@ pub(crate) const PLACEMENTS_PER_PASS: usize = 1_024;
 /// The rest of the pass's change limit is reserved for assigning tasks to nodes.
 const MAX_REASON_UPDATES_PER_PASS: usize = PLACEMENTS_PER_PASS / 4;
 
-/// Maximum number of tasks that one pass considers for a move to a node with free capacity.
+/// Maximum number of tasks waiting for a preemption that one scheduling pass tries to move to a node with
+/// free capacity.
 const MAX_MOVES_PER_PASS: usize = 64;
 
-/// Maximum number of stop-first replacements that one pass places. Each of them needs its own ranking of the
-/// nodes.
+/// Maximum number of replacement tasks of stop-first updates that one scheduling pass places. Each of them
+/// needs its own ranking of the nodes.
 const MAX_REPLACEMENTS_PER_PASS: usize = 128;
 
 /// Maximum number of node checks that one scheduling pass spends on explaining why tasks are pending. Once
@@ -222,7 +223,8 @@ impl<'a> TaskGroup<'a> {
         }
     }
 
-    /// Removes the reservations of the task that the next task replaces, or adds them back.
+    /// Releases the resource reservations of the old task that the next pending task replaces, or restores
+    /// them.
     fn adjust_predecessor(
         &mut self,
         cache: &SchedulerCache,

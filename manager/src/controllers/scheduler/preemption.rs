@@ -17,11 +17,13 @@ use crate::controllers::orchestrator::task;
 use crate::plan::AtomicChangeSet;
 use crate::queries::spec_of;
 
-/// Maximum number of tasks that preempt others in one pass. The next pass continues and sees the results.
+/// Maximum number of pending tasks for which one scheduling pass preempts other tasks. The next pass handles
+/// the rest.
 const MAX_PREEMPTIONS_PER_PASS: usize = 16;
-/// Maximum number of tasks that are stopped for one task. Nodes that would need more are skipped.
+/// Maximum number of tasks that are preempted to make room for one task. Nodes that would need more are
+/// skipped.
 const MAX_VICTIMS_PER_TASK: usize = 8;
-/// Maximum number of candidate nodes that are compared for one task.
+/// Maximum number of nodes that are compared when choosing where to preempt tasks for one pending task.
 const MAX_CANDIDATES: usize = 64;
 /// Maximum number of nodes that one scheduling pass examines for tasks to preempt. Examining a node scans all
 /// its tasks. Pending tasks with a higher priority are handled first.

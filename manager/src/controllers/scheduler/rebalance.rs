@@ -12,7 +12,7 @@ use super::reservations::{NodeIndex, TentativeReservations};
 use super::volumes::has_volumes;
 use crate::controllers::orchestrator::can_overlap_when_moved;
 
-/// Maximum number of moves in one plan.
+/// Maximum number of tasks that one rebalancing plan moves.
 const MAX_MOVES: usize = 1_000;
 
 /// A task to move, and its expected destination.
@@ -20,7 +20,7 @@ const MAX_MOVES: usize = 1_000;
 pub(crate) struct PlannedTaskMove<'a> {
     /// The task in its current state.
     pub(crate) task: &'a Task,
-    /// The name of the node that would be chosen in the current state.
+    /// The name of the node to which the scheduler would move the task in the current cluster state.
     pub(crate) to: String,
 }
 

@@ -209,7 +209,7 @@ pub(super) struct WorkerPlacementRank {
 }
 
 impl WorkerPlacementRank {
-    /// Returns the rank after adding one more task of the service.
+    /// Returns the rank that the worker has after it gets one more task of the service.
     #[must_use]
     pub(super) fn with_another(mut self) -> Self {
         self.replicas += 1;

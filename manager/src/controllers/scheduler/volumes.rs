@@ -17,8 +17,8 @@ pub(crate) const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
 pub(crate) struct VolumeConstraint {
     /// The name of the volume.
     pub(crate) volume: String,
-    /// The id of the node that holds the volume. It is empty if the volume has no node yet. The node that is
-    /// then chosen must support volume size limits.
+    /// The id of the node that holds the volume, or empty if the volume has no node yet. In the latter case,
+    /// the scheduler must choose a node that supports volume size limits.
     pub(crate) node: Vec<u8>,
     /// The name of the node that holds the volume, or `None` if that node is no longer in the cluster.
     pub(crate) node_name: Option<String>,
@@ -42,7 +42,7 @@ pub(crate) fn has_volumes(spec: &wire::ServiceSpec) -> bool {
     spec.volumes.iter().any(|mount| !mount.source.is_empty())
 }
 
-/// Returns the names of a spec's volumes for one slot, in mount order.
+/// Returns the names of the volumes that one replica of a service mounts, in mount order.
 fn volume_names(spec: &wire::ServiceSpec, slot: Option<u32>) -> impl Iterator<Item = String> {
     let named = spec.volumes.iter().filter(|mount| !mount.source.is_empty());
     named.filter_map(move |mount| match slot {

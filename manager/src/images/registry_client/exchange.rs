@@ -66,7 +66,7 @@ pub(crate) struct ImageTransfer {
 }
 
 impl ImageTransfer {
-    /// Returns the index or manifest to which the reference points.
+    /// Returns the OCI index or manifest that the image reference points to.
     pub(crate) async fn resolve(&self) -> Result<Vec<u8>, RemoteRegistryError> {
         let digest = match self.reference.digest {
             Some(digest) => Some(digest),

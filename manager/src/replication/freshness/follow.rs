@@ -99,7 +99,8 @@ impl FreshnessMonitor {
         matches!(timeout(self.replica.freshness(), caught_up).await, Ok(Some(())))
     }
 
-    /// Like [`FreshnessMonitor::catch_up`], but retries long enough to outlast a leader election.
+    /// Like [`FreshnessMonitor::catch_up`], but retries long enough to outlast a leader election. Returns
+    /// whether the Raft replica has caught up.
     pub(crate) async fn catch_up_with_retry(&self, peers: &PeerManagers) -> bool {
         let end = Instant::now() + self.replica.freshness();
         while !self.catch_up(peers).await {

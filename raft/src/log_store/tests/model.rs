@@ -292,7 +292,7 @@ const SCENARIO: [LogOperation; 15] = [
     LogOperation::Append { count: 1, bytes: 40 },
 ];
 
-/// Returns `SCENARIO` with key rotations added, so that it uses three data keys.
+/// Returns the operations of `SCENARIO` with key rotations added, so that it uses three data keys.
 fn rekeyed() -> Vec<LogOperation> {
     let mut scenario = SCENARIO.to_vec();
     for (after, step) in [
@@ -526,7 +526,8 @@ fn raft_log_corruption_error_names_file_and_offset() {
     assert_eq!(read_model(&mut open(&fs)), expected);
 }
 
-/// A helper that rewinds the acknowledgment marker, as if its last update had not reached the disk.
+/// A test helper that rewinds the file that records the last acknowledged log write, as if its last update
+/// had not reached the disk.
 struct AckFileRewinder;
 
 impl AckFileRewinder {

@@ -52,7 +52,8 @@ fn message(from: u64, to: u64, detector: &RollbackDetector) -> RaftMessage {
     message
 }
 
-/// Returns the watermarks that the detector sends to an unknown member.
+/// Returns the watermarks (the members' latest votes and log entries) that the rollback detector sends to an
+/// unknown member.
 fn relayed_watermarks(detector: &RollbackDetector) -> Vec<Watermark> {
     message(1, 999, detector)
         .known

@@ -17,9 +17,10 @@ use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::system::memory;
 
 const REPLICAS: u32 = 40;
-/// The number of times that the memory is sampled, at equal numbers of task starts.
+/// The number of times that memory use is sampled. The samples are an equal number of task starts apart.
 const SAMPLES: usize = 20;
-/// The largest growth in the last quarter of the run that counts as a plateau. It allows for the allocator's noise.
+/// The largest memory growth in the last quarter of the run at which memory use still counts as stable. It
+/// allows for the allocator's noise.
 const PLATEAU_MIB: f64 = 2.0;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time allowed for the task starts between two samples, which is far longer than they need.

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 pub struct FakeLauncher(pub(crate) AsyncFd<SeqpacketConnection>);
 
 impl FakeLauncher {
-    /// Returns the next request with its descriptors.
+    /// Returns the next request that the fake launcher has received, with its attached file descriptors.
     pub async fn next(&self) -> (RequestEnvelope, Vec<OwnedFd>) {
         loop {
             let mut ready = self.0.readable().await.expect("readable");

@@ -226,18 +226,18 @@ pub enum LauncherMessage {
 pub enum LauncherReply {
     /// The request succeeded and returns no data.
     Done,
-    /// The reply to `Probe`.
+    /// The reply to `Probe`: the host's features and resources.
     Node(HostInfo),
-    /// The reply to `UnpackLayerRequest`.
+    /// The reply to `UnpackLayer`: the metadata of the unpacked layer.
     Layer(LayerRecord),
-    /// The reply to `Layers`.
+    /// The reply to `Layers`: one page of the unpacked layers.
     Layers {
         /// The layers, ordered by id.
         layers: Vec<LayerRecord>,
         /// Whether another page follows.
         more: bool,
     },
-    /// The reply to `Start`.
+    /// The reply to `Start`: the status of the started task.
     Started(TaskStatus),
     /// The reply to a request for sockets. The descriptors are attached to the message.
     Sockets,
@@ -245,14 +245,14 @@ pub enum LauncherReply {
     DeniedTraffic(Vec<DeniedTraffic>),
     /// The reply to `Logs`. The descriptors are attached to the message, older first.
     Logs,
-    /// The reply to `List`.
+    /// The reply to `List`: one page of the launcher's tasks.
     Tasks {
         /// The tasks, ordered by id.
         tasks: Vec<TaskStatus>,
         /// Whether another page follows.
         more: bool,
     },
-    /// The reply to `Inspect`.
+    /// The reply to `Inspect`: the sandbox settings of the task.
     Profile(Box<SandboxProfile>),
 }
 

@@ -47,7 +47,7 @@ pub(crate) struct DetachedProxy {
     pub environment: Vec<(&'static str, OsString)>,
 }
 
-/// The information that the next launcher needs to recognize the proxy.
+/// The record from which a restarted launcher recognizes the proxy process that is still running.
 #[derive(Debug, Serialize, Deserialize)]
 struct ProxyRecord {
     process: ProcessId,

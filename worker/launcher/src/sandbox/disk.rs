@@ -75,7 +75,8 @@ impl EncryptedDisk {
     }
 }
 
-/// Returns whether this host has ext4 with encryption, loop devices and `mke2fs`.
+/// Returns whether this host supports size-limited, encrypted volumes. They need ext4 with encryption, loop
+/// devices and `mke2fs`.
 pub(crate) fn supported() -> bool {
     // This makes the kernel load the ext4 module if it is not loaded yet.
     let has_ext4 = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC).is_ok();

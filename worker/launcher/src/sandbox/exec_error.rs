@@ -7,7 +7,7 @@ use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// The number of bytes of the file to inspect.
+/// The number of bytes read from the start of an executable to find out why it cannot be executed.
 const HEADER_BYTES: u64 = 4_096;
 /// The known architectures: `e_machine` from elf(5), the OCI name, and the Rust name.
 const MACHINES: [(u16, &str, &str); 7] = [

@@ -139,7 +139,7 @@ enum MountKind {
     Secrets,
     /// A bind mount of a host directory or file, with the mode of its [`MountPoint`].
     Host(u32),
-    /// A path of the image that is mounted on itself.
+    /// A path of the image that is bind-mounted on itself, so that no volume or tmpfs hides it.
     Image,
     /// A secret or config, with its owner if the spec sets one.
     File(Option<FileOwner>),
@@ -427,7 +427,7 @@ fn is_inside_disk_mount(path: &str, mount_points: &[MountPoint]) -> bool {
         .any(|directory| directory != path && Path::new(path).starts_with(directory))
 }
 
-/// Returns the paths of the mount points that have this mode.
+/// Returns the paths of the mount points that are to be created with the given file mode.
 fn with_mode(mount_points: &[MountPoint], wanted: u32) -> impl Iterator<Item = &String> {
     let found = mount_points.iter().filter(move |(_, mode)| *mode == wanted);
     found.map(|(path, _)| path)

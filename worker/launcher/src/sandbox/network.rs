@@ -89,7 +89,8 @@ impl TaskNetwork {
     }
 }
 
-/// Returns whether this process can create the BPF maps and load the program on this kernel.
+/// Returns whether this process can create the BPF maps and load the BPF program that redirect a task's
+/// traffic to the proxy.
 pub(crate) fn supported() -> bool {
     let loaded = || {
         let (socket_map, policy_map) = (bpf::create_socket_map()?, bpf::create_policy_map()?);

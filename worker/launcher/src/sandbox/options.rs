@@ -55,7 +55,8 @@ const ALLOWED_SYSCTLS: [&str; 10] = [
 const MAX_SYSCTLS: usize = 64;
 const MAX_VALUE_BYTES: usize = 256;
 
-/// Validates the requested options and returns the first error.
+/// Validates a task's process options, such as capabilities, ulimits and sysctls, and returns the first
+/// error.
 pub(crate) fn validate(options: &ProcessOptions) -> Result<(), LauncherError> {
     let reject = |message: String| Err(LauncherError::invalid(message));
     let is_known = |name: &str| {

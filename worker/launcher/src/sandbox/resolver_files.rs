@@ -11,7 +11,7 @@ const MAX_HOST_FILE_BYTES: u64 = 1 << 20;
 /// Maximum length of a host name with its domain.
 const MAX_NAME_CHARS: usize = 63 + 1 + 253;
 
-/// Checks that no value can add a field or a line to the files.
+/// Checks that no DNS setting of a task can inject a field or a line into `/etc/hosts` or `/etc/resolv.conf`.
 pub(crate) fn validate(settings: &ResolverSettings) -> Result<(), LauncherError> {
     let hosts = settings.extra_hosts.iter().map(|(name, _)| name);
     let names = settings.qualified_name.iter().chain(&settings.own_names);

@@ -141,7 +141,7 @@ pub(crate) struct SeccompFilters {
 }
 
 impl SeccompFilters {
-    /// Compiles the filters for tasks.
+    /// Compiles the seccomp filters for tasks.
     pub(crate) fn for_tasks() -> io::Result<SeccompFilters> {
         Ok(SeccompFilters {
             arguments: compile_arguments(ARGUMENT_RULES),

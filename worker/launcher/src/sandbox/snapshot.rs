@@ -70,7 +70,7 @@ fn create_spool_file() -> io::Result<(File, u64)> {
     Ok((file.into(), space.f_bavail.saturating_mul(space.f_frsize) / 2))
 }
 
-/// A writer that fails as soon as the launcher has ended the pause.
+/// A writer for a volume export that fails as soon as the launcher has resumed the tasks that use the volume.
 struct PauseCheckingWriter<'a, W> {
     launcher: &'a SeqpacketConnection,
     output: W,
@@ -89,7 +89,8 @@ impl<W: Write> Write for PauseCheckingWriter<'_, W> {
     }
 }
 
-/// A writer that holds data back in a file until the file reaches its limit or [`FileBufferedWriter::drain`] is called.
+/// A writer that buffers its data in a temporary file until the file reaches its size limit or
+/// [`FileBufferedWriter::drain`] is called.
 struct FileBufferedWriter<W> {
     /// The file, and the number of bytes that may still be written to it.
     file: Option<(File, u64)>,

@@ -135,7 +135,8 @@ fn id(text: &str) -> Option<u32> {
     text.parse().ok().filter(|id| plain && *id <= MAX_ID)
 }
 
-/// Returns the fields of the first line whose field `at` satisfies `is`.
+/// Returns the fields of the first line of a `passwd` or `group` file whose field at index `at` satisfies the
+/// predicate `is`.
 pub(crate) fn find_entry(accounts: &str, at: usize, is: impl Fn(&str) -> bool) -> Option<Vec<&str>> {
     let mut lines = accounts.lines().map(|line| line.split(':').collect::<Vec<_>>());
     lines.find(|fields| fields.get(at).is_some_and(|field| is(field)))

@@ -24,8 +24,8 @@ pub(crate) struct VolumePause {
     volume: String,
     copy_process: SeqpacketConnection,
     timeout: Duration,
-    /// The end of the time limit. The limit starts when the copy first affects a task, so the copy of an unused
-    /// volume can take any time.
+    /// The time at which the paused tasks must be resumed. The time limit starts when the copy first affects
+    /// a task, so the copy of an unused volume can take any time.
     deadline: Option<Duration>,
     /// The tasks that were frozen for this copy.
     tasks: BTreeMap<TaskId, CgroupFreezer>,
@@ -34,13 +34,14 @@ pub(crate) struct VolumePause {
 }
 
 impl VolumePause {
-    /// Returns whether a task must wait for this copy before it starts. That includes a task with a read-only mount,
-    /// because it can initialize a new volume.
+    /// Returns whether a task must wait for this volume copy before it starts. That includes a task with a
+    /// read-only mount, because it can initialize a new volume.
     pub(super) fn delays(&self, start: &PendingTaskStart) -> bool {
         volumes::names(&start.spec).contains(&self.volume)
     }
 
-    /// Returns when the launcher must next look at this pause, even without an event.
+    /// Returns the time at which the launcher must next check this volume copy and its paused tasks, even
+    /// without an event.
     pub(super) fn next_check(&self) -> Option<Duration> {
         if self.is_copying {
             self.deadline
@@ -196,9 +197,9 @@ fn no_freezer() -> LauncherError {
 /// The time for which a task has been paused. The worker does not count it against the task's health check.
 #[derive(Debug, Default)]
 pub(super) struct TaskPauseDuration {
-    /// The total duration of the pauses that have ended.
+    /// The total duration of the task's earlier pauses.
     ended: Duration,
-    /// The start of the current pause.
+    /// The time at which the task was paused, or `None` if it is not paused.
     since: Option<Duration>,
 }
 
@@ -207,14 +208,15 @@ impl TaskPauseDuration {
         self.since.get_or_insert(now);
     }
 
-    /// Ends the current pause, and returns its duration.
+    /// Records that the task has resumed, and returns how long it was paused.
     fn stop(&mut self, now: Duration) -> Duration {
         let duration = now.saturating_sub(self.since.take().unwrap_or(now));
         self.ended += duration;
         duration
     }
 
-    /// Returns the total duration of all pauses, including the current one.
+    /// Returns the total time for which the task has been paused, including a pause in progress, in
+    /// milliseconds.
     pub(super) fn total_ms(&self, now: Duration) -> u64 {
         let total = self.ended + now.saturating_sub(self.since.unwrap_or(now));
         u64::try_from(total.as_millis()).unwrap_or(u64::MAX)

@@ -10,14 +10,14 @@ use crate::clock;
 use crate::sandbox::cgroup::SharedResource;
 use std::time::Duration;
 
-/// The bounds of the time between two measurements.
+/// The minimum and maximum time between two measurements of the tasks' memory and pid usage.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The assumed maximum rate at which tasks allocate memory. The next measurement is due before they could use up the
 /// free memory at this rate.
 const MAX_BYTES_PER_MS: u64 = 4 << 20;
 
-/// One task's use of a resource. A limit or a reservation of 0 is not set.
+/// One task's usage, limit and reservation of memory or pids. A limit or reservation of 0 means none.
 #[derive(Debug, Clone, Copy)]
 struct TaskUsage {
     used: u64,
@@ -37,7 +37,8 @@ impl LauncherServer {
         self.pressure_check_at = clock::monotonic() + interval.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
     }
 
-    /// Kills a task if the tasks use too much of one resource. Returns the amount that was free.
+    /// Kills a task if all tasks together use more of `resource` than is allocatable. Returns the amount that
+    /// was free.
     fn relieve(&mut self, resource: SharedResource) -> u64 {
         let allocatable = resource.of(self.allocatable);
         let total = self.cgroups.usage(resource).unwrap_or(0);
@@ -77,8 +78,8 @@ fn measure(task: &TrackedTask, resource: SharedResource) -> TaskUsage {
     }
 }
 
-/// Returns the index of the task that is furthest above its guaranteed amount, if the tasks use more than
-/// `allocatable`.
+/// Chooses the task to kill if all tasks together use more than `allocatable`. Returns the index of the task
+/// whose usage is furthest above its guaranteed amount.
 ///
 /// A task is guaranteed its reservation. It is guaranteed its whole limit if the node can guarantee that to every
 /// task with a limit.

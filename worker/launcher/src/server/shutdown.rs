@@ -34,7 +34,8 @@ pub(super) enum LauncherPhase {
 }
 
 impl LauncherServer {
-    /// Returns the phase after a signal. The first signal decides how the launcher exits.
+    /// Returns the launcher's lifecycle phase after it has received `signal`. The first signal decides how
+    /// the launcher exits.
     pub(super) fn handle_signal(&mut self, phase: LauncherPhase, signal: libc::c_int) -> LauncherPhase {
         match (phase, signal) {
             (LauncherPhase::Serving, libc::SIGUSR1) => {

@@ -64,7 +64,7 @@ impl LayerStore {
         self.verified.remove(diff_id);
     }
 
-    /// Returns the records that follow `after`, for pagination.
+    /// Returns the records of the layers whose id is greater than `after`, for pagination.
     pub(crate) fn records_after(&self, after: Option<&DiffId>) -> impl Iterator<Item = &LayerRecord> {
         self.known
             .values()

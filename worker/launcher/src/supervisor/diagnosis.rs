@@ -7,17 +7,19 @@
 use bulkhead_launcher_protocol::message::{ExitCause, SandboxMode, TaskSpec};
 use std::collections::VecDeque;
 
-/// The amount of output that is searched. It covers an error message that is followed by a stack trace.
+/// The number of bytes at the end of a task's output that are searched for the cause of its exit. They cover
+/// an error message that is followed by a stack trace.
 const TAIL_BYTES: usize = 8 << 10;
 
-/// A restriction, and the error texts with which applications report it.
+/// A sandbox restriction, and the error messages that applications print when they run into it.
 struct Symptom {
-    /// Lowercase texts from libc and from the runtimes of Go, Java and Node.js.
+    /// The error messages to search for, in lowercase, as libc and the runtimes of Go, Java and Node.js word
+    /// them.
     texts: &'static [&'static str],
     hint: fn(&TaskSpec) -> Option<&'static str>,
 }
 
-/// The known symptoms, most specific first.
+/// The sandbox restrictions that can be recognized in a task's output, most specific first.
 const SYMPTOMS: [Symptom; 5] = [
     Symptom {
         texts: &["read-only file system"],
@@ -101,13 +103,13 @@ impl OutputTail {
     }
 }
 
-/// The facts about a task's exit.
+/// The information from which the supervisor explains a task's exit to users.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct TaskExit {
     pub cause: ExitCause,
     pub out_of_memory: bool,
-    /// Whether the task's memory limit was requested, and is not the node's allocatable memory.
+    /// Whether the task has its own memory limit, rather than sharing the node's allocatable memory.
     pub has_memory_limit: bool,
     pub was_denied_fork: bool,
     pub was_asked_to_stop: bool,
@@ -115,7 +117,7 @@ pub(super) struct TaskExit {
 }
 
 impl TaskExit {
-    /// Returns the message for users.
+    /// Returns the message that tells users why the task exited.
     pub(super) fn message(&self, spec: &TaskSpec) -> String {
         let memory_mib = spec.limits.memory_bytes >> 20;
         let outcome = match self.cause {

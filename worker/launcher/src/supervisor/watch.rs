@@ -203,7 +203,7 @@ impl TaskSupervisor {
         self.thaw_task();
     }
 
-    /// Resumes the task if it is paused. The copy for which the launcher paused it then fails.
+    /// Resumes the task if the launcher has paused it to copy a volume. That copy then fails.
     fn thaw_task(&self) {
         if let Some(freezer) = &self.freezer {
             let _ = freezer.thaw(); // fails only if the cgroup no longer exists

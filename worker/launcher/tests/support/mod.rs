@@ -330,8 +330,8 @@ impl TestLauncher {
         self.unpack_as(&tar, diff_id(&tar), LayerCompression::None)
     }
 
-    /// Unpacks the image layers `layers`, and returns the spec of a task that runs the test program from
-    /// those layers.
+    /// Unpacks the image layers `layers`, and returns the spec of a task that runs the test binary from those
+    /// layers.
     pub fn spec(&mut self, name: &str, layers: Vec<LayerArchiveBuilder>, arguments: &[&str]) -> TaskSpec {
         let layers = layers
             .into_iter()
@@ -444,7 +444,7 @@ impl TestLauncher {
         (exit, output, error)
     }
 
-    /// Runs the test program as a task, and returns the program's report of what it sees inside the sandbox.
+    /// Runs the test binary as a task, and returns its report of what it sees inside the sandbox.
     pub fn inspect_inside(&mut self, spec: &TaskSpec) -> serde_json::Value {
         let (exit, output, error) = self.run(spec);
         serde_json::from_str(&output).unwrap_or_else(|_| panic!("{exit:?} {output} {error}"))

@@ -113,8 +113,8 @@ fn next_wake_time(now: Instant, retry: bool, has_routes: bool, due: Option<Insta
     wake.map(|at| at.max(soon))
 }
 
-/// Applies the routing table: updates the balancers, serves each task's outbound listener, and installs its
-/// allowed destinations in the kernel.
+/// Applies the routing table: updates the load balancers, serves each task's outbound listener, and installs
+/// the task's allowed destinations in the kernel.
 async fn apply_table(
     mesh: &Arc<ServiceMesh>,
     table: &RoutingTable,

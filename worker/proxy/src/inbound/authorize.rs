@@ -28,7 +28,7 @@ pub(crate) struct InboundAuthorizer {
     pub(crate) destination: TaskId,
     /// The port as written in permissions, for example `tcp/80`.
     pub(crate) port_resource: String,
-    /// The key under which the traffic is counted in the statistics: its source and destination.
+    /// The source and destination under which this traffic is counted in the statistics.
     pub(crate) edge: ServiceGraphEdge,
 }
 
@@ -42,7 +42,8 @@ impl InboundAuthorizer {
         table.access(&self.source, self.destination, &self.port_resource)
     }
 
-    /// Returns whether the policy allows the request, ignoring audit mode.
+    /// Returns whether the destination's inbound policy allows the HTTP request, ignoring audit mode (which
+    /// allows everything).
     pub(crate) fn would_allow(&self, method: &str, resource: &[u8]) -> bool {
         self.would_allow_in(&self.table.borrow(), method, resource)
     }
@@ -52,19 +53,21 @@ impl InboundAuthorizer {
         inbound.is_some_and(|rules| rules.would_allow(&self.source, &self.port_resource, method, resource))
     }
 
-    /// Returns whether the policy allows all traffic on the port, ignoring audit mode.
+    /// Returns whether the destination's inbound policy allows all traffic on the port, ignoring audit mode
+    /// (which allows everything).
     pub(crate) fn would_allow_all(&self) -> bool {
         self.would_allow(policy::CONNECT, self.port_resource.as_bytes())
     }
 
-    /// Waits until the policy no longer allows uninspected traffic.
+    /// Waits until the destination's inbound policy no longer allows this connection, whose traffic the proxy
+    /// does not inspect.
     pub(crate) async fn connection_revoked(&self) {
         let is_revoked =
             |table: &RoutingTable| matches!(self.access_in(table), PortAccess::Denied | PortAccess::Requests);
         wait_for_table(self.table.clone(), is_revoked).await;
     }
 
-    /// Waits until the policy no longer allows this request.
+    /// Waits until the destination's inbound policy no longer allows this HTTP request.
     pub(crate) async fn request_revoked(&self, method: &str, resource: &[u8]) {
         let is_forbidden = |table: &RoutingTable| match self.access_in(table) {
             PortAccess::Denied => true,

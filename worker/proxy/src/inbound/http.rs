@@ -211,7 +211,7 @@ fn is_http(prefix: &[u8]) -> bool {
 struct HttpProxy {
     authorizer: InboundAuthorizer,
     upstream: UpstreamConnection,
-    /// Proxies the connection after a protocol upgrade.
+    /// The future that proxies the connection after a protocol upgrade, once one has happened.
     upgraded: Mutex<Option<BoxFuture<'static, ()>>>,
 }
 

@@ -26,7 +26,7 @@ struct IdleSockets {
     sockets: Vec<OwnedFd>,
     /// Whether a refill is in flight.
     refilling: bool,
-    /// Size of the last refill.
+    /// The number of sockets that the last refill of this pool requested.
     last_refill_size: u32,
 }
 

@@ -18,14 +18,14 @@ const UNASSIGNED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 0));
 pub(super) enum EgressRoute {
     /// The destination is not a host of the cluster.
     External,
-    /// The destination is a port on a cluster host that this grant allows.
+    /// The destination is a port on a host of the cluster, and this grant allows the task to connect to it.
     Granted(HostPortGrant),
     /// The destination is a published port. The proxy connects to a replica itself, so that the task cannot reach
     /// another process that has the port on that host.
     Published(BindAddress),
 }
 
-/// The view of one service on the hosts of the cluster.
+/// The data that decides which ports on the cluster's hosts one service may connect to.
 pub(super) struct ClusterHosts<'a> {
     pub(super) table: &'a RoutingTable,
     pub(super) service: &'a str,
@@ -34,7 +34,8 @@ pub(super) struct ClusterHosts<'a> {
 }
 
 impl ClusterHosts<'_> {
-    /// Returns the route to a port at `address`. `is_own_host` says whether that address belongs to this host.
+    /// Returns how the service reaches a port at `address`, or why it may not. `is_own_host` says whether the
+    /// address belongs to this host.
     pub(super) fn route(
         &self,
         address: IpAddr,
@@ -76,7 +77,8 @@ impl ClusterHosts<'_> {
     }
 }
 
-/// Returns the DNS servers that a task's service has chosen. Fails if one of them is a cluster host without a grant.
+/// Returns the DNS servers in the spec of a task's service. Fails if one of them is a host of the cluster
+/// that the service has no grant for.
 pub(super) fn dns_servers<'a>(table: &RoutingTable, routes: &'a TaskRoutes) -> io::Result<&'a [IpAddr]> {
     let cluster = ClusterHosts {
         table,

@@ -96,7 +96,8 @@ impl EgressResolver {
 pub(super) struct EgressTarget {
     host: String,
     port: u16,
-    /// The addresses that this node has a route to. An error is not final, because a forward proxy may know the host.
+    /// The destination's IP addresses that this node has a route to. The connection may still succeed after
+    /// an error, because a forward proxy may be able to resolve the host.
     addresses: io::Result<Vec<IpAddr>>,
     pub(super) route: EgressRoute,
 }

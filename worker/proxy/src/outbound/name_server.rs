@@ -27,20 +27,24 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// Maximum number of a task's queries that are forwarded at a time. Each uses a few sockets.
+/// Maximum number of a task's DNS queries that are forwarded to external servers concurrently. Each uses a
+/// few sockets.
 const MAX_FORWARDED_QUERIES: usize = 16;
-/// Maximum number of a task's UDP queries that wait for an external answer. Further ones fail.
+/// Maximum number of a task's DNS queries over UDP that wait for an external server's answer. Further queries
+/// fail.
 const MAX_PENDING_QUERIES: usize = 256;
 /// Maximum number of a task's TCP connections to the DNS server.
 const MAX_CONNECTIONS: usize = 32;
-/// Time limit for an external answer. It is below the five seconds after which resolvers repeat a query.
+/// Time limit for an external DNS server's answer. It is below the five seconds after which resolvers repeat
+/// a query.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(4_500);
 /// Time limit for the next query on a TCP connection, and its response (RFC 7766, section 6.2.3).
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of leading labels such as `_ldap._tcp`, which name records of the host that follows them (RFC 8552).
+/// Maximum number of leading underscore labels in a DNS name, such as `_ldap._tcp`. They name records of the
+/// host that follows them (RFC 8552).
 const MAX_ATTRIBUTE_LABELS: usize = 2;
 
-/// The limits of one task's use of the DNS server.
+/// The concurrency limits on one task's DNS queries and DNS connections.
 #[derive(Debug)]
 pub(super) struct DnsLimits {
     forwarded_queries: Semaphore,
@@ -56,15 +60,15 @@ impl Default for DnsLimits {
     }
 }
 
-/// The way in which a query is answered.
+/// The way in which the proxy answers a task's DNS query.
 #[derive(Debug, PartialEq)]
 enum Resolution {
     Local(DnsAnswer),
     /// A reverse lookup of the virtual address of a service or an external host.
     VirtualAddress(Ipv4Addr),
-    /// An egress rule allows the name.
+    /// The query is forwarded to an external DNS server, because an egress rule allows the name.
     Forward,
-    /// No egress rule allows the name.
+    /// The query is denied, because no egress rule allows the name.
     Denied,
 }
 
@@ -97,12 +101,14 @@ fn resolve(table: &RoutingTable, task: TaskId, routes: &TaskRoutes, query: &DnsQ
     }
 }
 
-/// Returns the edge under which a query is counted. Its port is 0, because the task has not chosen one yet.
+/// Returns the key under which the traffic statistics count a DNS query. The key's port is 0, because a query
+/// names no port.
 fn lookup_edge(routes: &TaskRoutes, query: &DnsQuery) -> ServiceGraphEdge {
     ServiceGraphEdge::new(&routes.service, &query.name(), 0).with_request("DNS".into())
 }
 
-/// Returns `example.com` for a name such as `_ldap._tcp.example.com`.
+/// Strips the leading underscore labels from a DNS name, so that `_ldap._tcp.example.com` becomes
+/// `example.com`.
 fn without_attribute_labels(name: &str) -> &str {
     (0..MAX_ATTRIBUTE_LABELS).fold(name, |rest, _| match rest.split_once('.') {
         Some((label, parent)) if label.starts_with('_') => parent,
@@ -158,7 +164,8 @@ impl LocalTask {
         {}
     }
 
-    /// Reads one query and writes its response. Each message starts with its length (RFC 1035, section 4.2.2).
+    /// Reads one DNS query from a TCP connection and writes its response. Each message starts with its length
+    /// (RFC 1035, section 4.2.2).
     async fn exchange(&self, client: &mut TcpStream, has_v6: bool) -> io::Result<()> {
         let length = usize::from(client.read_u16().await?);
         if length > MAX_QUERY_BYTES {
@@ -180,7 +187,7 @@ impl LocalTask {
             .await
     }
 
-    /// Returns the answer to a query, or `None` if the query must be forwarded.
+    /// Returns the answer to a DNS query, or `None` if the query must be forwarded to an external server.
     fn answer_locally(&self, query: &DnsQuery) -> Option<DnsAnswer> {
         let table = self.mesh.table();
         let Some(routes) = table.local_tasks.get(&self.id) else {

@@ -76,7 +76,8 @@ impl RoutingTable {
             .find(|addresses| !addresses.is_empty())
     }
 
-    /// Returns the name of a task's virtual address, for a reverse lookup. The name always resolves back to the address.
+    /// Returns the DNS name of a task's virtual IP address, for a reverse lookup. The name always resolves
+    /// back to the address.
     pub(crate) fn host_name_at(&self, source: TaskId, at: Ipv4Addr) -> Option<&str> {
         let routes = self.local_tasks.get(&source)?;
         if at == address::of_task(source) {
@@ -91,7 +92,7 @@ impl RoutingTable {
         })
     }
 
-    /// Returns whether a service is neither the task's own, nor in the task's stack.
+    /// Returns whether a service is neither the task's own service nor part of the task's stack.
     pub(super) fn is_foreign(&self, routes: &TaskRoutes, service: &str) -> bool {
         let stack_of = |name: &str| {
             self.services
@@ -103,7 +104,8 @@ impl RoutingTable {
             && stack_of(service).is_none_or(|stack| Some(stack) != stack_of(&routes.service))
     }
 
-    /// Returns the services that a task may connect to, each with whether it is foreign. The foreign ones come last.
+    /// Returns the services that a task may connect to, each with a flag that is `true` if it is neither the
+    /// task's own service nor in the task's stack. Services with that flag come last.
     fn reachable_services(&self, routes: &TaskRoutes) -> Vec<(bool, &ServiceRoutes)> {
         let upstreams = routes.upstreams.iter();
         let allowed =
@@ -125,7 +127,8 @@ fn preferred_addresses(service: &ServiceRoutes) -> BTreeSet<Ipv4Addr> {
         .collect()
 }
 
-/// Returns the addresses of the matching slots. If several replicas share a host name, only the preferred ones count.
+/// Returns the virtual IP addresses of the service's slots (replica positions) whose DNS names satisfy
+/// `is_match`. If several match, those whose tasks are preferred for new connections take precedence.
 fn slots_where(service: &ServiceRoutes, is_match: impl Fn(&SlotNames) -> bool) -> Vec<Ipv4Addr> {
     let matching = service.slots.iter().filter(|(_, slot)| is_match(slot));
     let mut addresses: Vec<Ipv4Addr> = matching.map(|(address, _)| *address).collect();

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 const MAX_OUTPUT_BYTES: usize = 200;
 /// Maximum length of an HTTP status line, in bytes.
 const MAX_STATUS_LINE_BYTES: u64 = 1_024;
-/// The delay before a health check that failed during a pause is repeated.
+/// The delay before a health check is repeated if it failed while the task was paused for a volume copy.
 const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Runs one health check against a task. A paused task cannot respond, so a failed check is repeated if the task was

@@ -12,7 +12,8 @@ use bulkhead_proto::wire::DesiredState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-/// The assumed ratio of a layer's unpacked size to the size of its blob. A manifest has only the latter.
+/// The assumed ratio of a layer's unpacked size to the size of its blob. An image manifest gives only the
+/// blob's size.
 const UNPACKED_SIZE_FACTOR: u64 = 2;
 
 /// The garbage collector for the images on this node.
@@ -21,7 +22,8 @@ pub(super) struct ImageCollector {
     unused_blobs: ImageIndex,
     unused_layers: ImageIndex,
     layer_sizes: BTreeMap<Digest, u64>,
-    /// Whether an action has failed on a full disk since the last eviction.
+    /// Whether one of the agent's actions has failed on a full disk since unused image content was last
+    /// evicted.
     pub(super) ran_out_of_space: bool,
 }
 
@@ -89,7 +91,8 @@ impl ImageCollector {
         Ok(())
     }
 
-    /// Returns the unused content that must make room for the planned `actions` and those in flight.
+    /// Returns the unused blobs and layers to delete, so that the disk has room for the planned `actions` and
+    /// those in flight.
     fn choose_evictions(
         &mut self,
         world: &AgentState,

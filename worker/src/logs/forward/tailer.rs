@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct LogTailer {
     all: BTreeMap<TaskId, TailedLog>,
-    /// The start time of each task's latest run.
+    /// The start time of each task's latest run, which reveals that a task was restarted.
     runs: BTreeMap<TaskId, u64>,
     /// The task that was read last, for round-robin.
     last: Option<TaskId>,

@@ -13,13 +13,14 @@ use tempfile::NamedTempFile;
 
 use crate::output::text;
 
-/// The name of the backup that is being written.
+/// The temporary file name of a backup while it is being written.
 const DRAFT_NAME: &str = ".bulkhead-backup.partial";
 /// The format of the creation time in a file name. Names sort by time.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 const EXTENSION: &str = ".backup";
 
-/// A directory to which only this process adds backups, until the value is dropped.
+/// A backup directory that this process has locked, so that no other process adds backups until the value is
+/// dropped.
 pub(super) struct BackupDirectory {
     path: PathBuf,
     handle: File,
@@ -40,7 +41,8 @@ impl BackupDirectory {
         }
     }
 
-    /// Creates the file for a new backup, with mode 0600. It replaces the file that a killed backup has left.
+    /// Creates the temporary file for a new backup, with mode 0600. It replaces any file that an interrupted
+    /// backup has left.
     pub(super) fn create_draft(&self) -> io::Result<NamedTempFile> {
         match fs::remove_file(self.path.join(DRAFT_NAME)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -82,8 +84,8 @@ fn file_name(header: &BackupHeader) -> String {
     format!("{}{}{EXTENSION}", name_prefix(header), time.strftime(TIME_FORMAT))
 }
 
-/// Returns which of a directory's files to delete. Only files that are named like this cluster's backups are considered.
-/// The newest backup is always kept, even if a clock was set back.
+/// Returns the files in a backup directory that exceed the number to keep. Only files that are named like
+/// this cluster's backups are considered. The newest backup is always kept, even if a clock was set back.
 fn expired(mut names: Vec<String>, newest: &BackupHeader, keep: NonZeroUsize) -> Vec<String> {
     let (prefix, newest) = (name_prefix(newest), file_name(newest));
     names.retain(|name| {

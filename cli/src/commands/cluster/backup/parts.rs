@@ -21,7 +21,8 @@ use zeroize::Zeroizing;
 use super::{backup_error, corrupt_backup};
 use crate::error::{CliError, CliResultExt as _};
 
-/// Encrypts a volume's record and tar archive as the part that `header` describes.
+/// Encrypts a volume's metadata and tar archive, and writes them as the part of the backup file that `header`
+/// describes.
 pub(super) fn write_volume(
     header: &BackupHeader,
     volume: &Volume,
@@ -101,7 +102,8 @@ impl BackupFile {
         Ok(volumes)
     }
 
-    /// Returns the part with this number, which begins at `start`. The last part extends to the end of the file.
+    /// Returns the part of the backup file that has this number and begins at the offset `start`. The last
+    /// part extends to the end of the file.
     fn part(&self, number: u32, start: u64) -> Result<BackupPart, CliError> {
         let path = &self.path;
         let end = if number == self.header.volumes {
@@ -152,7 +154,7 @@ impl BackupPart {
     }
 }
 
-/// A reader of the decrypted chunks of one part.
+/// A reader that decrypts one part of a backup file, chunk by chunk.
 pub(super) struct BackupPartReader<'k> {
     path: PathBuf,
     input: io::Take<File>,
@@ -161,7 +163,7 @@ pub(super) struct BackupPartReader<'k> {
 }
 
 impl BackupPartReader<'_> {
-    /// Returns the next chunk, or `None` once the part is known to be complete.
+    /// Returns the next decrypted chunk, or `None` once this part of the backup has been read completely.
     pub(super) fn next_chunk(&mut self) -> Result<Option<Zeroizing<Vec<u8>>>, CliError> {
         let corrupt = |error| backup_error(&self.path, &error);
         while self.chunks.is_empty() {

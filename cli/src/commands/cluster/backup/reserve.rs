@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::{self, Write};
 
-/// The largest amount of free space that a backup leaves. On a small file system, it leaves 5%.
+/// The maximum disk space that writing a backup leaves free. On a small file system, it leaves 5%.
 const MAX_RESERVE_BYTES: u64 = 2 << 30;
 
 /// A writer that fails with [`io::ErrorKind::StorageFull`] instead of using the last free space of a file system. It

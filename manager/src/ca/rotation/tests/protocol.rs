@@ -20,11 +20,11 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use super::{DEADLINE, NOW, NodeRotationProgress, TestNode, cluster, id, rotation, state};
 use crate::ca::rotation::*;
 
-/// The root CAs that a node trusts.
+/// The sets of root CAs that a node can trust in the model: only the old one, both, or only the new one.
 const OLD: u8 = 0;
 const BOTH: u8 = 1;
 const NEW: u8 = 2;
-/// The phases; the last one means that the rotation has finished.
+/// The phases of a root CA rotation in the model. The last one means that the rotation has finished.
 const BUNDLE: u8 = 0;
 const ENDED: u8 = 2;
 /// Number of states that a node's credentials can have in the model. A state combines the root CAs that the
@@ -98,7 +98,7 @@ impl RotationModelState {
         all.copied().enumerate()
     }
 
-    /// Returns a copy with one node changed.
+    /// Returns a copy of this model state with one node changed.
     fn with(&self, at: usize, change: impl FnOnce(&mut RotationModelNode)) -> Self {
         let mut new = *self;
         match at.checked_sub(3) {

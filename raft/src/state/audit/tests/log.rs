@@ -218,8 +218,8 @@ fn bulk_secret_accesses_are_summarized_in_audit_log_and_all_counted() {
     check(2, 300, 256, 256, 1);
 }
 
-/// All managers must write identical records, whatever version they run. If this test fails, the change needs
-/// a new feature version.
+/// All managers must write identical audit records, whatever release they run. If this test fails, the change
+/// needs a new feature version (the number that gates new commands during an upgrade).
 #[test]
 fn audit_records_match_golden_hash() {
     let mut state = initial_state();

@@ -34,7 +34,7 @@ pub struct TaskNetworkConfig {
 pub struct ResolverSettings {
     /// The fully qualified name of the task, if it has a domain name.
     pub qualified_name: Option<String>,
-    /// Further names that resolve to the task's own address.
+    /// Additional DNS names that resolve to the task's own address.
     pub own_names: Vec<String>,
     /// Additional entries of `/etc/hosts`. They take precedence over the names of services.
     pub extra_hosts: Vec<(String, IpAddr)>,

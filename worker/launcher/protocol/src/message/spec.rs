@@ -31,7 +31,7 @@ pub struct TaskSpec {
     pub volumes: Vec<TaskVolumeMount>,
     /// The bind mounts of host paths and devices.
     pub bind_mounts: Vec<BindMount>,
-    /// The paths of the image that get a mount of their own.
+    /// The paths of the image that are mounted on themselves, so that no volume or tmpfs hides them.
     #[serde(default)]
     pub image_mounts: Vec<ImageMount>,
     /// Whether the task uses the host's network namespace instead of its own.
@@ -76,11 +76,12 @@ pub struct ProcessOptions {
     pub resolver: ResolverSettings,
     /// The size of `/dev/shm` in bytes, or 0 for the default of 64 MiB.
     pub shm_bytes: u64,
-    /// Whether a writable root file system includes the system's binary and library directories, such as `/usr/bin`.
+    /// Whether the task may also write to the system's binary and library directories, such as `/usr/bin`, if
+    /// its root file system is writable.
     #[serde(default)]
     pub writable_system_directories: bool,
-    /// Absolute paths at which the image expects a volume. If one lies inside a writable volume that lacks it, the
-    /// launcher creates the directory for the task's user.
+    /// Absolute paths that the image declares as volumes. If such a path lies inside a writable volume and
+    /// does not exist there, the launcher creates the directory for the task's user.
     #[serde(default)]
     pub image_volumes: Vec<String>,
 }
@@ -175,7 +176,8 @@ impl BindMount {
         self.source.starts_with("/dev/")
     }
 
-    /// Returns whether the task only asks for the host's time zone, which needs no allowlist entry.
+    /// Returns whether this bind mount only provides the host's time zone. Such a mount needs no entry in the
+    /// host's allowlist.
     pub fn is_time_zone(&self) -> bool {
         self.source == self.path && matches!(&*self.source, "/etc/localtime" | "/etc/timezone")
     }

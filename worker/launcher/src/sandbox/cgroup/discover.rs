@@ -73,7 +73,8 @@ pub(crate) fn discover(
     found
 }
 
-/// Returns the root and the mount point of the hierarchy that has the first controller in `names`.
+/// Finds the mount of a cgroup hierarchy in `mountinfo`, and returns its root and its mount point. For cgroup
+/// v1, the first controller in `names` selects the hierarchy.
 fn find_mount<'a>(mountinfo: &'a str, version: CgroupVersion, names: &str) -> Option<(&'a str, PathBuf)> {
     let first = names.split(',').next()?;
     mountinfo.lines().find_map(|line| {

@@ -17,14 +17,14 @@ pub(crate) struct CgroupFreezer {
 }
 
 impl CgroupSet {
-    /// Returns the freezer of these cgroups, or `None` if they have none.
+    /// Returns the freezer that pauses the processes in these cgroups, or `None` if no hierarchy has one.
     pub(crate) fn freezer(&self) -> Option<CgroupFreezer> {
         self.directories().find_map(CgroupFreezer::find)
     }
 }
 
 impl CgroupFreezer {
-    /// Returns the freezer of a cgroup, or `None` if its hierarchy has none.
+    /// Returns the freezer that pauses the processes in a cgroup, or `None` if its hierarchy has none.
     pub(super) fn find(cgroup: &Path) -> Option<CgroupFreezer> {
         let files = [
             (CgroupVersion::V2, "cgroup.freeze"),
@@ -78,7 +78,7 @@ impl CgroupFreezer {
     }
 }
 
-/// An open freezer through which a cgroup is thawed.
+/// An open control file of a cgroup freezer, through which the cgroup's processes are resumed.
 #[derive(Debug)]
 pub(crate) struct CgroupThawHandle {
     control: File,

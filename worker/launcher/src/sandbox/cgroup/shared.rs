@@ -4,7 +4,7 @@ use super::{CgroupSet, CgroupVersion, counter};
 use crate::allocatable::Capacity;
 use std::{fs, io};
 
-/// A resource that tasks share, and that only the exit of a process frees.
+/// A resource that all tasks of a node share, and that is freed only when a process exits: memory or pids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SharedResource {
     Memory,
@@ -30,7 +30,7 @@ impl SharedResource {
         }
     }
 
-    /// Returns this resource's part of a capacity.
+    /// Returns the amount of this resource (memory or pids) in `capacity`.
     pub(crate) fn of(self, capacity: Capacity) -> u64 {
         match self {
             SharedResource::Memory => capacity.memory_bytes,
@@ -40,7 +40,7 @@ impl SharedResource {
 }
 
 impl CgroupSet {
-    /// Limits the total use of these cgroups' children.
+    /// Limits the memory and the pids that all child cgroups may use together.
     pub(crate) fn limit_total(&self, limit: Capacity) -> io::Result<()> {
         for resource in SharedResource::ALL {
             let Some(group) = self.find_by_controller(resource.controller()) else {

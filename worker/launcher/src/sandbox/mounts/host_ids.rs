@@ -43,7 +43,8 @@ impl HostOwner {
         Some(Self([user.parse().ok()?, group.parse().ok()?]))
     }
 
-    /// Records this owner on the allowlisted `path`, before a task can change the path's owner.
+    /// Stores this uid and gid in an extended attribute of the allowlisted `path`, before a task can change
+    /// the path's owner.
     pub(super) fn record(self, path: &str) -> io::Result<()> {
         if Self::recorded(path) == Some(self) {
             return Ok(());
@@ -57,7 +58,8 @@ impl HostOwner {
         }
     }
 
-    /// Returns whether tasks can write as this owner.
+    /// Returns whether this host uid and gid are mapped into bind mounts, so that tasks can write files that
+    /// they own.
     pub(super) fn is_mapped(self) -> bool {
         self.0.into_iter().all(|id| is_regular(id) || is_set_by_task(id))
     }
@@ -94,12 +96,14 @@ impl HostOwner {
     }
 }
 
-/// Returns whether a host id can have the same number in a task.
+/// Returns whether a host uid or gid can keep its number inside a task. This excludes root, `nobody` and all
+/// higher ids.
 fn is_regular(id: u32) -> bool {
     (1..NOBODY).contains(&id)
 }
 
-/// Returns whether a host id is one that a task's `chown` produces.
+/// Returns whether a host uid or gid is in the range that files in a bind mount get when a task changes their
+/// owner.
 fn is_set_by_task(id: u32) -> bool {
     let range = BIND_MOUNT_RANGE.base();
     id == NOBODY || (range + 1..range + IDS_PER_TASK).contains(&id)
@@ -109,7 +113,7 @@ fn is_set_by_task(id: u32) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns the id on disk that a map gives to an id of the task.
+    /// Returns the uid or gid on disk that the id map `map` assigns to the task's `id`.
     fn on_disk(map: &str, id: u32) -> Option<u32> {
         map.lines().find_map(|line| {
             let numbers: Vec<u32> = line

@@ -5,7 +5,8 @@
 
 use super::*;
 
-/// Returns a detached mount of a path below `root`. No other mount may be attached to `root` yet.
+/// Returns a detached bind mount of a path in the image's file system `root`. No other mount may be attached
+/// to `root` yet.
 pub(super) fn open(root: &OwnedFd, wanted: &ImageMount) -> io::Result<PendingMount> {
     // The uploaded layer has no symlinks.
     let mount = clone_opened(&open_below(root, &wanted.path)?)?;

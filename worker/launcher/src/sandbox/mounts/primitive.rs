@@ -4,8 +4,8 @@ use super::*;
 
 pub(crate) const NOSUID_NODEV: u64 = MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
 pub(super) const DATA_ONLY: u64 = NOSUID_NODEV | MOUNT_ATTR_NOEXEC;
-/// Inodes use kernel memory that the size of a tmpfs does not cover, so their number is limited too. It grows with
-/// the size, from a minimum.
+/// A tmpfs gets one inode per this many bytes of its size, but at least a minimum number. Inodes are limited
+/// because they use kernel memory that the size does not cover.
 const TMPFS_BYTES_PER_INODE: u64 = 4_096;
 const MIN_TMPFS_INODES: u64 = 65_536;
 

@@ -8,8 +8,8 @@
 use super::*;
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 
-/// The directories of the default `PATH`. The bottom layer supplies those that the image lacks, because a task could
-/// otherwise create one and shadow a command.
+/// The directories of the default `PATH`. The bottom overlayfs layer supplies those that the image lacks,
+/// because a task could otherwise create one and shadow a command.
 pub(super) const BINARY_DIRECTORIES: [&str; 6] = [
     "/bin",
     "/sbin",
@@ -32,7 +32,8 @@ const LIBRARY_DIRECTORIES: [&str; 12] = [
     "/usr/local/lib64",
     "/usr/local/libexec",
 ];
-/// The parents of the system directories. They stay writable, but an image may have symlinks in their place.
+/// The parents of the read-only system directories, such as `/usr/bin`. The parents stay writable, but an
+/// image may have symlinks in their place.
 const PARENT_DIRECTORIES: [&str; 2] = ["/usr", "/usr/local"];
 
 /// Makes the system directories below `root` read-only. Mounts that are attached later keep their own access mode.
@@ -57,7 +58,8 @@ pub(super) fn protect(root: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a path of the image, or returns `None` if the image has nothing of this kind there.
+/// Opens a path of the image with the flags `kind`. Returns `None` if the path does not exist or has the
+/// wrong file type.
 fn open_existing(root: &OwnedFd, path: &str, kind: OFlags) -> io::Result<Option<OwnedFd>> {
     loop {
         return match open_in(root, path, kind) {

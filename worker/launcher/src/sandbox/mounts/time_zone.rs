@@ -14,7 +14,8 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 pub(super) struct TimeZoneFiles(Vec<(String, Vec<u8>)>);
 
 impl TimeZoneFiles {
-    /// Reads the files from the host. If the host lacks one, as many lack `/etc/timezone`, the task sees the image's.
+    /// Reads the time zone files that the task mounts from the host. If the host lacks one (many have no
+    /// `/etc/timezone`), the task sees the image's file.
     pub(super) fn read(spec: &TaskSpec) -> io::Result<Self> {
         let mut files = Vec::new();
         for mount in spec.bind_mounts.iter().filter(|mount| mount.is_time_zone()) {
@@ -30,7 +31,7 @@ impl TimeZoneFiles {
         Ok(Self(files))
     }
 
-    /// Writes the files to the top overlayfs layer, and returns a read-only mount for each.
+    /// Writes the time zone files to the top overlayfs layer, and returns a read-only mount for each.
     pub(super) fn stage(&self) -> io::Result<Vec<PendingMount>> {
         let mut mounts = Vec::new();
         for (path, content) in &self.0 {

@@ -39,7 +39,7 @@ pub(super) fn apply_ownership(mount: &OwnedFd, user: &ResolvedUser) -> io::Resul
     .map(drop)
 }
 
-/// Creates those of the `wanted` directories that lie inside the volume at `path` and are missing from it.
+/// Creates each directory in `wanted` that lies inside the volume mounted at `path` and does not exist yet.
 pub(super) fn create_directories(
     mount: &OwnedFd,
     path: &str,

@@ -114,7 +114,8 @@ pub(super) fn create_policy_map() -> io::Result<OwnedFd> {
     sys::bpf_map(BPF_MAP_TYPE_ARRAY, value_bytes, 1, BPF_F_MMAPABLE)
 }
 
-/// Assembles the program for a task that has the address `own_address`.
+/// Assembles the BPF program that redirects a task's traffic to the proxy. `own_address` is the task's
+/// address.
 pub(super) fn assemble_program(
     own_address: Ipv4Addr,
     dns_server: Ipv4Addr,
@@ -312,7 +313,7 @@ fn network_word(octets: [u8; 4]) -> u32 {
     u32::from_ne_bytes(octets)
 }
 
-/// Returns the bitmap that allows `destinations`.
+/// Returns the bitmap with which the BPF program allows datagrams to `destinations`.
 pub(super) fn build_bitmap<'a>(destinations: impl Iterator<Item = &'a NetworkDestination>) -> Vec<u8> {
     let mut bitmap = vec![0; BITMAP_BYTES];
     for destination in destinations {

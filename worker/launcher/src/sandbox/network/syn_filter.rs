@@ -17,7 +17,7 @@ use std::net::Ipv4Addr;
 /// The mark (`SO_MARK`) of the packets that the proxy sends.
 pub(super) const PROXY_MARK: u32 = 1;
 
-/// The return values of a filter: the number of bytes of the packet to keep.
+/// The return values of a socket filter, which give the number of bytes to keep: the whole packet, or none.
 const KEEP: u32 = u32::MAX;
 const DROP: u32 = 0;
 
@@ -29,11 +29,13 @@ const ACK: u32 = 0x10;
 const IPV4_DESTINATION_OFFSET: i32 = 16;
 const IPV6_DESTINATION_OFFSET: i32 = 36;
 
-/// Sets X to the offset of the TCP header. Only a raw IPv4 socket sees the IP header before it.
+/// A BPF instruction that sets the register X to the offset of the TCP header. Only a raw IPv4 socket sees
+/// the IP header before it.
 const AT_TCP_HEADER: SockFilter = instruction(BPF_LDX | BPF_IMM, 0);
 const AFTER_IPV4_HEADER: SockFilter = instruction(BPF_LDX | BPF_B | BPF_MSH, 0);
 
-/// Returns the listener's filter, which drops the task's SYNs and keeps all other packets.
+/// Returns the socket filter for the proxy's listener in a task. It drops the task's SYNs and keeps all other
+/// packets.
 pub(super) fn for_listener() -> Vec<SockFilter> {
     let mut program = return_unless_syn_of_task(AT_TCP_HEADER, KEEP);
     program.push(instruction(BPF_RET | BPF_K, DROP));
@@ -66,7 +68,8 @@ pub(super) fn for_raw_socket(
     program
 }
 
-/// Returns instructions that return `verdict`, unless the packet opens a connection and is not from the proxy.
+/// Returns BPF instructions that exit with `verdict`, unless the packet is a SYN that the task, rather than
+/// the proxy, has sent.
 fn return_unless_syn_of_task(tcp_header: SockFilter, verdict: u32) -> Vec<SockFilter> {
     let mut program = vec![
         tcp_header,
@@ -80,17 +83,19 @@ fn return_unless_syn_of_task(tcp_header: SockFilter, verdict: u32) -> Vec<SockFi
     program
 }
 
-/// Returns `if A == value { return verdict }`.
+/// Returns the BPF instructions for `if A == value { return verdict }`, where A is the accumulator.
 fn return_if_equal(value: u32, verdict: u32) -> [SockFilter; 2] {
     [skip_if_equal(value, 0, 1), instruction(BPF_RET | BPF_K, verdict)]
 }
 
-/// Returns a jump over `if_equal` instructions if A equals `value`, and over `otherwise` instructions if not.
+/// Returns a BPF jump that skips `if_equal` instructions if the accumulator equals `value`, and `otherwise`
+/// instructions if not.
 fn skip_if_equal(value: u32, if_equal: u8, otherwise: u8) -> SockFilter {
     SockFilter::new(opcode(BPF_JMP | BPF_JEQ | BPF_K), if_equal, otherwise, value)
 }
 
-/// Returns `A = the 32-bit word at offset`. The `SKF_` offsets select the IP header or the packet's metadata.
+/// Returns a BPF instruction that loads the 32-bit word at `offset` into the accumulator. The `SKF_` offsets
+/// select the IP header or the packet's metadata.
 fn load_word(offset: i32) -> SockFilter {
     instruction(BPF_LD | BPF_W | BPF_ABS, offset.cast_unsigned())
 }
