@@ -75,9 +75,12 @@ pub(crate) enum VolumeCommand {
         /// Name of the volume
         #[arg(value_parser = file_name)]
         volume: String,
-        /// The worker that stores the volume, if it has to be created
+        /// The worker that stores the volume, if it is created or replaced
         #[arg(long)]
         node: Option<String>,
+        /// Replace the volume's files instead of adding to them. If the import fails, the volume is unchanged
+        #[arg(long)]
+        replace: bool,
     },
     /// Move a volume that no task uses to another worker. The volume stays on its node until the copy is complete
     Move {
@@ -153,7 +156,11 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
         VolumeCommand::Export { volume, pause } => export(app, &volume, &pause).await,
         VolumeCommand::Move { volume, node } => replace::move_volume(app, &volume, &node).await,
         VolumeCommand::Restore(args) => replace::restore(app, args).await,
-        VolumeCommand::Import { volume, node } => import(app, volume, node).await,
+        VolumeCommand::Import {
+            volume,
+            node,
+            replace,
+        } => import(app, volume, node, replace).await,
         VolumeCommand::Ls(filters) => resource::ls::<Volume>(app, &filters).await,
         VolumeCommand::Inspect(args) => resource::inspect::<Volume>(app, &args.selectors).await,
         VolumeCommand::Rm { volumes, force } => {
@@ -198,7 +205,12 @@ async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseArgs) ->
     Ok(())
 }
 
-async fn import(app: &mut CliInvocation<'_>, volume: String, node: Option<String>) -> Result<(), CliError> {
+async fn import(
+    app: &mut CliInvocation<'_>,
+    volume: String,
+    node: Option<String>,
+    replaces_files: bool,
+) -> Result<(), CliError> {
     if app.environment.stdin_terminal {
         let help = "'bulkhead volume import NAME < FILE' reads what 'volume export' or tar wrote";
         return Err(CliError::new(
@@ -209,13 +221,25 @@ async fn import(app: &mut CliInvocation<'_>, volume: String, node: Option<String
         ));
     }
     let mut connection = app.connect()?;
-    match create(&mut connection, create_request(volume.clone(), node)).await {
+    match create(&mut connection, create_request(volume.clone(), node.clone())).await {
         Err(error) if error.code() != Code::NameTaken => return Err(error),
         _ => {}
     }
-    let request = import_request(&volume, volume.clone());
-    let read = |mut archive| std::io::copy(&mut std::io::stdin(), &mut archive).map(drop);
-    copy::send(&mut connection, request, read).await?.print(app);
+    let fill = async |connection: &mut ApiConnection, request| {
+        let read = |mut archive| std::io::copy(&mut std::io::stdin(), &mut archive).map(drop);
+        copy::send(connection, request, read).await
+    };
+    let warnings = if replaces_files {
+        let original = find(&mut connection, &volume).await?;
+        let node = match node {
+            Some(node) => node,
+            None => replace::current_node(&mut connection, &original).await?,
+        };
+        replace::replace(&mut connection, &original, node, fill).await?
+    } else {
+        fill(&mut connection, import_request(&volume, volume.clone())).await?
+    };
+    warnings.print(app);
     Ok(())
 }
 

@@ -132,8 +132,18 @@ fn volume_whose_data_is_lost_is_neither_exported_nor_mounted_until_it_is_restore
         tasks.contains(missing).then_some(()).ok_or(tasks)
     });
 
+    // An import that fails must not leave an empty volume behind.
+    let truncated = &archive.stdout[..600];
     cluster
-        .run_with_input("volume import data", &archive.stdout)
+        .run_with_input("volume import data", truncated)
+        .assert_contains(missing);
+    cluster
+        .run_with_input("volume import --replace data", truncated)
+        .assert_contains("truncated");
+    cluster.run("volume export data").assert_contains(missing);
+
+    cluster
+        .run_with_input("volume import --replace data", &archive.stdout)
         .success();
     let seen = keep(&cluster, "third", "data:/data", "two");
     assert!(seen.contains(" one two"), "{seen}");

@@ -73,8 +73,7 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, O
         let request = Request::CopyVolume {
             volume: assignment::volume(request.volume_id[..].try_into()?),
             bytes: request.volume_bytes,
-            // An import is how an operator brings lost data back.
-            must_exist: request.volume_has_data && matches!(copy, CopyOperation::Out { .. }),
+            must_exist: request.volume_has_data,
             copy,
             pause_timeout_ms,
         };

@@ -227,7 +227,7 @@ pub(crate) async fn create(
     {
         app.info(&format!(
             "the machine that joins with this token replaces the existing node {name} once that node is down. It takes over the \
-             node's labels and volumes, and the old keys are revoked. A volume whose data is not on that machine starts empty"
+             node's labels and volumes, and the old keys are revoked. If a volume's data is not on that machine, its tasks do not start until you restore it"
         ));
     }
     if !app.global.quiet {

@@ -156,7 +156,10 @@ pub(super) async fn find_or_create(
 }
 
 /// Returns the name of the node that stores a volume.
-async fn current_node(connection: &mut ApiConnection, volume: &Volume) -> Result<String, CliError> {
+pub(super) async fn current_node(
+    connection: &mut ApiConnection,
+    volume: &Volume,
+) -> Result<String, CliError> {
     let node = connection
         .one(Volume::ABOUT, &text::id(&volume.id))
         .await?

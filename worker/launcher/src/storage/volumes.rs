@@ -78,7 +78,7 @@ impl VolumeStore {
         }
         Err(LauncherError::invalid(format!(
             "the data of {subject} is missing on this node; restore it with `bulkhead volume restore` or \
-             `bulkhead volume import`, or remove the volume to start with an empty one"
+             `bulkhead volume import --replace`, or remove the volume and its services to start again"
         )))
     }
 
