@@ -52,7 +52,9 @@ fn format_egress(rules: &[Egress]) -> String {
 pub(crate) fn format_explanation(response: &ExplainResponse) -> String {
     let verdict = match (response.placeable, response.schedulable_when_empty) {
         (true, _) => "one more replica could be placed now",
-        (false, true) => "no node has capacity now; the task can be placed once resources are freed",
+        (false, true) => {
+            "no node can take it now; it can be placed once a node is available or resources are freed"
+        }
         (false, false) => "no current node can ever run it",
     };
     let mut above = vec![format!("{}: {verdict}", response.subject)];

@@ -173,7 +173,7 @@ fn connection_lost() -> Status {
 /// Returns the error for a worker that no manager can currently reach.
 pub fn worker_unreachable() -> Status {
     Code::NotReady.to_status(
-        "the task's worker cannot be reached now",
-        "try again shortly; `bulkhead node ls` shows whether its node is up",
+        "the worker that has this task or volume cannot be reached",
+        "check its node with `bulkhead task ls` or `bulkhead volume ls`, and try again when `bulkhead node ls` shows it as ready",
     )
 }
