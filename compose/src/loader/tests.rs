@@ -368,6 +368,25 @@ fn image_is_built_unless_the_file_or_the_user_asks_for_an_existing_one() {
 }
 
 #[test]
+fn data_directories_of_included_projects_get_separate_volumes() {
+    let project = Project::new(&[
+        ("compose.yaml", "include: [../a/compose.yaml, ../b/compose.yaml]"),
+        (
+            "../a/compose.yaml",
+            "services: {a: {image: 'a:1', volumes: ['./data:/data']}}",
+        ),
+        (
+            "../b/compose.yaml",
+            "services: {b: {image: 'a:1', volumes: ['./data:/data']}}",
+        ),
+    ]);
+    let application = project.load();
+    for (name, volume) in [("a", "local.parent.a.data"), ("b", "local.parent.b.data")] {
+        assert_eq!(service(&application, name)["mounts"][0]["volume"], volume);
+    }
+}
+
+#[test]
 fn build_that_asks_for_access_to_the_machine_is_rejected() {
     for (keys, expected) in [
         ("network: host", FindingKind::HostNetwork),

@@ -16,7 +16,7 @@ const MAX_INSPECTED_ENTRIES: usize = 10_000;
 /// A local path that a stack file mounts. It is either inside the stack file's directory, or does not exist.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalPath {
-    /// The normalized path relative to the stack file's directory. A missing path outside it is kept as written.
+    /// The normalized path relative to the stack file's directory. A missing path outside it may start with `~/`.
     pub(crate) name: String,
     pub(super) content: LocalContent,
 }
@@ -33,9 +33,13 @@ impl LocalPath {
         };
         let path = normalize(&path);
         if fs::symlink_metadata(&path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-            let inner = path.strip_prefix(&directory).ok().and_then(Path::to_str);
+            let name = if source.starts_with("~/") && !path.starts_with(&directory) {
+                source.trim_end_matches('/').to_owned()
+            } else {
+                relative_path(&path, &directory)?
+            };
             return Some(Self {
-                name: inner.unwrap_or(source.trim_end_matches('/')).to_owned(),
+                name,
                 content: LocalContent::Missing,
             });
         }
@@ -78,6 +82,14 @@ impl LocalPath {
         };
         is_below && self.name != other.name
     }
+}
+
+/// Returns the path that leads from `directory` to `path`. Both must be absolute and normalized.
+fn relative_path(path: &Path, directory: &Path) -> Option<String> {
+    directory.ancestors().enumerate().find_map(|(levels, ancestor)| {
+        let rest = path.strip_prefix(ancestor).ok()?.to_str()?;
+        Some(format!("{}{rest}", "../".repeat(levels)))
+    })
 }
 
 fn normalize(path: &Path) -> PathBuf {
