@@ -394,6 +394,11 @@ fn build_that_asks_for_access_to_the_machine_is_rejected() {
         ("privileged: true", FindingKind::Privileged),
         ("entitlements: [security.insecure]", FindingKind::Privileged),
         ("ssh: [default]", FindingKind::Privileged),
+        ("context: 'git@localhost:app.git'", FindingKind::Privileged),
+        (
+            "additional_contexts: {lib: 'ssh://localhost/lib.git'}",
+            FindingKind::Privileged,
+        ),
         (
             "secrets: [{source: key, target: 'a,src=/etc/shadow'}]",
             FindingKind::BadValue,

@@ -10,7 +10,7 @@ use bulkhead_proto::text::is_alphanumeric_or;
 use serde_json::json;
 
 use crate::finding::FindingKind;
-use crate::location::SourceFile;
+use crate::location::SourceLocation;
 use crate::model::{BuildDefinition, BuildSecret, ServiceDefinition};
 use crate::schema::field::SchemaField::{Text, Texts};
 use crate::schema::key::SchemaKey;
@@ -121,7 +121,7 @@ pub(crate) fn read(
     let written = context.text().unwrap_or(".");
     let is_local = !is_remote(written);
     let mut build = BuildDefinition {
-        context: resolve_context(written, &context.location.source),
+        context: resolve_context(reader, written, &context.location),
         ..BuildDefinition::default()
     };
     let has_context = !is_local || build.context.is_dir();
@@ -178,7 +178,16 @@ pub(crate) fn read(
 
 /// Returns a URL unchanged, and any other context as an absolute path, which a builder cannot mistake for an
 /// option or a URL.
-fn resolve_context(written: &str, source: &SourceFile) -> PathBuf {
+///
+/// An SSH URL is denied. The builder would clone it with the user's keys, and Docker would also give the user's SSH
+/// agent to the Dockerfile.
+fn resolve_context(reader: &mut StackFileReader<'_>, written: &str, location: &SourceLocation) -> PathBuf {
+    if written.starts_with("git@") || written.to_ascii_lowercase().starts_with("ssh://") {
+        let what = "the build would use your SSH keys";
+        let help = "clone the repository yourself, and use its directory as the context";
+        reader.add(FindingKind::Privileged, location, what, help);
+    }
+    let source = &location.source;
     let path = match (written.strip_prefix("~/"), source.variables.get("HOME")) {
         _ if is_remote(written) => return written.into(),
         (Some(rest), Some(home)) => Path::new(home).join(rest),
@@ -206,7 +215,7 @@ fn additional_contexts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &m
             let help = "list that service first, and write docker-image://IMAGE with the name of its image";
             reader.add(FindingKind::Unsupported, &location, what, help);
         }
-        let context = resolve_context(&written, &location.source);
+        let context = resolve_context(reader, &written, &location);
         to.add_option("build-context", &format!("{name}={}", context.display()));
     }
 }
