@@ -22,6 +22,8 @@ enum DnsNamePrecedence {
     WithStack,
     /// An alias of the client itself, or of a service in its stack.
     Alias,
+    /// The qualified name of a service in another stack. That stack chooses both parts, as it chooses an alias.
+    ForeignWithStack,
     ForeignAlias,
 }
 
@@ -45,7 +47,7 @@ pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]
     let mut owners: BTreeMap<String, (DnsNamePrecedence, usize)> = BTreeMap::new();
     for (index, (_, member)) in members.iter().enumerate() {
         for (rank, name) in claimed_names(client, member) {
-            if rank != DnsNamePrecedence::ForeignAlias || !names_tasks(&name, member) {
+            if rank < DnsNamePrecedence::ForeignWithStack || !names_tasks(&name, member) {
                 let owner = owners.entry(name).or_insert((rank, index));
                 *owner = (rank, index).min(*owner);
             }
@@ -78,10 +80,13 @@ fn claimed_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(DnsNamePr
         joined.any(|member| member.network_id == network.network_id)
     };
     let is_own = is_own(client, upstream);
-    let alias_rank = if is_own {
-        DnsNamePrecedence::Alias
+    let (qualified_rank, alias_rank) = if is_own {
+        (DnsNamePrecedence::WithStack, DnsNamePrecedence::Alias)
     } else {
-        DnsNamePrecedence::ForeignAlias
+        (
+            DnsNamePrecedence::ForeignWithStack,
+            DnsNamePrecedence::ForeignAlias,
+        )
     };
     let common = upstream.networks.iter().filter(is_common);
     let aliases = common.flat_map(|network| &network.aliases);
@@ -93,7 +98,7 @@ fn claimed_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(DnsNamePr
             short.filter(|_| is_own).map(str::to_owned),
         ),
         (
-            DnsNamePrecedence::WithStack,
+            qualified_rank,
             short.map(|name| format!("{name}.{}", upstream.stack)),
         ),
     ];
@@ -232,6 +237,18 @@ mod tests {
             names,
             ["intruder.aaa unclaimed", "db db.shop ledger", "web web.shop"]
         );
+    }
+
+    #[test]
+    fn service_of_another_stack_cannot_take_over_a_name_with_its_qualified_name() {
+        let client = member("shop", "web", "", &[]);
+        let db = member("shop", "db", "pg.lan", &["ledger.internal"]);
+        let service = Service::default();
+        for (stack, name) in [("db", "tasks"), ("internal", "ledger"), ("lan", "pg")] {
+            let intruder = member(stack, name, "", &[]);
+            let members = [&intruder, &db, &client].map(|spec| (&service, spec));
+            assert_eq!(aliases(&client, &members)[0], [format!("{stack}_{name}")]);
+        }
     }
 
     #[test]

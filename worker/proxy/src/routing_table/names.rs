@@ -5,8 +5,8 @@
 //! 1. the task's own names;
 //! 2. the names and aliases of services, and the hosts that egress rules name in full;
 //! 3. `tasks.NAME`;
-//! 4. the names of slots, `SERVICE-SLOT`;
-//! 5. the host names that specs set, those of the task's own stack first.
+//! 4. the names of slots, `SERVICE-SLOT`, and then the host names that specs set, in the task's own stack;
+//! 5. the same names in other stacks.
 //!
 //! A host name from another stack never hides an external name that the task's egress rules allow.
 
@@ -60,20 +60,20 @@ impl RoutingTable {
         let is_external =
             hosts.any(|host| host.matches_name(name) && (*host != EgressHost::Any || name.contains('.')));
         let peers = self.reachable_services(routes);
-        let by_slot_name = peers
-            .iter()
-            .map(|(_, peer)| slots_where(peer, |slot| slot.name == name));
-        let by_hostname = peers
-            .iter()
-            .filter(|(is_foreign, _)| !(*is_foreign && is_external))
-            .map(|(_, peer)| {
+        [false, true].into_iter().find_map(|is_foreign| {
+            let group = peers.iter().filter(|(foreign, _)| *foreign == is_foreign);
+            let by_slot_name = group
+                .clone()
+                .map(|(_, peer)| slots_where(peer, |slot| slot.name == name));
+            let by_hostname = group.filter(|_| !(is_foreign && is_external)).map(|(_, peer)| {
                 slots_where(peer, |slot| {
                     slot.hostnames.iter().any(|hostname| hostname == name)
                 })
             });
-        by_slot_name
-            .chain(by_hostname)
-            .find(|addresses| !addresses.is_empty())
+            by_slot_name
+                .chain(by_hostname)
+                .find(|addresses| !addresses.is_empty())
+        })
     }
 
     /// Returns the DNS name of a task's virtual IP address, for a reverse lookup. The name always resolves
@@ -214,6 +214,7 @@ mod tests {
                 &["redis", "redis"],
                 &[((21, 0), true), ((22, 0), false)],
             ),
+            service("shop_queue", 51, &["aaa-intruder-2"], &[]),
             service("aaa_intruder", 31, &claims, &[]),
             service("aaa_collider", 12, &["collider"], &[((12, 9), false)]),
             ServiceEndpoints {
@@ -277,6 +278,12 @@ mod tests {
         let table = table();
         let service_address = table.local_tasks[&id(WEB)].names["db"];
         assert_eq!(table.resolve_name(id(WEB), "db"), Some(vec![service_address]));
+    }
+
+    #[test]
+    fn slot_name_from_another_stack_cannot_take_over_a_host_name() {
+        check(WEB, "aaa-intruder-2", Some(&[51]));
+        check(WEB, "aaa-intruder-3", Some(&[33]));
     }
 
     #[test]
