@@ -81,7 +81,15 @@ pub(super) fn deploy(
             return Err(check::invalid("services", &why));
         }
         let old = existing.remove(&*requested.name);
-        let resolved = services::resolve(state, requested, old.and_then(current_spec), &with);
+        let current = old.and_then(current_spec);
+        // `service restart` raises this counter, and a stack file cannot set it. Resetting it would replace the tasks again.
+        let requested = &ServiceSpec {
+            force_update: current
+                .map_or(0, |spec| spec.force_update)
+                .max(requested.force_update),
+            ..requested.clone()
+        };
+        let resolved = services::resolve(state, requested, current, &with);
         let resolved = with.collect(resolved)?;
         // The check for conflicts takes quadratic time. A list that is too long has its own error.
         let has_few_ports = |spec: &&ServiceSpec| spec.ports.len() <= limits::MAX_SPEC_LIST_ENTRIES;
@@ -302,6 +310,20 @@ mod tests {
             format!("{} {word}", spec.name.trim_start_matches("shop_"))
         };
         deployment.changes.iter().map(one).collect()
+    }
+
+    #[test]
+    fn deploying_an_unchanged_stack_does_not_restart_a_restarted_service_again() {
+        let mut state = state([image(1, "web:1")]);
+        let restarted = ServiceSpec {
+            force_update: 1,
+            ..spec("web", &[])
+        };
+        let first = request(5, vec![restarted]);
+        let deployment = deploy(&state, &first, 7).expect("the stack is valid");
+        apply_plan(&mut state, &first.request_id, deployment.plan);
+        let again = deploy(&state, &request(6, vec![spec("web", &[])]), 8).expect("the stack is valid");
+        assert!(again.changes.is_empty());
     }
 
     #[test]
