@@ -453,6 +453,13 @@ impl LoadedStack {
     }
 }
 
+/// Returns the named volumes that the spec `old` mounts, but `new` does not.
+fn dropped_volumes<'a>(old: &'a ServiceSpec, new: &ServiceSpec) -> Vec<&'a str> {
+    let is_dropped = |name: &&str| !name.is_empty() && new.volumes.iter().all(|mount| mount.source != *name);
+    let names = old.volumes.iter().map(|mount| mount.source.as_str());
+    names.filter(is_dropped).collect()
+}
+
 /// Formats a change as one line.
 fn format_change(change: &StackChange) -> String {
     let replicas = |spec: &ServiceSpec| {
@@ -464,7 +471,14 @@ fn format_change(change: &StackChange) -> String {
     };
     match (&change.before, &change.after) {
         (None, Some(new)) => format!("+ {}: {} {}", new.name, replicas(new), new.image_name),
-        (Some(_), Some(new)) if change.replaces_tasks => format!("~ {}: its tasks are replaced", new.name),
+        (Some(old), Some(new)) if change.replaces_tasks => match dropped_volumes(old, new).as_slice() {
+            [] => format!("~ {}: its tasks are replaced", new.name),
+            volumes => format!(
+                "~ {}: its tasks are replaced, and no longer have the data in {}; 'bulkhead volume export' still reads it",
+                new.name,
+                volumes.join(", ")
+            ),
+        },
         (Some(_), Some(new)) => format!("~ {}: changed, its tasks keep running", new.name),
         (Some(old), None) if change.orphaned => format!("  {}: no longer in the file, but kept", old.name),
         (Some(old), None) => format!("- {}", old.name),
@@ -617,4 +631,32 @@ async fn member_names(app: &CliInvocation<'_>, stacks: &[String]) -> Result<Vec<
         );
     }
     Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_names_the_volume_that_a_service_no_longer_mounts() {
+        let mounting = |source: &str| ServiceSpec {
+            volumes: vec![bulkhead_proto::wire::VolumeMount {
+                source: source.into(),
+                path: "/data".into(),
+                ..Default::default()
+            }],
+            ..ServiceSpec::default()
+        };
+        let line = |before: &str, after: &str| {
+            format_change(&StackChange {
+                before: Some(mounting(before)),
+                after: Some(mounting(after)),
+                replaces_tasks: true,
+                ..StackChange::default()
+            })
+        };
+        assert!(line("shop_old", "shop_new").contains("the data in shop_old"));
+        assert!(!line("shop_old", "shop_old").contains("the data in"));
+        assert!(!line("", "shop_new").contains("the data in"));
+    }
 }

@@ -58,6 +58,10 @@ pub(crate) fn of_service(spec: &ServiceSpec) -> Vec<String> {
             !restarts,
             "restart: a task that exits stays stopped, even after another deploy; one whose node fails is replaced",
         ),
+        (
+            !spec.depends_on.is_empty(),
+            "depends_on: only the first deployment waits for dependencies; an update does not",
+        ),
         (true, &fixed),
     ];
     let applicable = differences.into_iter().filter(|(applies, _)| *applies);
