@@ -261,7 +261,7 @@ impl ControlApiClient {
         let history = self.history.clone();
         let (called, action) = (history.now_us(), RegisterAction::Swap { from: Some(from), to });
         let number = history.lock().contended.record_call(register, called, action);
-        let response = match self.update(spec, version).await {
+        let response = match Box::pin(self.update(spec, version)).await {
             WriteRequestOutcome::Done(change, first_attempt) => {
                 history.count(RunEventCounter::AcknowledgedWrites);
                 history.count(RunEventCounter::ConditionalWrites);

@@ -100,7 +100,7 @@ impl SimOperatorContext {
 
 /// Runs the simulated operator, which uses the cluster and checks the results.
 pub(super) async fn run(context: Rc<SimOperatorContext>) -> turmoil::Result {
-    match timeout(STARTUP_TIMEOUT, bootstrap_cluster(&context))
+    match Box::pin(timeout(STARTUP_TIMEOUT, bootstrap_cluster(&context)))
         .await
         .context("timed out")
         .flatten()
@@ -352,7 +352,7 @@ async fn scale(context: &SimOperatorContext, client: &mut ControlApiClient) {
     };
     spec.replicas = u32::try_from(client.rng.below(4)).unwrap_or(1);
     let replicas = spec.replicas;
-    if client.update(spec, version).await.is_done() {
+    if Box::pin(client.update(spec, version)).await.is_done() {
         context.record.note(format!("scaled to {replicas} replicas"));
     }
 }

@@ -105,7 +105,7 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
         PolicyCommand::Set { service, file, audit } => {
             let permissions = file.map(|file| read(&file)).transpose()?;
             let change = |spec: &mut ServiceSpec| set(spec, permissions.clone(), audit);
-            let spec = service::apply(&mut app.connect()?, &service, change).await?;
+            let spec = Box::pin(service::apply(&mut app.connect()?, &service, change)).await?;
             app.print(&format!("{}\n", spec.name))?;
             app.info(
                 &match (audit, spec.policy.unwrap_or_default().permissions.len()) {
@@ -126,7 +126,7 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
         PolicyCommand::Rm { services } => {
             let mut connection = app.connect()?;
             for service in services {
-                let spec = service::apply(&mut connection, &service, remove).await?;
+                let spec = Box::pin(service::apply(&mut connection, &service, remove)).await?;
                 app.print(&format!("{}\n", spec.name))?;
             }
         }

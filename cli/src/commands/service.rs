@@ -152,7 +152,7 @@ pub(crate) async fn run(command: ServiceCommand, app: &mut CliInvocation<'_>) ->
         ServiceCommand::Update(flags) => return Box::pin(update(*flags, app)).await,
         ServiceCommand::Rollback { service, to, waiting } => {
             let service: Service = app.connect()?.get(&service).await?;
-            return roll_back(app, &service, to, waiting).await;
+            return Box::pin(roll_back(app, &service, to, waiting)).await;
         }
         ServiceCommand::History { service, filters } => history(app, &service, &filters).await?,
         ServiceCommand::Diff { service, from, to } => {
@@ -207,15 +207,15 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
             let help = "roll back first, and then update the service";
             return Err(CliError::new(Code::BadField, "--rollback", reason, help));
         }
-        return roll_back(app, &service, None, update.waiting).await;
+        return Box::pin(roll_back(app, &service, None, update.waiting)).await;
     }
     let before = newest(&connection.get(&update.service).await?);
     if let Some(image) = &update.changes.image {
         image::resolve(app, &mut connection, image, update.pull.policy()).await?;
     }
-    let spec = apply(&mut connection, &update.service, |spec| {
+    let spec = Box::pin(apply(&mut connection, &update.service, |spec| {
         update.changes.apply(spec)
-    })
+    }))
     .await?;
     if update.changes.image.is_some() {
         let after = newest(&connection.get(&update.service).await?);
@@ -259,7 +259,7 @@ async fn change_each<T: Copy>(
             change(spec, *to);
             Ok(())
         };
-        names.push(apply(&mut connection, selector, change).await?.name);
+        names.push(Box::pin(apply(&mut connection, selector, change)).await?.name);
     }
     app.print(&format!("{}\n", names.join("\n")))?;
     wait_for(app, &mut connection, &names, waiting).await

@@ -24,6 +24,7 @@ fn unlimited(node: &mut TestLauncher, name: &str, arguments: &[&str]) -> TaskSpe
 }
 
 /// Starts a task, and waits until it has written output or has exited.
+#[expect(clippy::disallowed_methods, reason = "polls the log of a real process")]
 fn start_and_settle(node: &mut TestLauncher, spec: &TaskSpec) {
     node.start_task(spec).unwrap();
     while node.log(&spec.task).0.is_empty() && is_alive(node, &spec.task) {

@@ -186,7 +186,7 @@ impl FakeManagerSession {
 
     /// Acknowledges reports until the task is reported in `state`.
     pub async fn wait_for_state(&mut self, task: &[u8], state: wire::TaskState) -> wire::TaskStatus {
-        with_timeout(self.wait_for_state_unbounded(task, state)).await
+        Box::pin(with_timeout(self.wait_for_state_unbounded(task, state))).await
     }
 
     async fn wait_for_state_unbounded(&mut self, task: &[u8], state: wire::TaskState) -> wire::TaskStatus {

@@ -69,7 +69,7 @@ pub(super) async fn handle_change(
             .map_err(|error| bad_request(format!("the request is not valid JSON: {error}")))?,
     };
     match (method, &path_segments(path)[..]) {
-        (Method::POST, ["services", "create"]) => create_service(operator, &body).await,
+        (Method::POST, ["services", "create"]) => Box::pin(create_service(operator, &body)).await,
         (Method::POST, ["services", service, "update"]) => {
             Box::pin(update_service(operator, service, &body, query)).await
         }

@@ -123,7 +123,8 @@ mod tests {
     #[test]
     fn task_furthest_above_its_guaranteed_amount_is_killed() {
         // Each task is [used, limit, reserved], and 100 are allocatable.
-        let cases: [(&str, &[[u64; 3]], Option<usize>); 7] = [
+        type Tasks<'a> = &'a [[u64; 3]];
+        let cases: [(&str, Tasks<'_>, Option<usize>); 7] = [
             ("enough for all", &[[60, 0, 0], [40, 0, 0]], None),
             ("no guarantees", &[[1, 0, 0], [60, 0, 0], [40, 0, 0]], Some(1)),
             ("a reservation protects", &[[70, 0, 65], [31, 0, 0]], Some(1)),
