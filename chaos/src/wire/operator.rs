@@ -264,7 +264,7 @@ async fn create_workload(control: &mut Control, context: &SimOperatorContext) ->
         name: IMAGE.into(),
         manifest_digest: Digest::of(manifest).as_bytes().to_vec(),
         manifest_size: manifest.len() as u64,
-        architectures: Vec::new(),
+        ..Default::default()
     };
     // A manager that has just joined may not accept blob replicas yet.
     wait_until(async || control.create_image(request.clone()).await.is_ok()).await;

@@ -205,6 +205,7 @@ pub(crate) async fn store(
         value: value.to_vec(),
         labels: labels.to_vec(),
         replace,
+        stack: String::new(),
     };
     let subject = format!("secret {name}");
     let response = connection

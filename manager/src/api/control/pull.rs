@@ -56,6 +56,7 @@ pub(super) fn pull(
             name,
             manifest_digest: digest.as_bytes().to_vec(),
             manifest_size: root.len() as u64,
+            stack: request.stack,
         };
         Ok((control.add_image(&actor, &create_request, origin).await?, digest))
     }))

@@ -76,7 +76,7 @@ async fn push_image(client: &mut ControlClient<Channel>, name: &str) -> CreateIm
         name: name.into(),
         manifest_digest: push(client, manifest.as_bytes()).await.as_bytes().to_vec(),
         manifest_size: manifest.len() as u64,
-        architectures: Vec::new(),
+        ..Default::default()
     }
 }
 
