@@ -54,6 +54,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "bulkhead.v1.BackupKey",
             "bulkhead.v1.ForwardRequest",
             "bulkhead.v1.CreateConfigRequest",
+            "bulkhead.v1.StackValue",
         ])
         .compile_fds(descriptors)?;
     // A third-party API, so its methods are not in our authorization table.

@@ -79,6 +79,7 @@ pub fn object(
         StoredObject::Cluster(_)
         | StoredObject::JoinToken(_)
         | StoredObject::Registry(_)
+        | StoredObject::Stack(_)
         | StoredObject::Grant(_) => None,
     }
 }

@@ -337,6 +337,11 @@ objects! {
         refers: |grant| vec![ObjectReference { needed: false, ..strong_reference(Kind::Node, &grant.node_id) }],
         hides: |_| {}
     }
+    Stack "stack" "stack ls" {
+        name: |stack| Some(&stack.name),
+        refers: |_| Vec::new(),
+        hides: |_| {}
+    }
 }
 
 const LAST: Kind = KINDS[KINDS.len() - 1].kind;

@@ -345,6 +345,7 @@ impl LoadedStack {
             prune: wanted.prune,
             if_index: wanted.if_index,
             dry_run,
+            ..DeployStackRequest::default()
         };
         let subject = format!("stack {}", self.name);
         connection.change(&subject, request, Control::deploy_stack).await

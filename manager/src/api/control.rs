@@ -36,6 +36,7 @@ mod remove;
 mod rotation;
 mod secrets;
 mod services;
+mod stack_limits;
 mod stacks;
 mod status;
 mod tasks;
@@ -438,10 +439,18 @@ impl Service for ControlService {
                     index,
                     changes,
                     problems,
+                    object_changes: Vec::new(),
                 }));
             }
         }
         Err(conflict_error(&format!("stack {}", request.stack)))
+    }
+
+    async fn set_stack_limits(
+        &self,
+        request: Request<wire::SetStackLimitsRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        self.change(request, Kind::Stack, stack_limits::set).await
     }
 
     async fn create_grant(

@@ -165,6 +165,7 @@ async fn create_image(
             .map(|image| image.architecture.clone())
             .collect(),
         stack: String::new(),
+        stage: false,
     };
     let mut layer_check = Some(check_layers_in_background(layout.clone(), image.clone()));
     let send = async |control| push(&control, layout, &image, &progress).await;

@@ -37,7 +37,7 @@ writes! {
     RemoveRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
     CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest,
     UpdateClusterRequest, RotateUnlockKeyRequest, ConfirmUnlockKeyRequest, RotateKeyRingRequest,
-    CancelRotationRequest, SetRecoveryKeyRequest, ReplaceVolumeRequest
+    CancelRotationRequest, SetRecoveryKeyRequest, ReplaceVolumeRequest, SetStackLimitsRequest
 }
 
 impl ControlService {

@@ -54,6 +54,7 @@ pub(super) fn pull(
             request_id: request.request_id,
             image_id: request.image_id,
             name,
+            stage: request.stage,
             manifest_digest: digest.as_bytes().to_vec(),
             manifest_size: root.len() as u64,
             stack: request.stack,

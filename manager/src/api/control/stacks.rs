@@ -249,7 +249,7 @@ fn other_stacks<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'
 }
 
 /// Derives an id from the request id, so that a retry yields the same id.
-fn derived_id(request: &[u8], what: &str) -> [u8; 16] {
+pub(super) fn derived_id(request: &[u8], what: &str) -> [u8; 16] {
     let digest = Sha256::new()
         .chain_update(b"bulkhead stack 1\0")
         .chain_update(request)
