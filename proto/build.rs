@@ -6,11 +6,12 @@ use std::path::PathBuf;
 
 use prost::Message as _;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
     "object",
     "audit",
     "command",
     "enrollment",
+    "authentication",
     "dispatcher",
     "control",
     "discovery",
@@ -43,6 +44,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "bulkhead.v1.SetRegistryRequest",
             "bulkhead.v1.EnrollRequest",
             "bulkhead.v1.CreateJoinTokenResponse",
+            "bulkhead.v1.LoginRequest",
+            "bulkhead.v1.LoginTokenResponse",
             "bulkhead.v1.JoinRequest",
             "bulkhead.v1.EnrollResponse",
             "bulkhead.v1.RenewResponse",

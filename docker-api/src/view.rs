@@ -80,6 +80,7 @@ pub fn object(
         | StoredObject::JoinToken(_)
         | StoredObject::Registry(_)
         | StoredObject::Stack(_)
+        | StoredObject::User(_)
         | StoredObject::Grant(_) => None,
     }
 }

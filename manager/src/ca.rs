@@ -100,7 +100,7 @@ impl CertificateValidity {
             role,
             settings.map_or(0, |settings| settings.node_certificate_validity_ms),
         ) {
-            (Role::Operator, _) => limits::OPERATOR_CERTIFICATE_VALIDITY,
+            (Role::User, _) => limits::OPERATOR_CERTIFICATE_VALIDITY,
             (_, 0) => limits::NODE_CERTIFICATE_VALIDITY,
             (_, set) => Duration::from_millis(set),
         };

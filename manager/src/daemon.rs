@@ -264,7 +264,7 @@ impl ManagerDaemon {
         async move {
             let stage = match keys.subject().role {
                 Role::Standby => DaemonStage::Standby(self.start_standby(keys)?),
-                Role::Manager | Role::Worker | Role::Operator => {
+                Role::Manager | Role::Worker | Role::User => {
                     DaemonStage::Member(self.resume_member(keys).await?)
                 }
             };

@@ -211,7 +211,7 @@ impl PlacementConstraint {
                     wire::Role::Standby => node.role(),
                     role @ (wire::Role::Manager
                     | wire::Role::Worker
-                    | wire::Role::Operator
+                    | wire::Role::User
                     | wire::Role::Unspecified) => role,
                 };
                 crate::Role::from_wire(role)

@@ -257,21 +257,21 @@ pub enum Role {
     /// The role of a node that runs tasks.
     Worker,
     /// A person or script that administers the cluster.
-    Operator,
+    User,
     /// A manager daemon that is waiting to be promoted.
     Standby,
 }
 
 impl Role {
     /// Every role.
-    pub const ALL: [Role; 4] = [Role::Manager, Role::Worker, Role::Operator, Role::Standby];
+    pub const ALL: [Role; 4] = [Role::Manager, Role::Worker, Role::User, Role::Standby];
 
     /// Returns the role's name, as used in a certificate's `OU=` and on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
             Role::Manager => "manager",
             Role::Worker => "worker",
-            Role::Operator => "operator",
+            Role::User => "user",
             Role::Standby => "standby",
         }
     }
@@ -281,7 +281,7 @@ impl Role {
         match self {
             Role::Manager => wire::Role::Manager,
             Role::Worker => wire::Role::Worker,
-            Role::Operator => wire::Role::Operator,
+            Role::User => wire::Role::User,
             Role::Standby => wire::Role::Standby,
         }
     }
@@ -300,7 +300,7 @@ impl fmt::Display for Role {
 
 /// An error from parsing a [`Role`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is not a role: manager, worker, operator or standby")]
+#[error("'{0}' is not a role: manager, worker, user or standby")]
 pub struct ParseRoleError(String);
 
 impl FromStr for Role {

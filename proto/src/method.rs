@@ -14,8 +14,8 @@ pub enum CallerClass {
     Worker,
     /// A registered manager.
     Manager,
-    /// A registered operator.
-    Operator,
+    /// A registered user.
+    User,
     /// A registered standby: a manager daemon that is not a Raft member and waits to be promoted.
     Standby,
     /// Root or the daemon's own user, on the local socket.
@@ -28,7 +28,7 @@ impl CallerClass {
         CallerClass::Anonymous,
         CallerClass::Worker,
         CallerClass::Manager,
-        CallerClass::Operator,
+        CallerClass::User,
         CallerClass::Standby,
         CallerClass::Local,
     ];
@@ -40,7 +40,7 @@ impl fmt::Display for CallerClass {
             CallerClass::Anonymous => "anonymous",
             CallerClass::Worker => "worker",
             CallerClass::Manager => "manager",
-            CallerClass::Operator => "operator",
+            CallerClass::User => "user",
             CallerClass::Standby => "standby",
             CallerClass::Local => "local",
         })
@@ -114,16 +114,15 @@ impl Method {
     /// Returns the method's entry in the authorization table. Each gRPC service has a default entry, which
     /// individual methods override.
     const fn row(self) -> (&'static [CallerClass], CallerKeyCheck) {
-        use CallerClass::{Anonymous, Local, Manager, Operator, Standby, Worker};
+        use CallerClass::{Anonymous, Local, Manager, Standby, User, Worker};
         match (self.service(), self) {
-            (Service::Enrollment, _) => (
-                &[Anonymous, Worker, Manager, Operator, Standby],
-                CallerKeyCheck::None,
-            ),
+            (Service::Enrollment | Service::Authentication, _) => {
+                (&[Anonymous, Worker, Manager, User, Standby], CallerKeyCheck::None)
+            }
 
             (_, Method::DispatcherDeregister) => (&[Worker, Standby], CallerKeyCheck::Listed),
             (_, Method::DispatcherStandbyHeartbeat) => (&[Standby], CallerKeyCheck::Listed),
-            (_, Method::DispatcherRenew) => (&[Worker, Manager, Operator, Standby], CallerKeyCheck::Listed),
+            (_, Method::DispatcherRenew) => (&[Worker, Manager, User, Standby], CallerKeyCheck::Listed),
             (Service::Dispatcher | Service::Discovery, _) => (&[Worker], CallerKeyCheck::Listed),
 
             (Service::Raft, _) => (&[Manager], CallerKeyCheck::Member),
@@ -132,8 +131,8 @@ impl Method {
             // The holder of the recovery key can read every secret in the next backup, which operators must
             // not.
             (_, Method::ControlSetRecoveryKey) => (&[Local], CallerKeyCheck::Listed),
-            (_, Method::ControlGetClusterStatus) => (&[Operator, Local], CallerKeyCheck::ListedMaybeStale),
-            (Service::Control, _) => (&[Operator, Local], CallerKeyCheck::Listed),
+            (_, Method::ControlGetClusterStatus) => (&[User, Local], CallerKeyCheck::ListedMaybeStale),
+            (Service::Control, _) => (&[User, Local], CallerKeyCheck::Listed),
 
             (Service::Local, _) => (&[Local], CallerKeyCheck::None),
         }
@@ -181,7 +180,7 @@ mod tests {
                 if path.starts_with("/bulkhead.v1.Control/") {
                     let may = match method {
                         Method::ControlSetRecoveryKey => caller == CallerClass::Local,
-                        _ => matches!(caller, CallerClass::Operator | CallerClass::Local),
+                        _ => matches!(caller, CallerClass::User | CallerClass::Local),
                     };
                     assert_eq!(method.callers().contains(caller), may, "{path} {caller}");
                 }

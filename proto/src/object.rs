@@ -337,6 +337,11 @@ objects! {
         refers: |grant| vec![ObjectReference { needed: false, ..strong_reference(Kind::Node, &grant.node_id) }],
         hides: |_| {}
     }
+    User "user" "user ls" {
+        name: |user| Some(&user.name),
+        refers: |_| Vec::new(), // a user outlives its issuers, whose ids are only historical
+        hides: |user| user.login_tokens.iter_mut().for_each(|token| token.secret_hash.clear())
+    }
     Stack "stack" "stack ls" {
         name: |stack| Some(&stack.name),
         refers: |_| Vec::new(),
@@ -405,7 +410,7 @@ impl wire::Node {
     pub fn machine_role(&self) -> wire::Role {
         match self.companion_role() {
             role @ (wire::Role::Manager | wire::Role::Standby) => role,
-            wire::Role::Worker | wire::Role::Operator | wire::Role::Unspecified => self.role(),
+            wire::Role::Worker | wire::Role::User | wire::Role::Unspecified => self.role(),
         }
     }
 
@@ -518,6 +523,7 @@ pub fn rollback_target(service: &wire::Service) -> Option<&wire::ServiceVersion>
 fn hide_keys(cluster: &mut wire::Cluster) {
     cluster.root_key = None;
     cluster.key_ring.clear();
+    cluster.root_history.clear(); // too long for lists
     cluster
         .autolock
         .iter_mut()

@@ -10,7 +10,7 @@ impl Role {
     pub const fn runs_tasks(self) -> bool {
         match self {
             Self::Worker => true,
-            Self::Manager | Self::Operator | Self::Standby => false,
+            Self::Manager | Self::User | Self::Standby => false,
         }
     }
 
@@ -18,7 +18,7 @@ impl Role {
     pub const fn is_raft_member(self) -> bool {
         match self {
             Self::Manager => true,
-            Self::Worker | Self::Operator | Self::Standby => false,
+            Self::Worker | Self::User | Self::Standby => false,
         }
     }
 
@@ -26,7 +26,7 @@ impl Role {
     pub const fn serves_api(self) -> bool {
         match self {
             Self::Manager => true,
-            Self::Worker | Self::Operator | Self::Standby => false,
+            Self::Worker | Self::User | Self::Standby => false,
         }
     }
 
@@ -35,7 +35,7 @@ impl Role {
     pub const fn sends_heartbeats(self) -> bool {
         match self {
             Self::Worker | Self::Standby => true,
-            Self::Manager | Self::Operator => false,
+            Self::Manager | Self::User => false,
         }
     }
 
@@ -43,7 +43,7 @@ impl Role {
     pub const fn runs_manager_daemon(self) -> bool {
         match self {
             Self::Manager | Self::Standby => true,
-            Self::Worker | Self::Operator => false,
+            Self::Worker | Self::User => false,
         }
     }
 
@@ -51,14 +51,14 @@ impl Role {
     pub const fn is_promotable(self) -> bool {
         match self {
             Self::Standby => true,
-            Self::Manager | Self::Worker | Self::Operator => false,
+            Self::Manager | Self::Worker | Self::User => false,
         }
     }
 
     /// Returns whether a node with this role is a person or a script, not a daemon on a machine.
     pub const fn is_user(self) -> bool {
         match self {
-            Self::Operator => true,
+            Self::User => true,
             Self::Manager | Self::Worker | Self::Standby => false,
         }
     }

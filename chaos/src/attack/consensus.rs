@@ -231,7 +231,7 @@ async fn elect_and_commit(
 fn operators_join_token(id: &[u8]) -> anyhow::Result<Transaction> {
     let join_token = JoinToken {
         id: id.to_vec(),
-        role: WireRole::Operator.into(),
+        role: WireRole::User.into(),
         secret_hash: vec![7; 32],
         expires_at: now_ms() + HOUR_MS,
         uses_left: 1,

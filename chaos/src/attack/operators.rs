@@ -125,7 +125,7 @@ pub(super) async fn withheld_request(fixture: &mut AttackFixture) -> AttackResul
     let join_token: JoinToken = fixture.cluster.join_token("operator", 1).await?.parse()?;
     let key = PrivateKey::generate()?;
     let request = EnrollRequest {
-        role: Role::Operator.into(),
+        role: Role::User.into(),
         ..enrollment(join_token.secret().expose(), &key)?
     };
     let enrolled = enroll(fixture.address(), request).await?;

@@ -169,9 +169,9 @@ async fn bootstrap_cluster(
         election_timeout_ms: 0,
         node_timeout_ms: WorkerOutage::of(&context.record.plan)
             .map_or(0, |outage| as_millis(outage.node_timeout())),
-        operator_csr: key.csr()?,
-        operator_id: new_id()?,
-        operator_name: "admin".into(),
+        user_csr: key.csr()?,
+        user_id: new_id()?,
+        user_name: "admin".into(),
         name: first.name.clone(),
         autolock: false,
     };
@@ -186,7 +186,7 @@ async fn bootstrap_cluster(
         }
     };
     let enrollment = initialized
-        .operator
+        .user
         .context("the simulated operator did not receive a certificate")?;
     let admin = operator(key, enrollment)?;
     let mut control = admin.control(&context.addresses[0])?;

@@ -111,7 +111,7 @@ impl CliContext {
             require_name: false,
             join_token,
             addresses: addresses.clone(),
-            role: Role::Operator,
+            role: Role::User,
             description: Default::default(),
             listen: String::new(),
             advertise: String::new(),

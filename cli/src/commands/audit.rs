@@ -113,7 +113,7 @@ fn matches_actor(record: &AuditRecord, actor: &str) -> bool {
 
 fn kind_name(kind: Kind, role: Role) -> &'static str {
     match (kind, role) {
-        (Kind::Node, Role::Operator) => "operator",
+        (Kind::Node, Role::User) => "operator",
         (kind, _) => object::noun(kind),
     }
 }

@@ -223,7 +223,7 @@ pub(crate) async fn create_cluster(
     let help =
         "a manager belongs to its cluster permanently; start another one with an empty --data directory";
     let manager = connect_empty_manager(app, "cluster init", help).await?;
-    let init = async |operator_csr| {
+    let init = async |user_csr| {
         let request = InitRequest {
             listen,
             advertise,
@@ -231,9 +231,9 @@ pub(crate) async fn create_cluster(
             autolock: options.autolock,
             election_timeout_ms: options.timeouts.election_timeout.map_or(0, as_millis),
             node_timeout_ms: options.timeouts.node_timeout.map_or(0, as_millis),
-            operator_csr,
-            operator_id: text::new_id().to_vec(),
-            operator_name: operator_name(options.operator.as_deref(), app),
+            user_csr,
+            user_id: text::new_id().to_vec(),
+            user_name: operator_name(options.operator.as_deref(), app),
             name: options.name.clone().unwrap_or_default(),
         };
         call_once(
@@ -244,7 +244,7 @@ pub(crate) async fn create_cluster(
         )
         .await
     };
-    become_operator(app, init, |response| response.operator.clone()).await
+    become_operator(app, init, |response| response.user.clone()).await
 }
 
 /// Connects to the manager at `--socket`, which must not be in a cluster yet.

@@ -634,7 +634,7 @@ pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
         "leader": member.is_some_and(|m| m.leader),
         "desired_role": match node.wanted_role() {
             Role::Unspecified => text::role(node.role()),
-            wanted @ (Role::Manager | Role::Worker | Role::Operator | Role::Standby) => text::role(wanted),
+            wanted @ (Role::Manager | Role::Worker | Role::User | Role::Standby) => text::role(wanted),
         },
         "voter": member.is_some_and(|m| m.voter),
         "member_id": node.member_id,

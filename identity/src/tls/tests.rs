@@ -217,7 +217,7 @@ async fn tls_client_rejects_server_with_unexpected_identity() {
         (
             "an operator that serves",
             &ours,
-            credentials(&ours, Role::Operator, 1),
+            credentials(&ours, Role::User, 1),
             manager(1),
         ),
         (
@@ -691,7 +691,7 @@ async fn recently_expired_certificates_are_accepted_only_between_managers() {
             "{days} days"
         );
     }
-    for role in [Role::Worker, Role::Operator] {
+    for role in [Role::Worker, Role::User] {
         assert!(
             !try_connect(
                 ended(Role::Manager, 1, 0),

@@ -284,8 +284,8 @@ fn sans_match_subject(names: &SubjectAlternativeName<'_>, subject: &CertificateS
         (Role::Manager, [GeneralName::URI(first), GeneralName::DNSName(second)]) => {
             *first == uri && *second == dns
         }
-        (Role::Worker | Role::Operator | Role::Standby, [GeneralName::URI(only)]) => *only == uri,
-        (Role::Manager | Role::Worker | Role::Operator | Role::Standby, _) => false,
+        (Role::Worker | Role::User | Role::Standby, [GeneralName::URI(only)]) => *only == uri,
+        (Role::Manager | Role::Worker | Role::User | Role::Standby, _) => false,
     }
 }
 

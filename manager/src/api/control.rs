@@ -331,6 +331,35 @@ impl Service for ControlService {
         operators::certificate_response(&self.state(), &request.node_id, &key).map(Response::new)
     }
 
+    async fn create_user(
+        &self,
+        _: Request<wire::CreateUserRequest>,
+    ) -> ControlResult<wire::LoginTokenResponse> {
+        Err(Status::unimplemented("users"))
+    }
+
+    async fn update_user(&self, _: Request<wire::UpdateUserRequest>) -> ControlResult<wire::ChangeResponse> {
+        Err(Status::unimplemented("users"))
+    }
+
+    async fn remove_user(
+        &self,
+        _: Request<wire::RemoveUserRequest>,
+    ) -> ControlResult<wire::RemoveUserResponse> {
+        Err(Status::unimplemented("users"))
+    }
+
+    async fn create_login_token(
+        &self,
+        _: Request<wire::CreateLoginTokenRequest>,
+    ) -> ControlResult<wire::LoginTokenResponse> {
+        Err(Status::unimplemented("users"))
+    }
+
+    async fn get_current_user(&self, _: Request<wire::GetCurrentUserRequest>) -> ControlResult<wire::User> {
+        Err(Status::unimplemented("users"))
+    }
+
     async fn create_secret(
         &self,
         mut request: Request<wire::CreateSecretRequest>,

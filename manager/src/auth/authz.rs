@@ -45,7 +45,7 @@ impl Principal {
                 let caller = match role {
                     Role::Manager => CallerClass::Manager,
                     Role::Worker => CallerClass::Worker,
-                    Role::Operator => CallerClass::Operator,
+                    Role::User => CallerClass::User,
                     Role::Standby => CallerClass::Standby,
                 };
                 (caller, Some(certificate.clone()), format!("{role}/{node}"))

@@ -141,7 +141,7 @@ impl InitialMembers {
         }];
         if let Some(operator) = &self.operator {
             let name = names::name_for_first_operator(state, &operator.name, &nodes[0].name);
-            nodes.push(admit(operator.node, Role::Operator, name, &operator.key)?);
+            nodes.push(admit(operator.node, Role::User, name, &operator.key)?);
         }
         Ok(nodes)
     }

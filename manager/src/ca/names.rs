@@ -55,9 +55,9 @@ pub(super) fn name_for_machine(
 
 /// Returns an unused name for a cluster's first operator that differs from the name `manager`.
 pub(crate) fn name_for_first_operator(state: &State, requested: &str, manager: &str) -> String {
-    let name = unique_name(state, requested, Role::Operator);
+    let name = unique_name(state, requested, Role::User);
     if name == manager {
-        unique_name(state, &format!("operator-{name}"), Role::Operator)
+        unique_name(state, &format!("operator-{name}"), Role::User)
     } else {
         name
     }

@@ -79,7 +79,7 @@ pub(crate) fn alarm(state: &State, report: &ClonedNodeReport, now_ms: i64) -> Op
             removal::quarantine(state, report.node, &flagged, now_ms)
         }
         WireRole::Worker | WireRole::Standby | WireRole::Manager => vec![replace(flagged)],
-        WireRole::Operator | WireRole::Unspecified => return None,
+        WireRole::User | WireRole::Unspecified => return None,
     };
     Some(AtomicChangeSet {
         preconditions: vec![unchanged(record)],

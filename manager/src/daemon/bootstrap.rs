@@ -97,7 +97,7 @@ impl FoundingManager {
         let (member, operator) = self.start(entering, state).await?;
         let lock = member.key_store.file().lock.clone();
         Ok(InitResponse {
-            operator,
+            user: operator,
             node_id: member.node.to_wire(),
             name: member.key_store.name(),
             unlock_key: lock.map_or_else(String::new, |key| key.to_text().to_string()),
@@ -140,7 +140,7 @@ impl FoundingManager {
             "the cluster was restored from a backup"
         );
         Ok(RestoreResponse {
-            operator,
+            user: operator,
             node_id: member.node.to_wire(),
             name: member.key_store.name(),
             summary: Some(report),

@@ -88,9 +88,9 @@ impl local_server::Local for UnixSocketService {
             ));
         }
         let addresses = parse_addresses(&request.listen, &request.advertise)?;
-        let operator = match request.operator_csr.as_slice() {
+        let operator = match request.user_csr.as_slice() {
             [] => None,
-            csr => Some(first_operator(csr, &request.operator_id, request.operator_name)?),
+            csr => Some(first_operator(csr, &request.user_id, request.user_name)?),
         };
         let defaults = if request.allow_fault_injection {
             HeartbeatTimeouts::SHORTEST
@@ -194,7 +194,7 @@ impl local_server::Local for UnixSocketService {
             .map_err(|error| invalid(error.to_string(), "send the 32-byte private recovery key"))?;
         let addresses = parse_addresses(&options.listen, &options.advertise)?;
         check_forget_count(&options.forget)?;
-        let operator = first_operator(&options.operator_csr, &options.operator_id, options.operator_name)?;
+        let operator = first_operator(&options.user_csr, &options.user_id, options.user_name)?;
         let entering = self.0.enter()?;
         let backup = bootstrap::receive(&mut messages, &key).await?;
         let bootstrap = FoundingManager::new(&self.0, options.name, addresses, Some(operator));

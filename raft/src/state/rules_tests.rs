@@ -495,7 +495,7 @@ fn node_role_changes_only_at_operator_request() {
     for (from, wanted, to) in [
         (Role::Standby, NONE, Role::Manager),
         (Role::Worker, Role::Manager, Role::Manager),
-        (Role::Operator, Role::Manager, Role::Manager),
+        (Role::User, Role::Manager, Role::Manager),
         (Role::Standby, Role::Worker, Role::Worker),
         (Role::Manager, NONE, Role::Standby),
         (Role::Manager, Role::Worker, Role::Worker),

@@ -55,7 +55,7 @@ pub(super) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -
     }
     let (listen, advertise) = match before.role() {
         Role::Manager | Role::Standby => options.manager.resolve()?,
-        Role::Worker | Role::Operator | Role::Unspecified => (
+        Role::Worker | Role::User | Role::Unspecified => (
             String::new(),
             super::worker_advertise_address(options.manager.advertise.as_deref())?,
         ),

@@ -120,7 +120,7 @@ pub(crate) fn parse_node_role(text: &str) -> Result<Role, String> {
 
 fn parse_any_role(text: &str) -> Result<Role, String> {
     match text {
-        "operator" => Ok(Role::Operator),
+        "operator" => Ok(Role::User),
         "standby" => Ok(Role::Standby),
         text => parse_node_role(text).map_err(|_| "expected worker, manager, standby or operator".into()),
     }
@@ -251,7 +251,7 @@ fn next_steps(options: &CreateJoinTokenArgs, expires_at: i64) -> Vec<String> {
         until.as_str().unwrap_or("it is revoked")
     );
     let command = match role {
-        Role::Operator => "bulkhead operator join --token-file FILE",
+        Role::User => "bulkhead operator join --token-file FILE",
         Role::Standby => {
             "bulkhead cluster join --socket DIR/manager.sock --token-file FILE --advertise HOST:PORT"
         }

@@ -81,16 +81,16 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     let help = "restore on a manager with an empty --data directory; for a manager that still has its data, try \
      'bulkhead cluster recover'";
     let connection = connect_empty_manager(app, "cluster restore", help).await?;
-    let restore = async |operator_csr| {
+    let restore = async |user_csr| {
         let restore_options = RestoreOptions {
             recovery_key: key.expose().to_vec(),
             listen,
             advertise: advertise.clone(),
             name: options.name.unwrap_or_default(),
             forget: options.forget,
-            operator_csr,
-            operator_id: text::new_id().to_vec(),
-            operator_name: operator_name(options.operator.as_deref(), app),
+            user_csr,
+            user_id: text::new_id().to_vec(),
+            user_name: operator_name(options.operator.as_deref(), app),
         };
         let file = state.open()?;
         let messages =
@@ -107,7 +107,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
         )
         .await
     };
-    let restored = become_operator(app, restore, |response| response.operator.clone()).await?;
+    let restored = become_operator(app, restore, |response| response.user.clone()).await?;
     app.print_id(&restored.node_id)?;
     let summary = restored.summary.unwrap_or_default();
     let when = text::from_now(header.at);
@@ -117,7 +117,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
         "the cluster was restored to its state of {when} (index {index}); {name} is its only manager"
     ));
     print_context_notice(app);
-    let roots = restored.operator.unwrap_or_default().roots;
+    let roots = restored.user.unwrap_or_default().roots;
     let root = roots.first().map_or_else(String::new, |der| backup::root(der));
     app.info(&format!(
         "its root CA is {root}; check that this is the root you expect, because anyone who has the public \

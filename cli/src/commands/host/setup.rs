@@ -242,7 +242,7 @@ fn daemons_for(role: Role, node: &NodeSetupArgs) -> Result<&'static [DaemonKind]
             cluster::worker_advertise_address(node.advertise.as_deref())?;
             Ok(&[DaemonKind::Worker])
         }
-        Role::Standby | Role::Operator => Err(CliError::new(
+        Role::Standby | Role::User => Err(CliError::new(
             Code::JoinTokenRole,
             "join",
             format!(

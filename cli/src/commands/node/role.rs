@@ -61,7 +61,7 @@ fn promotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     match node.role() {
         Role::Manager if votes => None,
         Role::Manager => Some("receiving the log and the key ring"),
-        Role::Standby | Role::Worker | Role::Operator | Role::Unspecified => {
+        Role::Standby | Role::Worker | Role::User | Role::Unspecified => {
             Some("not yet notified of its promotion")
         }
     }
@@ -73,7 +73,7 @@ fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
         // The node connects as a standby only after it has wiped its store.
         Role::Standby if node.status() == NodeStatus::Ready => None,
         Role::Standby => Some("wiping its store"),
-        Role::Manager | Role::Worker | Role::Operator | Role::Unspecified => {
+        Role::Manager | Role::Worker | Role::User | Role::Unspecified => {
             if votes {
                 Some("has not yet left the quorum")
             } else {

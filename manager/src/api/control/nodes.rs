@@ -127,7 +127,7 @@ pub(super) fn promote(state: &State, request: &NodeRequest) -> Result<PlannedTra
         Role::Manager if !node.is_demotion_requested() => return Ok(PlannedTransaction::done(node)),
         Role::Manager if node.availability() == Availability::Drain => return Err(leaving_error(node)),
         Role::Manager => Role::Unspecified,
-        Role::Worker | Role::Operator | Role::Unspecified => return Err(not_a_manager_error(node)),
+        Role::Worker | Role::User | Role::Unspecified => return Err(not_a_manager_error(node)),
     };
     if node.quarantined_at != 0 {
         return Err(quarantined_error(node, "promote another standby"));
@@ -143,7 +143,7 @@ pub(super) fn demote(state: &State, request: &NodeRequest) -> Result<PlannedTran
         Role::Manager if node.is_demotion_requested() => return Ok(PlannedTransaction::done(node)),
         Role::Manager if node.availability() == Availability::Drain => return Err(leaving_error(node)),
         Role::Manager => {}
-        Role::Worker | Role::Operator | Role::Unspecified => return Err(not_a_manager_error(node)),
+        Role::Worker | Role::User | Role::Unspecified => return Err(not_a_manager_error(node)),
     }
     if node.status() == NodeStatus::Down {
         return Err(failed_precondition(
@@ -646,7 +646,7 @@ mod tests {
     fn node_removal_is_rejected_if_it_would_break_quorum_or_targets_an_operator() {
         let state = state([
             with_key(node(1, "boss", Role::Manager)),
-            node(2, "ops", Role::Operator),
+            node(2, "ops", Role::User),
         ]);
         let member = bulkhead_raft::RaftMemberInfo {
             node: NodeId::from_bytes([1; 16]),

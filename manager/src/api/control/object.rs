@@ -214,7 +214,7 @@ mod tests {
         let state = state([
             node(0xAA, "one", Role::Worker),
             node(0xAB, "two", Role::Manager),
-            node(7, "ops", Role::Operator),
+            node(7, "ops", Role::User),
         ]);
         let base32 = NodeId::from_bytes([0xAA; 16]).to_string();
         let hex = "aa".repeat(16);
@@ -242,7 +242,7 @@ mod tests {
         let state = state([
             node(0xAA, "worker-1", Role::Worker),
             node(0xAB, "worker-2", Role::Worker),
-            node(7, "ops", Role::Operator),
+            node(7, "ops", Role::User),
         ]);
         let check = |selector: &str, code, message: &str, hint: &str| {
             let status = find::<Node>(&state, selector).expect_err(selector);

@@ -50,9 +50,9 @@ pub(super) async fn issue(
     }
     let node = NodeId::from_bytes(id);
     let validity = CertificateValidity::from_now(now_ms, validity);
-    let signed = ca.issue(cluster, node, Role::Operator, key, validity).await;
+    let signed = ca.issue(cluster, node, Role::User, key, validity).await;
     let signed = signed.map_err(|error| ca::signing_error_status("cannot sign certificates", &error))?;
-    let record = bootstrap::record(node, Role::Operator, request.name.clone(), signed, now_ms);
+    let record = bootstrap::record(node, Role::User, request.name.clone(), signed, now_ms);
     // Ensures that no certificate is committed after its root was retired.
     Ok(PlannedTransaction::about(&id)
         .unless_changed(cluster)

@@ -94,6 +94,7 @@ pub(super) fn status(
         recovery_key: cluster.recovery_key,
         reenroll_until: cluster.reenroll_until,
         cluster_id: cluster.id,
+        ..Default::default()
     }
 }
 

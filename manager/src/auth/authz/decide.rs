@@ -191,11 +191,11 @@ mod tests {
             )
         };
         assert_eq!(
-            decide_stale(CallerClass::Operator, CallerKeyStatus::Listed),
+            decide_stale(CallerClass::User, CallerKeyStatus::Listed),
             AuthzDecision::Allowed
         );
         assert_eq!(
-            decide_stale(CallerClass::Operator, CallerKeyStatus::Unknown),
+            decide_stale(CallerClass::User, CallerKeyStatus::Unknown),
             AuthzDecision::Unavailable
         );
         assert_eq!(

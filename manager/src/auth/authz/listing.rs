@@ -171,7 +171,7 @@ mod tests {
         for record in [
             WireRole::Manager,
             WireRole::Worker,
-            WireRole::Operator,
+            WireRole::User,
             WireRole::Standby,
         ] {
             for role in Role::ALL {

@@ -90,7 +90,7 @@ async fn every_rpc_method_allows_only_the_caller_roles_declared_for_it() {
         (CallerClass::Anonymous, PeerIdentity::Anonymous),
         (CallerClass::Worker, peer(&worker)),
         (CallerClass::Manager, peer(&manager.own)),
-        (CallerClass::Operator, peer(&manager.operator)),
+        (CallerClass::User, peer(&manager.operator)),
         (CallerClass::Local, PeerIdentity::Local { uid: 0 }),
     ];
     for &method in Method::ALL {
@@ -225,7 +225,7 @@ async fn manager_shutdown_delivers_finished_responses_and_reports_unknown_outcom
         "must not claim that the request had no effect"
     );
     // The key was removed or superseded while the request was being handled.
-    let removed = manager.add_node(Role::Operator, "removed").await;
+    let removed = manager.add_node(Role::User, "removed").await;
     manager.remove(removed.subject().node).await;
     let gone = || StreamAuthorization {
         principal: Principal::new(&peer(&removed), None, 0),

@@ -177,7 +177,7 @@ fn invalid_joins_are_denied_with_specific_errors() {
             role(Role::Worker, "manager"),
         ),
         (
-            request(1, WireRole::Operator, self::csr()),
+            request(1, WireRole::User, self::csr()),
             role(Role::Worker, "operator"),
         ),
         (

@@ -67,7 +67,7 @@ fn first_use_of_a_new_node_key_invalidates_the_nodes_older_keys_for_that_role() 
         ),
         (&[M, M], 1, &[0], "a manager's"),
         (
-            &[Role::Operator; 2],
+            &[Role::User; 2],
             1,
             &[],
             "a context may be copied to several machines",
@@ -240,6 +240,6 @@ fn report_of_a_copied_node_key_is_ignored_unless_the_cluster_state_confirms_it()
     ] {
         assert!(!raises_alarm(&state, report), "{what}");
     }
-    let (state, report) = cloned(WireRole::Operator);
+    let (state, report) = cloned(WireRole::User);
     assert!(!raises_alarm(&state, report), "an operator's");
 }

@@ -6,7 +6,7 @@ use super::*;
 async fn certificate_renewal_does_not_extend_operator_expiry() {
     let manager = TestManager::start().await;
     let operator = manager
-        .add_node_with_validity(Role::Operator, "an-hour", Duration::from_secs(3_600))
+        .add_node_with_validity(Role::User, "an-hour", Duration::from_secs(3_600))
         .await;
     let expiry = operator.current().certificate.not_after_ms();
     let (node_key, _) = generate_key();

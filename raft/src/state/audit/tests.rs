@@ -259,7 +259,7 @@ fn node_changes_produce_one_audit_record_each() {
     );
     check(
         "an operator is issued",
-        vec![create(test_node(4, Role::Operator))],
+        vec![create(test_node(4, Role::User))],
         &["issue KIND_NODE node-4"],
     );
     check(

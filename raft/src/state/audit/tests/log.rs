@@ -96,7 +96,7 @@ fn corrupt_audit_record_in_snapshot_is_detected() {
 
 fn any_step() -> impl Strategy<Value = Step> {
     let small = || 0..4u8;
-    let roles = prop::sample::select(vec![Role::Manager, Role::Worker, Role::Operator]);
+    let roles = prop::sample::select(vec![Role::Manager, Role::Worker, Role::User]);
     let any_object = prop_oneof![
         (small(), small(), roles).prop_map(|(n, k, role)| Any::Node(Box::new(Node {
             keys: vec![key(k)],
@@ -266,7 +266,7 @@ fn audit_records_match_golden_hash() {
     let transactions = [
         vec![join_token_use.clone(), create(joiner)],
         vec![join_token_use],
-        vec![create(test_node(4, Role::Operator))],
+        vec![create(test_node(4, Role::User))],
         worker(|node| node.keys.push(key(40))),
         worker(|node| node.wanted_role = Role::Manager.into()),
         worker(|node| {
