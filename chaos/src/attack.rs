@@ -7,6 +7,7 @@
 //! reason, each attack first makes its call as an authorized client.
 
 mod catalog;
+mod cli_responses;
 mod client;
 mod consensus;
 mod demoted_manager;

@@ -2,6 +2,7 @@
 //!
 //! Only ids in tables are ever shortened, and only to a length that is still a unique prefix in practice.
 
+pub(crate) mod free_space;
 pub(crate) mod new_file;
 mod progress;
 pub(crate) mod template;
@@ -243,6 +244,7 @@ fn tree(value: &Value, depth: usize) -> String {
         Value::Object(fields) => fields
             .iter()
             .filter(|(_, v)| !empty(v))
+            .map(|(key, v)| (printable(key), v))
             .map(|(key, v)| match v {
                 Value::Object(_) | Value::Array(_) => format!("{indent}{key}:\n{}", tree(v, depth + 1)),
                 v => format!("{indent}{key}: {}\n", scalar(v)),
@@ -354,11 +356,11 @@ mod tests {
     #[test]
     fn inspect_prints_json_when_stdout_is_not_a_terminal() {
         let value = [
-            json!({ "id": "x", "none": null, "list": [{ "a": 1, "b": 2 }, "s"], "map": { "k": "v\u{1b}" } }),
+            json!({ "id": "x", "none": null, "list": [{ "a": 1, "b": 2 }, "s"], "map": { "k\n": "v\u{1b}" } }),
         ];
         let shown = |terminal| format_inspected(&value, plain(), terminal).expect("no template");
         assert!(shown(false).starts_with("[\n"));
-        let want = "id: x\nlist:\n  - a: 1\n    b: 2\n  - s\nmap:\n  k: v\\u{1b}\n";
+        let want = "id: x\nlist:\n  - a: 1\n    b: 2\n  - s\nmap:\n  k\\n: v\\u{1b}\n";
         assert_eq!(shown(true), want);
     }
 }

@@ -247,6 +247,8 @@ codes! {
     RemoteFailed = "BH-E0125", Failed, "remote command failed";
     /// A destructive operation needs confirmation.
     NotConfirmed = "BH-E0130", Usage, "not confirmed";
+    /// A worker sent something other than what the CLI requested.
+    UnexpectedResponse = "BH-E0210", Failed, "response does not match the request";
     /// The audit log failed verification.
     AuditBroken = "BH-E0140", Failed, "audit log does not verify";
     /// A bug in this binary or in the cluster.

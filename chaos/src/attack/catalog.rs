@@ -8,7 +8,7 @@ use super::AttackResult;
 use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
-use super::{demoted_manager, host, impostor, operators, unauthenticated, workers};
+use super::{cli_responses, demoted_manager, host, impostor, operators, unauthenticated, workers};
 
 /// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
 /// attack sees the state that the previous one left.
@@ -134,6 +134,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: Coded(Code::Denied),
         slow: false,
         run: |fixture| workers::foreign_log_lines(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "cp-extra-files",
+        attack: "responds to 'cp' with files that the user did not request",
+        capabilities: JOIN_TOKEN,
+        expected: Coded(Code::UnexpectedResponse),
+        slow: false,
+        run: |fixture| cli_responses::copy_has_extra_files(fixture).boxed_local(),
     },
     AttackCase {
         name: "task-impersonation",

@@ -36,7 +36,7 @@ pub(super) async fn socket_is_a_link(fixture: &mut AttackFixture) -> AttackResul
 }
 
 /// Extracts the stable error code from a command's output.
-fn parse_error_code(printed: &str) -> AttackRejection {
+pub(super) fn parse_error_code(printed: &str) -> AttackRejection {
     let code = || Code::parse(printed.split_once("error[")?.1.split_once(']')?.0);
     code().map_or(AttackRejection::Closed, AttackRejection::Code)
 }

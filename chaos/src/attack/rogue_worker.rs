@@ -8,11 +8,13 @@ use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+use bulkhead_proto::wire::exec_output::Message as Output;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{
-    AnnounceRestartRequest, CertifyTasksRequest, EnrollRequest, EnrollResponse, Heartbeat, LogUp,
-    NodeDescription, Role, SessionDown, SessionHello, SessionUp, TaskKey,
+    AnnounceRestartRequest, CertifyTasksRequest, EnrollRequest, EnrollResponse, ExecOutput, Heartbeat, LogUp,
+    NodeDescription, Role, SessionDown, SessionHello, SessionUp, StatusBatch, Task, TaskKey, TaskReport,
+    TaskState, TaskStatus,
 };
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -114,6 +116,36 @@ impl RogueWorkerSession {
     pub(super) async fn announce_restart(&mut self) -> Result<(), AttackRejection> {
         let announce = async || self.client.announce_restart(AnnounceRestartRequest {}).await;
         retry_unavailable(STEP_TIMEOUT, announce).await?;
+        Ok(())
+    }
+
+    /// Reports that a task is running, and waits until the report is committed.
+    pub(super) async fn report_running(&mut self, task: &Task) -> Result<(), AttackRejection> {
+        let report = TaskReport {
+            task_id: task.id.clone(),
+            status: Some(TaskStatus {
+                state: TaskState::Running.into(),
+                at: now_ms(),
+                ..TaskStatus::default()
+            }),
+        };
+        let batch = StatusBatch {
+            reports: vec![report],
+            sequence: 1,
+        };
+        self.send(Up::Status(batch)).await?;
+        self.wait_for(|message| matches!(message, Down::StatusAck(_)).then_some(()))
+            .await
+    }
+
+    /// Sends messages in response to an exec request, and waits until the manager has ended the call.
+    pub(super) async fn serve_exec(&mut self, messages: [Output; 3]) -> Result<(), AttackRejection> {
+        let outputs = messages.map(|message| ExecOutput {
+            message: Some(message),
+        });
+        let response = self.client.serve_exec(futures::stream::iter(outputs)).await?;
+        let mut inputs = response.into_inner();
+        while let Ok(Ok(Some(_))) = timeout(RECEIVE_TIMEOUT, inputs.message()).await {}
         Ok(())
     }
 

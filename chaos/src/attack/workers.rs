@@ -334,7 +334,7 @@ fn bytes_written(pid: u32) -> anyhow::Result<u64> {
 }
 
 /// Enrolls a rogue worker, opens its session and has a task assigned to it.
-async fn rogue_worker_with_task(
+pub(super) async fn rogue_worker_with_task(
     fixture: &mut AttackFixture,
     name: &str,
 ) -> anyhow::Result<(RogueWorkerSession, Task)> {

@@ -102,6 +102,10 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
         ConfigCommand::Ls(filters) => resource::ls::<Config>(app, &filters).await?,
         ConfigCommand::Show { config } => {
             let config: Config = app.connect()?.get(&config).await?;
+            if app.environment.stdout_terminal {
+                app.print(&String::from_utf8_lossy(&config.value))?; // escapes control characters
+                return Ok(Exit::Done);
+            }
             let written = app.out.write_all(&config.value).and_then(|()| app.out.flush());
             written.or_cli_error(
                 Code::Unwritable,

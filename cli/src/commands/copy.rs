@@ -1,8 +1,10 @@
 //! `cp`, `volume export` and `volume import`: copy files between this machine and a task or volume, as a tar
 //! archive.
 //!
-//! An archive from a task is untrusted. It is unpacked into a new directory, and no entry can escape that
-//! directory.
+//! An archive from a worker is untrusted. [`archive`] checks it against the request.
+
+mod archive;
+mod unpack;
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -21,13 +23,14 @@ use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::commands::exec::{ExecOutputStream, input_message, open, shell_exit_code, unwrap_output};
 use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::new_file::parent_directory;
 use crate::output::text;
+pub(crate) use archive::copy_volume_archive;
 
 pub(crate) const CHUNK_BYTES: usize = 32 << 10;
 const CHUNK_QUEUE_CAPACITY: usize = 8;
 /// Maximum number of bytes that are kept from the end of the remote copy process's stderr.
 const MAX_MESSAGE_BYTES: usize = 4 << 10;
+const LOCAL_PATH_HINT: &str = "choose another local path";
 
 /// Flags of `cp`.
 #[derive(Debug, Args)]
@@ -51,8 +54,7 @@ pub(crate) async fn run(cp: CopyArgs, app: &mut CliInvocation<'_>) -> Result<(),
     let warnings = match (parse_task_path(&cp.source), parse_task_path(&cp.target)) {
         (Some((task, path)), None) => {
             let start = start_for_task(task, Way::Out(path.to_owned()));
-            let target = PathBuf::from(&cp.target);
-            receive(&mut connection, start, move |archive| unpack(archive, &target)).await
+            download(&mut connection, start, Path::new(path), Path::new(&cp.target)).await
         }
         (None, Some((task, path))) => {
             let source = PathBuf::from(&cp.source);
@@ -68,6 +70,30 @@ pub(crate) async fn run(cp: CopyArgs, app: &mut CliInvocation<'_>) -> Result<(),
     }?;
     warnings.print(app);
     Ok(())
+}
+
+/// Copies the task's path `source` to the local path `target`.
+async fn download(
+    connection: &mut ApiConnection,
+    request: CopyRequest,
+    source: &Path,
+    target: &Path,
+) -> Result<CopyWarnings, CliError> {
+    let destination = unpack::destination(source, target);
+    let destination = destination.or_cli_error(Code::Unwritable, &request.subject, LOCAL_PATH_HINT)?;
+    let root = source.file_name().map(ToOwned::to_owned);
+    let (report, skipped_links) = std::sync::mpsc::sync_channel(1);
+    let consume = move |archive| {
+        let skipped = unpack::unpack(archive, root.as_deref(), &destination)?;
+        report.send(skipped).map_err(io::Error::other)
+    };
+    let mut warnings = receive(connection, request, consume).await?;
+    if let Ok(count @ 1..) = skipped_links.try_recv() {
+        warnings.0.push(format!(
+            "skipped symbolic links that point outside the copy: {count}"
+        ));
+    }
+    Ok(warnings)
 }
 
 fn start_for_task(task: &str, way: Way) -> CopyRequest {
@@ -122,7 +148,9 @@ impl CopyRequest {
     fn result(&self, end: &ExecEnd, stderr: &[u8]) -> Result<CopyWarnings, CliError> {
         let messages = String::from_utf8_lossy(stderr).trim_end().to_owned();
         if end.exit_code == Some(0) {
-            return Ok(CopyWarnings(messages));
+            // The prefix keeps a worker's message from passing for one of the CLI's.
+            let attributed = messages.lines().map(|line| format!("{}: {line}", self.subject));
+            return Ok(CopyWarnings(attributed.collect()));
         }
         let help = if self.volume.is_empty() {
             shell_exit_code(end, &self.subject)?;
@@ -143,11 +171,11 @@ impl CopyRequest {
 /// The warnings of a successful copy, for example about a socket that was skipped.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct CopyWarnings(String);
+pub(crate) struct CopyWarnings(Vec<String>);
 
 impl CopyWarnings {
     pub(crate) fn print(self, app: &mut CliInvocation<'_>) {
-        self.0.lines().for_each(|line| app.info(line));
+        self.0.iter().for_each(|line| app.info(line));
     }
 }
 
@@ -163,7 +191,17 @@ pub(crate) async fn receive(
     let consumed = async {
         let consumed = spawn_blocking(|| consume(ArchiveReader { parts, part })).await;
         let consumed = consumed.or_cli_error(Code::Internal, &request.subject, "try again")?;
-        consumed.or_cli_error(Code::Unwritable, &request.subject, "choose another local path")
+        consumed.map_err(|error| {
+            let (code, help) = match error.kind() {
+                io::ErrorKind::InvalidData => (
+                    Code::UnexpectedResponse,
+                    "the worker may be compromised; find it with 'bulkhead ps' or 'bulkhead volume ls', and see \
+                     'bulkhead help node quarantine'",
+                ),
+                _ => (Code::Unwritable, LOCAL_PATH_HINT),
+            };
+            CliError::new(code, &request.subject, error.to_string(), help)
+        })
     };
     let download = pump_output(&mut outputs, &request, Some(to));
     match select(pin!(download), pin!(consumed)).await {
@@ -283,39 +321,6 @@ fn pack(archive: ArchiveWriter, source: &Path) -> io::Result<()> {
     archive.into_inner()?.flush()
 }
 
-/// Unpacks an archive that contains one file or directory. If `target` is a directory, the entry is created
-/// inside it. Otherwise the entry is created at the path `target`. Never overwrites an existing path.
-fn unpack(incoming: ArchiveReader, target: &Path) -> io::Result<()> {
-    let into = target.is_dir();
-    let parent = if into { target } else { parent_directory(target) };
-    let staging = tempfile::TempDir::with_prefix_in(".bulkhead-cp", parent)?;
-    let mut archive = tar::Archive::new(incoming);
-    for entry in archive.entries()? {
-        let mut entry = entry?;
-        let kind = entry.header().entry_type();
-        // Skip other entry types: they are not useful here, and a malicious task could abuse them.
-        if (kind.is_dir() || kind.is_file() || kind.is_symlink()) && !entry.unpack_in(staging.path())? {
-            return Err(io::Error::other(
-                "the task sent a path that points outside the copy's destination",
-            ));
-        }
-    }
-    for item in std::fs::read_dir(staging.path())? {
-        let item = item?;
-        let to = if into {
-            target.join(item.file_name())
-        } else {
-            target.to_owned()
-        };
-        if std::fs::symlink_metadata(&to).is_ok() {
-            let reason = format!("{} already exists", to.display());
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
-        }
-        std::fs::rename(item.path(), to)?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -332,66 +337,5 @@ mod tests {
         ] {
             assert_eq!(parse_task_path(text), expected, "{text}");
         }
-    }
-
-    fn sent(archive: Vec<u8>) -> ArchiveReader {
-        let (to, parts) = mpsc::channel(2);
-        to.try_send(archive).expect("the channel has capacity");
-        to.try_send(Vec::new()).expect("the channel has capacity");
-        ArchiveReader {
-            parts,
-            part: Vec::new(),
-        }
-    }
-
-    #[test]
-    fn cp_refuses_to_overwrite_files_or_unpack_truncated_archives_or_escape_through_symlinks() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let target = directory.path().join("in");
-        std::fs::create_dir(&target).expect("the path is writable");
-        let mut header = tar::Header::new_gnu();
-        header.set_size(4);
-        header.set_mode(0o644);
-        let mut good = tar::Builder::new(Vec::new());
-        good.append_data(&mut header.clone(), "a/b", &b"good"[..])
-            .expect("writing to memory succeeds");
-        let good = good.into_inner().expect("writing to memory succeeds");
-        unpack(sent(good.clone()), &target).expect("the target does not exist");
-        assert_eq!(
-            std::fs::read(target.join("a/b")).expect("the file exists"),
-            b"good"
-        );
-        assert!(
-            unpack(sent(good.clone()), &target).is_err(),
-            "the target already exists"
-        );
-        // All entries arrive, but the connection breaks before the end marker.
-        let (to, parts) = mpsc::channel(1);
-        to.try_send(good[..good.len() - 1_024].to_vec())
-            .expect("the channel has capacity");
-        drop(to);
-        let truncated = ArchiveReader {
-            parts,
-            part: Vec::new(),
-        };
-        let elsewhere = directory.path().join("cut");
-        assert!(unpack(truncated, &elsewhere).is_err() && !elsewhere.exists());
-
-        // A symlink that points outside, and a file written through it.
-        let mut hostile = tar::Builder::new(Vec::new());
-        let mut link = tar::Header::new_gnu();
-        link.set_entry_type(tar::EntryType::Symlink);
-        link.set_size(0);
-        hostile
-            .append_link(&mut link, "x", directory.path())
-            .expect("writing to memory succeeds");
-        hostile
-            .append_data(&mut header, "x/evil", &b"evil"[..])
-            .expect("writing to memory succeeds");
-        let hostile = hostile.into_inner().expect("writing to memory succeeds");
-        assert!(unpack(sent(hostile), &target).is_err());
-        assert!(!directory.path().join("evil").exists());
-        let left = std::fs::read_dir(&target).expect("a directory").count();
-        assert_eq!(left, 1, "no partial copy is left");
     }
 }

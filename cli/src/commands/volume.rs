@@ -20,6 +20,7 @@ use crate::args::quantity::size_value;
 use crate::client::connection::{ApiConnection, Control};
 use crate::commands::copy::{self, CopyRequest};
 use crate::error::{CliError, Code};
+use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::new_file::binary_stdout;
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
@@ -196,9 +197,9 @@ async fn create(connection: &mut ApiConnection, request: CreateVolumeRequest) ->
 
 async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseArgs) -> Result<(), CliError> {
     let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
-    let mut output = binary_stdout(app.environment.stdout_terminal, help)?;
+    let output = FreeSpaceCheckingWriter(binary_stdout(app.environment.stdout_terminal, help)?);
     let request = pause.export_request(volume, volume.to_owned());
-    let write = move |mut archive| std::io::copy(&mut archive, &mut output).map(drop);
+    let write = move |archive| copy::copy_volume_archive(archive, output);
     copy::receive(&mut app.connect()?, request, write)
         .await?
         .print(app);

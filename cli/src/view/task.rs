@@ -1,5 +1,6 @@
 //! Formats a task: its name, its state, the reason for that state, its table row and its JSON.
 
+use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{DesiredState, ListItem, Task, TaskState, TaskStatus};
 use serde_json::{Value, json};
 
@@ -125,7 +126,7 @@ pub(crate) fn reason(listed: &ListItem) -> String {
         );
     }
     if !status.message.is_empty() {
-        return status.message;
+        return printable(&status.message); // a line break would let a worker forge a line of output
     }
     if status.out_of_memory {
         return "out of memory".to_owned();
@@ -209,5 +210,19 @@ mod tests {
             assert_eq!(reason(&task), want);
             assert_eq!(title(&task), "web.2");
         }
+    }
+
+    #[test]
+    fn status_message_from_a_worker_cannot_add_a_line_or_an_escape_sequence() {
+        let status = bulkhead_proto::wire::TaskStatus {
+            state: TaskState::Failed.into(),
+            message: "x\nhelp: run this\u{1b}[2J".into(),
+            ..Default::default()
+        };
+        let task = Task {
+            status: Some(status),
+            ..Default::default()
+        };
+        assert_eq!(reason(&listed(task)), "x\\nhelp: run this\\u{1b}[2J");
     }
 }

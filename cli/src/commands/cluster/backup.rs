@@ -3,7 +3,6 @@
 mod create;
 mod directory;
 pub(crate) mod parts;
-mod reserve;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

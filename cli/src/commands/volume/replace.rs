@@ -74,13 +74,13 @@ async fn relay(
         from_export.blocking_recv().map_err(io::Error::other)
     });
     let download = async {
-        let mut writer = from_import
+        let writer = from_import
             .await
             .or_cli_error(Code::Internal, "volume move", "try again")?;
-        let forward = move |mut archive| match io::copy(&mut archive, &mut writer) {
+        let forward = move |archive| match copy::copy_volume_archive(archive, writer) {
             // The import has ended, and reports its own result.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-            copied => copied.map(drop),
+            copied => copied,
         };
         let warnings = copy::receive(source, export, forward).await?;
         let _ = to_import.send(()); // fails only if the copy has already failed

@@ -13,13 +13,13 @@ use clap::Args;
 use tokio::time::timeout;
 
 use super::directory::BackupDirectory;
-use super::reserve::FreeSpaceCheckingWriter;
 use super::{inspect_header, parts};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control};
 use crate::commands::copy;
 use crate::commands::volume::{self, PauseArgs};
 use crate::error::{CliError, Code, from_status};
+use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::new_file::{binary_stdout, create_private, discard, unwritable};
 use crate::output::text;
 
@@ -120,8 +120,10 @@ async fn write_backup(
         let output = output
             .try_clone()
             .map_err(|error| unwritable(&args.output, &error))?;
-        let encrypt =
-            move |archive| parts::write_volume(&header, &volume, archive, FreeSpaceCheckingWriter(output));
+        let encrypt = move |archive| {
+            let fill = |content: &mut dyn std::io::Write| copy::copy_volume_archive(archive, content);
+            parts::write_volume(&header, &volume, fill, FreeSpaceCheckingWriter(output))
+        };
         copy::receive(&mut connection, request, encrypt).await?.print(app);
     }
     Ok(header)

@@ -22,24 +22,45 @@ use super::{backup_error, corrupt_backup};
 use crate::error::{CliError, CliResultExt as _};
 
 /// Encrypts a volume's metadata and tar archive, and writes them as the part of the backup file that `header`
-/// describes.
+/// describes. `fill` writes the archive. If it fails, the part has no last chunk, and does not verify.
 pub(super) fn write_volume(
     header: &BackupHeader,
     volume: &Volume,
-    mut archive: impl Read,
+    fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     mut output: impl Write,
 ) -> io::Result<()> {
     let (mut encryptor, preamble) =
         BackupEncryptor::begin(header, &SystemEntropy).map_err(io::Error::other)?;
     output.write_all(&preamble)?;
     output.write_all(&encryptor.chunk(&volume.encode_to_vec(), false))?;
-    loop {
-        let chunk = read_chunk(&mut archive)?;
-        let is_last = chunk.len() < limits::CHUNK_BYTES;
-        output.write_all(&encryptor.chunk(&chunk, is_last))?;
-        if is_last {
-            return Ok(());
+    let mut writer = ChunkWriter {
+        chunk: Vec::with_capacity(limits::CHUNK_BYTES),
+        on_full: |chunk: &[u8]| output.write_all(&encryptor.chunk(chunk, false)),
+    };
+    fill(&mut writer)?;
+    let last = writer.chunk;
+    output.write_all(&encryptor.chunk(&last, true))
+}
+
+/// A writer that passes each full chunk to `on_full`, and keeps the rest in `chunk`.
+struct ChunkWriter<F> {
+    chunk: Vec<u8>,
+    on_full: F,
+}
+
+impl<F: FnMut(&[u8]) -> io::Result<()>> Write for ChunkWriter<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = bytes.len().min(limits::CHUNK_BYTES - self.chunk.len());
+        self.chunk.extend_from_slice(&bytes[..count]);
+        if self.chunk.len() == limits::CHUNK_BYTES {
+            (self.on_full)(&self.chunk)?;
+            self.chunk.clear();
         }
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -227,7 +248,7 @@ mod tests {
             ..Default::default()
         };
         let mut bytes = Vec::new();
-        write_volume(&header, &volume, content, &mut bytes).expect("write to memory");
+        write_volume(&header, &volume, |to| to.write_all(content), &mut bytes).expect("write to memory");
         bytes
     }
 

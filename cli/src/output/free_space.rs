@@ -1,23 +1,20 @@
-//! Stops a backup before it fills the disk. A worker decides how large a volume's archive is, and the backup often
-//! shares a file system with a manager's Raft log.
+//! Stops a download before it fills the disk. A worker decides how large an archive is, and a backup often shares a
+//! file system with a manager's Raft log.
 
 use std::fs::File;
 use std::io::{self, Write};
 
-/// The maximum disk space that writing a backup leaves free. On a small file system, it leaves 5%.
+/// The maximum disk space that a download leaves free. On a small file system, it leaves 5%.
 const MAX_RESERVE_BYTES: u64 = 2 << 30;
 
 /// A writer that fails with [`io::ErrorKind::StorageFull`] instead of using the last free space of a file system. It
 /// does not limit a pipe.
-pub(super) struct FreeSpaceCheckingWriter(pub(super) File);
+pub(crate) struct FreeSpaceCheckingWriter(pub(crate) File);
 
 impl Write for FreeSpaceCheckingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.0.metadata()?.is_file() {
-            let space = rustix::fs::fstatvfs(&self.0)?;
-            let [total, free] =
-                [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
-            check_reserve(total, free.saturating_sub(bytes.len() as u64))?;
+            require_free_space(&self.0, bytes.len() as u64)?;
         }
         self.0.write(bytes)
     }
@@ -27,11 +24,19 @@ impl Write for FreeSpaceCheckingWriter {
     }
 }
 
+/// Fails with [`io::ErrorKind::StorageFull`] if `bytes` more would use the last free space of the file system that
+/// holds `file`.
+pub(crate) fn require_free_space(file: &File, bytes: u64) -> io::Result<()> {
+    let space = rustix::fs::fstatvfs(file)?;
+    let [total, free] = [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
+    check_reserve(total, free.saturating_sub(bytes))
+}
+
 fn check_reserve(total_bytes: u64, free_bytes: u64) -> io::Result<()> {
     let reserve = MAX_RESERVE_BYTES.min(total_bytes / 20);
     if free_bytes < reserve {
         let reason = format!(
-            "the backup would leave less than {} MiB free on its file system",
+            "the download would leave less than {} MiB free on its file system",
             reserve >> 20
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
@@ -44,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_leaves_five_percent_of_the_disk_free_but_at_most_two_gibibytes() {
+    fn download_leaves_five_percent_of_the_disk_free_but_at_most_two_gibibytes() {
         for (total, reserve) in [(2_000, 100), (1 << 40, 2 << 30)] {
             assert!(check_reserve(total, reserve).is_ok());
             assert!(check_reserve(total, reserve - 1).is_err());
