@@ -187,6 +187,7 @@ fn open_server(
         supervisor_cgroups,
         allocatable,
         pressure_check_at: Duration::ZERO,
+        usage_errors: Default::default(),
         ids,
         boot_id: boot_id()?,
         tasks: BTreeMap::new(),

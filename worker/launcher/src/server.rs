@@ -133,6 +133,7 @@ pub(crate) struct LauncherServer {
     pub(crate) allocatable: Capacity,
     /// The time at which the launcher next measures how much memory and how many pids the tasks use.
     pub(crate) pressure_check_at: Duration,
+    pub(crate) usage_errors: pressure::UsageErrorLog,
     /// The allocator of host uid ranges for tasks. `None` in rootless mode, where all tasks share the uid
     /// range that owns the image files.
     pub(crate) ids: Option<IdRangeAllocator>,

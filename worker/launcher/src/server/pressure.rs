@@ -8,6 +8,7 @@ use super::{LauncherServer, TrackedTask};
 use crate::allocatable::Capacity;
 use crate::clock;
 use crate::sandbox::cgroup::SharedResource;
+use std::io;
 use std::time::Duration;
 
 /// The minimum and maximum time between two measurements of the tasks' memory and pid usage.
@@ -16,6 +17,27 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The assumed maximum rate at which tasks allocate memory. The next measurement is due before they could use up the
 /// free memory at this rate.
 const MAX_BYTES_PER_MS: u64 = 4 << 20;
+/// The minimum time between two warnings about a cgroup whose usage cannot be read.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Logs failures to read a cgroup's usage, at most once per [`WARNING_INTERVAL`].
+#[derive(Debug, Default)]
+pub(crate) struct UsageErrorLog {
+    quiet_until: Duration,
+}
+
+impl UsageErrorLog {
+    /// Returns the measured usage of `cgroup`, or logs why there is none.
+    fn check(&mut self, usage: io::Result<u64>, resource: SharedResource, cgroup: &str) -> Option<u64> {
+        if let Err(error) = &usage
+            && clock::monotonic() >= self.quiet_until
+        {
+            self.quiet_until = clock::monotonic() + WARNING_INTERVAL;
+            tracing::warn!(cgroup, ?resource, %error, "could not read the usage of a cgroup; if the node runs out of this resource, the wrong task may be killed");
+        }
+        usage.ok()
+    }
+}
 
 /// One task's usage, limit and reservation of memory or pids. A limit or reservation of 0 means none.
 #[derive(Debug, Clone, Copy)]
@@ -41,8 +63,10 @@ impl LauncherServer {
     /// was free.
     fn relieve(&mut self, resource: SharedResource) -> u64 {
         let allocatable = resource.of(self.allocatable);
-        let total = self.cgroups.usage(resource).unwrap_or(0);
-        if total <= allocatable {
+        let errors = &mut self.usage_errors;
+        // If the total is unknown, the sum over the tasks replaces it.
+        let total = errors.check(self.cgroups.usage(resource), resource, "all tasks");
+        if let Some(total) = total.filter(|total| *total <= allocatable) {
             return allocatable - total;
         }
         // A task that was already killed does not count, because it is about to free its share.
@@ -51,7 +75,10 @@ impl LauncherServer {
             .values_mut()
             .filter(|task| task.is_alive() && task.killed_for.is_none());
         let mut candidates: Vec<&mut TrackedTask> = candidates.collect();
-        let usages: Vec<TaskUsage> = candidates.iter().map(|task| measure(task, resource)).collect();
+        let usages: Vec<TaskUsage> = candidates
+            .iter()
+            .map(|task| measure(task, resource, errors))
+            .collect();
         if let Some(index) = choose_victim(&usages, allocatable) {
             let task = &mut candidates[index];
             let (id, used) = (&task.record.task, usages[index].used);
@@ -61,18 +88,25 @@ impl LauncherServer {
                 Err(error) => tracing::error!(task.id = %id, %error, "could not kill a task"),
             }
         }
-        0
+        let sum = || usages.iter().map(|task| task.used).fold(0, u64::saturating_add);
+        allocatable.saturating_sub(total.unwrap_or_else(sum))
     }
 }
 
-fn measure(task: &TrackedTask, resource: SharedResource) -> TaskUsage {
+/// Measures a task's use of a resource. A task whose usage is unknown counts as using none, so it is not killed.
+fn measure(task: &TrackedTask, resource: SharedResource, errors: &mut UsageErrorLog) -> TaskUsage {
+    let used = errors.check(
+        task.record.groups.usage(resource),
+        resource,
+        task.record.task.as_str(),
+    );
     let requested = &task.record.requested_limits;
     let (limit, reserved) = match resource {
         SharedResource::Memory => (requested.memory_bytes, requested.reserved_memory_bytes),
         SharedResource::Pids => (requested.pids.into(), 0),
     };
     TaskUsage {
-        used: task.record.groups.usage(resource).unwrap_or(0),
+        used: used.unwrap_or(0),
         limit,
         reserved,
     }
@@ -119,6 +153,21 @@ pub(super) fn exit_message(resource: SharedResource, allocatable: Capacity) -> S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unreadable_cgroup_usage_is_unknown_and_is_logged_once_per_interval() {
+        let mut errors = UsageErrorLog::default();
+        let mut check = |usage| {
+            (
+                errors.check(usage, SharedResource::Pids, "task"),
+                errors.quiet_until,
+            )
+        };
+        assert_eq!(check(Ok(7)), (Some(7), Duration::ZERO));
+        let (usage, quiet_until) = check(Err(io::ErrorKind::NotFound.into()));
+        assert!(usage.is_none() && quiet_until >= WARNING_INTERVAL);
+        assert_eq!(check(Err(io::ErrorKind::NotFound.into())), (None, quiet_until));
+    }
 
     #[test]
     fn task_furthest_above_its_guaranteed_amount_is_killed() {

@@ -60,12 +60,14 @@ impl CgroupSet {
         Ok(())
     }
 
-    /// Returns the current use of a resource, or `None` if it is not accounted. Memory excludes the page cache,
-    /// which the kernel can reclaim, and includes tmpfs, shared memory and kernel memory.
-    pub(crate) fn usage(&self, resource: SharedResource) -> Option<u64> {
-        let group = self.find_by_controller(resource.controller())?;
-        let read = |file: &str| fs::read_to_string(group.directory.join(file)).ok();
-        let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
+    /// Returns the current use of a resource, which is 0 if the host has no controller for it. Memory excludes the
+    /// page cache, which the kernel can reclaim, and includes tmpfs, shared memory and kernel memory.
+    pub(crate) fn usage(&self, resource: SharedResource) -> io::Result<u64> {
+        let Some(group) = self.find_by_controller(resource.controller()) else {
+            return Ok(0);
+        };
+        let read = |file: &str| fs::read_to_string(group.directory.join(file));
+        let number = |file: &str| read(file)?.trim().parse::<u64>().map_err(io::Error::other);
         let (total_file, cache_counters) = match (resource, group.version) {
             (SharedResource::Pids, CgroupVersion::V1 | CgroupVersion::V2) => return number("pids.current"),
             (SharedResource::Memory, CgroupVersion::V1) => (
@@ -79,6 +81,6 @@ impl CgroupSet {
         // The page cache can grow or shrink between two reads, so the lower total avoids counting it.
         let (before, statistics, after) = (number(total_file)?, read("memory.stat")?, number(total_file)?);
         let cache: u64 = cache_counters.iter().map(|name| counter(&statistics, name)).sum();
-        Some(before.min(after).saturating_sub(cache))
+        Ok(before.min(after).saturating_sub(cache))
     }
 }
