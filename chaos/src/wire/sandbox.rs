@@ -102,9 +102,10 @@ impl SimTaskLauncher {
                 self.inner().tasks.remove(&task);
                 LauncherReply::Done
             }
-            Request::RemoveVolume { .. } | Request::EndProxy | Request::ShutdownReported => {
-                LauncherReply::Done
-            }
+            Request::RemoveVolume { .. }
+            | Request::AppendLog { .. }
+            | Request::EndProxy
+            | Request::ShutdownReported => LauncherReply::Done,
             Request::CopyVolume { .. }
             | Request::Exec(_)
             | Request::ConnectWorkerAndProxy

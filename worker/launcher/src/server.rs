@@ -303,6 +303,7 @@ impl LauncherServer {
             | Request::Sockets { ref task, .. }
             | Request::MeshSockets { ref task }
             | Request::SetDestinations { ref task, .. }
+            | Request::AppendLog { ref task, .. }
             | Request::DeniedTraffic { ref task } => self.forward_to_supervisor(requester, task, &request),
             Request::ConnectWorkerAndProxy => {
                 if requester.kind == ChildDaemonKind::Worker {
@@ -443,6 +444,13 @@ mod tests {
             (Request::DeniedTraffic { task: task.clone() }, true),
             (Request::ConnectWorkerAndProxy, true),
             (Request::Logs { task: task.clone() }, false),
+            (
+                Request::AppendLog {
+                    task: task.clone(),
+                    text: String::new(),
+                },
+                false,
+            ),
             (Request::Remove { task }, false),
             (Request::List { after: None }, false),
             (Request::RemoveLayer { diff_id }, false),

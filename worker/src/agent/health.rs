@@ -90,13 +90,31 @@ fn probe(check: &HealthCheck) -> Option<HealthProbe> {
     }
 }
 
+/// A failed health check.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct HealthCheckFailure {
+    /// How the check failed, such as its exit code. It becomes part of the task's status, which the managers store
+    /// and every viewer can read, so it never contains text from the task.
+    summary: String,
+    /// The end of the command's output. It may contain secrets, so it goes only to the task's log.
+    output: String,
+}
+
+impl From<String> for HealthCheckFailure {
+    /// Creates a failure without output.
+    fn from(summary: String) -> Self {
+        let output = String::new();
+        Self { summary, output }
+    }
+}
+
 /// The results of a task's health checks so far.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct TaskHealthState {
     passed: bool,
     /// The number of consecutive failures.
     failures: u32,
-    reason: String,
+    last_failure: HealthCheckFailure,
 }
 
 impl TaskHealthState {
@@ -114,14 +132,20 @@ impl TaskHealthState {
     }
 
     /// Records the outcome of a health check.
-    pub fn record(&mut self, outcome: Result<(), String>) {
+    pub fn record(&mut self, outcome: Result<(), HealthCheckFailure>) {
         match outcome {
             Ok(()) => *self = TaskHealthState::passed_before(),
-            Err(reason) => {
+            Err(failure) => {
                 self.failures = self.failures.saturating_add(1);
-                self.reason = reason;
+                self.last_failure = failure;
             }
         }
+    }
+
+    /// Returns the lines for the task's log that show the output of the latest check, if it failed and had any.
+    pub fn log_text(&self) -> Option<String> {
+        let HealthCheckFailure { summary, output } = &self.last_failure;
+        (!output.is_empty()).then(|| format!("(health check failed: {summary}) {output}\n"))
     }
 
     /// Returns the reason why the task is unhealthy, if it is. That is the case after `retries` consecutive
@@ -144,7 +168,13 @@ impl TaskHealthState {
         } else {
             " (if it starts slowly, raise 'healthcheck.start_period' or --health-start-period)"
         };
-        is_unhealthy.then(|| format!("its health check failed {times}: {}{hint}", self.reason))
+        let HealthCheckFailure { summary, output } = &self.last_failure;
+        let see_log = if output.is_empty() {
+            ""
+        } else {
+            "; the task's log has the output"
+        };
+        is_unhealthy.then(|| format!("its health check failed {times}: {summary}{see_log}{hint}"))
     }
 }
 
@@ -196,6 +226,24 @@ mod tests {
     }
 
     #[test]
+    fn output_of_a_failed_health_check_is_in_the_log_text_but_not_in_the_status() {
+        let check = resolve(health_check(|health| health.tcp_port = 80), None).expect("a probe");
+        let mut health = TaskHealthState::default();
+        health.record(Err(HealthCheckFailure {
+            summary: "exit code 1".into(),
+            output: "hunter2".into(),
+        }));
+        let reason = health.unhealthy_reason(&check, Duration::MAX).expect("unhealthy");
+        assert!(
+            reason.contains("exit code 1") && !reason.contains("hunter2"),
+            "{reason}"
+        );
+        assert!(health.log_text().expect("output").contains("hunter2"));
+        health.record(Ok(()));
+        assert_eq!(health.log_text(), None);
+    }
+
+    #[test]
     fn task_is_unhealthy_after_consecutive_failed_health_checks_or_a_failed_startup() {
         let check = resolve(
             health_check(|health| {
@@ -214,7 +262,7 @@ mod tests {
             "no check has run yet"
         );
         for _ in 0..50 {
-            health.record(Err("refused".into()));
+            health.record(Err("refused".to_owned().into()));
         }
         assert_eq!(
             health.unhealthy_reason(&check, soon),
@@ -227,7 +275,7 @@ mod tests {
         assert_eq!(check.next_delay(&health), Duration::from_secs(10));
         for failures in 1..=3 {
             assert_eq!(health.unhealthy_reason(&check, late), None, "{failures}");
-            health.record(Err("refused".into()));
+            health.record(Err("refused".to_owned().into()));
         }
         let reason = "its health check failed 3 times in a row: refused";
         assert_eq!(health.unhealthy_reason(&check, soon).as_deref(), Some(reason));

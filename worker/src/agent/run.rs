@@ -32,7 +32,9 @@ use bulkhead_proxy::PortErrors;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use image_gc::ImageCollector;
-use operations::{AgentActionError, AgentActionOutcome, fetch_blob, send_request, start_task, unpack};
+use operations::{
+    AgentActionError, AgentActionOutcome, fetch_blob, send_request, start_task, stop_task, unpack,
+};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -493,9 +495,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 send_request(runtime, Request::Signal { task, signal }).boxed()
             }
             AgentAction::Stop(task) => {
-                let signal = TaskSignal::Term;
                 let receives_traffic = self.receives_traffic(&task);
-                let stop = send_request(runtime, Request::Signal { task, signal });
+                let id = task.as_str().parse::<TaskId>().ok();
+                let log_text = id.and_then(|id| self.world.health_of(id).log_text());
+                let stop = stop_task(runtime, task, log_text);
                 if receives_traffic {
                     // The task gets no new connections. Let the in-flight ones finish first.
                     sleep(limits::TRAFFIC_DRAIN_DELAY).then(|()| stop).boxed()
@@ -658,9 +661,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 self.record_started(*task, pid, profile)?
             }
             (Ok(AgentActionOutcome::Checked(outcome)), AgentAction::Check(task)) => {
-                if let Err(reason) = &outcome {
-                    tracing::debug!(task.id = %task, reason, "health check failed");
-                }
+                tracing::debug!(task.id = %task, passed = outcome.is_ok(), "ran a health check");
                 let mut health = self.world.health_of(*task);
                 health.record(outcome);
                 self.world.health.insert(*task, health);

@@ -186,6 +186,14 @@ pub enum Request {
         /// The task's id.
         task: TaskId,
     },
+    /// Appends text to the log of a running task, as if the task had written it to stderr. Reply:
+    /// [`LauncherReply::Done`].
+    AppendLog {
+        /// The task's id.
+        task: TaskId,
+        /// The text, which should end with a newline.
+        text: String,
+    },
     /// Lists all tasks, including exited ones that are not yet removed. Reply: [`LauncherReply::Tasks`].
     List {
         /// The pagination cursor: only tasks after this id are listed.

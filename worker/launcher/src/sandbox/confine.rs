@@ -186,7 +186,9 @@ fn writable_paths(spec: &TaskSpec) -> Vec<&str> {
 fn exec_error(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString]) -> LauncherError {
     let error = io::Error::from(error);
     let executable = &spec.argv[0];
-    let reason = candidates.iter().find_map(|path| exec_error::diagnose(path));
+    let reason = candidates
+        .iter()
+        .find_map(|path| exec_error::diagnose(path, spec));
     let reason = reason.map_or_else(String::new, |reason| format!("; {reason}"));
     let message = format!("could not execute the command: {error} ({executable:?}){reason}");
     LauncherError::new(LauncherErrorCode::NotExecutable, message)

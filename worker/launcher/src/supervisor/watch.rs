@@ -175,6 +175,10 @@ impl TaskSupervisor {
                 network.into_iter().for_each(|network| network.set_allowed(&open));
                 return Ok((LauncherReply::Done, Vec::new()));
             }
+            Request::AppendLog { text, .. } => {
+                self.log.append(LogRecordKind::Error, now_ns(), text.as_bytes());
+                return Ok((LauncherReply::Done, Vec::new()));
+            }
             Request::Signal { signal, .. } => {
                 self.signal_task(signal);
                 return Ok((LauncherReply::Done, Vec::new()));

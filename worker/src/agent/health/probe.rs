@@ -1,6 +1,6 @@
 //! Runs one health check: a command in the task's sandbox, or an HTTP or TCP probe, which needs no tool in the image.
 
-use super::{HealthCheckConfig, HealthProbe};
+use super::{HealthCheckConfig, HealthCheckFailure, HealthProbe};
 use crate::agent::exec;
 use crate::agent::{AssignedImage, TaskAssignment};
 use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of bytes reported from the end of a command's output.
-const MAX_OUTPUT_BYTES: usize = 200;
+/// Maximum number of bytes kept from the end of a command's output, as in Docker.
+const MAX_OUTPUT_BYTES: usize = 4_096;
 /// Maximum length of an HTTP status line, in bytes.
 const MAX_STATUS_LINE_BYTES: u64 = 1_024;
 /// The delay before a health check is repeated if it failed while the task was paused for a volume copy.
@@ -31,20 +31,20 @@ pub(in crate::agent) async fn run_probe(
     assignment: &TaskAssignment,
     image: &AssignedImage,
     mut paused_ms: u64,
-) -> Result<(), String> {
+) -> Result<(), HealthCheckFailure> {
     let id = launcher_task_id(assignment.task);
     loop {
-        let Err(reason) = probe_once(runtime, check.clone(), assignment, image).await else {
+        let Err(failure) = probe_once(runtime, check.clone(), assignment, image).await else {
             return Ok(());
         };
         // Only a task with a volume is ever paused.
         if assignment.spec.volumes.is_empty() {
-            return Err(reason);
+            return Err(failure);
         }
         let tasks = runtime.tasks().await.map_err(|error| error.to_string())?;
         match tasks.into_iter().find(|status| status.task == id) {
             Some(status) if status.paused_ms > paused_ms => paused_ms = status.paused_ms,
-            _ => return Err(reason),
+            _ => return Err(failure),
         }
         sleep(PAUSED_RETRY_DELAY).await;
     }
@@ -55,19 +55,19 @@ async fn probe_once(
     check: HealthCheckConfig,
     assignment: &TaskAssignment,
     image: &AssignedImage,
-) -> Result<(), String> {
+) -> Result<(), HealthCheckFailure> {
     let task = assignment.task;
     let probe = async {
         match check.probe {
             HealthProbe::Command(command) => run_command(runtime, command, assignment, image).await,
-            HealthProbe::Http(HttpCheck { port, path }) => http_get(runtime, task, port, &path).await,
+            HealthProbe::Http(HttpCheck { port, path }) => Ok(http_get(runtime, task, port, &path).await?),
             HealthProbe::Tcp(port) => match connect_to_task(runtime, task, port).await {
                 Ok(_connected) => Ok(()),
-                Err(error) => Err(format!("port {port}: {error}")),
+                Err(error) => Err(format!("port {port}: {error}").into()),
             },
         }
     };
-    let timed_out = |_| Err(format!("timed out after {} ms", check.timeout.as_millis()));
+    let timed_out = |_| Err(format!("timed out after {} ms", check.timeout.as_millis()).into());
     timeout(check.timeout, probe).await.unwrap_or_else(timed_out)
 }
 
@@ -88,7 +88,7 @@ async fn run_command(
     command: Vec<String>,
     assignment: &TaskAssignment,
     image: &AssignedImage,
-) -> Result<(), String> {
+) -> Result<(), HealthCheckFailure> {
     let mut process = exec::exec_base_spec(assignment, image)?;
     process.argv = command;
     let request = Request::Exec(Box::new(ExecSpec {
@@ -97,7 +97,11 @@ async fn run_command(
         copy: None,
     }));
     let started = exec::start(runtime, (request, None)).await;
-    let (mut input, running) = started.map_err(|error| error.to_string())?;
+    // The error may quote a file that the task has written.
+    let (mut input, running) = started.map_err(|error| HealthCheckFailure {
+        summary: "the command could not be started".into(),
+        output: error.to_string(),
+    })?;
     input.close();
     let (to, mut parts) = mpsc::channel(1);
     let exited = async move { running.forward_output(&to).await };
@@ -112,16 +116,14 @@ async fn run_command(
         output
     };
     let (cause, output) = tokio::join!(exited, last);
-    let status = match cause {
+    let summary = match cause {
         ExitCause::Code(0) => return Ok(()),
         ExitCause::Code(code) => format!("exit code {code}"),
         ExitCause::Signal(signal) => format!("signal {signal}"),
         ExitCause::Lost => "unknown exit status".into(),
     };
-    Err(match String::from_utf8_lossy(&output).trim() {
-        "" => status,
-        output => format!("{status}, {output}"),
-    })
+    let output = String::from_utf8_lossy(&output).trim().to_owned();
+    Err(HealthCheckFailure { summary, output })
 }
 
 /// Sends an HTTP GET request (RFC 9112) and checks the status line of the response.

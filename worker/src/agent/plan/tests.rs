@@ -352,7 +352,7 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
         [(id(1), TaskLifecycleEvent::Running { pid: 4 })]
     );
     for _ in 0..3 {
-        health.record(Err("refused".into()));
+        health.record(Err("refused".to_owned().into()));
     }
     agent_state.health.insert(id(1), health);
     assert_eq!(agent_state.plan().actions, [AgentAction::Stop(launch(1))]);

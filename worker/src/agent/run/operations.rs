@@ -2,9 +2,12 @@
 
 use super::BlobFetcher;
 use crate::agent::assignment::{AssignedImageLayer, diff_id};
+use crate::agent::health::HealthCheckFailure;
 use crate::images::BlobStore;
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
-use bulkhead_launcher_protocol::message::{LauncherErrorCode, Request, TaskSpec, UnpackLayerRequest};
+use bulkhead_launcher_protocol::message::{
+    LauncherErrorCode, Request, TaskId, TaskSignal, TaskSpec, UnpackLayerRequest,
+};
 use bulkhead_platform::environment::blocking;
 use std::io;
 use std::sync::Arc;
@@ -19,7 +22,7 @@ pub(super) enum AgentActionOutcome {
         profile: Vec<u8>,
     },
     /// The result of a health check.
-    Checked(Result<(), String>),
+    Checked(Result<(), HealthCheckFailure>),
     /// The retry delay after a transient failure has expired.
     RetryDue,
 }
@@ -49,6 +52,25 @@ impl From<io::Error> for AgentActionError {
     fn from(error: io::Error) -> Self {
         AgentActionError::Transient(error.to_string()) // another manager may send the right bytes, and space may be freed
     }
+}
+
+/// Asks a task to stop. `log_text` is appended to the task's log first, because the log closes when the task exits.
+pub(super) async fn stop_task(
+    runtime: LauncherClient,
+    task: TaskId,
+    log_text: Option<String>,
+) -> Result<AgentActionOutcome, AgentActionError> {
+    let append = log_text.map(|text| Request::AppendLog {
+        task: task.clone(),
+        text,
+    });
+    if let Some(append) = append
+        && let Err(error) = runtime.execute(append).await
+    {
+        tracing::warn!(task.id = %task, %error, "could not add the output of a health check to the task's log");
+    }
+    let signal = TaskSignal::Term;
+    send_request(runtime, Request::Signal { task, signal }).await
 }
 
 /// Sends a request to the launcher that returns no data.
