@@ -5,6 +5,7 @@
 //! input in every test run.
 
 mod encoded;
+mod launcher;
 mod text;
 
 use bulkhead_raft::encryption::{EncryptedFrame, RaftStoreSection};
@@ -45,11 +46,12 @@ pub const TARGETS: &[FuzzTarget] = &[
     target("scenario", true, text::scenario, text::scenarios),
     target("pem", true, text::pem, text::pems),
     target("manifest", true, text::manifest, text::manifests),
+    target("launcher-request", true, launcher::request, launcher::requests),
     target(
-        "launcher-request",
-        true,
-        text::launcher_request,
-        text::launcher_requests,
+        "launcher-fields",
+        false,
+        launcher::edited_request,
+        launcher::edits,
     ),
     target("csr", false, encoded::csr, encoded::csrs),
     target("certificate", false, encoded::certificate, encoded::certificates),

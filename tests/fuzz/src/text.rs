@@ -8,7 +8,6 @@ use bulkhead_identity::UnlockKey;
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenSecret};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::pem as pem_file;
-use bulkhead_launcher_protocol::message::{LauncherMessage, RequestEnvelope};
 use bulkhead_manager::images::{blobs, describe};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_platform::external_tls::Url;
@@ -200,24 +199,4 @@ pub(crate) fn manifests() -> Vec<Vec<u8>> {
         r#"{{"os":"linux","architecture":"{architecture}","config":{{"Entrypoint":["/a"],"Env":["A=b"],"Cmd":["c"],"User":"1:2","WorkingDir":"/"}},"rootfs":{{"type":"layers","diff_ids":["{digest}"]}}}}"#
     );
     vec![[manifest.as_bytes(), &[0], config.as_bytes()].concat()]
-}
-
-pub(crate) fn launcher_request(bytes: &[u8]) {
-    if let Ok(request) = serde_json::from_slice::<RequestEnvelope>(bytes) {
-        let again = serde_json::to_vec(&request).expect("the request was decoded");
-        assert_eq!(
-            serde_json::from_slice::<RequestEnvelope>(&again).ok(),
-            Some(request)
-        );
-    }
-    let _result = serde_json::from_slice::<LauncherMessage>(bytes);
-}
-
-pub(crate) fn launcher_requests() -> Vec<Vec<u8>> {
-    let layer = Digest::of(b"x");
-    seeds(&[
-        &format!(r#"{{"id":1,"request":{{"RemoveLayer":{{"diff_id":"{layer}"}}}}}}"#),
-        r#"{"id":2,"request":{"List":{"after":null}}}"#,
-        r#"{"id":3,"request":{"Signal":{"task":"abc","signal":"Kill"}}}"#,
-    ])
 }

@@ -1,4 +1,7 @@
-//! Runs the fuzz targets on their seeds, on mutated seeds and on random bytes.
+//! Runs the fuzz targets on their seeds, on mutated seeds and on random bytes. `FUZZ_TARGET` selects the targets
+//! whose names start with it, and `FUZZ_CASES` sets the number of inputs of each kind.
+
+#![expect(clippy::disallowed_methods, reason = "the variables configure this test")]
 
 use bulkhead_fuzz::{FuzzTarget, TARGETS};
 use proptest::collection::vec;
@@ -55,7 +58,8 @@ fn exercise(target: &FuzzTarget) {
         (target.run)(seed);
     }
     let mut runner = TestRunner::new(Config {
-        cases: 2_000,
+        cases: std::env::var("FUZZ_CASES")
+            .map_or(2_000, |cases| cases.parse().expect("FUZZ_CASES is a number")),
         failure_persistence: None,
         ..Config::default()
     });
@@ -78,7 +82,8 @@ fn exercise(target: &FuzzTarget) {
 
 #[test]
 fn parsers_do_not_panic_on_random_or_mutated_input() {
-    for target in TARGETS {
+    let prefix = std::env::var("FUZZ_TARGET").unwrap_or_default();
+    for target in TARGETS.iter().filter(|target| target.name.starts_with(&prefix)) {
         exercise(target);
     }
 }

@@ -17,6 +17,8 @@ pub mod exec;
 #[doc(hidden)]
 pub mod launcher;
 #[doc(hidden)]
+pub mod spec;
+#[doc(hidden)]
 pub mod task_cgroup;
 #[doc(hidden)]
 pub mod unpack;
@@ -41,7 +43,6 @@ mod safe_fs;
 mod sandbox;
 mod sandbox_check;
 mod server;
-mod spec;
 mod storage;
 mod supervisor;
 mod syntax;

@@ -28,7 +28,7 @@ const MAX_GRACE_MS: u64 = 24 * 3_600_000;
 const RESERVED_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/run/secrets", WORKLOAD_API_PATH];
 
 /// Validates a spec and returns the first error.
-pub(crate) fn validate(spec: &TaskSpec) -> Result<(), LauncherError> {
+pub fn validate(spec: &TaskSpec) -> Result<(), LauncherError> {
     require(
         !spec.layers.is_empty() && spec.layers.len() <= MAX_LAYERS,
         "a task's image must have 1 to 128 layers",
