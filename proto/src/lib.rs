@@ -17,6 +17,7 @@ pub mod method;
 pub mod mount;
 pub mod mutants;
 pub mod object;
+pub mod permission;
 pub mod platform;
 pub mod policy;
 pub mod port;

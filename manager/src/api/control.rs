@@ -123,9 +123,9 @@ impl ControlService {
 
 type ControlResult<T> = Result<Response<T>, Status>;
 
-fn split<T>(request: Request<T>) -> Result<(String, T), Status> {
-    let actor = Principal::of(&request)?.actor;
-    Ok((actor, request.into_inner()))
+/// Returns the caller and the message of a request.
+fn split<T>(request: Request<T>) -> Result<(Principal, T), Status> {
+    Ok((Principal::of(&request)?, request.into_inner()))
 }
 
 /// Runs expensive work, which visits every node and task, off the threads that serve requests.
@@ -139,7 +139,7 @@ async fn run_blocking<T: Send + 'static>(
 #[tonic::async_trait]
 impl Service for ControlService {
     async fn create_object(&self, request: Request<wire::CreateRequest>) -> ControlResult<ChangeResponse> {
-        let (actor, request) = split(request)?;
+        let (caller, request) = split(request)?;
         let object = request
             .object
             .as_ref()
@@ -149,7 +149,7 @@ impl Service for ControlService {
         let decide = |state| async move {
             plan_if_retry(&state, kind, object.id(), id)?.map_or_else(|| create::create(object), Ok)
         };
-        self.plan_and_commit(&actor, id, kind, decide)
+        self.plan_and_commit(&caller, id, kind, decide)
             .await
             .map(Response::new)
     }
@@ -189,13 +189,13 @@ impl Service for ControlService {
         &self,
         request: Request<wire::GetUnlockKeyRequest>,
     ) -> ControlResult<wire::GetUnlockKeyResponse> {
-        let (actor, request) = split(request)?;
+        let (caller, request) = split(request)?;
         let state = self.state();
         let key = cluster::unlock_key(&state, &self.context.key_ring, request.generation)?;
         // Audit the access first. If that fails, the key is not returned.
         let detail = format!("unlock key {} was shown", key.generation);
-        self.record(&actor, AuditAction::Access, detail).await?;
-        tracing::info!(target: "audit", actor, generation = key.generation, "a client retrieved the unlock key");
+        self.record(&caller, AuditAction::Access, detail).await?;
+        tracing::info!(target: "audit", actor = caller.actor, generation = key.generation, "a client retrieved the unlock key");
         Ok(Response::new(key))
     }
 
@@ -232,10 +232,10 @@ impl Service for ControlService {
     }
 
     async fn rotate_root(&self, request: Request<wire::RotateRootRequest>) -> ControlResult<ChangeResponse> {
-        let (actor, mut request) = split(request)?;
+        let (caller, mut request) = split(request)?;
         let key = Zeroizing::new(std::mem::take(&mut request.root_key));
         let decide = |state| self.decide_rotation(state, &request, &key).boxed();
-        let changed = self.plan_and_commit(&actor, &request.request_id, Kind::Cluster, decide);
+        let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Cluster, decide);
         changed.await.map(Response::new)
     }
 
@@ -248,9 +248,9 @@ impl Service for ControlService {
     }
 
     async fn move_signer(&self, request: Request<wire::MoveSignerRequest>) -> ControlResult<ChangeResponse> {
-        let (actor, request) = split(request)?;
+        let (caller, request) = split(request)?;
         let decide = |state| self.decide_signer(state, &request).boxed();
-        let changed = self.plan_and_commit(&actor, &request.request_id, Kind::Cluster, decide);
+        let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Cluster, decide);
         changed.await.map(Response::new)
     }
 
@@ -276,8 +276,8 @@ impl Service for ControlService {
         &self,
         request: Request<wire::CreateBackupRequest>,
     ) -> ControlResult<Self::CreateBackupStream> {
-        let (actor, request) = split(request)?;
-        backup::create(&self.context, &actor, request.volumes).map(Response::new)
+        let (caller, request) = split(request)?;
+        backup::create(&self.context, &caller.actor, request.volumes).map(Response::new)
     }
 
     async fn update_node(&self, request: Request<wire::UpdateNodeRequest>) -> ControlResult<ChangeResponse> {
@@ -285,10 +285,10 @@ impl Service for ControlService {
     }
 
     async fn change_node(&self, request: Request<wire::NodeRequest>) -> ControlResult<ChangeResponse> {
-        let (actor, request) = split(request)?;
+        let (caller, request) = split(request)?;
         let raft = self.raft_members(&request.selector, request.force).await?;
         let decide = |state| nodes::change(state, &request, &raft, &self.ca, self.now()).boxed();
-        let changed = self.plan_and_commit(&actor, &request.request_id, Kind::Node, decide);
+        let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Node, decide);
         changed.await.map(Response::new)
     }
 
@@ -296,8 +296,8 @@ impl Service for ControlService {
         &self,
         request: Request<wire::CreateJoinTokenRequest>,
     ) -> ControlResult<wire::CreateJoinTokenResponse> {
-        let (actor, request) = split(request)?;
-        self.create_join_token_with_retry(&actor, request)
+        let (caller, request) = split(request)?;
+        self.create_join_token_with_retry(&caller, request)
             .await
             .map(Response::new)
     }
@@ -306,10 +306,10 @@ impl Service for ControlService {
         &self,
         request: Request<wire::RevokeAllJoinTokensRequest>,
     ) -> ControlResult<wire::RevokeAllJoinTokensResponse> {
-        let (actor, request) = split(request)?;
+        let (caller, request) = split(request)?;
         let id = request_id(&request.request_id)?;
         let (plan, ids) = join_tokens::revoke_all(&self.state());
-        let index = self.commit(&actor, id, Kind::JoinToken, plan).await?;
+        let index = self.commit(&caller, id, Kind::JoinToken, plan).await?;
         let index = index.ok_or_else(|| conflict_error("the list of join tokens"))?;
         Ok(Response::new(wire::RevokeAllJoinTokensResponse { index, ids }))
     }
@@ -318,10 +318,10 @@ impl Service for ControlService {
         &self,
         request: Request<wire::IssueOperatorRequest>,
     ) -> ControlResult<wire::EnrollResponse> {
-        let (actor, request) = split(request)?;
+        let (caller, request) = split(request)?;
         let key = operators::key(&request)?;
         let decide = |state| operators::issue(state, &request, &key, &self.ca, self.now()).boxed();
-        self.plan_and_commit(&actor, &request.request_id, Kind::Node, decide)
+        self.plan_and_commit(&caller, &request.request_id, Kind::Node, decide)
             .await?;
         // Recheck freshness right before returning the certificate. The change is committed, so the error
         // must not claim that nothing happened.
@@ -436,11 +436,11 @@ impl Service for ControlService {
         &self,
         request: Request<wire::RebalanceServicesRequest>,
     ) -> ControlResult<wire::RebalanceServicesResponse> {
-        let (actor, request) = split(request)?;
+        let (caller, request) = split(request)?;
         let id = request_id(&request.request_id)?;
         let (state, now_ms) = (self.state(), self.now());
         let (plan, moves) = run_blocking(move || rebalance::plan(&state, &request, now_ms)).await?;
-        let index = self.commit(&actor, id, Kind::Task, plan).await?;
+        let index = self.commit(&caller, id, Kind::Task, plan).await?;
         let index = index.ok_or_else(|| conflict_error("a task"))?;
         Ok(Response::new(wire::RebalanceServicesResponse { index, moves }))
     }
@@ -449,7 +449,7 @@ impl Service for ControlService {
         &self,
         request: Request<wire::DeployStackRequest>,
     ) -> ControlResult<wire::DeployStackResponse> {
-        let (actor, request) = split(request)?;
+        let (caller, request) = split(request)?;
         let id = request_id(&request.request_id)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
             let state = self.state();
@@ -461,7 +461,7 @@ impl Service for ControlService {
             let index = if request.dry_run || plan.changes.is_empty() {
                 Some(state.index())
             } else {
-                self.commit(&actor, id, Kind::Service, plan).await?
+                self.commit(&caller, id, Kind::Service, plan).await?
             };
             if let Some(index) = index {
                 return Ok(Response::new(wire::DeployStackResponse {
@@ -515,8 +515,8 @@ impl Service for ControlService {
         &self,
         request: Request<wire::CreateImageRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let (actor, request) = split(request)?;
-        self.add_image(&actor, &request, images::ImageOrigin::Loaded)
+        let (caller, request) = split(request)?;
+        self.add_image(&caller, &request, images::ImageOrigin::Loaded)
             .await
             .map(Response::new)
     }
@@ -527,8 +527,8 @@ impl Service for ControlService {
         &self,
         request: Request<wire::PullImageRequest>,
     ) -> ControlResult<Self::PullImageStream> {
-        let (actor, request) = split(request)?;
-        pull::pull(self.clone(), actor, request).map(Response::new)
+        let (caller, request) = split(request)?;
+        pull::pull(self.clone(), caller, request).map(Response::new)
     }
 
     type PushImageStream = BoxStream<'static, Result<wire::PullImageResponse, Status>>;
@@ -545,7 +545,7 @@ impl Service for ControlService {
         &self,
         request: Request<wire::SetRegistryRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let (actor, mut request) = split(request)?;
+        let (caller, mut request) = split(request)?;
         let password = Zeroizing::new(std::mem::take(&mut request.password));
         let remote = registries::remote_from_request(&request, &password)?;
         let tried = remote.check().await;
@@ -553,7 +553,7 @@ impl Service for ControlService {
         let ring = &self.context.key_ring;
         let set = |state: &State| registries::set(state, &request, &password, cluster(state)?, ring);
         let decide = |state| std::future::ready(set(&state));
-        let changed = self.plan_and_commit(&actor, &request.request_id, Kind::Registry, decide);
+        let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Registry, decide);
         changed.await.map(Response::new)
     }
 
@@ -566,8 +566,8 @@ impl Service for ControlService {
     type ExecStream = ExecOutputStream;
 
     async fn exec(&self, request: Request<Streaming<wire::ExecInput>>) -> ControlResult<Self::ExecStream> {
-        let (actor, input) = split(request)?;
-        self.run_exec(&actor, input).await.map(Response::new)
+        let (caller, input) = split(request)?;
+        self.run_exec(&caller, input).await.map(Response::new)
     }
 
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;

@@ -12,6 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use bulkhead_identity::{Certificate, CertificateSubject, PeerIdentity};
+use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::{CallerClass, Code, KeyId, Role};
 use tonic::Status;
 
@@ -29,6 +30,8 @@ pub struct Principal {
     pub certificate: Option<Arc<Certificate>>,
     /// The name used in logs: `operator/<id>`, `worker/<id>`, `manager/<id>`, `local/<uid>` or `anonymous`.
     pub actor: String,
+    /// The caller's permissions in the control API. A node has none.
+    pub access: UserAccess,
     /// The source address; `None` on the local socket.
     pub address: Option<SocketAddr>,
     /// The time when the caller connected, in milliseconds since 1970 by this manager's clock.
@@ -51,10 +54,17 @@ impl Principal {
                 (caller, Some(certificate.clone()), format!("{role}/{node}"))
             }
         };
+        let access = match caller {
+            CallerClass::Local | CallerClass::Operator => UserAccess::admin(&actor),
+            CallerClass::Anonymous | CallerClass::Worker | CallerClass::Manager | CallerClass::Standby => {
+                UserAccess::default()
+            }
+        };
         Self {
             caller,
             certificate,
             actor,
+            access,
             address,
             opened_ms,
         }

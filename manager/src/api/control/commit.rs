@@ -15,6 +15,7 @@ use super::change::{
 };
 use super::object::id_text;
 use super::{ControlResult, ControlService, cluster, split};
+use crate::auth::authz::Principal;
 use crate::plan::AtomicChangeSet;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::internal;
@@ -48,10 +49,10 @@ impl ControlService {
         kind: Kind,
         decide: impl Fn(&State, &R) -> Result<PlannedTransaction, Status>,
     ) -> ControlResult<ChangeResponse> {
-        let (actor, request) = split(request)?;
+        let (caller, request) = split(request)?;
         let decide = |state| ready(decide(&state, &request));
         let changed = self
-            .plan_and_commit(&actor, request.request_id(), kind, decide)
+            .plan_and_commit(&caller, request.request_id(), kind, decide)
             .await;
         changed.map(Response::new)
     }
@@ -88,7 +89,7 @@ impl ControlService {
     /// Computing the changes is async because it may call an external certificate signer.
     pub(super) async fn plan_and_commit<F: Future<Output = Result<PlannedTransaction, Status>>>(
         &self,
-        actor: &str,
+        caller: &Principal,
         request: &[u8],
         kind: Kind,
         decide: impl Fn(State) -> F,
@@ -101,7 +102,7 @@ impl ControlService {
             let (index, state) = if plan.changes.is_empty() {
                 (Some(state.index()), state)
             } else {
-                (self.commit(actor, request, kind, plan).await?, self.state())
+                (self.commit(caller, request, kind, plan).await?, self.state())
             };
             if let Some(index) = index {
                 let version = meta(&state, kind, &id).map_or(index, |meta| meta.version);
@@ -115,7 +116,7 @@ impl ControlService {
     /// current state. Returns `None` if the plan conflicts with a concurrent change.
     pub(super) async fn commit(
         &self,
-        actor: &str,
+        caller: &Principal,
         request: RequestId,
         kind: Kind,
         plan: PlannedTransaction,
@@ -130,7 +131,7 @@ impl ControlService {
         let outcome = self
             .context
             .proposer
-            .propose_for_client(actor, request, step)
+            .propose_for_client(&caller.actor, request, step)
             .await;
         let outcome = outcome.map_err(|error| propose_error_status(&error))?;
         match &outcome.rejection {
@@ -139,7 +140,7 @@ impl ControlService {
             None => {
                 let kind = kind.as_str_name();
                 let object = id_text(&plan.id);
-                tracing::info!(target: "audit", actor, kind, object, index = outcome.index, "changed by an operator");
+                tracing::info!(target: "audit", actor = caller.actor, kind, object, index = outcome.index, "changed by an operator");
                 Ok(Some(outcome.index))
             }
         }
@@ -148,18 +149,18 @@ impl ControlService {
     /// Commits an audit note: an audit log entry for an action that changes no object. Call this before the action.
     pub(super) async fn record(
         &self,
-        actor: &str,
+        caller: &Principal,
         action: AuditAction,
         detail: String,
     ) -> Result<(), Status> {
         let plan = PlannedTransaction::default().with(Change::Note(AuditNote {
             action: action.into(),
-            actor: actor.to_owned(),
+            actor: caller.actor.clone(),
             detail,
             count: 1,
             ..Default::default()
         }));
-        self.commit(actor, self.own_request()?, Kind::Cluster, plan)
+        self.commit(caller, self.own_request()?, Kind::Cluster, plan)
             .await?;
         Ok(())
     }

@@ -22,6 +22,7 @@ use super::ControlService;
 use super::check;
 use super::object::{StateObject as _, find, id_text, node_name};
 use super::{volume_replacement, volumes};
+use crate::auth::authz::Principal;
 use crate::queries;
 use crate::workers::execs::{ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable};
 
@@ -166,7 +167,7 @@ impl ControlService {
     /// Runs an operator's command on a worker, through the manager that has the worker's session.
     pub(super) async fn run_exec(
         &self,
-        actor: &str,
+        caller: &Principal,
         mut input: Streaming<ExecInput>,
     ) -> Result<ExecOutputStream, Status> {
         let (requested, command) = start(&mut input).await?;
@@ -174,7 +175,7 @@ impl ControlService {
         let target = target(&state, &requested, &command)?;
         let serving = || self.session_owner(&state, target).ok_or_else(worker_unreachable);
         serving()?; // do not audit a command that cannot run
-        self.record(actor, AuditAction::Exec, audit_detail(&state, target, &command))
+        self.record(caller, AuditAction::Exec, audit_detail(&state, target, &command))
             .await?;
         let WorkerSessionLocation::Remote(mut manager) = serving()? else {
             let opener = (&state, &self.context.key_ring);

@@ -10,6 +10,7 @@ use tonic::Status;
 use super::change::{PlannedTransaction, new_id, plan_if_retry};
 use super::object::{StateObject, untagged};
 use super::{ControlService, check};
+use crate::auth::authz::Principal;
 use crate::images::{self, ImageError};
 use crate::status_error::error_status;
 
@@ -132,7 +133,7 @@ impl ControlService {
     /// Creates an image from blobs on this manager, after replicating them to a majority of the managers.
     pub(super) async fn add_image(
         &self,
-        actor: &str,
+        caller: &Principal,
         request: &CreateImageRequest,
         origin: ImageOrigin,
     ) -> Result<ChangeResponse, Status> {
@@ -160,7 +161,7 @@ impl ControlService {
             None => plan_store(state, &image, origin, self.context.now_ms()),
         };
         let decide = |state| std::future::ready(decide(&state));
-        self.plan_and_commit(actor, &request.request_id, Image::KIND, decide)
+        self.plan_and_commit(caller, &request.request_id, Image::KIND, decide)
             .await
     }
 }

@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, new_id, request_id};
 use super::object::{StateObject, find_if_named};
 use super::{ControlService, check, cluster};
+use crate::auth::authz::Principal;
 use crate::ca;
 use crate::status_error::internal;
 
@@ -135,7 +136,7 @@ fn hints(state: &State, token: &JoinToken) -> Result<JoinTokenMetadata, Status> 
 impl ControlService {
     pub(super) async fn create_join_token_with_retry(
         &self,
-        actor: &str,
+        caller: &Principal,
         request: CreateJoinTokenRequest,
     ) -> Result<CreateJoinTokenResponse, Status> {
         let client_request_id = request_id(&request.request_id)?;
@@ -144,14 +145,14 @@ impl ControlService {
             let filled = self.context.entropy.fill(bytes.as_mut());
             filled.map_err(|error| internal("cannot get random bytes", &error))?;
             let secret = JoinTokenSecret::new(bytes);
-            let plan = create(&self.state(), &request, &secret, actor, self.now())?;
+            let plan = create(&self.state(), &request, &secret, &caller.actor, self.now())?;
             // Replacing the secret of an existing token is a separate change, so it needs its own request id.
             let own = if attempt == 0 {
                 client_request_id
             } else {
                 self.own_request()?
             };
-            let Some(index) = self.commit(actor, own, Kind::JoinToken, plan).await? else {
+            let Some(index) = self.commit(caller, own, Kind::JoinToken, plan).await? else {
                 continue;
             };
             let state = self.state();

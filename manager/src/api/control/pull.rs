@@ -16,6 +16,7 @@ use super::change::request_id;
 use super::images::ImageOrigin;
 use super::object::find;
 use super::{ControlService, check, cluster, images, registries};
+use crate::auth::authz::Principal;
 use crate::images::registry_client::{ImageTransfer, RemoteRegistryError, TransferProgress};
 
 /// Interval between progress reports.
@@ -27,7 +28,7 @@ type ProgressStream = BoxStream<'static, Result<PullImageResponse, Status>>;
 /// Pulls an image from its registry and stores it.
 pub(super) fn pull(
     control: ControlService,
-    actor: String,
+    caller: Principal,
     request: PullImageRequest,
 ) -> Result<ProgressStream, Status> {
     request_id(&request.request_id)?;
@@ -59,7 +60,7 @@ pub(super) fn pull(
             manifest_size: root.len() as u64,
             stack: request.stack,
         };
-        Ok((control.add_image(&actor, &create_request, origin).await?, digest))
+        Ok((control.add_image(&caller, &create_request, origin).await?, digest))
     }))
 }
 
