@@ -26,6 +26,14 @@ pub enum ComposeError {
         target: String,
         reason: String,
     },
+    /// The stack may not read the local file that would be at `target` in the service's tasks.
+    #[error("{reason}")]
+    DeniedFile {
+        service: String,
+        target: String,
+        reason: String,
+        hint: &'static str,
+    },
 }
 
 impl ComposeError {
@@ -35,6 +43,7 @@ impl ComposeError {
             Self::InvalidQuantity { .. } => Code::BadQuantity,
             Self::InvalidConstraint { .. } => Code::BadField,
             Self::UnreadableFile { .. } => Code::Unreadable,
+            Self::DeniedFile { .. } => Code::Denied,
         }
     }
 
@@ -43,7 +52,7 @@ impl ComposeError {
         match self {
             Self::InvalidQuantity { quantity, .. } => (*quantity).to_owned(),
             Self::InvalidConstraint { .. } => "constraint".to_owned(),
-            Self::UnreadableFile { service, target, .. } => {
+            Self::UnreadableFile { service, target, .. } | Self::DeniedFile { service, target, .. } => {
                 format!("{service}: {target}")
             }
         }
@@ -52,7 +61,7 @@ impl ComposeError {
     /// Returns the suggested fix.
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::InvalidQuantity { hint, .. } => hint,
+            Self::InvalidQuantity { hint, .. } | Self::DeniedFile { hint, .. } => hint,
             Self::InvalidConstraint { .. } => {
                 "keys: node.id, node.name, node.hostname, node.role, node.labels.NAME"
             }

@@ -98,6 +98,10 @@ kinds! {
     HostFigures = "host-figures", Denied;
     /// A bind mount of a host directory or file.
     BindMount = "bind-mount", Denied;
+    /// A local path that the stack may not read, such as one outside its directory.
+    LocalPath = "local-path", Denied;
+    /// An environment variable of the CLI itself, which may hold a credential.
+    ReservedVariable = "reserved-variable", Denied;
     /// A network file system, which root would have to mount.
     NetworkFileSystem = "network-file-system", Denied;
     /// A placement constraint that selects only managers, so that no worker satisfies it.
@@ -264,6 +268,13 @@ impl StackFileFindings {
         self.0
             .iter()
             .any(|finding| finding.kind.severity() == FindingSeverity::Error)
+    }
+
+    /// Returns whether a local path was denied, so that parts of the stack may be missing.
+    pub(crate) fn has_denied_path(&self) -> bool {
+        self.0
+            .iter()
+            .any(|finding| finding.kind == FindingKind::LocalPath)
     }
 
     /// Returns whether there is a finding at this location.

@@ -2,15 +2,17 @@
 //! The layer is named by its content, so it is uploaded only once.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_oci::write_tar;
 use bulkhead_proto::wire::FileOwner;
 
 use crate::error::ComposeError;
-use crate::input::read_limited;
-use crate::model::{ComposeApplication, ResourceDefinition, ServiceDefinition};
+use crate::file_access::{LocalEntry, LocalEntryKind, LocalFileError};
+use crate::input::read_file;
+use crate::model::{ComposeApplication, LocalFile, ResourceDefinition, ServiceDefinition};
 use crate::syntax::variables::InterpolationVariables;
 use crate::value::file::owned_by_root;
 use crate::value::mount::mount_points;
@@ -24,50 +26,42 @@ const OPAQUE_WHITEOUT: &str = ".wh..wh..opq";
 /// The entries of the layer, by path without the leading '/'. An entry without content is a directory.
 type LayerEntries = BTreeMap<String, (Option<Vec<u8>>, FileOwner)>;
 
-/// Builds the tar layer with a service's files, or returns `None` if it has none. Paths are relative to the
-/// stack file's directory.
+/// Builds the tar layer with a service's files, or returns `None` if it has none.
 pub fn build_layer(
-    directory: &Path,
     application: &ComposeApplication,
     service: &ServiceDefinition,
     variables: &InterpolationVariables,
 ) -> Result<Option<Vec<u8>>, ComposeError> {
     let mut entries = LayerEntries::new();
-    let unreadable = |target: &str, reason: String| ComposeError::UnreadableFile {
-        service: service.name.clone(),
-        target: target.to_owned(),
-        reason,
-    };
-    let spec = &service.spec;
-    for local in &service.local_files {
-        let source = directory.join(&local.source);
-        let nested: Vec<PathBuf> = mount_points(spec)
-            .filter_map(|path| Some(source.join(Path::new(path).strip_prefix(&local.target).ok()?)))
-            .collect();
-        // A bind mount hides the image's files. A nested volume such as `node_modules` still needs them as its content.
-        let hides_image = source.is_dir() && nested.is_empty();
-        let in_volumes = local.excluded.iter().map(|path| directory.join(path));
-        let skipped: Vec<PathBuf> = in_volumes.chain(nested).collect();
-        let added = add_local_path(&source, &local.target, &skipped, &mut entries);
-        added.map_err(|reason| unreadable(&local.target, reason))?;
-        if hides_image {
-            let whiteout = format!("{}/{OPAQUE_WHITEOUT}", local.target);
-            let added = add(&mut entries, &whiteout, Some(Vec::new()), owned_by_root(0o644));
-            added.map_err(|reason| unreadable(&local.target, reason))?;
+    let unreadable = |target: &str, error: LocalFileError| {
+        let (service, target, reason) = (service.name.clone(), target.to_owned(), error.to_string());
+        match error.is_denial() {
+            true => ComposeError::DeniedFile {
+                service,
+                target,
+                reason,
+                hint: error.hint(),
+            },
+            false => ComposeError::UnreadableFile {
+                service,
+                target,
+                reason,
+            },
         }
+    };
+    for local in &service.local_files {
+        let added = add_local_path(application, service, local, &mut entries);
+        added.map_err(|error| unreadable(&local.target, error))?;
     }
-    for config in spec
-        .configs
-        .iter()
-        .filter(|config| !application.is_cluster_config(&config.name))
-    {
+    let configs = service.spec.configs.iter();
+    for config in configs.filter(|config| !application.is_cluster_config(&config.name)) {
         let owner = config.owner.unwrap_or(owned_by_root(0o444));
         let content = match application.configs.get(&config.name) {
-            Some(resource) => config_content(directory, resource, variables),
-            None => Err("the config is not defined".to_owned()),
+            Some(resource) => resource_content(application, resource, variables, MAX_TOTAL_BYTES),
+            None => Err(io::Error::other("the config is not defined").into()),
         };
-        let added = content.and_then(|content| add(&mut entries, &config.path, Some(content), owner));
-        added.map_err(|reason| unreadable(&config.path, reason))?;
+        let added = content.and_then(|content| Ok(add(&mut entries, &config.path, Some(content), owner)?));
+        added.map_err(|error| unreadable(&config.path, error))?;
     }
     if entries.is_empty() {
         return Ok(None);
@@ -85,85 +79,93 @@ pub fn build_layer(
     Ok(Some(write_tar(entries).expect("writing to memory cannot fail")))
 }
 
-/// Returns the content of a config that the stack file defines.
-pub fn config_content(
-    directory: &Path,
-    config: &ResourceDefinition,
+/// Returns the content of a config or secret that the stack file defines. A file may have at most `limit` bytes.
+pub fn resource_content(
+    application: &ComposeApplication,
+    resource: &ResourceDefinition,
     variables: &InterpolationVariables,
-) -> Result<Vec<u8>, String> {
-    match (&config.file, &config.content, &config.environment) {
-        (Some(path), ..) => read(&directory.join(path)),
+    limit: usize,
+) -> Result<Vec<u8>, LocalFileError> {
+    let missing = |reason: String| LocalFileError::Io(io::Error::other(reason));
+    match (&resource.file, &resource.content, &resource.environment) {
+        (Some(path), ..) => application
+            .file_access
+            .read(&application.directory.join(path), limit),
         (_, Some(text), _) => Ok(text.clone().into()),
         (.., Some(name)) => {
             let value = variables.get(name).map(Vec::from);
-            value.ok_or_else(|| format!("the variable {name} has no value"))
+            value.ok_or_else(|| missing(format!("the variable {name} is not set")))
         }
-        _ => Err("the config's content is not specified: write file: PATH".to_owned()),
+        _ => Err(missing(
+            "its content is not specified: write file: PATH".to_owned(),
+        )),
     }
 }
 
-/// Adds a file, or a directory recursively except for the paths in `skipped`.
+/// Adds a mounted file, or a mounted directory without the parts that other mounts provide.
 fn add_local_path(
-    path: &Path,
-    target: &str,
-    skipped: &[PathBuf],
+    application: &ComposeApplication,
+    service: &ServiceDefinition,
+    local: &LocalFile,
     entries: &mut LayerEntries,
-) -> Result<(), String> {
-    use std::os::unix::fs::PermissionsExt as _;
-    let describe = |error: std::io::Error| format!("{}: {error}", path.display());
-    // Follows a top-level symlink, which was checked when the stack file was read. Symlinks inside
-    // directories are rejected.
-    let metadata = fs::metadata(path).map_err(describe)?;
-    if metadata.is_file() {
-        let is_executable = metadata.permissions().mode() & 0o100 > 0;
-        let owner = owned_by_root(if is_executable { 0o755 } else { 0o644 });
-        return add(entries, target, Some(read(path)?), owner);
-    }
-    if !metadata.is_dir() {
-        return Err(format!("{}: not a file or directory", path.display()));
-    }
-    add(entries, target, None, owned_by_root(0o755))?;
-    for inner in fs::read_dir(path).map_err(describe)? {
-        let inner = inner.map_err(describe)?;
-        if skipped.contains(&inner.path()) {
-            continue;
+) -> Result<(), LocalFileError> {
+    let below = |path: &str, directory: &str| Some(Path::new(path).strip_prefix(directory).ok()?.to_owned());
+    let mut skipped: Vec<PathBuf> = mount_points(&service.spec)
+        .filter_map(|path| below(path, &local.target))
+        .collect();
+    // A bind mount hides the image's files. A nested volume such as `node_modules` still needs them as its content.
+    let hides_image = skipped.is_empty();
+    let in_volumes = local.excluded.iter();
+    skipped.extend(in_volumes.map(|path| below(path, &local.source).unwrap_or_else(|| path.into())));
+    let add_entry = |LocalEntry { name, metadata, kind }| {
+        let target = match name.to_str() {
+            None => return Err(io::Error::other("the name is not UTF-8")),
+            Some("") => local.target.clone(),
+            Some(name) => format!("{}/{name}", local.target),
+        };
+        match kind {
+            LocalEntryKind::File(file) => {
+                let is_executable = metadata.permissions().mode() & 0o100 > 0;
+                let owner = owned_by_root(if is_executable { 0o755 } else { 0o644 });
+                add(entries, &target, Some(read_file(file, MAX_TOTAL_BYTES)?), owner)
+            }
+            LocalEntryKind::Directory => {
+                if hides_image && target == local.target {
+                    let whiteout = format!("{target}/{OPAQUE_WHITEOUT}");
+                    add(entries, &whiteout, Some(Vec::new()), owned_by_root(0o644))?;
+                }
+                add(entries, &target, None, owned_by_root(0o755))
+            }
+            LocalEntryKind::Symlink(_) => Err(io::Error::other(
+                "symbolic links are not uploaded; put the file itself there",
+            )),
+            LocalEntryKind::Special => Err(io::Error::other("not a file or directory")),
         }
-        let name = inner.file_name().into_string();
-        let name = name.map_err(|_| "a file's name is not UTF-8".to_owned())?;
-        if inner.file_type().map_err(describe)?.is_symlink() {
-            let why = "symbolic links are not uploaded; put the file itself there";
-            return Err(format!("{}: {why}", inner.path().display()));
-        }
-        add_local_path(&inner.path(), &format!("{target}/{name}"), skipped, entries)?;
-    }
-    Ok(())
+    };
+    let source = application.directory.join(&local.source);
+    application.file_access.walk(&source, &skipped, add_entry)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    read_limited(path, MAX_TOTAL_BYTES).map_err(|error| format!("{}: {error}", path.display()))
-}
-
-fn add(
-    entries: &mut LayerEntries,
-    path: &str,
-    content: Option<Vec<u8>>,
-    owner: FileOwner,
-) -> Result<(), String> {
+fn add(entries: &mut LayerEntries, path: &str, content: Option<Vec<u8>>, owner: FileOwner) -> io::Result<()> {
     entries.insert(path.trim_start_matches('/').to_owned(), (content, owner));
     let contents = entries.values().flat_map(|(content, _)| content);
     if contents.map(Vec::len).sum::<usize>() > MAX_TOTAL_BYTES || entries.len() > MAX_ENTRIES {
         let limit = format!("{} MiB and {MAX_ENTRIES} entries", MAX_TOTAL_BYTES >> 20);
-        return Err(format!("files uploaded with a stack are limited to {limit}"));
+        return Err(io::Error::other(format!(
+            "files uploaded with a stack are limited to {limit}"
+        )));
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use bulkhead_proto::wire::ConfigReference;
 
     use super::*;
-    use crate::model::LocalFile;
+    use crate::{LoadOptions, LocalFileAccess};
 
     #[test]
     fn image_layer_built_from_local_files_has_deterministic_paths_owners_and_modes() {
@@ -191,14 +193,18 @@ mod tests {
             ..Default::default()
         };
         service.spec.configs.push(config);
-        let mut application = ComposeApplication::default();
+        let mut application = ComposeApplication {
+            directory: directory.path().to_owned(),
+            file_access: LocalFileAccess::default().for_directory(directory.path(), &LoadOptions::default()),
+            ..ComposeApplication::default()
+        };
         let text = ResourceDefinition {
             content: Some("text".into()),
             ..Default::default()
         };
         application.configs.insert("c".into(), text);
         let none = InterpolationVariables::default();
-        let archive = build_layer(directory.path(), &application, &service, &none)
+        let archive = build_layer(&application, &service, &none)
             .expect("the layer is built")
             .expect("the layer is not empty");
         let mut tar = tar::Archive::new(&archive[..]);
@@ -229,6 +235,6 @@ mod tests {
         assert_eq!(listing, expected);
 
         std::os::unix::fs::symlink("/etc/passwd", directory.path().join("conf/link")).expect("linked");
-        assert!(build_layer(directory.path(), &application, &service, &none).is_err());
+        assert!(build_layer(&application, &service, &none).is_err());
     }
 }

@@ -5,12 +5,14 @@
 //! [`build_specs`] converts the application to the specs of a named stack, and [`build_layer`] packs the local files
 //! of a service. [`export`] converts specs back to a stack file.
 //!
-//! The crate reads only the given files and the files that they refer to. It opens no connection and prints nothing.
+//! The crate reads only the given files, and the files that [`LocalFileAccess`] allows them to refer to.
+//! It opens no connection and prints nothing.
 
 pub mod export;
 pub mod value;
 
 mod error;
+mod file_access;
 mod finding;
 mod input;
 mod json;
@@ -27,11 +29,12 @@ mod syntax;
 mod tests;
 
 pub use error::ComposeError;
+pub use file_access::{LocalEntry, LocalEntryKind, LocalFileAccess, LocalFileError};
 pub use finding::{FindingKind, StackFileFinding, render_warnings};
 pub use input::read_limited;
 pub use json::without_empty;
 pub use key_reference::key_reference;
-pub use layer::{build_layer, config_content};
+pub use layer::{build_layer, resource_content};
 pub use loader::{LoadOptions, load};
 pub use model::{
     BuildDefinition, BuildSecret, ComposeApplication, LocalDirectory, ResourceDefinition, ServiceDefinition,

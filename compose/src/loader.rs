@@ -13,8 +13,8 @@ use std::rc::Rc;
 use bulkhead_proto::wire::Dependency;
 
 use self::merger::FileMerger;
+use crate::file_access::LocalFileAccess;
 use crate::finding::{FindingKind, FindingSeverity, StackFileFindings};
-use crate::input::read_text;
 use crate::location::{SourceFile, SourceLocation};
 use crate::model::{ComposeApplication, ServiceDefinition};
 use crate::schema::builder::ServiceBuilder;
@@ -47,6 +47,10 @@ pub struct LoadOptions {
     pub working_directory: PathBuf,
     /// Whether services with a `build` key use an existing image instead of building one.
     pub no_build: bool,
+    /// Files and directories that the stack may read in addition to its own directory.
+    pub allowed_paths: Vec<PathBuf>,
+    /// The directory with the user's credentials, which the stack may never read.
+    pub credentials_directory: Option<PathBuf>,
 }
 
 pub(crate) const FILE: &[SchemaKey<ComposeApplication>] = &[
@@ -61,7 +65,23 @@ pub(crate) const FILE: &[SchemaKey<ComposeApplication>] = &[
 /// variables that were interpolated. If there are errors, the application is incomplete and must not be deployed.
 pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariables) {
     let mut findings = StackFileFindings::default();
-    let (files, mut variables) = discovery::find_files(options, &mut findings);
+    for path in &options.allowed_paths {
+        if let Err(error) = path.canonicalize() {
+            let location = SourceLocation::of_file(path.display().to_string());
+            findings.add(
+                FindingKind::Unreadable,
+                &location,
+                error.to_string(),
+                "correct --allow-path",
+            );
+        }
+    }
+    let discovery::StackSources {
+        files,
+        are_named_by_user,
+        mut variables,
+        file_access,
+    } = discovery::find_files(options, &mut findings);
     let first = files.first().cloned().unwrap_or_default();
     let directory = discovery::project_directory(&first);
     let mut texts = Vec::new();
@@ -72,13 +92,17 @@ pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariable
         } else {
             relative(path, directory)
         };
-        match read_text(path) {
+        let text = match are_named_by_user {
+            true if *path == first => file_access.read_named_text(path),
+            true => discovery::read_named_file(&file_access, path),
+            false => file_access.read_text(path),
+        };
+        match text {
             Ok(text) => texts.push((name, text)),
-            Err(why) => findings.add(
-                FindingKind::Unreadable,
+            Err(error) => error.report(
+                &path.display().to_string(),
                 &SourceLocation::of_file(name),
-                why,
-                "correct the path",
+                &mut findings,
             ),
         }
     }
@@ -99,16 +123,18 @@ pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariable
             .map(str::to_owned)
             .collect();
     }
-    let reader = StackFileReader::new(findings, directory);
+    let reader = StackFileReader::new(findings, directory, &file_access);
     let mut application = read_application(reader, texts, &Rc::new(variables.clone()), &options);
     application.file = first.file_name().unwrap_or_default().display().to_string();
     (application.directory, application.files) = (directory.to_owned(), files);
+    application.file_access = file_access;
     (application, variables)
 }
 
 /// Reads a generated stack file, which has no directory and no local files.
 pub(crate) fn read_document(text: &str) -> ComposeApplication {
-    let reader = StackFileReader::new(StackFileFindings::default(), Path::new(""));
+    let no_access = LocalFileAccess::default();
+    let reader = StackFileReader::new(StackFileFindings::default(), Path::new(""), &no_access);
     let texts = vec![(String::new(), text.to_owned())];
     read_application(reader, texts, &Rc::default(), &LoadOptions::default())
 }
@@ -126,7 +152,8 @@ fn read_application(
         merger.add_file(&mut merged, &text, &SourceFile::new(name, directory, variables));
     }
     let application = merged.map(|whole| assemble(&mut reader, &whole, options));
-    if application.is_none() && !reader.findings.has_errors() {
+    variables.report_reserved(&mut reader.findings);
+    if application.is_none() && !reader.findings.has_errors() && !reader.findings.has_denied_path() {
         let (location, help) = (
             SourceLocation::of_file(String::new()),
             "a stack file begins with 'services:'",
@@ -152,7 +179,7 @@ fn relative(path: &Path, directory: &Path) -> String {
 fn assemble(reader: &mut StackFileReader<'_>, whole: &YamlNode, options: &LoadOptions) -> ComposeApplication {
     let mut application = reader.item(whole, FILE, ComposeApplication::default());
     let services = whole.get("services").map_or(&[][..], YamlNode::entries);
-    if services.is_empty() {
+    if services.is_empty() && !reader.findings.has_denied_path() {
         let help = "add a 'services:' key with at least one service";
         reader.bad_value(&whole.location, "the file defines no services", help);
     }

@@ -10,6 +10,7 @@ use bulkhead_proto::wire::ServiceSpec;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
+use crate::file_access::LocalFileAccess;
 use crate::finding::StackFileFinding;
 use crate::value::pull_policy::PullPolicy;
 
@@ -31,6 +32,9 @@ pub struct ComposeApplication {
     /// The directory that relative paths refer to.
     #[serde(skip)]
     pub directory: PathBuf,
+    /// The local files that the stack may read.
+    #[serde(skip)]
+    pub file_access: LocalFileAccess,
     /// The stack's name.
     pub name: String,
     pub errors: Vec<StackFileFinding>,

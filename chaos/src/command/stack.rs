@@ -20,6 +20,8 @@ pub(super) struct StackArgs {
     #[arg(long)]
     env_file: Vec<String>,
     #[arg(long)]
+    allow_path: Vec<String>,
+    #[arg(long)]
     profile: Vec<String>,
     #[arg(long)]
     stack: Option<String>,
@@ -50,6 +52,7 @@ impl StackArgs {
         for (flag, values) in [
             ("--compose-file", &self.compose_file),
             ("--env-file", &self.env_file),
+            ("--allow-path", &self.allow_path),
             ("--profile", &self.profile),
         ] {
             file_flags.extend(values.iter().map(|value| format!("{flag}={value}")));

@@ -47,6 +47,9 @@ pub(crate) struct ChaosRunArgs {
     /// Enable the services of this profile
     #[arg(long)]
     profile: Vec<String>,
+    /// Let the stack read this file or directory, as for 'stack deploy'
+    #[arg(long, value_name = "PATH")]
+    allow_path: Vec<String>,
     /// Name of the stack [default: as for 'stack deploy']
     #[arg(long, value_name = "NAME", value_parser = crate::args::parsers::name)]
     stack: Option<String>,
@@ -111,10 +114,11 @@ pub(crate) async fn run(command: ChaosCommand, app: &mut CliInvocation<'_>) -> R
 impl ChaosRunArgs {
     /// Returns the arguments of `bulkhead-chaos stack`.
     fn arguments(&self, context: &str) -> Vec<String> {
-        let flags: [(&str, &[String]); 11] = [
+        let flags: [(&str, &[String]); 12] = [
             ("--compose-file", self.compose_file.as_slice()),
             ("--env-file", self.env_file.as_slice()),
             ("--profile", self.profile.as_slice()),
+            ("--allow-path", self.allow_path.as_slice()),
             ("--stack", self.stack.as_slice()),
             ("--probe", self.probe.as_slice()),
             ("--probe-timeout", std::slice::from_ref(&self.probe_timeout)),

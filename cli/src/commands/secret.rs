@@ -215,7 +215,7 @@ pub(crate) async fn store(
 }
 
 /// Reads a secret's value from a file, or from stdin if the path is '-'.
-pub(crate) fn read_value(file: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
+fn read_value(file: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
     let help = "put large data into the image";
     read_bounded(file, "secret", limits::MAX_SECRET_BYTES, help)
 }

@@ -5,15 +5,18 @@ mod problems;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::value::service::labels;
 use bulkhead_compose::{
-    ComposeApplication, ComposeError, InterpolationVariables, LoadOptions, ResourceDefinition, StackSpecs,
-    cluster_name, export,
+    ComposeApplication, ComposeError, InterpolationVariables, LoadOptions, LocalFileError,
+    ResourceDefinition, StackSpecs, cluster_name, export,
 };
 use bulkhead_proto::grant::HostAccess;
+use bulkhead_proto::limits;
+use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
     Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Image, ListItem, Placement, Secret,
     Service, ServiceSpec, StackChange,
@@ -108,11 +111,16 @@ pub(crate) struct StackFileOptions {
     /// Enable the services of this profile; '*' enables all [default: $COMPOSE_PROFILES]
     #[arg(long = "profile", value_name = "PROFILE")]
     profiles: Vec<String>,
+    /// Let the stack read this file or directory, in addition to the directory of its stack file
+    #[arg(long = "allow-path", value_name = "PATH")]
+    allowed_paths: Vec<PathBuf>,
 }
 
 impl StackFileOptions {
-    fn load_options(&self) -> LoadOptions {
+    fn load_options(&self, app: &CliInvocation<'_>) -> LoadOptions {
         LoadOptions {
+            allowed_paths: self.allowed_paths.clone(),
+            credentials_directory: Some(app.environment.config.clone()),
             files: self.files.clone(),
             env_files: self.env_files.clone(),
             profiles: self.profiles.clone(),
@@ -145,11 +153,11 @@ pub(crate) struct DeployOptions {
 }
 
 impl DeployOptions {
-    fn load_options(&self) -> LoadOptions {
+    fn load_options(&self, app: &CliInvocation<'_>) -> LoadOptions {
         LoadOptions {
             name: self.stack.clone(),
             no_build: self.no_build,
-            ..self.source.load_options()
+            ..self.source.load_options(app)
         }
     }
 }
@@ -159,14 +167,14 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
         StackCommand::Deploy { wanted, waiting } => return deploy(app, &wanted, waiting).await,
         StackCommand::Plan(wanted) => return plan(app, &wanted).await,
         StackCommand::Config(source) => {
-            let application = bulkhead_compose::load(&source.load_options()).0.into_config();
+            let application = bulkhead_compose::load(&source.load_options(app)).0.into_config();
             let text = serde_json::to_string_pretty(&application).expect("all keys are strings");
             app.print(&format!("{text}\n"))?;
             if !application.errors.is_empty() {
                 return Ok(Exit::Usage);
             }
         }
-        StackCommand::Validate(source) => LoadedStack::read(&source.load_options()).validate(app)?,
+        StackCommand::Validate(source) => LoadedStack::read(&source.load_options(app)).validate(app)?,
         StackCommand::Ls { filters } => ls(app, &filters).await?,
         StackCommand::Services { stack, filters } => {
             let services = members(&service::all(app).await?, &stack)?;
@@ -208,7 +216,7 @@ async fn deploy(
     wanted: &DeployOptions,
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
-    let mut stack = LoadedStack::read(&wanted.load_options());
+    let mut stack = LoadedStack::read(&wanted.load_options(app));
     let mut connection = stack.check(app, wanted).await?;
     let volumes = storage::report_local_volumes(app, &mut connection, &stack).await?;
     stack.build_images(app, &mut connection).await?;
@@ -237,8 +245,11 @@ async fn deploy(
 }
 
 async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exit, CliError> {
-    let mut stack = LoadedStack::read(&wanted.load_options());
+    let mut stack = LoadedStack::read(&wanted.load_options(app));
     let mut connection = stack.check(app, wanted).await?;
+    for line in stack.describe_inputs() {
+        app.print(&format!("{line}\n"))?;
+    }
     storage::report_local_volumes(app, &mut connection, &stack).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
         if let Some(digest) = image::preview(app, &mut connection, &name, policy).await? {
@@ -303,7 +314,7 @@ impl LoadedStack {
     fn read(options: &LoadOptions) -> Self {
         let (application, variables) = bulkhead_compose::load(options);
         let directory = application.directory.clone();
-        let layer = |service| bulkhead_compose::build_layer(&directory, &application, service, &variables);
+        let layer = |service| bulkhead_compose::build_layer(&application, service, &variables);
         let layers = application.services.iter().map(layer).collect();
         let file = application.files.first().unwrap_or(&directory);
         Self {
@@ -374,7 +385,7 @@ impl LoadedStack {
                 continue; // the secret is external; the cluster checks that it exists
             };
             let name = cluster_name(&self.name, source, &self.application.secrets);
-            let value = self.value(resource, &name)?;
+            let value = self.secret_value(resource, &name)?;
             let labels = labels(&resource.labels);
             let before: Result<Secret, CliError> = connection.get(&name).await;
             let id = secret::store(connection, (&name, &labels), &value, true).await?;
@@ -390,12 +401,9 @@ impl LoadedStack {
         let configs = self.application.configs.iter();
         for (source, config) in configs.filter(|(_, declared)| declared.template && !declared.external) {
             let name = cluster_name(&self.name, source, &self.application.configs);
-            let value = bulkhead_compose::config_content(&self.directory, config, &self.variables).map_err(
-                |reason| {
-                    let subject = format!("config {name}");
-                    CliError::new(Code::Unreadable, subject, reason, "correct the stack file")
-                },
-            )?;
+            let value = self
+                .value(config, &format!("config {name}"), limits::MAX_CONFIG_BYTES)?
+                .to_vec();
             let request = CreateConfigRequest {
                 name,
                 value,
@@ -409,19 +417,59 @@ impl LoadedStack {
         Ok(())
     }
 
-    fn value(&self, resource: &ResourceDefinition, name: &str) -> Result<Zeroizing<Vec<u8>>, CliError> {
-        if let Some(path) = &resource.file {
-            return secret::read_value(&self.directory.join(path));
+    fn secret_value(
+        &self,
+        resource: &ResourceDefinition,
+        name: &str,
+    ) -> Result<Zeroizing<Vec<u8>>, CliError> {
+        self.value(resource, &format!("secret {name}"), limits::MAX_SECRET_BYTES)
+    }
+
+    /// Returns the content of a secret or config. A file may have at most `limit` bytes.
+    fn value(
+        &self,
+        resource: &ResourceDefinition,
+        subject: &str,
+        limit: usize,
+    ) -> Result<Zeroizing<Vec<u8>>, CliError> {
+        let content = bulkhead_compose::resource_content(&self.application, resource, &self.variables, limit);
+        content.map(Zeroizing::new).map_err(|error| {
+            let (code, help) = match &error {
+                LocalFileError::Io(_) if resource.file.is_none() => (
+                    Code::BadField,
+                    "set the variable, or write file: PATH, or external: true if the cluster has the value",
+                ),
+                LocalFileError::Io(cause) if cause.kind() == ErrorKind::FileTooLarge => {
+                    (Code::OverLimit, "put large data into the image")
+                }
+                LocalFileError::Io(_) => (Code::Unreadable, error.hint()),
+                _ => (Code::Denied, error.hint()),
+            };
+            CliError::new(code, subject, error.to_string(), help)
+        })
+    }
+
+    /// Returns a line for each local file that the stack reads, and one for the user's environment variables.
+    fn describe_inputs(&self) -> Vec<String> {
+        let directory = self.directory.canonicalize().unwrap_or_default();
+        let describe = |path: PathBuf| {
+            let shown = match path.strip_prefix(&directory) {
+                Ok(relative) => Path::new(".").join(relative),
+                Err(_) => path.clone(),
+            };
+            let what = if path.is_dir() { "directory" } else { "file" };
+            format!("reads the {what} {}", printable(&shown.to_string_lossy()))
+        };
+        let paths = self.application.file_access.paths_read();
+        let mut lines: Vec<String> = paths.into_iter().map(describe).collect();
+        let names = Vec::from_iter(self.variables.names_read());
+        if !names.is_empty() {
+            lines.push(format!(
+                "reads the environment variables {}",
+                printable(&names.join(", "))
+            ));
         }
-        let variable = resource.environment.as_deref().unwrap_or_default();
-        let value = self.variables.get(variable).ok_or_else(|| {
-            let reason = format!(
-                "the secret has no value: the stack file gives none, and the variable '{variable}' is not set"
-            );
-            let help = "write file: PATH, or external: true for an existing secret";
-            CliError::new(Code::BadField, format!("secret {name}"), reason, help)
-        })?;
-        Ok(Zeroizing::new(value.as_bytes().to_vec()))
+        lines
     }
 
     /// Adds to each service's spec the image layer that contains its local files. A layer that the cluster does not

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::{LoadOptions, relative};
+use crate::file_access::{LocalFileAccess, LocalFileError};
 use crate::finding::{FindingKind, StackFileFindings};
-use crate::input::read_text;
 use crate::location::{SourceFile, SourceLocation};
 use crate::syntax::variables::{self, InterpolationVariables};
 
@@ -27,15 +27,28 @@ const OVERRIDE_NAMES: &[&str] = &[
 /// no override file.
 const SWARM_NAMES: &[&str] = &["docker-stack.yml", "stack.yml"];
 
-/// Returns the stack files in the order in which they are merged, and the variables for them. There are no files
-/// if the search fails.
-pub(super) fn find_files(
-    options: &LoadOptions,
-    findings: &mut StackFileFindings,
-) -> (Vec<PathBuf>, InterpolationVariables) {
+/// The variable that lists the stack files.
+const FILE_VARIABLE: &str = "COMPOSE_FILE";
+
+/// The files and variables that a stack is loaded from.
+pub(super) struct StackSources {
+    /// The stack files in the order in which they are merged. There are none if the search fails.
+    pub(super) files: Vec<PathBuf>,
+    /// Whether the command line or the user's environment names the files. Otherwise the stack's author chose them.
+    pub(super) are_named_by_user: bool,
+    pub(super) variables: InterpolationVariables,
+    pub(super) file_access: LocalFileAccess,
+}
+
+/// Finds the stack files and reads the environment files.
+pub(super) fn find_files(options: &LoadOptions, findings: &mut StackFileFindings) -> StackSources {
+    let working_directory = &*options.working_directory;
+    let start = options.files.first();
+    let start = start.map_or(working_directory, |first| project_directory(first));
+    let mut file_access = LocalFileAccess::default().for_directory(start, options);
     let in_working_directory = |path: &str| match path {
         "-" => PathBuf::from(path),
-        path => options.working_directory.join(path),
+        path => working_directory.join(path),
     };
     let mut variables = InterpolationVariables::new(options.variables.iter().cloned());
     let mut env_files = options.env_files.clone();
@@ -46,27 +59,51 @@ pub(super) fn find_files(
     let disables_default = variables.get("COMPOSE_DISABLE_ENV_FILE").unwrap_or_default();
     let reads_default =
         env_files.is_empty() && !matches!(&*disables_default.to_lowercase(), "1" | "t" | "true");
-    variables = with_env_files(&variables, &env_files, &options.working_directory, findings);
+    let read = |path: &Path| read_named_file(&file_access, path);
+    variables = with_env_files(&variables, &env_files, working_directory, read, findings);
 
     let mut files = options.files.clone();
+    let are_named_by_user = !files.is_empty() || variables.is_from_environment(FILE_VARIABLE);
     if files.is_empty() {
         // The working directory's `.env` may set COMPOSE_FILE, and takes precedence over the project's.
         if reads_default {
-            variables = with_default_env_file(&variables, &options.working_directory, findings);
+            variables = with_default_env_file(&variables, working_directory, &file_access, findings);
         }
         let separator = variables
             .get("COMPOSE_PATH_SEPARATOR")
             .filter(|text| !text.is_empty());
-        let paths = variables.list("COMPOSE_FILE", separator.unwrap_or(":"));
+        let paths = variables.list(FILE_VARIABLE, separator.unwrap_or(":"));
         files = paths.map(in_working_directory).collect();
     }
-    if files.is_empty() {
-        files = search(&options.working_directory, findings);
+    let is_searched = files.is_empty();
+    if is_searched {
+        files = search(working_directory, findings);
     }
-    if let Some(first) = files.first().filter(|_| reads_default) {
-        variables = with_default_env_file(&variables, project_directory(first), findings);
+    if let Some(first) = files.first() {
+        // An environment file comes with the stack, so the files that it lists must not move the allowed directory.
+        if are_named_by_user || is_searched {
+            file_access = file_access.for_directory(project_directory(first), options);
+        }
+        if reads_default {
+            variables = with_default_env_file(&variables, project_directory(first), &file_access, findings);
+        }
     }
-    (files, variables)
+    StackSources {
+        files,
+        are_named_by_user: are_named_by_user && !is_searched,
+        variables,
+        file_access,
+    }
+}
+
+/// Reads an override file or an environment file that the user has named. A file in the stack's directory comes from
+/// the stack's author, so it must not be a symbolic link that leaves the directory.
+pub(super) fn read_named_file(file_access: &LocalFileAccess, path: &Path) -> Result<String, LocalFileError> {
+    if path.is_file() && file_access.is_in_allowed_directory(path) {
+        file_access.read_text(path)
+    } else {
+        file_access.read_named_text(path)
+    }
 }
 
 /// Returns the directory that the relative paths of a stack file and its override files refer to.
@@ -117,11 +154,13 @@ fn first_existing(directory: &Path, names: &[&str], findings: &mut StackFileFind
 pub(super) fn with_default_env_file(
     known: &InterpolationVariables,
     directory: &Path,
+    file_access: &LocalFileAccess,
     findings: &mut StackFileFindings,
 ) -> InterpolationVariables {
     // Python's virtual environments are often directories with this name.
     let path = Some(directory.join(".env")).filter(|path| path.exists() && !path.is_dir());
-    with_env_files(known, path.as_slice(), directory, findings)
+    let read = |path: &Path| file_access.read_text(path);
+    with_env_files(known, path.as_slice(), directory, read, findings)
 }
 
 /// Returns the variables in `known` and those in the environment files. `known` takes precedence, followed by the
@@ -130,14 +169,15 @@ pub(super) fn with_env_files(
     known: &InterpolationVariables,
     files: &[PathBuf],
     directory: &Path,
+    read: impl Fn(&Path) -> Result<String, LocalFileError>,
     findings: &mut StackFileFindings,
 ) -> InterpolationVariables {
     let mut all = known.clone();
     for path in files {
         let location = SourceLocation::of_file(relative(path, directory));
-        match read_text(path) {
+        match read(path) {
             Ok(text) => drop(variables::read_file(&text, known, &mut all, &location, findings)),
-            Err(why) => findings.add(FindingKind::Unreadable, &location, why, "correct the path"),
+            Err(error) => error.report(&location.source.name, &location, findings),
         }
     }
     all

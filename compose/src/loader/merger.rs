@@ -8,7 +8,6 @@ use std::rc::Rc;
 use super::discovery::{project_directory, with_default_env_file, with_env_files};
 use super::relative;
 use crate::finding::FindingKind;
-use crate::input::read_text;
 use crate::location::{SourceFile, SourceLocation};
 use crate::schema::field::SchemaField::{Text, Texts};
 use crate::schema::key::SchemaKey;
@@ -103,14 +102,9 @@ impl<'r, 'a> FileMerger<'r, 'a> {
             let what = format!("the stack refers to more than {MAX_REFERENCED_FILES} files");
             (FindingKind::BadValue, what, "split it into several stacks")
         } else {
-            match read_text(&path) {
-                Ok(text) => return Some((path, text)),
-                Err(why) => (
-                    FindingKind::Unreadable,
-                    format!("{written}: {why}"),
-                    "correct the path",
-                ),
-            }
+            let text = self.reader.file_access.read_text(&path);
+            let text = text.map_err(|error| error.report(written, location, &mut self.reader.findings));
+            return Some((path, text.ok()?));
         };
         self.reader.add(kind, location, what, help);
         None
@@ -143,11 +137,18 @@ impl<'r, 'a> FileMerger<'r, 'a> {
         };
         let env_files = entry.env_files.iter().map(|file| outer.directory.join(file));
         let env_files: Vec<PathBuf> = env_files.collect();
-        let findings = &mut self.reader.findings;
+        let (file_access, findings) = (self.reader.file_access, &mut self.reader.findings);
         let variables = Rc::new(if env_files.is_empty() {
-            with_default_env_file(&outer.variables, &directory, findings)
+            with_default_env_file(&outer.variables, &directory, file_access, findings)
         } else {
-            with_env_files(&outer.variables, &env_files, self.reader.directory, findings)
+            let read = |path: &Path| file_access.read_text(path);
+            with_env_files(
+                &outer.variables,
+                &env_files,
+                self.reader.directory,
+                read,
+                findings,
+            )
         });
         let mut merged = None;
         for (location, written) in &entry.paths {

@@ -380,7 +380,10 @@ fn data_directories_of_included_projects_get_separate_volumes() {
             "services: {b: {image: 'a:1', volumes: ['./data:/data']}}",
         ),
     ]);
-    let application = project.load();
+    let (application, _) = load(&LoadOptions {
+        allowed_paths: vec![project.path("..")],
+        ..project.options("", &[])
+    });
     for (name, volume) in [("a", "local.parent.a.data"), ("b", "local.parent.b.data")] {
         assert_eq!(service(&application, name)["mounts"][0]["volume"], volume);
     }

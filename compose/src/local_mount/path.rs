@@ -1,19 +1,20 @@
 //! Resolves the source of a mount on the operator's machine.
 //!
-//! A stack file is untrusted, so nothing outside its directory is read.
+//! A stack file is untrusted, so only the paths that [`crate::LocalFileAccess`] allows are inspected.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
 use super::purpose::LocalContent;
+use crate::schema::reader::StackFileReader;
 
 /// Files that only keep an empty directory in version control.
 const PLACEHOLDERS: [&str; 4] = [".DS_Store", ".gitignore", ".gitkeep", ".keep"];
 /// Maximum number of directory entries that are inspected.
 const MAX_INSPECTED_ENTRIES: usize = 10_000;
 
-/// A local path that a stack file mounts. It is either inside the stack file's directory, or does not exist.
+/// A local path that a stack file mounts. Either the stack may read it, or it does not exist.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalPath {
     /// The normalized path relative to the stack file's directory. A missing path outside it may start with `~/`.
@@ -23,11 +24,11 @@ pub(crate) struct LocalPath {
 
 impl LocalPath {
     /// Resolves `source`, which is relative to the directory `from` or starts with `~/`. Returns `None` for an absolute
-    /// path, and for an existing path outside the stack file's `directory`, including the target of a symlink.
-    pub(crate) fn resolve(directory: &Path, from: &Path, home: Option<&str>, source: &str) -> Option<Self> {
-        let directory = directory.canonicalize().ok()?;
+    /// path, and for an existing path that the stack may not read, including the target of a symlink.
+    pub(crate) fn resolve(reader: &StackFileReader<'_>, from: &Path, source: &str) -> Option<Self> {
+        let directory = reader.directory.canonicalize().ok()?;
         let path = match source.strip_prefix("~/") {
-            Some(rest) => Path::new(home?).join(rest),
+            Some(rest) => reader.file_access.home()?.join(rest),
             None if source.starts_with(['/', '~']) => return None,
             None => from.canonicalize().ok()?.join(source),
         };
@@ -43,10 +44,10 @@ impl LocalPath {
                 content: LocalContent::Missing,
             });
         }
-        let path = path.canonicalize().ok()?;
-        let name = path.strip_prefix(&directory).ok()?.to_str()?;
+        let path = reader.file_access.resolve(&path).ok()?;
+        let name = relative_path(&path, &directory)?;
         Some(Self {
-            name: if name.is_empty() { "." } else { name }.to_owned(),
+            name: if name.is_empty() { ".".to_owned() } else { name },
             content: inspect(&path),
         })
     }

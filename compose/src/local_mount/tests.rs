@@ -6,7 +6,7 @@ use crate::{ComposeApplication, FindingKind, LoadOptions, build_layer, build_spe
 
 /// A loaded stack file. Its directory is `app`, and its services are called `s0`, `s1` and so on.
 struct TestStack {
-    root: TempDir,
+    _root: TempDir,
     application: ComposeApplication,
 }
 
@@ -33,7 +33,10 @@ impl TestStack {
             variables: vec![("HOME".into(), root.path().display().to_string())],
             ..LoadOptions::default()
         });
-        Self { root, application }
+        Self {
+            _root: root,
+            application,
+        }
     }
 
     /// Returns the volume mounts of all services in Docker's short syntax.
@@ -55,13 +58,8 @@ impl TestStack {
 
     /// Returns the paths in the layer that is uploaded for the first service.
     fn uploaded(&self) -> Vec<String> {
-        let (directory, application) = (self.root.path().join("app"), &self.application);
-        let layer = build_layer(
-            &directory,
-            application,
-            &application.services[0],
-            &Default::default(),
-        );
+        let application = &self.application;
+        let layer = build_layer(application, &application.services[0], &Default::default());
         let layer = layer.expect("the layer is built").unwrap_or_default();
         let mut archive = tar::Archive::new(&layer[..]);
         let entries = archive.entries().expect("a tar archive");

@@ -3,7 +3,7 @@
 //! The file chooses only the values of options, never the options themselves. Keys that would give the build
 //! more access to the user's machine than to its context are rejected.
 
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::text::is_alphanumeric_or;
@@ -20,6 +20,10 @@ use crate::value::{is_remote, quantity};
 
 const BUILD_YOURSELF: &str =
     "build the image yourself, load it with 'bulkhead image load', and deploy with --no-build";
+/// The URLs that both builders accept as a build context. They would read any other URL as a local path.
+const CONTEXT_SCHEMES: &[&str] = &["https://", "http://", "git://"];
+/// Like [`CONTEXT_SCHEMES`], for an additional context.
+const ADDITIONAL_CONTEXT_SCHEMES: &[&str] = &["https://", "http://", "docker-image://"];
 
 pub(crate) const BUILD: &[SchemaKey<BuildDefinition>] = &[
     SchemaKey::unread("context").note("a directory, or the URL of a Git repository"),
@@ -121,7 +125,7 @@ pub(crate) fn read(
     let written = context.text().unwrap_or(".");
     let is_local = !is_remote(written);
     let mut build = BuildDefinition {
-        context: resolve_context(reader, written, &context.location),
+        context: resolve_context(reader, written, &context.location, CONTEXT_SCHEMES),
         ..BuildDefinition::default()
     };
     let has_context = !is_local || build.context.is_dir();
@@ -158,7 +162,20 @@ pub(crate) fn read(
             );
             service.deploy_errors.push(error);
         }
-        build.dockerfile = Some(path);
+        build.dockerfile = Some(resolve_local(
+            reader,
+            &name.display().to_string(),
+            path,
+            &node.location,
+        ));
+    } else if let Some(path) = &build.dockerfile
+        && !path
+            .components()
+            .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+    {
+        let what = format!("the Dockerfile {} is outside the build context", path.display());
+        let help = "write a path within the repository";
+        reader.add(FindingKind::LocalPath, &node.location, what, help);
     }
     match (&*service.spec.platform, &build.platforms.clone()[..]) {
         ("", []) => {}
@@ -181,19 +198,46 @@ pub(crate) fn read(
 ///
 /// An SSH URL is denied. The builder would clone it with the user's keys, and Docker would also give the user's SSH
 /// agent to the Dockerfile.
-fn resolve_context(reader: &mut StackFileReader<'_>, written: &str, location: &SourceLocation) -> PathBuf {
+fn resolve_context(
+    reader: &mut StackFileReader<'_>,
+    written: &str,
+    location: &SourceLocation,
+    schemes: &[&str],
+) -> PathBuf {
     if written.starts_with("git@") || written.to_ascii_lowercase().starts_with("ssh://") {
         let what = "the build would use your SSH keys";
         let help = "clone the repository yourself, and use its directory as the context";
         reader.add(FindingKind::Privileged, location, what, help);
+    } else if is_remote(written) && !schemes.iter().any(|scheme| written.starts_with(scheme)) {
+        let what = format!("the builder could read local files through the URL {written}");
+        let help = format!(
+            "write a directory, or a URL that starts with {}",
+            schemes.join(" or ")
+        );
+        reader.add(FindingKind::LocalPath, location, what, help);
     }
-    let source = &location.source;
-    let path = match (written.strip_prefix("~/"), source.variables.get("HOME")) {
+    let path = match (written.strip_prefix("~/"), reader.file_access.home()) {
         _ if is_remote(written) => return written.into(),
-        (Some(rest), Some(home)) => Path::new(home).join(rest),
-        _ => source.directory.join(written),
+        (Some(rest), Some(home)) => home.join(rest),
+        _ => location.source.directory.join(written),
     };
-    std::path::absolute(&path).unwrap_or(path)
+    resolve_local(reader, written, path, location)
+}
+
+/// Returns the absolute form of a path that the builder reads, and reports it if the stack may not read it.
+fn resolve_local(
+    reader: &mut StackFileReader<'_>,
+    written: &str,
+    path: PathBuf,
+    location: &SourceLocation,
+) -> PathBuf {
+    let resolved = reader.file_access.resolve_for_builder(&path);
+    resolved.unwrap_or_else(|error| {
+        if error.is_denial() {
+            error.report(written, location, &mut reader.findings);
+        }
+        std::path::absolute(&path).unwrap_or(path)
+    })
 }
 
 fn extra_hosts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut BuildDefinition) {
@@ -215,7 +259,17 @@ fn additional_contexts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &m
             let help = "list that service first, and write docker-image://IMAGE with the name of its image";
             reader.add(FindingKind::Unsupported, &location, what, help);
         }
-        let context = resolve_context(reader, &written, &location);
+        // The builder splits the option at its first '='.
+        if name.contains('=') {
+            let what = format!("'{name}' is not a valid name for a build context");
+            reader.bad_value(&location, what, "remove the '='");
+        }
+        let context = resolve_context(reader, &written, &location, ADDITIONAL_CONTEXT_SCHEMES);
+        // Builders remove `..` without resolving links, so they might find a path that does not exist for the check.
+        if !is_remote(&written) && !written.starts_with("service:") && !context.is_dir() {
+            let what = format!("the build context {written} is not a directory");
+            reader.add(FindingKind::Unreadable, &location, what, "correct the path");
+        }
         to.add_option("build-context", &format!("{name}={}", context.display()));
     }
 }

@@ -7,7 +7,6 @@ use bulkhead_proto::template::NAMES;
 use serde_json::json;
 
 use crate::finding::FindingKind;
-use crate::input::read_text;
 use crate::location::SourceLocation;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::field::SchemaField::{Bool, Text};
@@ -52,18 +51,13 @@ fn read(
 ) -> Vec<KeyValueEntry> {
     let whole = SourceLocation::of_file(file.path.clone());
     let outside = &location.source.variables;
-    let entries = match read_text(&location.source.directory.join(&file.path)) {
+    let path = location.source.directory.join(&file.path);
+    let entries = match reader.file_access.read_text(&path) {
         Ok(text) if file.raw => variables::read_raw(&text),
         Ok(text) => variables::read_file(&text, outside, known, &whole, &mut reader.findings),
-        Err(_) if !file.required || file.path.is_empty() => Vec::new(),
-        Err(why) => {
-            let help = "correct the path, which is relative to this file's directory";
-            reader.add(
-                FindingKind::Unreadable,
-                location,
-                format!("{}: {why}", file.path),
-                help,
-            );
+        Err(error) if file.path.is_empty() || !(file.required || error.is_denial()) => Vec::new(),
+        Err(error) => {
+            error.report(&file.path, location, &mut reader.findings);
             Vec::new()
         }
     };

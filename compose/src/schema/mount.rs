@@ -195,8 +195,7 @@ impl MountSpec {
     ) -> Json {
         let source = self.source.as_deref().unwrap_or("");
         let read_only = self.read_only;
-        let home = location.source.variables.get("HOME");
-        if let Some(source) = LocalPath::resolve(reader.directory, &location.source.directory, home, source) {
+        if let Some(source) = LocalPath::resolve(reader, &location.source.directory, source) {
             let shown =
                 json!({ "kind": "beside", "source": source.name, "target": target, "read_only": read_only });
             to.local_mounts.push(LocalMount {
@@ -250,7 +249,7 @@ fn report_bind_mount(
     } else {
         let what =
             format!("'{source}' is outside the stack file's directory, which a stack file may not read");
-        let help = "move it into that directory; or mount a named volume, and fill it with \
+        let help = "move it into that directory; allow it with --allow-path PATH; or mount a named volume, and fill it with \
             'tar -C DIRECTORY -c . | bulkhead volume import NAME --node NODE'";
         reader.add(FindingKind::BindMount, location, what, help);
     }

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use serde_json::Value as Json;
 
 use crate::error::ComposeError;
+use crate::file_access::LocalFileAccess;
 use crate::finding::{FindingKind, StackFileFindings};
 use crate::json::is_empty;
 use crate::local_mount::LocalMount;
@@ -24,6 +25,7 @@ pub(crate) struct StackFileReader<'a> {
     pub(crate) findings: StackFileFindings,
     /// The stack file's directory.
     pub(crate) directory: &'a Path,
+    pub(crate) file_access: &'a LocalFileAccess,
     /// The data collected for the current service in addition to its spec: `stack config` output, notes and
     /// errors.
     pub(crate) service: ServiceDefinition,
@@ -35,10 +37,15 @@ pub(crate) struct StackFileReader<'a> {
 }
 
 impl<'a> StackFileReader<'a> {
-    pub(crate) fn new(findings: StackFileFindings, directory: &'a Path) -> Self {
+    pub(crate) fn new(
+        findings: StackFileFindings,
+        directory: &'a Path,
+        file_access: &'a LocalFileAccess,
+    ) -> Self {
         Self {
             findings,
             directory,
+            file_access,
             service: ServiceDefinition::default(),
             references: Vec::new(),
             local_mounts: Vec::new(),

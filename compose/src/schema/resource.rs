@@ -57,11 +57,7 @@ pub(crate) const CONFIG: &[SchemaKey<ResourceDefinition>] = &[
     LABELS,
     SchemaKey::custom("file", file),
     SchemaKey::field("content", Text(|object| object.content.get_or_insert_default())),
-    SchemaKey::<ResourceDefinition>::field(
-        "environment",
-        Text(|object| object.environment.get_or_insert_default()),
-    )
-    .note(VARIABLE),
+    SchemaKey::<ResourceDefinition>::custom("environment", environment).note(VARIABLE),
     SchemaKey::<ResourceDefinition>::custom("template_driver", |reader, node, to| {
         to.template = reader.word(node, &["golang"]).is_some()
     })
@@ -73,11 +69,7 @@ pub(crate) const SECRET: &[SchemaKey<ResourceDefinition>] = &[
     EXTERNAL,
     LABELS,
     SchemaKey::custom("file", file),
-    SchemaKey::<ResourceDefinition>::field(
-        "environment",
-        Text(|object| object.environment.get_or_insert_default()),
-    )
-    .note(VARIABLE),
+    SchemaKey::<ResourceDefinition>::custom("environment", environment).note(VARIABLE),
     SchemaKey::unread("driver").unsupported(DRIVER),
     SchemaKey::unread("driver_opts").ignored(DRIVER),
     SchemaKey::unread("template_driver").unsupported("store the value in its final form"),
@@ -95,13 +87,18 @@ fn options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceD
     to.driver_opts = reader.plain_pairs(node);
 }
 
+fn environment(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
+    let Some(name) = reader.text(node) else { return };
+    // The value is used after loading. Reading it here adds it to the variables that the loader checks and lists.
+    node.location.source.variables.get(&name);
+    to.environment = Some(name);
+}
+
 fn file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
     let Some(path) = reader.text(node) else { return };
     let whole = node.location.source.directory.join(&path);
-    if let Err(error) = std::fs::File::open(&whole) {
-        let what = format!("{path}: {error}");
-        let help = "correct the path, which is relative to this file's directory";
-        reader.add(FindingKind::Unreadable, &node.location, what, help);
+    if let Err(error) = reader.file_access.open(&whole) {
+        error.report(&path, &node.location, &mut reader.findings);
     }
     // In an included file, make the path relative to the main stack file's directory.
     let relative = whole.strip_prefix(reader.directory).unwrap_or(&whole);

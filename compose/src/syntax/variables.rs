@@ -1,6 +1,7 @@
 //! Variable interpolation in stack files, and parsing of environment files such as `.env`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::finding::{FindingKind, StackFileFindings};
 use crate::location::SourceLocation;
@@ -11,9 +12,18 @@ const MAX_DEPTH: usize = 16;
 /// lines that each double a variable would fill the memory.
 const MAX_EXPANDED_BYTES: usize = 4 << 20;
 
-/// Variables with their values.
+/// The prefix of the CLI's own environment variables. Stack files cannot read them, because they hold credentials.
+const RESERVED_PREFIX: &str = "BULKHEAD_";
+
+/// Variables with their values, and a record of those that were read from the user's environment. Clones share the
+/// record.
 #[derive(Debug, Clone, Default)]
-pub struct InterpolationVariables(BTreeMap<String, String>);
+pub struct InterpolationVariables {
+    environment: Arc<BTreeMap<String, String>>,
+    /// The variables from environment files and from the loader. They hide those in `environment`.
+    defined: BTreeMap<String, String>,
+    names_read: Arc<Mutex<BTreeSet<String>>>,
+}
 
 /// A variable reference that cannot be interpolated.
 #[derive(Debug, PartialEq, Eq)]
@@ -64,14 +74,56 @@ impl InterpolationError {
 }
 
 impl InterpolationVariables {
-    /// Creates a set from name-value pairs.
-    pub(crate) fn new(all: impl IntoIterator<Item = (String, String)>) -> Self {
-        Self(all.into_iter().collect())
+    /// Creates a set from the user's environment variables.
+    pub(crate) fn new(environment: impl IntoIterator<Item = (String, String)>) -> Self {
+        Self {
+            environment: Arc::new(environment.into_iter().collect()),
+            ..Self::default()
+        }
     }
 
-    /// Returns a variable's value.
+    /// Returns a variable's value. The CLI's own variables have none.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(String::as_str)
+        if let Some(value) = self.defined.get(name) {
+            return Some(value.as_str());
+        }
+        let value = self.environment.get(name)?;
+        let mut names_read = self.names_read.lock().unwrap_or_else(PoisonError::into_inner);
+        names_read.insert(name.to_owned());
+        (!name.starts_with(RESERVED_PREFIX)).then_some(value.as_str())
+    }
+
+    /// Returns whether a variable is set, without reading it.
+    fn contains(&self, name: &str) -> bool {
+        self.defined.contains_key(name) || self.environment.contains_key(name)
+    }
+
+    /// Returns whether a variable has its value from the user's environment, and not from a file.
+    pub(crate) fn is_from_environment(&self, name: &str) -> bool {
+        self.environment.contains_key(name) && !self.defined.contains_key(name)
+    }
+
+    /// Returns the names of the user's environment variables that have been read.
+    pub fn names_read(&self) -> BTreeSet<String> {
+        let names = self.names_read.lock();
+        names.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Reports the CLI's own variables that the stack has tried to read.
+    pub(crate) fn report_reserved(&self, findings: &mut StackFileFindings) {
+        let mut names = Vec::from_iter(self.names_read());
+        names.retain(|name| name.starts_with(RESERVED_PREFIX));
+        if !names.is_empty() {
+            findings.add(
+                FindingKind::ReservedVariable,
+                &SourceLocation::of_file(String::new()),
+                format!(
+                    "the stack reads {}, which may hold your credentials",
+                    names.join(", ")
+                ),
+                format!("use a variable whose name does not start with {RESERVED_PREFIX}"),
+            );
+        }
     }
 
     /// Returns the items of a variable that holds a list, without empty items.
@@ -86,7 +138,7 @@ impl InterpolationVariables {
 
     /// Sets a variable.
     pub(crate) fn set(&mut self, name: &str, value: &str) {
-        self.0.insert(name.to_owned(), value.to_owned());
+        self.defined.insert(name.to_owned(), value.to_owned());
     }
 
     /// Interpolates variables in `text`, and reports errors as findings.
@@ -273,7 +325,7 @@ fn entries(
                         format!("the values expand to more than {MAX_EXPANDED_BYTES} bytes"),
                     ));
                 }
-                if outside.get(name).is_none() {
+                if !outside.contains(name) {
                     known.set(name, &value);
                 }
                 entries.push((line, name.to_owned(), Some(value)));

@@ -218,7 +218,7 @@ impl LoadedStack {
             // The secret's own path could contain a comma, which would start another field of the option.
             let path = write(
                 &format!("secret-{number}"),
-                &self.value(&resource, &secret.source)?,
+                &self.secret_value(&resource, &secret.source)?,
             )?;
             build
                 .options

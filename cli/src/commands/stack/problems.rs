@@ -156,8 +156,8 @@ impl LoadedStack {
             text: printable(error),
         };
         let mut problems: Vec<Problem> = self.specs.errors.iter().map(problem).collect();
-        // An unreadable or undefined file already has a finding.
-        if self.application.errors.is_empty() {
+        // An unreadable, denied or undefined file already has a finding.
+        if self.finding_problems().is_empty() {
             let errors = self.layers.iter().filter_map(|layer| layer.as_ref().err());
             problems.extend(errors.map(|error| CliError::from(error.clone()).into()));
         }
@@ -175,7 +175,7 @@ impl LoadedStack {
         let secrets = self.application.secrets.iter();
         secrets
             .filter(|(name, secret)| used.contains(name) && !secret.external && secret.file.is_none())
-            .filter_map(|(name, secret)| Some(self.value(secret, name).err()?.into()))
+            .filter_map(|(name, secret)| Some(self.secret_value(secret, name).err()?.into()))
             .collect()
     }
 

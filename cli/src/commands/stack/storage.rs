@@ -141,7 +141,14 @@ pub(super) async fn seed_volumes(
             ));
         };
         app.info(&format!("copying {path} to volume {name} on {node}"));
-        let seeded = volume::seed(connection, name, node.clone(), stack.directory.join(path));
+        let file_access = stack.application.file_access.clone();
+        let seeded = volume::seed(
+            connection,
+            name,
+            node.clone(),
+            file_access,
+            stack.directory.join(path),
+        );
         Box::pin(seeded).await?.print(app);
     }
     Ok(())

@@ -1,10 +1,10 @@
 //! Fills a new volume with a copy of a local directory.
 
-use std::fs;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, Read as _, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use bulkhead_compose::{LocalEntry, LocalEntryKind, LocalFileAccess, LocalFileError};
 use bulkhead_proto::wire::Volume;
 
 use super::replace::{find_or_create, replace};
@@ -22,6 +22,7 @@ pub(crate) async fn seed(
     connection: &mut ApiConnection,
     name: &str,
     node: String,
+    file_access: LocalFileAccess,
     directory: PathBuf,
 ) -> Result<CopyWarnings, CliError> {
     let wanted = Volume {
@@ -43,7 +44,7 @@ pub(crate) async fn seed(
     }
     let fill = async |connection: &mut ApiConnection, import| {
         copy::send(connection, import, move |archive| {
-            write_archive(&directory, archive)
+            write_archive(&file_access, &directory, archive)
         })
         .await
     };
@@ -52,44 +53,49 @@ pub(crate) async fn seed(
 
 /// Writes a directory as a tar archive, with owners, modes and times. Symlinks are not followed. Sockets, pipes and
 /// devices hold no data, and are skipped.
-fn write_archive(directory: &Path, output: impl Write) -> io::Result<()> {
+fn write_archive(file_access: &LocalFileAccess, directory: &Path, output: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(BufWriter::with_capacity(copy::CHUNK_BYTES, output));
-    archive.follow_symlinks(false);
-    let mut pending = vec![(directory.canonicalize()?, PathBuf::from("."))];
-    while let Some((path, name)) = pending.pop() {
-        let children = append(&mut archive, &path, &name)
-            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-        pending.extend(children);
-    }
+    let walked = file_access.walk(directory, &[], |entry| append(&mut archive, entry));
+    walked.map_err(|error| match error {
+        LocalFileError::Io(error) => error,
+        denial => io::Error::other(denial),
+    })?;
     archive.into_inner()?.flush()
 }
 
-/// Appends one entry, and returns the paths and archive names of its children.
-fn append(
-    archive: &mut tar::Builder<impl Write>,
-    path: &Path,
-    name: &Path,
-) -> io::Result<Vec<(PathBuf, PathBuf)>> {
-    let metadata = fs::symlink_metadata(path)?;
+fn append(archive: &mut tar::Builder<impl Write>, entry: LocalEntry) -> io::Result<()> {
+    let LocalEntry { name, metadata, kind } = entry;
     if metadata.uid().max(metadata.gid()) > MAX_TASK_ID {
         let reason = format!(
             "its owner or group is above {MAX_TASK_ID}, the highest ID in a task; change it with chown"
         );
         return Err(io::Error::other(reason));
     }
-    if metadata.is_dir() || metadata.is_file() || metadata.is_symlink() {
-        archive.append_path_with_name(path, name)?;
+    let name = if name.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        name.as_path()
+    };
+    let mut header = tar::Header::new_gnu();
+    header.set_metadata(&metadata);
+    match kind {
+        LocalEntryKind::Directory => archive.append_data(&mut header, name, io::empty()),
+        LocalEntryKind::File(file) => {
+            let mut content = file.take(metadata.len());
+            archive.append_data(&mut header, name, &mut content)?;
+            match content.limit() {
+                0 => Ok(()),
+                _ => Err(io::Error::other("the file became shorter while it was copied")),
+            }
+        }
+        LocalEntryKind::Symlink(target) => archive.append_link(&mut header, name, target),
+        LocalEntryKind::Special => Ok(()),
     }
-    if !metadata.is_dir() {
-        return Ok(Vec::new());
-    }
-    fs::read_dir(path)?
-        .map(|entry| entry.map(|entry| (entry.path(), name.join(entry.file_name()))))
-        .collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::{PermissionsExt as _, symlink};
     use std::os::unix::net::UnixListener;
 
@@ -106,7 +112,12 @@ mod tests {
         symlink("/etc", at("link")).expect("create the symlink");
         let _socket = UnixListener::bind(at("socket")).expect("bind the socket");
         let mut bytes = Vec::new();
-        write_archive(directory.path(), &mut bytes).expect("the directory is readable");
+        let (application, _) = bulkhead_compose::load(&bulkhead_compose::LoadOptions {
+            files: vec![at("table")],
+            ..Default::default()
+        });
+        write_archive(&application.file_access, directory.path(), &mut bytes)
+            .expect("the directory is readable");
 
         let mut archive = tar::Archive::new(&bytes[..]);
         let entries = archive.entries().expect("a tar archive").map(|entry| {

@@ -1,0 +1,308 @@
+//! The only way in which a stack file reaches the user's files.
+//!
+//! A stack file is untrusted. It may read regular files below its own directory, and below the paths that the user
+//! allows. A path is resolved first, and then opened one component at a time without following symbolic links. A link
+//! that replaces a component after the check therefore makes the read fail.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rustix::fs::{Dir, Mode, OFlags, openat, readlinkat};
+
+use crate::finding::{FindingKind, StackFileFindings};
+use crate::input;
+use crate::loader::LoadOptions;
+use crate::location::SourceLocation;
+
+/// The directories that a stack file in `/` may not read.
+const SYSTEM_DIRECTORIES: [&str; 8] = ["/dev", "/etc", "/home", "/proc", "/root", "/run", "/sys", "/var"];
+
+/// The local files that a stack may read, and a record of those that it has read. The default allows no file. Clones
+/// share the record.
+#[derive(Debug, Clone, Default)]
+pub struct LocalFileAccess {
+    /// The stack's directory and the paths that the user allows. Like all paths here, they contain no symbolic links.
+    allowed: Vec<PathBuf>,
+    /// Paths such as `~/.ssh`, which are not allowed merely because a directory above them is.
+    private: Vec<PathBuf>,
+    /// The directory with the CLI's own keys, which is never allowed.
+    credentials: Option<PathBuf>,
+    home: Option<PathBuf>,
+    paths_read: Arc<Mutex<BTreeSet<PathBuf>>>,
+}
+
+/// The reason why a stack cannot read a local path.
+#[derive(Debug, thiserror::Error)]
+pub enum LocalFileError {
+    #[error("{} is outside the stack's directory", .0.display())]
+    Outside(PathBuf),
+    #[error("{} holds private files of your account or of the system", .0.display())]
+    Private(PathBuf),
+    #[error("{} holds your Bulkhead credentials", .0.display())]
+    Credentials(PathBuf),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// A file or directory that [`LocalFileAccess::walk`] has found.
+#[derive(Debug)]
+pub struct LocalEntry {
+    /// The path below the start of the walk. It is empty for the start itself.
+    pub name: PathBuf,
+    pub metadata: Metadata,
+    pub kind: LocalEntryKind,
+}
+
+/// The type of a [`LocalEntry`].
+#[derive(Debug)]
+pub enum LocalEntryKind {
+    Directory,
+    /// A regular file, which is open for reading.
+    File(File),
+    /// A symbolic link with its target, which is not followed.
+    Symlink(PathBuf),
+    /// A device, FIFO or socket, which is not opened.
+    Special,
+}
+
+impl LocalFileAccess {
+    /// Returns the access for a stack in `directory`. It continues the record of `self`.
+    pub(crate) fn for_directory(&self, directory: &Path, options: &LoadOptions) -> Self {
+        let directory = directory.join(".");
+        let allowed = std::iter::once(&directory).chain(&options.allowed_paths);
+        let allowed: Vec<PathBuf> = allowed.filter_map(|path| path.canonicalize().ok()).collect();
+        let home = options.variables.iter().find(|(name, _)| name == "HOME");
+        let home = home.map(|(_, path)| PathBuf::from(path));
+        let mut private = Vec::from(SYSTEM_DIRECTORIES.map(PathBuf::from));
+        if let Some(home) = home.as_ref().and_then(|home| home.canonicalize().ok())
+            && allowed.iter().any(|path| home.starts_with(path))
+        {
+            private.extend(hidden_entries(&home));
+        }
+        let credentials = options.credentials_directory.as_ref();
+        Self {
+            allowed,
+            private,
+            credentials: credentials.and_then(|path| path.canonicalize().ok()),
+            home,
+            paths_read: self.paths_read.clone(),
+        }
+    }
+
+    /// Returns the absolute paths of the files that have been read, and of the directories that a builder reads.
+    pub fn paths_read(&self) -> BTreeSet<PathBuf> {
+        let paths = self.paths_read.lock();
+        paths.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Reads a regular file. A file of more than `limit` bytes is an error and is never truncated.
+    pub fn read(&self, path: &Path, limit: usize) -> Result<Vec<u8>, LocalFileError> {
+        Ok(input::read_file(self.open(path)?, limit)?)
+    }
+
+    /// Reads a stack file or an environment file.
+    pub(crate) fn read_text(&self, path: &Path) -> Result<String, LocalFileError> {
+        Ok(input::into_text(self.read(path, input::MAX_TEXT_BYTES)?)?)
+    }
+
+    /// Reads a stack file or an environment file that the user has named. It may be anywhere, and may be a pipe.
+    pub(crate) fn read_named_text(&self, path: &Path) -> Result<String, LocalFileError> {
+        let content = input::read_limited(path, input::MAX_TEXT_BYTES)?;
+        self.record(path.canonicalize().unwrap_or_else(|_| path.to_owned()));
+        Ok(input::into_text(content)?)
+    }
+
+    /// Opens a regular file for reading.
+    pub(crate) fn open(&self, path: &Path) -> Result<File, LocalFileError> {
+        let resolved = self.resolve(path)?;
+        let LocalEntryKind::File(file) = open_entry(&resolved)?.1 else {
+            return Err(io::Error::other("not a regular file").into());
+        };
+        self.record(resolved);
+        Ok(file)
+    }
+
+    /// Visits `path` and everything below it, except for the relative paths in `skipped`. Only `path` itself may lead
+    /// through symbolic links.
+    pub fn walk(
+        &self,
+        path: &Path,
+        skipped: &[PathBuf],
+        mut visit: impl FnMut(LocalEntry) -> io::Result<()>,
+    ) -> Result<(), LocalFileError> {
+        let mut pending = vec![(self.resolve(path)?, PathBuf::new())];
+        while let Some((path, name)) = pending.pop() {
+            self.check(&path)?;
+            let located =
+                |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+            let (metadata, kind) = open_entry(&path).map_err(located)?;
+            match kind {
+                LocalEntryKind::Directory => {
+                    let children = list_directory(&path).map_err(located)?.into_iter();
+                    let children = children.map(|child| (path.join(&child), name.join(&child)));
+                    pending.extend(children.filter(|(_, name)| !skipped.contains(name)));
+                }
+                LocalEntryKind::File(_) => self.record(path.clone()),
+                LocalEntryKind::Symlink(_) | LocalEntryKind::Special => {}
+            }
+            visit(LocalEntry { name, metadata, kind }).map_err(located)?;
+        }
+        Ok(())
+    }
+
+    /// Resolves the path of a file or directory that an image builder reads. Everything below it must be allowed.
+    pub(crate) fn resolve_for_builder(&self, path: &Path) -> Result<PathBuf, LocalFileError> {
+        let resolved = self.resolve(path)?;
+        let restricted = self.credentials.iter().chain(&self.private);
+        for inner in restricted.filter(|inner| inner.starts_with(&resolved)) {
+            self.check(inner)?;
+        }
+        self.record(resolved.clone());
+        Ok(resolved)
+    }
+
+    /// Returns `path` without symbolic links, if the stack may read it.
+    pub(crate) fn resolve(&self, path: &Path) -> Result<PathBuf, LocalFileError> {
+        let resolved = path.canonicalize()?;
+        self.check(&resolved)?;
+        Ok(resolved)
+    }
+
+    /// Returns whether `path` is an entry of an allowed directory, wherever it points if it is a symbolic link.
+    pub(crate) fn is_in_allowed_directory(&self, path: &Path) -> bool {
+        let absolute = std::path::absolute(path).unwrap_or_default();
+        // The directories before a `..` need not contain the file.
+        let has_parent_step = absolute.components().any(|part| part.as_os_str() == "..");
+        let depth = if has_parent_step { 1 } else { usize::MAX };
+        let mut directories = absolute.ancestors().skip(1).take(depth);
+        directories.any(|directory| self.resolve(directory).is_ok())
+    }
+
+    /// Returns the user's home directory, for paths that start with `~/`.
+    pub(crate) fn home(&self) -> Option<&Path> {
+        self.home.as_deref()
+    }
+
+    fn check(&self, resolved: &Path) -> Result<(), LocalFileError> {
+        let contains = |directory: &&PathBuf| resolved.starts_with(directory);
+        if let Some(credentials) = self.credentials.as_ref().filter(contains) {
+            return Err(LocalFileError::Credentials(credentials.clone()));
+        }
+        let nearest = self.allowed.iter().filter(contains).max();
+        let nearest = nearest.ok_or_else(|| LocalFileError::Outside(resolved.to_owned()))?;
+        let mut private = self.private.iter().filter(contains);
+        match private.find(|private| !nearest.starts_with(private)) {
+            Some(private) => Err(LocalFileError::Private(private.clone())),
+            None => Ok(()),
+        }
+    }
+
+    fn record(&self, path: PathBuf) {
+        let paths = self.paths_read.lock();
+        paths.unwrap_or_else(PoisonError::into_inner).insert(path);
+    }
+}
+
+impl LocalFileError {
+    /// Returns whether the path is denied, as opposed to missing or unreadable.
+    pub fn is_denial(&self) -> bool {
+        !matches!(self, Self::Io(_))
+    }
+
+    /// Returns the suggested fix.
+    pub fn hint(&self) -> &'static str {
+        match self {
+            Self::Outside(_) => {
+                "move it into the stack's directory; or, if you trust the stack file with it, add --allow-path PATH"
+            }
+            Self::Private(_) => {
+                "move the stack into its own directory; or, if you trust the stack file with it, add --allow-path PATH"
+            }
+            Self::Credentials(_) => {
+                "no stack may read them; keep the stack and your credentials in separate directories"
+            }
+            Self::Io(_) => "correct the path, which is relative to the stack file's directory",
+        }
+    }
+
+    /// Reports this error for the path that the stack has `written` at `location`.
+    pub(crate) fn report(&self, written: &str, location: &SourceLocation, findings: &mut StackFileFindings) {
+        let kind = match self.is_denial() {
+            true => FindingKind::LocalPath,
+            false => FindingKind::Unreadable,
+        };
+        findings.add(kind, location, format!("{written}: {self}"), self.hint());
+    }
+}
+
+/// Returns the resolved paths of the hidden entries of `home`, except for environment files.
+fn hidden_entries(home: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let is_hidden = |entry: &fs::DirEntry| {
+        let name = entry.file_name();
+        let name = name.as_bytes();
+        name.starts_with(b".") && name != b".env" && !name.starts_with(b".env.")
+    };
+    let entries = fs::read_dir(home).into_iter().flatten().flatten();
+    entries
+        .filter(is_hidden)
+        .filter_map(|entry| entry.path().canonicalize().ok())
+}
+
+/// Returns the metadata and the type of `resolved`, and opens it if it is a regular file.
+fn open_entry(resolved: &Path) -> io::Result<(Metadata, LocalEntryKind)> {
+    // O_PATH does not open the file itself, which could block or have an effect on a device.
+    let handle = File::from(open_without_links(resolved, OFlags::PATH)?);
+    let metadata = handle.metadata()?;
+    let kind = if metadata.is_dir() {
+        LocalEntryKind::Directory
+    } else if metadata.is_symlink() {
+        let target = readlinkat(&handle, "", Vec::new())?;
+        LocalEntryKind::Symlink(OsString::from_vec(target.into_bytes()).into())
+    } else if metadata.is_file() {
+        let file = File::from(open_without_links(resolved, OFlags::NONBLOCK | OFlags::NOCTTY)?);
+        let metadata = file.metadata()?;
+        if !metadata.is_file() {
+            return Err(io::Error::other(
+                "the file was replaced while it was being opened",
+            ));
+        }
+        return Ok((metadata, LocalEntryKind::File(file)));
+    } else {
+        LocalEntryKind::Special
+    };
+    Ok((metadata, kind))
+}
+
+fn list_directory(resolved: &Path) -> io::Result<Vec<OsString>> {
+    let mut names = Vec::new();
+    for entry in Dir::new(open_without_links(resolved, OFlags::DIRECTORY)?)? {
+        let entry = entry?;
+        let name = OsStr::from_bytes(entry.file_name().to_bytes());
+        if name != "." && name != ".." {
+            names.push(name.to_owned());
+        }
+    }
+    Ok(names)
+}
+
+/// Opens an absolute path for reading, and fails if it leads through a symbolic link.
+fn open_without_links(resolved: &Path, flags: OFlags) -> io::Result<OwnedFd> {
+    let always = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let lookup = always | OFlags::PATH | OFlags::DIRECTORY;
+    let mut components = resolved.iter();
+    let last = components.next_back().ok_or(ErrorKind::NotFound)?;
+    let mut directory = rustix::fs::open("/", lookup, Mode::empty())?;
+    for component in components.skip(1) {
+        directory = openat(&directory, component, lookup, Mode::empty())?;
+    }
+    Ok(openat(&directory, last, always | flags, Mode::empty())?)
+}

@@ -1,0 +1,287 @@
+//! Tests of the local files and environment variables that a hostile stack file can read.
+
+use std::os::unix::fs::symlink;
+
+use rustix::fs::{CWD, FileType, mknodat};
+use tempfile::TempDir;
+
+use super::*;
+use crate::{ComposeApplication, InterpolationVariables, build_layer, load};
+
+/// The content of every private file. It is valid as a stack file and as an environment file.
+const PRIVATE: &str = "services: {canary: {image: 'canary:1'}}\n";
+
+/// A home directory with private files, and a stack in its subdirectory `app` with symbolic links to them.
+struct Home(TempDir);
+
+impl Home {
+    fn new() -> Self {
+        let home = Self(tempfile::tempdir().expect("a directory"));
+        for name in [
+            "outside/key",
+            "outside/.env",
+            ".ssh/key",
+            "bulkhead/key",
+            "app/own/key",
+        ] {
+            home.write(name, PRIVATE);
+        }
+        home.write("app/Dockerfile", "");
+        home.link("app/file-link", "../outside/key");
+        home.link("app/directory-link", "../outside");
+        home
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().canonicalize().expect("it exists").join(name)
+    }
+
+    fn write(&self, name: &str, content: &str) {
+        let path = self.path(name);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("create directories");
+        fs::write(path, content).expect("the file is writable");
+    }
+
+    fn link(&self, name: &str, target: &str) {
+        symlink(target, self.path(name)).expect("create the link");
+    }
+
+    /// Returns the options of a command that runs in `directory`.
+    fn options(&self, directory: &str) -> LoadOptions {
+        let home = self.path("").display().to_string();
+        let variables = [("HOME", &*home), ("TAG", "1"), ("BULKHEAD_CREDENTIAL", "canary")];
+        LoadOptions {
+            working_directory: self.path(directory),
+            variables: Vec::from(variables.map(|(name, value)| (name.to_owned(), value.to_owned()))),
+            credentials_directory: Some(self.path("bulkhead")),
+            ..LoadOptions::default()
+        }
+    }
+
+    /// Loads a stack in `directory` whose service has the keys `service`, and whose file ends with `rest`.
+    fn load(
+        &self,
+        directory: &str,
+        (service, rest): (&str, &str),
+        allowed: &[&str],
+    ) -> (ComposeApplication, InterpolationVariables) {
+        let text = format!("services:\n  web:\n    image: a:1\n    {service}\n{rest}\n");
+        self.write(&format!("{directory}/compose.yaml"), &text);
+        load(&LoadOptions {
+            allowed_paths: allowed.iter().map(|name| self.path(name)).collect(),
+            ..self.options(directory)
+        })
+    }
+}
+
+fn is_denied(application: &ComposeApplication) -> bool {
+    application.ungrantable_denials().next().is_some()
+}
+
+/// Each key that names a file, as keys of the service and as top-level keys.
+const FILE_KEYS: [(&str, &str); 10] = [
+    ("configs: [x]", "configs: {x: {file: PATH}}"),
+    ("secrets: [x]", "secrets: {x: {file: PATH}}"),
+    ("env_file: PATH", ""),
+    ("env_file: [{path: PATH, required: false}]", ""),
+    ("label_file: PATH", ""),
+    ("extends: {file: PATH, service: canary}", ""),
+    ("build: {dockerfile: PATH}", ""),
+    ("build: {secrets: [x]}", "secrets: {x: {file: PATH}}"),
+    ("", "include: [PATH]"),
+    ("", "include: [{path: own/key, env_file: PATH}]"),
+];
+
+/// Each key that names a directory.
+const DIRECTORY_KEYS: [(&str, &str); 5] = [
+    ("build: {context: PATH, dockerfile_inline: FROM scratch}", ""),
+    ("build: {additional_contexts: {x: PATH}}", ""),
+    ("volumes: ['PATH:/x:ro']", ""),
+    (
+        "volumes: [{type: bind, source: PATH, target: /x, x-persist: true}]",
+        "",
+    ),
+    ("", "include: [{path: own/key, project_directory: PATH}]"),
+];
+
+#[test]
+fn path_outside_the_stack_directory_is_denied_unless_the_user_allows_it() {
+    let home = Home::new();
+    let absolute = home.path("outside/key").display().to_string();
+    let files = [
+        &*absolute,
+        "../outside/key",
+        "./file-link",
+        "./directory-link/key",
+    ];
+    let directories = ["../outside", "./directory-link"];
+    for (keys, paths) in [
+        (&FILE_KEYS[..], &files[..]),
+        (&DIRECTORY_KEYS[..], &directories[..]),
+    ] {
+        for (service, rest) in keys {
+            for path in paths {
+                let (service, rest) = (service.replace("PATH", path), rest.replace("PATH", path));
+                let (denied, _) = home.load("app", (&service, &rest), &[]);
+                assert!(is_denied(&denied), "{service} {rest}");
+                let read = denied.file_access.paths_read();
+                assert!(
+                    read.iter().all(|path| path.starts_with(home.path("app"))),
+                    "{read:?}"
+                );
+                let (allowed, _) = home.load("app", (&service, &rest), &["outside"]);
+                assert_eq!(allowed.denied, [], "{service} {rest}");
+            }
+        }
+    }
+}
+
+#[test]
+fn default_file_that_links_out_of_the_stack_directory_is_denied() {
+    for name in ["app/.env", "app/compose.override.yaml"] {
+        let home = Home::new();
+        home.link(name, "../outside/key");
+        assert!(is_denied(&home.load("app", ("", ""), &[]).0), "{name}");
+    }
+}
+
+#[test]
+fn env_file_of_the_user_may_be_anywhere_but_must_not_link_out_of_the_stack_directory() {
+    let home = Home::new();
+    home.write("app/compose.yaml", PRIVATE);
+    for (name, expected) in [
+        ("outside/key", false),
+        ("app/../outside/key", false),
+        ("app/file-link", true),
+    ] {
+        let (application, _) = load(&LoadOptions {
+            env_files: vec![home.path(name)],
+            ..home.options("app")
+        });
+        assert_eq!(is_denied(&application), expected, "{name}");
+    }
+}
+
+#[test]
+fn compose_file_variable_in_an_env_file_does_not_widen_the_stack_directory() {
+    let home = Home::new();
+    home.write("app/.env", "COMPOSE_FILE=../outside/key:compose.yaml");
+    let (application, _) = home.load("app", ("env_file: key", ""), &[]);
+    assert!(is_denied(&application));
+    assert!(
+        !application
+            .file_access
+            .paths_read()
+            .contains(&home.path("outside/key"))
+    );
+}
+
+#[test]
+fn stack_in_the_home_directory_cannot_read_hidden_files_or_credentials() {
+    let home = Home::new();
+    let cases: [(_, &[&str], _); 7] = [
+        ("env_file: outside/key", &[], false),
+        ("env_file: .ssh/key", &[], true),
+        ("env_file: .ssh/key", &[".ssh/key"], false),
+        ("env_file: bulkhead/key", &[], true),
+        ("env_file: bulkhead/key", &["bulkhead/key"], true),
+        ("build: {dockerfile_inline: FROM scratch}", &[], true),
+        ("build: app", &[], false),
+    ];
+    for (service, allowed, expected) in cases {
+        let (application, _) = home.load(".", (service, ""), allowed);
+        assert_eq!(is_denied(&application), expected, "{service} {allowed:?}");
+    }
+}
+
+#[test]
+fn upload_of_a_directory_that_contains_the_credentials_is_denied() {
+    let home = Home::new();
+    home.write("app/own/bulkhead/key", PRIVATE);
+    home.write(
+        "app/compose.yaml",
+        "services: {web: {image: 'a:1', volumes: ['./own:/x:ro']}}",
+    );
+    let (application, variables) = load(&LoadOptions {
+        credentials_directory: Some(home.path("app/own/bulkhead")),
+        ..home.options("app")
+    });
+    let error = build_layer(&application, &application.services[0], &variables).expect_err("denied");
+    assert_eq!(error.code(), bulkhead_proto::Code::Denied);
+}
+
+#[test]
+fn fifo_is_rejected_without_waiting_for_a_writer() {
+    let home = Home::new();
+    mknodat(CWD, home.path("app/fifo"), FileType::Fifo, Mode::RWXU, 0).expect("create the FIFO");
+    for keys in [
+        ("env_file: fifo", ""),
+        ("", "secrets: {x: {file: fifo}}"),
+        ("", "include: [fifo]"),
+    ] {
+        let errors = home.load("app", keys, &[]).0.errors;
+        assert_eq!(errors[0].kind, FindingKind::Unreadable, "{keys:?}");
+    }
+}
+
+#[test]
+fn link_that_replaces_a_directory_after_the_check_is_not_followed() {
+    let home = Home::new();
+    let access = home.load("app", ("", ""), &[]).0.file_access;
+    let checked = access
+        .resolve(&home.path("app/own/key"))
+        .expect("inside the directory");
+    fs::remove_dir_all(home.path("app/own")).expect("remove the directory");
+    home.link("app/own", "../outside");
+    assert!(checked.is_file() && open_entry(&checked).is_err());
+}
+
+#[test]
+fn build_url_that_could_name_a_local_path_is_rejected() {
+    let home = Home::new();
+    for build in [
+        "context: 'file:///etc'",
+        "context: 'HTTPS://../../outside'",
+        "context: 'https://localhost/a.git', dockerfile: /etc/passwd",
+        "additional_contexts: {x: 'oci-layout:///etc'}",
+        "additional_contexts: {x: missing/../../outside}",
+        "additional_contexts: {'x=/a': 'https://../../etc'}",
+    ] {
+        let (application, _) = home.load("app", (&format!("build: {{{build}}}"), ""), &[]);
+        assert!(
+            is_denied(&application) || !application.errors.is_empty(),
+            "{build}"
+        );
+    }
+}
+
+#[test]
+fn variable_with_the_credentials_of_the_cli_is_denied() {
+    let home = Home::new();
+    for keys in [
+        ("command: [$BULKHEAD_CREDENTIAL]", ""),
+        ("environment: [BULKHEAD_CREDENTIAL]", ""),
+        ("build: {args: [BULKHEAD_CREDENTIAL]}", ""),
+        ("secrets: [x]", "secrets: {x: {environment: BULKHEAD_CREDENTIAL}}"),
+    ] {
+        let (application, variables) = home.load("app", keys, &[]);
+        assert_eq!(
+            application.denied[0].kind,
+            FindingKind::ReservedVariable,
+            "{keys:?}"
+        );
+        assert_eq!(variables.get("BULKHEAD_CREDENTIAL"), None);
+    }
+}
+
+#[test]
+fn record_lists_each_file_and_environment_variable_that_was_read() {
+    let home = Home::new();
+    home.write("app/.env", "LOCAL=1\nHOME=/");
+    let keys = ("volumes: ['./own:/$TAG/$LOCAL:ro']", "");
+    let (application, variables) = home.load("app", keys, &[]);
+    build_layer(&application, &application.services[0], &variables).expect("the layer is built");
+    let expected = ["app/.env", "app/compose.yaml", "app/own/key"].map(|name| home.path(name));
+    assert_eq!(application.file_access.paths_read(), expected.into());
+    assert_eq!(Vec::from_iter(variables.names_read()), ["TAG"]);
+}
