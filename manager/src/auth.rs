@@ -3,3 +3,4 @@
 pub mod audit;
 pub mod authz;
 pub mod ownership;
+pub(crate) mod visibility;

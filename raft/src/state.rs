@@ -8,6 +8,7 @@ mod apply;
 mod audit;
 mod events;
 mod object;
+mod restriction;
 #[cfg(test)]
 mod rules_tests;
 mod snapshot;
@@ -29,6 +30,8 @@ pub use apply::{ApplyResult, FEATURE_VERSION, FatalApplyError};
 pub use audit::AuditLog;
 use events::RecentChanges;
 pub use events::{EventRingBuffer, EventsCompactedError, ObjectChange, ObjectEvent};
+pub use restriction::ObjectFilter;
+use restriction::Restriction;
 pub use snapshot::{SnapshotDecoder, SnapshotError, chunks};
 
 /// The replicated cluster state: all objects at one commit index. A clone is an immutable snapshot.
@@ -50,6 +53,8 @@ pub struct State {
     /// The key of the cluster object, cached because every request needs it.
     cluster: Option<ObjectKey>,
     recent: RecentChanges,
+    /// The filter that hides objects from the reader of this snapshot. The state of a replica has none.
+    restriction: Option<Arc<Restriction>>,
 }
 
 /// An object in the cluster state, with the hash that it contributes to the state's digest.
@@ -121,7 +126,8 @@ impl State {
 
     /// Returns the object with this key.
     pub fn get(&self, key: ObjectKey) -> Option<&Arc<Object>> {
-        self.objects.get(&key).map(|held| &held.object)
+        let object = self.objects.get(&key).map(|held| &held.object);
+        object.filter(|object| self.shows(object))
     }
 
     /// Returns all objects of a kind, ordered by id.
@@ -132,7 +138,9 @@ impl State {
     /// Returns the objects that have the same kind as the key `first`, in id order, starting at that key.
     pub fn list_from(&self, first: ObjectKey) -> impl Iterator<Item = &Arc<Object>> {
         let entries = self.objects.range(first..=ObjectKey::last(first.kind()));
-        entries.map(|(_, held)| &held.object)
+        entries
+            .map(|(_, held)| &held.object)
+            .filter(|object| self.shows(object))
     }
 
     /// Returns the object with this kind and name.
@@ -173,6 +181,12 @@ impl State {
             .map(|(old, new)| ObjectDifference {
                 old: old.map(|held| &held.object),
                 new: new.map(|held| &held.object),
+            })
+            .filter(|difference| {
+                difference
+                    .new
+                    .or(difference.old)
+                    .is_some_and(|object| self.shows(object))
             })
     }
 

@@ -98,7 +98,7 @@ fn versions(state: &State) -> BTreeMap<Id, u64> {
 fn changed(event: &ObjectEvent) -> Option<(u64, Id, u64)> {
     let version = match &event.change {
         ObjectChange::Put(_, object) => Secret::of(object)?.version(),
-        ObjectChange::Deleted(key) => (key.kind() == Kind::Secret).then_some(DELETED_VERSION)?,
+        ObjectChange::Deleted(key, _) => (key.kind() == Kind::Secret).then_some(DELETED_VERSION)?,
     };
     Some((event.index, *event.key().id(), version))
 }

@@ -1,6 +1,8 @@
 //! The control API for operators. Each method reads one snapshot of the state, plans with a pure function, and commits
 //! the changes.
 //!
+//! The snapshot is the caller's view ([`visibility`]), in which the objects of other stacks do not exist.
+//!
 //! The authorization layer has already run: the caller is in the request's [`Principal`], and the Raft replica was up
 //! to date.
 
@@ -54,6 +56,7 @@ use std::sync::Arc;
 
 use bulkhead_platform::environment::blocking;
 use bulkhead_proto::limits;
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::control_server::{Control as Service, ControlServer};
 use bulkhead_proto::wire::{self, AuditAction, ChangeResponse, Cluster, Kind, WatchResponse};
 use bulkhead_raft::RaftMembership;
@@ -65,6 +68,7 @@ use zeroize::Zeroizing;
 
 use self::change::{MAX_PLAN_ATTEMPTS, cluster, conflict_error, plan_if_retry, request_id};
 use crate::auth::authz::Principal;
+use crate::auth::visibility;
 use crate::ca::{self, ClusterCa};
 use crate::context::ManagerContext;
 use crate::controllers::{key_ring_renewal, raft_membership};
@@ -112,6 +116,11 @@ impl ControlService {
         self.context.replica.state()
     }
 
+    /// Returns the part of the state that `caller` may read.
+    fn view(&self, caller: &Principal) -> State {
+        visibility::view(self.state(), &caller.access)
+    }
+
     fn now(&self) -> i64 {
         self.context.now_ms()
     }
@@ -155,7 +164,8 @@ impl Service for ControlService {
     }
 
     async fn list_objects(&self, request: Request<wire::ListRequest>) -> ControlResult<wire::ListResponse> {
-        list::list(&self.state(), request.get_ref(), self.now()).map(Response::new)
+        let (caller, request) = split(request)?;
+        list::list(&self.view(&caller), &request, self.now()).map(Response::new)
     }
 
     async fn remove_object(&self, request: Request<wire::RemoveRequest>) -> ControlResult<ChangeResponse> {
@@ -168,13 +178,15 @@ impl Service for ControlService {
 
     async fn get_cluster_status(
         &self,
-        _: Request<wire::GetClusterStatusRequest>,
+        request: Request<wire::GetClusterStatusRequest>,
     ) -> ControlResult<wire::ClusterStatus> {
-        Ok(Response::new(status::status(
-            &self.context,
-            &self.state(),
-            Some(self.ca.signers()),
-        )))
+        let (caller, _) = split(request)?;
+        let state = visibility::metrics_view(self.state(), &caller.access);
+        let mut status = status::status(&self.context, &state, Some(self.ca.signers()));
+        if !caller.access.allows(Permission::Read, "") {
+            status.signers.clear();
+        }
+        Ok(Response::new(status))
     }
 
     async fn update_cluster(
@@ -412,7 +424,8 @@ impl Service for ControlService {
         &self,
         request: Request<wire::GetExposureRequest>,
     ) -> ControlResult<wire::Exposure> {
-        exposure::exposure(&self.state(), &request.into_inner()).map(Response::new)
+        let (caller, request) = split(request)?;
+        exposure::exposure(&self.view(&caller), &request).map(Response::new)
     }
 
     async fn create_service(
@@ -438,7 +451,7 @@ impl Service for ControlService {
     ) -> ControlResult<wire::RebalanceServicesResponse> {
         let (caller, request) = split(request)?;
         let id = request_id(&request.request_id)?;
-        let (state, now_ms) = (self.state(), self.now());
+        let (state, now_ms) = (self.view(&caller), self.now());
         let (plan, moves) = run_blocking(move || rebalance::plan(&state, &request, now_ms)).await?;
         let index = self.commit(&caller, id, Kind::Task, plan).await?;
         let index = index.ok_or_else(|| conflict_error("a task"))?;
@@ -452,7 +465,7 @@ impl Service for ControlService {
         let (caller, request) = split(request)?;
         let id = request_id(&request.request_id)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
-            let state = self.state();
+            let state = self.view(&caller);
             let stacks::StackDeploymentPlan {
                 plan,
                 changes,
@@ -491,7 +504,8 @@ impl Service for ControlService {
     }
 
     async fn explain(&self, request: Request<wire::ExplainRequest>) -> ControlResult<wire::ExplainResponse> {
-        let (state, request) = (self.state(), request.into_inner());
+        let (caller, request) = split(request)?;
+        let state = self.view(&caller);
         let explained = run_blocking(move || tasks::explain(&state, &request)).await;
         explained.map(Response::new)
     }
@@ -500,7 +514,9 @@ impl Service for ControlService {
         &self,
         request: Request<wire::GetTrafficStatsRequest>,
     ) -> ControlResult<wire::GetTrafficStatsResponse> {
-        let listed = traffic::list(&self.state(), &request.get_ref().service, self).await;
+        let (caller, request) = split(request)?;
+        let state = visibility::metrics_view(self.state(), &caller.access);
+        let listed = traffic::list(&state, &request.service, self).await;
         listed.map(Response::new)
     }
 
@@ -560,7 +576,10 @@ impl Service for ControlService {
     type LogsStream = BoxStream<'static, Result<wire::LogsResponse, Status>>;
 
     async fn logs(&self, request: Request<wire::LogsRequest>) -> ControlResult<Self::LogsStream> {
-        logs::logs(&self.state(), request.get_ref(), self).map(Response::new)
+        let (caller, request) = split(request)?;
+        let state = self.view(&caller);
+        logs::authorize(&state, &caller.access, &request)?;
+        logs::logs(&state, &request, self).map(Response::new)
     }
 
     type ExecStream = ExecOutputStream;
@@ -573,7 +592,8 @@ impl Service for ControlService {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<wire::WatchRequest>) -> ControlResult<Self::WatchStream> {
-        watch::watch(self.context.replica.clone(), &request.into_inner()).map(Response::new)
+        let (caller, request) = split(request)?;
+        watch::watch(self.context.replica.clone(), caller.access, &request).map(Response::new)
     }
 
     async fn list_audit(

@@ -29,24 +29,28 @@ pub struct ObjectEvent {
 pub enum ObjectChange {
     /// The object was created or replaced.
     Put(ObjectKey, Arc<Object>),
-    /// The object was deleted.
-    Deleted(ObjectKey),
+    /// The object was deleted. The event keeps its last version, which decides who may see the event.
+    Deleted(ObjectKey, Arc<Object>),
 }
 
 impl ObjectEvent {
     /// Returns the object's key.
     pub fn key(&self) -> ObjectKey {
         match self.change {
-            ObjectChange::Put(key, _) | ObjectChange::Deleted(key) => key,
+            ObjectChange::Put(key, _) | ObjectChange::Deleted(key, _) => key,
+        }
+    }
+
+    /// Returns the new object, or the last version of a deleted one.
+    pub fn object(&self) -> &Object {
+        match &self.change {
+            ObjectChange::Put(_, object) | ObjectChange::Deleted(_, object) => object,
         }
     }
 
     /// Returns the encoded size of the object that the event keeps in memory.
     fn object_bytes(&self) -> usize {
-        match &self.change {
-            ObjectChange::Put(_, object) => object.encoded_len(),
-            ObjectChange::Deleted(_) => 0,
-        }
+        self.object().encoded_len()
     }
 
     /// Converts the event for a watch, redacting the fields that operators must not see.
@@ -59,7 +63,7 @@ impl ObjectEvent {
                 ObjectChange::Put(_, object) => event::Change::Put(Object {
                     object: object.object.as_ref().map(|any| any.shown()),
                 }),
-                ObjectChange::Deleted(key) => event::Change::Deleted(key.to_wire()),
+                ObjectChange::Deleted(key, _) => event::Change::Deleted(key.to_wire()),
             }),
         }
     }

@@ -96,13 +96,13 @@ impl ControlService {
     ) -> Result<ChangeResponse, Status> {
         let request = request_id(request)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
-            let state = self.state();
+            let state = self.view(caller);
             let plan = decide(state.clone()).await?;
             let id = plan.id.clone();
             let (index, state) = if plan.changes.is_empty() {
                 (Some(state.index()), state)
             } else {
-                (self.commit(caller, request, kind, plan).await?, self.state())
+                (self.commit(caller, request, kind, plan).await?, self.view(caller))
             };
             if let Some(index) = index {
                 let version = meta(&state, kind, &id).map_or(index, |meta| meta.version);
@@ -136,7 +136,7 @@ impl ControlService {
         let outcome = outcome.map_err(|error| propose_error_status(&error))?;
         match &outcome.rejection {
             Some(rejection) if rejection.code() == RejectionCode::Stale => Ok(None),
-            Some(rejection) => Err(rejected(&self.state(), rejection)),
+            Some(rejection) => Err(rejected(&self.view(caller), rejection)),
             None => {
                 let kind = kind.as_str_name();
                 let object = id_text(&plan.id);

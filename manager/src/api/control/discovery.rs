@@ -7,7 +7,7 @@
 
 use bulkhead_proto::wire::discovery_server::{Discovery, DiscoveryServer};
 use bulkhead_proto::wire::{
-    ClusterStatus, DiscoveryRequest, Kind, ListItem, ListRequest, ListResponse, MemberStatus, Node, Service,
+    ClusterStatus, DiscoveryRequest, Kind, ListItem, ListRequest, ListResponse, MemberStatus, Service,
     ServiceSpec, Task, object::Object as Any,
 };
 use bulkhead_proto::{Code, NodeId, limits};
@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 use super::list::list;
 use super::{ControlResult, ControlService, check, status};
 use crate::auth::authz::Principal;
+use crate::auth::visibility::public_node;
 use crate::queries;
 use crate::workers::assignments::may_still_run;
 
@@ -51,22 +52,6 @@ fn redact_task(task: &mut Task) {
     if let Some(status) = &mut task.status {
         status.message.clear();
         status.profile.clear();
-    }
-}
-
-/// Returns a copy of a node object without its credentials, for the discovery API.
-fn public_node(node: &Node) -> Node {
-    Node {
-        meta: node.meta.clone(),
-        id: node.id.clone(),
-        name: node.name.clone(),
-        role: node.role,
-        availability: node.availability,
-        labels: node.labels.clone(),
-        description: node.description.clone(),
-        address: node.address.clone(),
-        status: node.status,
-        ..Default::default()
     }
 }
 

@@ -64,7 +64,11 @@ pub(super) fn missing_grants(
             continue;
         }
         let port = u32::from(rule.port);
-        let specs = state.services().filter_map(current_spec).chain([spec]);
+        let specs = state
+            .unrestricted()
+            .services()
+            .filter_map(current_spec)
+            .chain([spec]);
         if stack_ports.contains(&port)
             || published_ports(specs).contains(&port)
             || is_granted(state, spec, port, node)
@@ -88,7 +92,7 @@ fn node_at<'a>(state: &'a State, host: &EgressHost) -> Option<&'a Node> {
 /// Returns whether a grant lets the service reach `port` on the host of `node`. If the node is unknown, a grant for
 /// any node counts.
 fn is_granted(state: &State, spec: &ServiceSpec, port: u32, node: Option<&Node>) -> bool {
-    state.all::<Grant>().any(|grant| {
+    state.unrestricted().all::<Grant>().any(|grant| {
         let is_for = |node: &Node| {
             let granted = state.by_id::<Node>(&grant.node_id);
             grant.node_id.is_empty()

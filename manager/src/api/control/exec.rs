@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message;
 use bulkhead_proto::wire::peer_client::PeerClient;
@@ -171,14 +172,19 @@ impl ControlService {
         mut input: Streaming<ExecInput>,
     ) -> Result<ExecOutputStream, Status> {
         let (requested, command) = start(&mut input).await?;
-        let state = self.state();
+        let state = self.view(caller);
         let target = target(&state, &requested, &command)?;
+        let stack = match target {
+            ExecTarget::Task(task) => queries::newest_spec_of(&state, task).map_or("", |spec| &spec.stack),
+            ExecTarget::Volume(volume) => &volume.stack,
+        };
+        caller.access.require(Permission::Exec, stack)?;
         let serving = || self.session_owner(&state, target).ok_or_else(worker_unreachable);
         serving()?; // do not audit a command that cannot run
         self.record(caller, AuditAction::Exec, audit_detail(&state, target, &command))
             .await?;
         let WorkerSessionLocation::Remote(mut manager) = serving()? else {
-            let opener = (&state, &self.context.key_ring);
+            let opener = (state.unrestricted(), &self.context.key_ring);
             return self.context.sessions.exec(opener, target, command, input).await;
         };
         let mut start = ExecStart {

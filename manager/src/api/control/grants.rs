@@ -93,7 +93,7 @@ pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
     if HostAccess::of(spec).next().is_none() {
         return Ok(());
     }
-    let grants: Vec<&Grant> = state.all().collect();
+    let grants: Vec<&Grant> = state.unrestricted().all().collect();
     let Some(missing) = missing(&grants, spec) else {
         return Ok(());
     };
@@ -111,7 +111,12 @@ pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
 
 /// Describes each host resource of a service that has no grant, with the command that creates the grant.
 pub(super) fn all_missing(state: &State, spec: &ServiceSpec) -> Vec<(String, String)> {
-    let is_granted = |access: &HostAccess<'_>| state.all::<Grant>().any(|grant| covers(grant, spec, *access));
+    let is_granted = |access: &HostAccess<'_>| {
+        state
+            .unrestricted()
+            .all::<Grant>()
+            .any(|grant| covers(grant, spec, *access))
+    };
     HostAccess::of(spec)
         .filter(|access| !is_granted(access))
         .map(|access| (access.to_string(), command(spec, access)))

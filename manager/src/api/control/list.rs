@@ -1,7 +1,9 @@
 //! Paginated listing of objects of any kind.
 
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Kind, ListItem, ListRequest, ListResponse, Service, object::Object as Any};
+use bulkhead_proto::wire::{
+    Kind, ListItem, ListRequest, ListResponse, Object, Service, object::Object as Any,
+};
 use bulkhead_raft::state::{IntoObject as _, State};
 use prost::Message as _;
 use tonic::Status;
@@ -24,7 +26,7 @@ pub(super) fn list(state: &State, request: &ListRequest, now_ms: i64) -> Result<
             let mut one = show(object);
             // A config that is requested individually includes its value, which is too large for lists.
             if let Any::Config(_) = object {
-                one.object = Some(object.clone().into_object());
+                one.object = Some(redacted(state, object.clone()));
             }
             (vec![one], Vec::new())
         }
@@ -74,11 +76,17 @@ pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem
     let references = object.references();
     let node = references.iter().find(|reference| reference.kind == Kind::Node);
     ListItem {
-        object: Some(object.shown().into_object()),
+        object: Some(redacted(state, object.shown())),
         node_name: node.map_or_else(String::new, |reference| node_name(state, reference.id)),
         services,
         ..more
     }
+}
+
+/// Returns `object` without the fields that the reader of `state` may not see.
+fn redacted(state: &State, mut object: Any) -> Object {
+    state.redact(&mut object);
+    object.into_object()
 }
 
 fn names<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<String> {

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bulkhead_proto::NodeId;
+use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
     LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, RelayLogsRequest, Service, Task,
 };
@@ -15,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::log_merge::merged;
-use super::object::{StateObject as _, find, id_text};
+use super::object::{StateObject as _, current_spec, find, find_if_named, id_text};
 use super::{ControlService, check};
 use crate::images::PeerManagerChannels as _;
 use crate::queries;
@@ -86,6 +87,14 @@ impl LogQuery {
             request,
         })
     }
+}
+
+/// Checks that a user may read the logs of the service, task or stack that a request selects.
+pub(super) fn authorize(state: &State, access: &UserAccess, request: &LogsRequest) -> Result<(), Status> {
+    let service = find_if_named::<Service>(state, &request.service)?.and_then(current_spec);
+    let task = find_if_named::<Task>(state, &request.task)?;
+    let spec = service.or_else(|| queries::newest_spec_of(state, task?));
+    access.require(Permission::Logs, spec.map_or(&request.stack, |spec| &spec.stack))
 }
 
 /// Returns a query for each task that a request selects.

@@ -182,6 +182,16 @@ pub(super) fn label<T: StateObject>(object: &T) -> String {
     labelled(object.id(), object.name())
 }
 
+/// Formats an object's kind, name and short id for an error message. If the reader of `state` may not read the object, the
+/// text only gives its kind.
+pub(super) fn describe<T: StateObject>(state: &State, object: &T) -> String {
+    if state.contains(object) {
+        format!("{} {}", T::ABOUT.noun, label(object))
+    } else {
+        format!("a {} of another stack", T::ABOUT.noun)
+    }
+}
+
 /// Like [`label`], from an id and an optional name.
 pub(super) fn labelled(id: &[u8], name: Option<&str>) -> String {
     let id = id_text(id);

@@ -26,7 +26,7 @@ pub(super) fn plan(
         "" => state.services().collect(),
         name => vec![find::<Service>(state, name)?],
     };
-    let cache = SchedulerCache::of(state.clone());
+    let cache = SchedulerCache::of(state.unrestricted().clone());
     let moves = rebalance::plan(&cache, services.into_iter(), now_ms);
     let mut left: BTreeMap<&[u8], usize> = BTreeMap::new();
     let (mut plan, mut shown) = (PlannedTransaction::default(), Vec::new());

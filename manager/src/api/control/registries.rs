@@ -99,7 +99,7 @@ pub(super) fn remote(
     ring: &KeyRing,
 ) -> Result<RemoteRegistry, Status> {
     let known = state.named::<Registry>(registry).cloned().unwrap_or_default();
-    let secret = state.by_id::<Secret>(&known.secret_id);
+    let secret = state.unrestricted().by_id::<Secret>(&known.secret_id);
     let sealed = secret.and_then(|secret| secret.key().zip(secret.value.as_ref()));
     let opened = sealed
         .map(|(key, sealed)| ring.open(cluster, key, sealed))

@@ -86,7 +86,7 @@ pub(super) fn delete_owned_secret(
     state: &State,
     secret_id: &[u8],
 ) -> PlannedTransaction {
-    match state.by_id::<Secret>(secret_id) {
+    match state.unrestricted().by_id::<Secret>(secret_id) {
         Some(secret) => plan.delete(secret),
         None => plan,
     }

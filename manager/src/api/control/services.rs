@@ -109,7 +109,7 @@ fn resolve_one(
     }
     let spec = resolve(state, requested, current, &SpecResolutionContext::default())?;
     let own_ports = current.map_or(&[][..], |old| &old.ports);
-    let all = || state.services().filter_map(current_spec);
+    let all = || state.unrestricted().services().filter_map(current_spec);
     let others = || all().filter(|other| other.name != requested.name);
     check_port_conflicts(others(), &spec, own_ports)?;
     networks::check_capacity(others(), std::slice::from_ref(&spec))?;
@@ -193,7 +193,7 @@ pub(super) fn resolve(
             }
         }
         let key = ObjectKey::parse(Secret::KIND, &secret.secret_id);
-        if key.is_some_and(|key| state.users::<Registry>(key).next().is_some()) {
+        if key.is_some_and(|key| state.unrestricted().users::<Registry>(key).next().is_some()) {
             return Err(Code::Denied.to_status(
                 format!(
                     "secret {} is a registry login, which tasks cannot use",

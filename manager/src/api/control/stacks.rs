@@ -67,7 +67,9 @@ pub(super) fn deploy(
     with.networks = missing_networks(state, request, &with)?;
     let mut problems = take_problems(&with, "");
     // Expensive to build, so all services share it.
-    let cache = request.dry_run.then(|| SchedulerCache::of(state.clone()));
+    let cache = request
+        .dry_run
+        .then(|| SchedulerCache::of(state.unrestricted().clone()));
     let mut changes = Vec::new();
     let mut written: Vec<(Option<&Service>, Service)> = Vec::new();
     let mut specs: Vec<ServiceSpec> = Vec::new();
@@ -244,7 +246,7 @@ fn missing_networks(
 
 /// Returns the specs of all services that do not belong to `stack`.
 fn other_stacks<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a ServiceSpec> {
-    let specs = state.services().filter_map(current_spec);
+    let specs = state.unrestricted().services().filter_map(current_spec);
     specs.filter(move |spec| spec.stack != stack)
 }
 

@@ -86,7 +86,7 @@ pub(super) fn status(
         applied: state.index(),
         key_ring: format_key_ring_status(&cluster.key_ring, &managers),
         signers: ca::rotation::signers(&cluster, signers),
-        audit: Some(state.audit().head().to_wire()),
+        audit: Some(state.unrestricted().audit().head().to_wire()),
         election_timeout_ms: as_millis(queries::timeouts(state).election),
         node_timeout_ms: as_millis(queries::timeouts(state).node),
         lost_after_ms: cluster.settings.unwrap_or_default().lost_after_ms,

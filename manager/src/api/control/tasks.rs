@@ -1,8 +1,8 @@
 //! Lists tasks with the names of their service and image, and explains why a task has no node.
 
 use bulkhead_proto::wire::{
-    DesiredState, ExplainRequest, ExplainResponse, Image, Kind, ListItem, ListRequest, Node, Service, Task,
-    object::Object as Any,
+    DesiredState, ExplainRequest, ExplainResponse, Image, Kind, ListItem, ListRequest, Node, Service,
+    ServiceSpec, Task, UpstreamCheck, object::Object as Any,
 };
 use bulkhead_raft::state::{ObjectKey, State};
 use tonic::Status;
@@ -55,6 +55,25 @@ pub(super) fn list_details(state: &State, task: &Task) -> ListItem {
     }
 }
 
+/// Checks the upstreams of a service. A service that the caller may not read is reported as missing, unless it allows
+/// connections from this one.
+fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> {
+    let mut checks = endpoints::check_upstreams(state, spec);
+    let actual = endpoints::check_upstreams(state.unrestricted(), spec);
+    // The declared upstreams come first in both lists.
+    for (check, actual) in checks.iter_mut().zip(actual).take(spec.upstreams.len()) {
+        if actual.fix.is_empty() {
+            // Each permission also names the upstream's other clients.
+            let is_hidden = state.named::<Service>(&check.service).is_none();
+            *check = actual;
+            for permission in check.permissions.iter_mut().filter(|_| is_hidden) {
+                permission.allow.retain(|client| *client == spec.name);
+            }
+        }
+    }
+    checks
+}
+
 /// Reports which nodes could run one more task, and why the other nodes could not.
 pub(super) fn explain(state: &State, request: &ExplainRequest) -> Result<ExplainResponse, Status> {
     let (service, task) = match (&*request.service, &*request.task) {
@@ -80,7 +99,7 @@ pub(super) fn explain(state: &State, request: &ExplainRequest) -> Result<Explain
         )
     })?;
     let explanation = scheduler::explain(
-        &SchedulerCache::of(state.clone()),
+        &SchedulerCache::of(state.unrestricted().clone()),
         &service.id,
         spec,
         task.map(|task| task.slot),
@@ -105,7 +124,7 @@ pub(super) fn explain(state: &State, request: &ExplainRequest) -> Result<Explain
         nodes,
         nearest_fix: explanation.nearest_fix.unwrap_or_default(),
         schedulable_when_empty: explanation.schedulable_when_empty,
-        upstreams: endpoints::check_upstreams(state, spec),
+        upstreams: check_upstreams(state, spec),
         egress: spec.egress.clone(),
         subject,
         pending,

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{
     GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TaskState, TrafficStats,
 };
 use bulkhead_proto::{limits, policy};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{IntoObject as _, State};
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::time::timeout;
 use tonic::Status;
@@ -78,7 +78,10 @@ pub(super) async fn list(
     let (mut all, mut missing) = (TrafficTotals::new(), Vec::new());
     while let Some(response) = responses.next().await {
         match response {
-            Ok(calls) => calls.into_iter().for_each(|stats| add(&mut all, stats, only)),
+            Ok(calls) => {
+                let readable = calls.into_iter().filter(|stats| is_readable(state, stats));
+                readable.for_each(|stats| add(&mut all, stats, only));
+            }
             Err(why) => missing.push(why),
         }
     }
@@ -100,6 +103,14 @@ pub(super) async fn list(
         missing,
         omitted: u32::try_from(left_out).unwrap_or(u32::MAX),
     })
+}
+
+/// Returns whether the reader of `state` may see an entry: it is the traffic from or to a service that the reader may read.
+fn is_readable(state: &State, stats: &TrafficStats) -> bool {
+    let exists = |name: &str| state.named::<Service>(name).is_some();
+    // The counters of a removed service no longer have a stack.
+    let reads_all_stacks = || state.shows(&Service::default().into_object());
+    exists(&stats.source) || exists(&stats.destination) || reads_all_stacks()
 }
 
 type TrafficTotals = BTreeMap<(String, String, u32, String), TrafficStats>;

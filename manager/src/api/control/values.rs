@@ -24,8 +24,8 @@ pub(super) fn store<T: StateObject>(
     let Some(old) = old else {
         return Ok(plan.create(new));
     };
-    let of_registry = state.users_of::<Registry>(old).next().is_some();
-    if of_registry || state.users_of::<Volume>(old).next().is_some() {
+    let of_registry = state.unrestricted().users_of::<Registry>(old).next().is_some();
+    if of_registry || state.unrestricted().users_of::<Volume>(old).next().is_some() {
         return Err(Code::InUse.to_status(
             "cannot replace a secret that is a registry password or a volume key",
             "use 'bulkhead registry login' to change a registry password; a volume key cannot be changed",

@@ -8,7 +8,7 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::change::PlannedTransaction;
-use super::object::{current_spec, find_if_named, label};
+use super::object::{current_spec, describe, find_if_named, label};
 use super::remove::in_use;
 use super::{check, secrets, volume_replacement};
 use crate::controllers::scheduler::may_use;
@@ -101,8 +101,8 @@ pub(super) fn create(
 /// deleted. With `force`, or if the node has left the cluster, the record is deleted immediately.
 pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<PlannedTransaction, Status> {
     // A service that mounts the volume counts as a user even with zero replicas.
-    let services = mounting_services(state, volume).map(|service| format!("service {}", label(service)));
-    let tasks = live_tasks(state, volume).map(|task| format!("task {}", label(task)));
+    let services = mounting_services(state.unrestricted(), volume).map(|service| describe(state, service));
+    let tasks = live_tasks(state.unrestricted(), volume).map(|task| describe(state, task));
     let users: Vec<String> = services.chain(tasks).collect();
     if !users.is_empty() {
         return Err(in_use(&format!("volume {}", label(volume)), &users));
@@ -118,9 +118,15 @@ pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan
 
 /// Fails if a non-terminal task uses the volume.
 pub(super) fn check_no_live_tasks(state: &State, volume: &Volume) -> Result<(), Status> {
-    let Some(task) = live_tasks(state, volume).next() else {
+    let Some(task) = live_tasks(state.unrestricted(), volume).next() else {
         return Ok(());
     };
+    if !state.contains(task) {
+        return Err(in_use(
+            &format!("volume {}", volume.name),
+            &[describe(state, task)],
+        ));
+    }
     let service = queries::newest_spec_of(state, task).map_or("", |spec| &*spec.name);
     Err(Code::InUse.to_status(
         format!("a task of {service} uses volume {}", volume.name),

@@ -2,18 +2,22 @@
 //!
 //! The authorization layer closes the stream when the caller loses access.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bulkhead_proto::wire::{Kind, WatchRequest, WatchResponse};
+use bulkhead_proto::permission::UserAccess;
+use bulkhead_proto::wire::event::Change;
+use bulkhead_proto::wire::{Event, Kind, Object, Service, Task, WatchRequest, WatchResponse};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::RaftReplica;
-use bulkhead_raft::state::{EventsCompactedError, ObjectEvent};
+use bulkhead_raft::state::{EventsCompactedError, ObjectEvent, State, StateObject as _};
 use futures::stream::{BoxStream, iter, try_unfold};
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tonic::Status;
 
 use super::check;
+use crate::auth::visibility;
 use crate::status_error::error_status;
 
 /// Maximum total size of the events in one message.
@@ -22,6 +26,7 @@ const MAX_BATCH_BYTES: usize = limits::MAX_MESSAGE_BYTES / 4;
 /// Streams the state changes after the request's Raft log index: first the past ones, then new ones as they commit.
 pub(super) fn watch(
     replica: RaftReplica,
+    access: UserAccess,
     request: &WatchRequest,
 ) -> Result<BoxStream<'static, Result<WatchResponse, Status>>, Status> {
     let kinds = request.kinds.iter().map(|kind| match Kind::try_from(*kind) {
@@ -44,18 +49,20 @@ pub(super) fn watch(
         events: Vec::new(),
     };
     let batches = try_unfold((replica, from), move |(replica, after)| {
-        let kinds = kinds.clone();
+        let (kinds, access) = (kinds.clone(), access.clone());
         async move {
             let mut applied = replica.applied();
-            let reached = match applied.wait_for(|applied| *applied > after).await {
-                Ok(()) => *applied.borrow(),
-                Err(_) => return Ok(None),
-            };
-            let events = replica
+            if applied.wait_for(|applied| *applied > after).await.is_err() {
+                return Ok(None);
+            }
+            // The state decides who may see an event, so events that are newer than it wait for the next round.
+            let state = visibility::view(replica.state(), &access);
+            let reached = state.index();
+            let mut events = replica
                 .events_since(after)
                 .map_err(|error| compacted_error(&error))?;
-            let reached = events.last().map_or(reached, |event| event.index.max(reached));
-            let messages = batches(&events, &kinds, reached);
+            events.truncate(events.partition_point(|event| event.index <= reached));
+            let messages = batches(readable_events(&state, &access, &events, &kinds), reached);
             let messages = iter(messages).map(Ok::<_, Status>);
             Ok::<_, Status>(Some((messages, (replica, reached))))
         }
@@ -72,17 +79,56 @@ fn compacted_error(error: &EventsCompactedError) -> Status {
     )
 }
 
-/// Splits the watch events of the given kinds into messages of limited size. Each message states the Raft log
+/// Returns the events of the given kinds that the reader of `state` may see, without the fields that it may not see.
+/// `events` must end at the index of `state`.
+fn readable_events(
+    state: &State,
+    access: &UserAccess,
+    events: &[Arc<ObjectEvent>],
+    kinds: &[Kind],
+) -> Vec<Event> {
+    // A task is readable if its service is. The service may have been deleted since, and its id may have been used again.
+    // The service of a task event is therefore the one in the next service event, or else the one in the state.
+    let mut is_service_readable: BTreeMap<&[u8], bool> = BTreeMap::new();
+    let mut readable = Vec::new();
+    for transaction in events.chunk_by(|first, second| first.index == second.index).rev() {
+        for event in transaction {
+            if let Some(service) = Service::of(event.object()) {
+                is_service_readable.insert(&service.id, state.shows(event.object()));
+            }
+        }
+        let is_wanted = |event: &&Arc<ObjectEvent>| {
+            let by_service =
+                Task::of(event.object()).and_then(|task| is_service_readable.get(&*task.service_id));
+            (kinds.is_empty() || kinds.contains(&event.key().kind()))
+                && by_service.copied().unwrap_or_else(|| state.shows(event.object()))
+        };
+        let wanted = transaction.iter().rev().filter(is_wanted);
+        readable.extend(wanted.map(|event| redacted(state, access, event)));
+    }
+    readable.reverse();
+    readable
+}
+
+fn redacted(state: &State, access: &UserAccess, event: &ObjectEvent) -> Event {
+    let mut shown = event.to_redacted_wire();
+    if let Some(Change::Put(Object { object: Some(object) })) = &mut shown.change {
+        state.redact(object);
+    }
+    let reads_fully = |object| visibility::reads_fully(state, access, object);
+    if !event.object().object.as_ref().is_some_and(reads_fully) {
+        shown.actor.clear();
+    }
+    shown
+}
+
+/// Splits watch events into messages of limited size. Each message states the Raft log
 /// index up to which all events have been sent. If a message ends in the middle of a transaction, it states
 /// the index before that transaction.
-fn batches(events: &[Arc<ObjectEvent>], kinds: &[Kind], reached: u64) -> Vec<WatchResponse> {
+fn batches(events: Vec<Event>, reached: u64) -> Vec<WatchResponse> {
     let mut messages = Vec::new();
     let (mut batch, mut bytes) = (Vec::new(), 0);
-    for event in events
-        .iter()
-        .filter(|event| kinds.is_empty() || kinds.contains(&event.key().kind()))
-    {
-        let event = event.to_redacted_wire();
+    for event in events {
         let size = event.encoded_len();
         if !batch.is_empty() && bytes + size > MAX_BATCH_BYTES {
             messages.push(WatchResponse {
@@ -103,9 +149,10 @@ fn batches(events: &[Arc<ObjectEvent>], kinds: &[Kind], reached: u64) -> Vec<Wat
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Secret, Service};
+    use bulkhead_proto::wire::{RoleBinding, Secret, UserRole};
     use bulkhead_raft::state::{IntoObject, ObjectChange, ObjectKey, StateObject};
 
+    use super::super::testing;
     use super::*;
 
     fn put<T: StateObject>(index: u64, object: T) -> Arc<ObjectEvent> {
@@ -129,15 +176,52 @@ mod tests {
         )
     }
 
+    fn admin_batches(events: &[Arc<ObjectEvent>], kinds: &[Kind], reached: u64) -> Vec<WatchResponse> {
+        let access = UserAccess::admin("admin");
+        batches(
+            readable_events(&State::default(), &access, events, kinds),
+            reached,
+        )
+    }
+
+    #[test]
+    fn task_events_belong_to_the_stack_that_the_service_id_had_at_the_time() {
+        let service = |stack: &str| testing::service(1, "web", 1, |spec| spec.stack = stack.into());
+        let event = |index, object: Object, change: fn(ObjectKey, Arc<Object>) -> ObjectChange| {
+            let key = object.object.as_ref().and_then(|object| object.key());
+            Arc::new(ObjectEvent {
+                index,
+                at: 0,
+                actor: "".into(),
+                change: change(key.expect("a valid id"), Arc::new(object)),
+            })
+        };
+        let task = || testing::task(2, 1, |_| {});
+        let events = [
+            event(1, task(), ObjectChange::Put),
+            event(2, task(), ObjectChange::Deleted),
+            event(2, service("billing"), ObjectChange::Deleted),
+            event(3, service("shop"), ObjectChange::Put),
+            event(4, task(), ObjectChange::Put),
+        ];
+        for (stack, expected) in [("billing", &[1, 2, 2][..]), ("shop", &[3, 4])] {
+            let access = UserAccess::new("ci", &[RoleBinding::new(UserRole::Viewer, stack)]);
+            let state = visibility::view(testing::state([service("shop")]), &access);
+            let readable = readable_events(&state, &access, &events, &[]);
+            let indexes: Vec<u64> = readable.iter().map(|event| event.index).collect();
+            assert_eq!(indexes, expected, "{stack}");
+        }
+    }
+
     #[test]
     fn watch_stream_filters_events_by_object_kind_and_still_advances_its_log_index() {
         let service = put(4, Service::default());
-        let messages = batches(&[secret(3, 1), service], &[Kind::Service], 9);
+        let messages = admin_batches(&[secret(3, 1), service], &[Kind::Service], 9);
         assert_eq!(
             (messages.len(), messages[0].index, messages[0].events.len()),
             (1, 9, 1)
         );
-        let messages = batches(&[secret(3, 1)], &[Kind::Task], 9);
+        let messages = admin_batches(&[secret(3, 1)], &[Kind::Task], 9);
         assert_eq!(
             (messages.len(), messages[0].index, messages[0].events.len()),
             (1, 9, 0)
@@ -147,7 +231,7 @@ mod tests {
     #[test]
     fn watch_stream_does_not_advance_its_log_index_until_a_whole_transaction_is_sent() {
         let large = MAX_BATCH_BYTES / 2 + 1;
-        let messages = batches(&[secret(5, large), secret(5, large), secret(6, large)], &[], 6);
+        let messages = admin_batches(&[secret(5, large), secret(5, large), secret(6, large)], &[], 6);
         let indexes: Vec<u64> = messages.iter().map(|message| message.index).collect();
         assert_eq!(indexes, [4, 5, 6]);
     }

@@ -104,7 +104,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
                 replaced.mark_lost(&mut step, now_ms);
             }
             for victim in &candidate.victims {
-                preemption::preempt_task(group.request.spec, victim, now_ms, &mut step);
+                preemption::preempt_task(cache.state(), group.request.spec, victim, now_ms, &mut step);
             }
             wire::Task {
                 volumes: volumes.place(group.request.spec, task, &node, &mut step),

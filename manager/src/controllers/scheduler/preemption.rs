@@ -230,10 +230,23 @@ fn lacks_only_capacity(info: &NodeInfo, request: &PlacementRequest<'_>) -> bool 
         && dynamic_reasons(&info.without_tasks(), request).next().is_none()
 }
 
-/// Adds a change to `step` that stops `victim` and records the service that preempts it.
-pub(super) fn preempt_task(spec: &ServiceSpec, victim: &Task, now_ms: i64, step: &mut AtomicChangeSet) {
+/// Adds a change to `step` that stops `victim` and records the service that preempts it. The users of the
+/// victim's stack can read that record, so it does not name a service of another stack.
+pub(super) fn preempt_task(
+    state: &State,
+    spec: &ServiceSpec,
+    victim: &Task,
+    now_ms: i64,
+    step: &mut AtomicChangeSet,
+) {
     step.unless_changed(victim);
-    let reason = format!("preempted by {} (priority {})", spec.name, spec.priority);
+    let is_same_stack = spec_of(state, victim).is_some_and(|own| own.stack == spec.stack);
+    let service = if is_same_stack {
+        &spec.name
+    } else {
+        "a service of another stack"
+    };
+    let reason = format!("preempted by {service} (priority {})", spec.priority);
     step.replace(Task {
         eviction_reason: reason,
         ..task::with_desired_state(victim, DesiredState::Shutdown, now_ms)

@@ -1,0 +1,74 @@
+//! Restricted states: snapshots in which the objects that a filter rejects do not exist.
+//!
+//! The filter runs on each lookup, so restricting a state takes constant time, and a state without a filter pays for one
+//! branch. Code that reads a restricted state cannot reveal a hidden object by accident. It has to ask for
+//! [`State::unrestricted`].
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use bulkhead_proto::object::StateObject;
+use bulkhead_proto::wire::Object;
+use bulkhead_proto::wire::object::Object as Any;
+
+use super::State;
+
+/// The rules for what one reader may see. Each method receives the unrestricted state.
+pub trait ObjectFilter: Debug + Send + Sync {
+    /// Returns whether `object` exists for the reader.
+    fn shows(&self, state: &State, object: &Any) -> bool;
+    /// Clears the fields of a visible object that the reader may not see.
+    fn redact(&self, state: &State, object: &mut Any);
+    /// Returns whether the reader may see the audit log.
+    fn shows_audit_log(&self) -> bool;
+}
+
+/// The filter of a restricted state, and the state that it applies to.
+#[derive(Debug)]
+pub(super) struct Restriction {
+    unrestricted: State,
+    filter: Box<dyn ObjectFilter>,
+}
+
+impl State {
+    /// Returns a snapshot whose lookups and listings omit the objects that `filter` hides.
+    #[must_use]
+    pub fn restricted(&self, filter: impl ObjectFilter + 'static) -> State {
+        let mut restricted = self.clone();
+        if !filter.shows_audit_log() {
+            restricted.audit = Arc::default();
+        }
+        restricted.restriction = Some(Arc::new(Restriction {
+            unrestricted: self.unrestricted().clone(),
+            filter: Box::new(filter),
+        }));
+        restricted
+    }
+
+    /// Returns the state with all objects. Use it for checks that must hold across the cluster, and name an object from it
+    /// to the reader only if the restricted state [contains](State::contains) that object.
+    pub fn unrestricted(&self) -> &State {
+        let restriction = self.restriction.as_ref();
+        restriction.map_or(self, |restriction| &restriction.unrestricted)
+    }
+
+    /// Returns whether an object with the kind and id of `object` exists in this state.
+    pub fn contains(&self, object: &impl StateObject) -> bool {
+        object.key().is_some_and(|key| self.get(key).is_some())
+    }
+
+    /// Returns whether the filter of this state accepts `object`, which may be an old version or a deleted object.
+    pub fn shows(&self, object: &Object) -> bool {
+        self.restriction.as_ref().is_none_or(|restriction| {
+            let shows = |object| restriction.filter.shows(&restriction.unrestricted, object);
+            object.object.as_ref().is_some_and(shows)
+        })
+    }
+
+    /// Clears the fields of `object` that the reader of this state may not see.
+    pub fn redact(&self, object: &mut Any) {
+        if let Some(restriction) = &self.restriction {
+            restriction.filter.redact(&restriction.unrestricted, object);
+        }
+    }
+}
