@@ -8,7 +8,6 @@ mod connection_limit;
 pub(crate) mod credentials;
 pub mod ingress_cert;
 pub mod pinned_keys;
-mod plaintext_listener;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -23,7 +22,6 @@ use crate::Credentials;
 
 pub use client::{ExpectedServer, bundle_channel, channel, fetch_clock};
 pub(crate) use client::{channel_over, client_config, fetch_roots, open};
-pub use plaintext_listener::PlaintextListener;
 pub(crate) use server::server_config;
 pub use server::{Incoming, TlsConnection, incoming};
 

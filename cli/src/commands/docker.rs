@@ -11,12 +11,16 @@ mod spec;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bulkhead_docker_api::response::{DistributionInspect, SystemInfo};
 use bulkhead_docker_api::view::EmptyWorkloadAddresses;
 use bulkhead_docker_api::{
     ApiError, Body, ClusterReader, DockerObject, QueryParameters, find_by_selector, handle_get, json_body,
     kind_for_segment, path_segments, serve, url_decode, view,
+};
+use bulkhead_platform::net::limiter::{
+    ACCEPT_RETRY_DELAY, Account, Client, ConnectionLimiter, ConnectionPermit, Resources,
 };
 use bulkhead_proto::wire::{ClusterStatus, Image, Kind, ListRequest};
 use bytes::Bytes;
@@ -35,8 +39,8 @@ use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::error::{CliError, Code, Exit};
 
-/// Maximum number of concurrent clients.
-const MAX_CLIENTS: usize = 64;
+/// Maximum number of open connections, which the client processes share fairly.
+const MAX_CONNECTIONS: usize = 256;
 
 /// Compatibility APIs that the cluster can serve.
 #[derive(Debug, Subcommand)]
@@ -65,21 +69,26 @@ pub(crate) async fn run(command: ApiCommand, app: &mut CliInvocation<'_>) -> Res
         let help = "are there too many open files?";
         CliError::new(Code::Internal, "signals", error.to_string(), help)
     })?;
+    let limiter = ConnectionLimiter::new("Docker API", Resources::connections(MAX_CONNECTIONS));
     let mut clients = FuturesUnordered::new();
     let exit = loop {
         tokio::select! {
             _ = tokio::signal::ctrl_c() => break Exit::Interrupted,
             _ = terminated.recv() => break Exit::Done,
             Some(()) = clients.next() => {}
-            client = listener.accept(), if clients.len() < MAX_CLIENTS => match client {
-                Ok((client, _)) => match app.connect() {
-                    Ok(connection) => clients.push(serve_client(client, DockerClientSession {
+            client = listener.accept() => match client {
+                Ok((client, _)) => match (admit(&limiter, &client), app.connect()) {
+                    (None, _) => {}
+                    (Some(permit), Ok(connection)) => clients.push(serve_client(client, permit, DockerClientSession {
                         connection: Mutex::new(connection),
                         allow_changes,
                     })),
-                    Err(error) => app.info(&error.to_string()),
+                    (Some(_), Err(error)) => app.info(&error.to_string()),
                 },
-                Err(error) => tracing::debug!(%error, "failed to accept a client"),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to accept a client");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
             },
         }
     };
@@ -122,8 +131,20 @@ struct DockerClientSession {
     allow_changes: bool,
 }
 
-async fn serve_client(client: UnixStream, operator: DockerClientSession) {
-    serve(client, |request| handle_request(&operator, request)).await;
+/// Counts a new connection against the process that opened it.
+fn admit(limiter: &ConnectionLimiter, client: &UnixStream) -> Option<Arc<ConnectionPermit>> {
+    // Processes in another pid namespace have no pid here, and share one account.
+    let pid = client.peer_cred().ok().and_then(|peer| peer.pid()).unwrap_or(0);
+    let process = Client::default().replaceable().with(Account::Process(pid));
+    limiter.admit(process, Resources::connections(1))
+}
+
+async fn serve_client(client: UnixStream, permit: Arc<ConnectionPermit>, session: DockerClientSession) {
+    let serving = serve(client, |request| {
+        permit.establish();
+        handle_request(&session, request)
+    });
+    permit.clone().run_until_closed(serving).await;
 }
 
 impl From<CliError> for ApiError {

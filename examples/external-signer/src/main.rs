@@ -22,6 +22,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::x509::pem;
 use bulkhead_identity::{Certificate, CertificateAuthority, TrustBundle};
+use bulkhead_platform::net::Stream;
+use bulkhead_platform::net::limiter::LimitedListener;
 use bulkhead_proto::{NodeId, Role, limits};
 use bytes::Bytes;
 use clap::Parser;
@@ -35,8 +37,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
@@ -141,14 +142,9 @@ async fn serve(options: SignerArgs) -> anyhow::Result<()> {
         .await
         .with_context(|| format!("cannot listen on {}", options.listen))?;
     println!("listening on {}", listener.local_addr()?);
-    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let listener = LimitedListener::new("signer", listener.into(), MAX_CONNECTIONS);
     loop {
-        let permit = permits.clone().acquire_owned().await?;
-        let Ok((stream, address)) = listener.accept().await else {
-            // Out of file descriptors. Wait for a connection to close.
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            continue;
-        };
+        let (stream, address) = listener.accept().await;
         let (acceptor, signer) = (acceptor.clone(), signer.clone());
         tokio::spawn(async move {
             match timeout(CONNECTION_TIMEOUT, connection(acceptor, signer, stream)).await {
@@ -156,7 +152,6 @@ async fn serve(options: SignerArgs) -> anyhow::Result<()> {
                 Ok(Err(error)) => eprintln!("{address}: {error:#}"),
                 Err(_) => eprintln!("{address}: timed out"),
             }
-            drop(permit);
         });
     }
 }
@@ -164,7 +159,7 @@ async fn serve(options: SignerArgs) -> anyhow::Result<()> {
 async fn connection(
     acceptor: TlsAcceptor,
     signer: Arc<CertificateSigner>,
-    stream: TcpStream,
+    stream: Stream,
 ) -> anyhow::Result<()> {
     let stream = acceptor.accept(stream).await.context("the handshake failed")?;
     let presented = stream.get_ref().1.peer_certificates();

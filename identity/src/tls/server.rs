@@ -15,7 +15,7 @@ use tokio::time::{Duration, Interval, MissedTickBehavior, interval, sleep, timeo
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::connection_limit::{ConnectionLimiter, ConnectionLimits, TrackedConnection};
+use super::connection_limit::{ConnectionLimits, TlsConnectionLimiter};
 use super::{ALPN_ENROLL, ALPN_H2, ALPN_PINNED, finish_server, presented};
 use crate::peer::Connection;
 use crate::x509::bundle::VerifyCertificateError;
@@ -24,15 +24,16 @@ use crate::x509::verifier::PeerCertVerifier;
 use crate::{Certificate, ConnectInfo, Credentials, Identity, PeerIdentity};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::hardening;
-use bulkhead_platform::net::{ConnectionHandle, NetworkListener, Stream, TrackedStream};
+use bulkhead_platform::net::limiter::{
+    ACCEPT_RETRY_DELAY, ConnectionPermit, TrackedStream, is_per_connection_error,
+};
+use bulkhead_platform::net::{NetworkListener, Stream};
 
 /// An accepted connection whose TLS handshake has completed.
 pub type TlsConnection = Connection<TlsStream<Stream>>;
 
 /// Interval at which unauthenticated connections are checked for timeouts.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before accepting again when the process is out of file descriptors.
-pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns the stream of incoming connections, for `serve_with_incoming_shutdown`.
 ///
@@ -70,7 +71,7 @@ pub(super) fn incoming_with_limits(
         clock,
         listed,
         handshakes: JoinSet::new(),
-        limiter: ConnectionLimiter::new(budgets),
+        limiter: TlsConnectionLimiter::new(budgets),
         sweep_timer,
     };
     Box::pin(futures::stream::unfold(acceptor, |mut acceptor| async {
@@ -84,8 +85,8 @@ struct TlsConnectionAcceptor {
     identity: Identity,
     clock: Arc<dyn Clock>,
     listed: KeyLookup,
-    handshakes: JoinSet<Option<(TlsConnection, Arc<ConnectionHandle>)>>,
-    limiter: ConnectionLimiter,
+    handshakes: JoinSet<Option<(TlsConnection, SocketAddr, Arc<ConnectionPermit>)>>,
+    limiter: TlsConnectionLimiter,
     sweep_timer: Interval,
 }
 
@@ -97,8 +98,8 @@ impl TlsConnectionAcceptor {
                 biased;
                 // No branch loses anything when dropped: `join_next`, `tick` and `accept` are cancel-safe.
                 Some(done) = self.handshakes.join_next() => {
-                    if let Ok(Some((connection, handle))) = done {
-                        self.admit(&connection, &handle);
+                    if let Ok(Some((connection, address, permit))) = done {
+                        self.admit(&connection, address, &permit);
                         return connection;
                     }
                 }
@@ -108,7 +109,7 @@ impl TlsConnectionAcceptor {
                     Err(error) if is_per_connection_error(&error) => {}
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept connections; closing an unauthenticated connection");
-                        self.limiter.evict_one(self.clock.monotonic());
+                        self.limiter.evict_one();
                         sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
@@ -117,21 +118,19 @@ impl TlsConnectionAcceptor {
     }
 
     fn begin(&mut self, stream: Stream, address: SocketAddr) {
-        let (handle, now) = (Arc::new(ConnectionHandle::default()), self.clock.monotonic());
-        let evicted = self
-            .limiter
-            .begin_handshake(TrackedConnection::new(handle.clone(), address.ip(), now), now);
-        log_eviction(evicted, "handshakes");
+        let Some(permit) = self.limiter.begin_handshake(address.ip()) else {
+            return;
+        };
         let stream = Box::new(TrackedStream {
             stream,
-            handle: handle.clone(),
+            permit: permit.clone(),
         });
         let config = self.identity.server_config();
         let opened_ms = self.clock.now_ms();
         self.handshakes.spawn(async move {
             match timeout(HANDSHAKE_TIMEOUT, accept(stream, address, opened_ms, config)).await {
-                Ok(Ok(connection)) => Some((connection, handle)),
-                Ok(Err(error)) if !handle.is_closed() => {
+                Ok(Ok(connection)) => Some((connection, address, permit)),
+                Ok(Err(error)) if !permit.is_closed() => {
                     tracing::info!(target: "audit", %address, %error, "handshake rejected");
                     None
                 }
@@ -143,35 +142,15 @@ impl TlsConnectionAcceptor {
         });
     }
 
-    fn admit(&mut self, connection: &TlsConnection, handle: &Arc<ConnectionHandle>) {
+    fn admit(&mut self, connection: &TlsConnection, from: SocketAddr, permit: &Arc<ConnectionPermit>) {
         let certificate = match &connection.info.peer {
             PeerIdentity::Node(certificate) => Some(certificate.clone()),
             PeerIdentity::Anonymous | PeerIdentity::Local { .. } => None,
         };
         let now = self.clock.monotonic();
-        let evicted = self.limiter.admit(handle, certificate, &self.listed, now);
-        log_eviction(evicted, "connections");
+        self.limiter
+            .admit(permit, from.ip(), certificate, &self.listed, now);
     }
-}
-
-/// Logs a warning if a connection was evicted.
-fn log_eviction(evicted: bool, kind: &'static str) {
-    if evicted {
-        tracing::warn!(
-            kind,
-            "connection limit reached; closed the longest-idle connection"
-        );
-    }
-}
-
-/// Returns whether the error affects only one connection, so that accepting can continue immediately
-/// (accept(2)).
-pub(super) fn is_per_connection_error(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
-    matches!(
-        error.kind(),
-        ConnectionAborted | ConnectionRefused | ConnectionReset
-    )
 }
 
 async fn accept(

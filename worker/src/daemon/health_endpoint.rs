@@ -6,7 +6,7 @@
 
 use crate::agent::AgentSummary;
 use crate::daemon::{NodeContext, WorkerError};
-use bulkhead_identity::tls::PlaintextListener;
+use bulkhead_platform::net::limiter::LimitedListener;
 use bulkhead_platform::net::{NetworkListener, Stream};
 use bulkhead_proto::wire::Availability;
 use bytes::Bytes;
@@ -58,24 +58,24 @@ impl NodeHealth {
 }
 
 /// Listens on the worker's `--health-address`. Returns `None` if the flag is not set.
-pub(super) async fn bind(node: &NodeContext) -> Result<Option<PlaintextListener>, WorkerError> {
+pub(super) async fn bind(node: &NodeContext) -> Result<Option<LimitedListener>, WorkerError> {
     let Some(address) = node.config.health_address else {
         return Ok(None);
     };
     let listener = NetworkListener::bind(&address.to_string()).await;
     let listener = listener.map_err(|error| WorkerError::HealthAddress(address, error))?;
-    Ok(Some(PlaintextListener::new(
+    Ok(Some(LimitedListener::new(
+        "health checks",
         listener,
         MAX_CONNECTIONS,
-        node.clock.clone(),
     )))
 }
 
 /// Answers health checks until the worker exits.
-pub(super) async fn serve(mut listener: PlaintextListener, health: NodeHealth) {
+pub(super) async fn serve(listener: LimitedListener, health: NodeHealth) {
     let mut connections = JoinSet::new();
     loop {
-        let stream = listener.accept().await;
+        let (stream, _) = listener.accept().await;
         while connections.try_join_next().is_some() {}
         connections.spawn(serve_connection(stream, health.clone()));
     }
@@ -101,8 +101,6 @@ async fn serve_connection(stream: Stream, health: NodeHealth) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bulkhead_platform::environment::SystemClock;
-    use std::sync::Arc;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -138,15 +136,15 @@ mod tests {
     async fn idle_clients_are_evicted_and_do_not_block_the_node_health_check() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address");
-        let mut listener = PlaintextListener::new(listener.into(), 1, Arc::new(SystemClock::start()));
+        let listener = LimitedListener::new("test", listener.into(), 1);
         let _idle_client = TcpStream::connect(address).await.expect("connected");
-        let mut idle = listener.accept().await;
+        let (mut idle, _) = listener.accept().await;
         let mut client = TcpStream::connect(address).await.expect("connected");
         client
             .write_all(b"GET /health HTTP/1.0\r\n\r\n")
             .await
             .expect("sent");
-        serve_connection(listener.accept().await, health(Availability::Drain, false)).await;
+        serve_connection(listener.accept().await.0, health(Availability::Drain, false)).await;
         let mut response = String::new();
         client.read_to_string(&mut response).await.expect("a response");
         assert!(response.starts_with("HTTP/1.0 503"), "{response}");

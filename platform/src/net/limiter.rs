@@ -1,0 +1,203 @@
+//! The connection limiter of all listeners. It shares a budget of file descriptors and memory fairly between clients.
+//!
+//! One client may use the whole budget while no other client needs it. When the budget is used up, the limiter closes
+//! a connection of the client with the largest share. A client with a thousand connections thus yields to a client
+//! with one. The listeners set their own deadlines.
+
+mod ledger;
+mod listener;
+mod permit;
+#[cfg(test)]
+mod tests;
+
+pub use listener::{ACCEPT_RETRY_DELAY, LimitedListener, TrackedStream, is_per_connection_error};
+pub use permit::{ConnectionPermit, MemoryReservation};
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, Mutex};
+
+use bulkhead_proto::port::HostPort;
+use bulkhead_proto::{NodeId, TaskId};
+
+use crate::sync::lock;
+use ledger::{ConnectionId, Ledger, Usage};
+use permit::CloseSignal;
+
+/// The prefix lengths by which IPv6 addresses are grouped. One host usually controls a /64, and one site up to a
+/// /48 (RFC 6177).
+const IPV6_SITE_PREFIX: u32 = 48;
+const IPV6_HOST_PREFIX: u32 = 64;
+
+/// A number of file descriptors and an amount of memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Resources {
+    pub descriptors: usize,
+    pub bytes: usize,
+}
+
+impl Resources {
+    /// Returns the resources of `count` connections, for a limiter that only counts connections.
+    pub const fn connections(count: usize) -> Self {
+        Self {
+            descriptors: count,
+            bytes: count,
+        }
+    }
+}
+
+/// A group of connections that shares resources fairly with the other groups at its level.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Account {
+    Node(NodeId),
+    Task(TaskId),
+    Port(HostPort),
+    /// A process on this host, by its pid.
+    Process(i32),
+    /// A kind of traffic, such as tunnels.
+    Traffic(&'static str),
+    /// An IPv6 /48 prefix.
+    Site(Ipv6Addr),
+    /// An IPv4 address or an IPv6 /64 prefix.
+    Address(IpAddr),
+    /// See [`Client::replaceable`].
+    Replaceable,
+    /// See [`ConnectionPermit::establish`].
+    Established,
+}
+
+/// The accounts that a connection counts against, from the widest to the narrowest. Within one limiter, the accounts of
+/// one client must not be a prefix of another client's.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Client(Vec<Account>);
+
+impl Client {
+    /// Returns a client whose new connections are rejected while the budget is used up and it has the largest share.
+    pub fn new(accounts: &[Account]) -> Self {
+        Self(accounts.to_vec())
+    }
+
+    /// Lets the client's new connection replace its oldest one, instead of being rejected. Use this where an attacker
+    /// may share an address with legitimate clients.
+    #[must_use]
+    pub fn replaceable(self) -> Self {
+        self.with(Account::Replaceable)
+    }
+
+    /// Adds a narrower account.
+    #[must_use]
+    pub fn with(mut self, account: Account) -> Self {
+        self.0.push(account);
+        self
+    }
+
+    /// Adds the accounts of a source address.
+    #[must_use]
+    pub fn at(self, address: IpAddr) -> Self {
+        match address.to_canonical() {
+            IpAddr::V6(ip) => {
+                let prefix = |length: u32| Ipv6Addr::from_bits(ip.to_bits() & !(u128::MAX >> length));
+                self.with(Account::Site(prefix(IPV6_SITE_PREFIX)))
+                    .with(Account::Address(prefix(IPV6_HOST_PREFIX).into()))
+            }
+            v4 => self.with(Account::Address(v4)),
+        }
+    }
+
+    fn replaceable_level(&self) -> Option<usize> {
+        self.0.iter().position(|account| *account == Account::Replaceable)
+    }
+}
+
+/// A budget of file descriptors and memory, and the connections that use it. Clones share the budget.
+#[derive(Debug, Clone)]
+pub struct ConnectionLimiter(Arc<Mutex<LimiterState>>);
+
+#[derive(Debug)]
+struct LimiterState {
+    /// The limiter's name in the log.
+    name: &'static str,
+    ledger: Ledger<Arc<CloseSignal>>,
+    /// The number of connections that the limiter has rejected or closed.
+    closed_total: u64,
+}
+
+impl ConnectionLimiter {
+    /// Creates a limiter that appears in the log as `name`.
+    pub fn new(name: &'static str, capacity: Resources) -> Self {
+        Self(Arc::new(Mutex::new(LimiterState {
+            name,
+            ledger: Ledger::new(capacity),
+            closed_total: 0,
+        })))
+    }
+
+    /// Admits a connection that uses `cost`, and closes other connections if that is necessary to make room. Returns
+    /// `None` if the new connection is rejected.
+    pub fn admit(&self, client: Client, cost: Resources) -> Option<Arc<ConnectionPermit>> {
+        let signal = Arc::<CloseSignal>::default();
+        let usage = Usage {
+            cost,
+            ..Usage::default()
+        };
+        let id = self.change(|ledger| ledger.insert(client, usage, signal.clone()));
+        let permit = ConnectionPermit::new(self.clone(), id, signal);
+        (!permit.is_closed()).then(|| Arc::new(permit))
+    }
+
+    /// Returns the resources that the open connections use.
+    pub fn used(&self) -> Resources {
+        lock(&self.0).ledger.used()
+    }
+
+    /// Closes a connection of the client with the largest share. Returns `false` if there is no connection.
+    pub fn evict_one(&self) -> bool {
+        lock(&self.0).evict_one()
+    }
+
+    /// Closes the connections that have delivered none of their buffered data since the previous call. Each client
+    /// keeps its oldest such connections, up to `allowance_bytes` of buffered data.
+    pub fn close_stalled(&self, allowance_bytes: usize) {
+        let mut state = lock(&self.0);
+        for id in state.ledger.stalled(allowance_bytes) {
+            state.close(id, "too much of the client's data is waiting for a reader");
+        }
+    }
+
+    /// Changes the ledger, and then closes connections until the rest fits into the budget.
+    fn change<R>(&self, change: impl FnOnce(&mut Ledger<Arc<CloseSignal>>) -> R) -> R {
+        let mut state = lock(&self.0);
+        let result = change(&mut state.ledger);
+        while state.ledger.is_over_capacity() && state.evict_one() {}
+        result
+    }
+}
+
+impl LimiterState {
+    fn evict_one(&mut self) -> bool {
+        let Some(victim) = self.ledger.select_victim() else {
+            return false;
+        };
+        self.close(
+            victim,
+            "the budget is used up, and the client has the largest share",
+        );
+        true
+    }
+
+    fn close(&mut self, id: ConnectionId, reason: &'static str) {
+        let used = self.ledger.used();
+        if let Some((client, _, signal)) = self.ledger.remove(id) {
+            signal.close();
+            self.closed_total += 1;
+            // The `logging` module limits the rate of this line.
+            tracing::warn!(
+                limiter = self.name,
+                client = ?client.0,
+                descriptors = used.descriptors,
+                bytes = used.bytes,
+                closed_total = self.closed_total,
+                "connection limit reached; closed a connection because {reason}"
+            );
+        }
+    }
+}

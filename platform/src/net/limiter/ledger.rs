@@ -1,0 +1,221 @@
+//! Records which client uses which resources, and chooses the connections to close. It does no I/O.
+//!
+//! The accounts form a tree, such as port, network and address. To free resources, the ledger descends from the root
+//! to the account with the largest share at each level. An account's share is its fraction of the resource that it
+//! uses most (Ghodsi et al., "Dominant Resource Fairness", 2011). No operation except [`Ledger::stalled`] visits
+//! all connections or all clients, so a flood does not make the limiter slow.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Account, Client, Resources};
+
+/// A connection's number. Newer connections have higher numbers.
+pub(super) type ConnectionId = u64;
+
+/// The resources that one connection uses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Usage {
+    /// The resources that the connection uses for its whole life.
+    pub(super) cost: Resources,
+    /// The memory for the connection's open requests.
+    pub(super) state_bytes: usize,
+    /// The memory for data that waits for a reader.
+    pub(super) buffered_bytes: usize,
+}
+
+impl Usage {
+    fn bytes(self) -> usize {
+        self.cost.bytes + self.state_bytes + self.buffered_bytes
+    }
+}
+
+#[derive(Debug)]
+struct Entry<T> {
+    client: Client,
+    usage: Usage,
+    /// Whether the connection had buffered data at the last call of [`Ledger::stalled`], and has delivered none since.
+    is_stalled: bool,
+    value: T,
+}
+
+/// The open connections of one limiter, each with a value of type `T`.
+#[derive(Debug)]
+pub(super) struct Ledger<T> {
+    capacity: Resources,
+    root: AccountNode,
+    entries: BTreeMap<ConnectionId, Entry<T>>,
+    last_id: ConnectionId,
+}
+
+impl<T> Ledger<T> {
+    pub(super) fn new(capacity: Resources) -> Self {
+        Self {
+            capacity,
+            root: AccountNode::default(),
+            entries: BTreeMap::new(),
+            last_id: 0,
+        }
+    }
+
+    pub(super) fn used(&self) -> Resources {
+        self.root.used
+    }
+
+    /// Adds a connection, even if the capacity is then exceeded.
+    pub(super) fn insert(&mut self, client: Client, usage: Usage, value: T) -> ConnectionId {
+        self.last_id += 1;
+        let change = UsageChange::new(self.last_id, None, Some(usage));
+        self.root.apply(&client.0, &change, self.capacity);
+        let entry = Entry {
+            client,
+            usage,
+            is_stalled: false,
+            value,
+        };
+        self.entries.insert(self.last_id, entry);
+        self.last_id
+    }
+
+    pub(super) fn remove(&mut self, id: ConnectionId) -> Option<(Client, Usage, T)> {
+        let entry = self.entries.remove(&id)?;
+        let change = UsageChange::new(id, Some(entry.usage), None);
+        self.root.apply(&entry.client.0, &change, self.capacity);
+        Some((entry.client, entry.usage, entry.value))
+    }
+
+    /// Changes the usage of a connection, if it is still in the ledger.
+    pub(super) fn update(&mut self, id: ConnectionId, update: impl FnOnce(&mut Usage)) {
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return;
+        };
+        let before = entry.usage;
+        update(&mut entry.usage);
+        entry.is_stalled &= entry.usage.buffered_bytes >= before.buffered_bytes;
+        let change = UsageChange::new(id, Some(before), Some(entry.usage));
+        self.root.apply(&entry.client.0, &change, self.capacity);
+    }
+
+    /// Moves a connection from its client's replaceable connections to the established ones.
+    pub(super) fn establish(&mut self, id: ConnectionId) {
+        let Some(Entry { client, usage, .. }) = self.entries.get_mut(&id) else {
+            return;
+        };
+        let Some(level) = client.replaceable_level() else {
+            return;
+        };
+        let removal = UsageChange::new(id, Some(*usage), None);
+        self.root.apply(&client.0, &removal, self.capacity);
+        client.0[level] = Account::Established;
+        let insertion = UsageChange::new(id, None, Some(*usage));
+        self.root.apply(&client.0, &insertion, self.capacity);
+    }
+
+    pub(super) fn is_over_capacity(&self) -> bool {
+        let used = self.used();
+        used.descriptors > self.capacity.descriptors || used.bytes > self.capacity.bytes
+    }
+
+    /// Returns the connection to close next. It belongs to the client with the largest share.
+    ///
+    /// If memory is short, it is that client's connection with the most buffered data. Otherwise it is the
+    /// oldest of replaceable connections, or the newest of established ones.
+    pub(super) fn select_victim(&self) -> Option<ConnectionId> {
+        let (mut node, mut is_replaceable) = (&self.root, false);
+        while let Some((_, _, account)) = node.ranking.last() {
+            is_replaceable |= *account == Account::Replaceable;
+            node = node.children.get(account)?;
+        }
+        match node.by_buffered_bytes.last() {
+            Some((_, id)) if self.used().bytes > self.capacity.bytes => Some(*id),
+            _ if is_replaceable => node.connections.first().copied(),
+            _ => node.connections.last().copied(),
+        }
+    }
+
+    /// Returns the connections that have delivered none of their buffered data since the previous call, except
+    /// the oldest ones of each client that together buffer at most `allowance_bytes`.
+    pub(super) fn stalled(&mut self, allowance_bytes: usize) -> Vec<ConnectionId> {
+        let mut stalled_bytes = BTreeMap::<&Client, usize>::new();
+        let mut excess = Vec::new();
+        for (id, entry) in &mut self.entries {
+            if std::mem::replace(&mut entry.is_stalled, entry.usage.buffered_bytes > 0) {
+                let total = stalled_bytes.entry(&entry.client).or_default();
+                *total += entry.usage.buffered_bytes;
+                excess.extend((*total > allowance_bytes).then_some(*id));
+            }
+        }
+        excess
+    }
+}
+
+/// The change of one connection's usage. `None` means that the connection is not in the account.
+struct UsageChange {
+    id: ConnectionId,
+    before: Option<Usage>,
+    after: Option<Usage>,
+}
+
+impl UsageChange {
+    fn new(id: ConnectionId, before: Option<Usage>, after: Option<Usage>) -> Self {
+        Self { id, before, after }
+    }
+}
+
+/// An account's position among its siblings. Of two accounts with equal shares, the older one ranks higher, so a new
+/// client can always get in.
+type Rank = (u128, Reverse<ConnectionId>, Account);
+
+/// An account, which has either child accounts or connections.
+#[derive(Debug, Default)]
+struct AccountNode {
+    used: Resources,
+    first_connection: ConnectionId,
+    children: BTreeMap<Account, Box<AccountNode>>,
+    ranking: BTreeSet<Rank>,
+    connections: BTreeSet<ConnectionId>,
+    by_buffered_bytes: BTreeSet<(usize, ConnectionId)>,
+}
+
+impl AccountNode {
+    /// Applies a change to this account and to its descendants on `path`.
+    fn apply(&mut self, path: &[Account], change: &UsageChange, capacity: Resources) {
+        let (before, after) = (
+            change.before.unwrap_or_default(),
+            change.after.unwrap_or_default(),
+        );
+        self.used.descriptors = self.used.descriptors + after.cost.descriptors - before.cost.descriptors;
+        self.used.bytes = self.used.bytes + after.bytes() - before.bytes();
+        let Some((&account, rest)) = path.split_first() else {
+            self.by_buffered_bytes.remove(&(before.buffered_bytes, change.id));
+            if after.buffered_bytes > 0 {
+                self.by_buffered_bytes.insert((after.buffered_bytes, change.id));
+            }
+            match change.after {
+                Some(_) => self.connections.insert(change.id),
+                None => self.connections.remove(&change.id),
+            };
+            return;
+        };
+        let child = self.children.entry(account).or_insert_with(|| {
+            Box::new(AccountNode {
+                first_connection: change.id,
+                ..AccountNode::default()
+            })
+        });
+        self.ranking.remove(&child.rank(account, capacity));
+        child.apply(rest, change, capacity);
+        if child.children.is_empty() && child.connections.is_empty() {
+            self.children.remove(&account);
+        } else {
+            self.ranking.insert(child.rank(account, capacity));
+        }
+    }
+
+    fn rank(&self, account: Account, capacity: Resources) -> Rank {
+        // Both fractions are multiplied by the product of their denominators.
+        let descriptors = self.used.descriptors as u128 * capacity.bytes as u128;
+        let bytes = self.used.bytes as u128 * capacity.descriptors as u128;
+        (descriptors.max(bytes), Reverse(self.first_connection), account)
+    }
+}

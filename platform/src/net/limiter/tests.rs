@@ -1,0 +1,150 @@
+use proptest::prelude::*;
+
+use super::*;
+
+const KIB: usize = 1 << 10;
+const ONE: Resources = Resources::connections(1);
+
+type Permits = Vec<Arc<ConnectionPermit>>;
+
+fn limiter(descriptors: usize, bytes: usize) -> ConnectionLimiter {
+    ConnectionLimiter::new("test", Resources { descriptors, bytes })
+}
+
+fn task(number: u8) -> Client {
+    Client::new(&[Account::Task(TaskId::from_bytes([number; 16]))])
+}
+
+fn external(port: u16, address: &str) -> Client {
+    let port = Client::new(&[Account::Port(HostPort::new(port, false))]);
+    port.replaceable().at(address.parse().expect("an address"))
+}
+
+/// Tries to open a connection for each client, and returns those that were admitted.
+fn connect(limiter: &ConnectionLimiter, clients: impl IntoIterator<Item = Client>) -> Permits {
+    let clients = clients.into_iter();
+    clients.filter_map(|client| limiter.admit(client, ONE)).collect()
+}
+
+fn open(permits: &Permits) -> Vec<bool> {
+    permits.iter().map(|permit| !permit.is_closed()).collect()
+}
+
+#[test]
+fn single_client_may_use_the_whole_budget_and_is_then_rejected() {
+    let limiter = limiter(4, KIB);
+    let mut permits = connect(&limiter, vec![task(1); 6]);
+    assert_eq!(open(&permits), [true; 4]);
+    permits.pop();
+    assert_eq!(connect(&limiter, vec![task(1); 2]).len(), 1);
+}
+
+#[test]
+fn client_with_the_largest_share_loses_its_newest_connections_to_another_client() {
+    let limiter = limiter(5, KIB);
+    let first = connect(&limiter, vec![task(1); 5]);
+    let second = connect(&limiter, vec![task(2); 2]);
+    assert_eq!(open(&first), [true, true, true, false, false]);
+    assert_eq!(open(&second), [true; 2]);
+}
+
+#[test]
+fn new_connection_replaces_the_oldest_replaceable_connection_of_its_address() {
+    let limiter = limiter(3, KIB);
+    let other = connect(&limiter, [external(80, "192.0.2.1")]);
+    let flood = connect(&limiter, vec![external(80, "192.0.2.2"); 4]);
+    assert_eq!(open(&other), [true]);
+    assert_eq!(open(&flood), [false, false, true, true]);
+}
+
+#[test]
+fn silent_connections_from_many_addresses_do_not_displace_established_ones_or_other_ports() {
+    let limiter = limiter(20, KIB);
+    let pool = connect(&limiter, vec![external(80, "192.0.2.1"); 4]);
+    pool.iter().for_each(|permit| permit.establish());
+    let other_port = connect(&limiter, vec![external(443, "192.0.2.1"); 4]);
+    let addresses = (0..200).map(|last| external(80, &format!("198.51.100.{last}")));
+    let flood = connect(&limiter, addresses);
+    assert_eq!(flood.len(), 200, "a new address is always admitted");
+    assert_eq!((open(&pool), open(&other_port)), (vec![true; 4], vec![true; 4]));
+}
+
+#[test]
+fn ipv6_addresses_are_grouped_by_host_prefix_and_by_site_prefix() {
+    let at = |address| external(80, address);
+    assert_eq!(at("2001:db8:1:2::1"), at("2001:db8:1:2:ffff::"));
+    assert_ne!(at("2001:db8:1:2::1"), at("2001:db8:1:3::1"));
+    assert_eq!(at("::ffff:192.0.2.1"), at("192.0.2.1"));
+
+    let limiter = limiter(10, KIB);
+    let other_site = connect(&limiter, vec![at("2001:db8:2::1"); 4]);
+    let subnets = (0..100).map(|subnet| external(80, &format!("2001:db8:1:{subnet}::1")));
+    let _flood = connect(&limiter, subnets);
+    assert_eq!(open(&other_site), [true; 4]);
+}
+
+#[test]
+fn memory_shortage_closes_the_connection_with_the_most_buffered_data() {
+    let limiter = limiter(100, 1_000 * KIB);
+    let (heavy, light) = (connect(&limiter, vec![task(1); 3]), connect(&limiter, [task(2)]));
+    let _buffers = [
+        heavy[0].reserve_buffer(64 * KIB),
+        heavy[1].reserve_buffer(800 * KIB),
+        light[0].reserve_buffer(256 * KIB),
+    ];
+    assert_eq!(
+        (open(&heavy), open(&light)),
+        (vec![true, false, true], vec![true])
+    );
+}
+
+#[test]
+fn stalled_connections_are_closed_only_beyond_the_allowance_of_their_client() {
+    let limiter = limiter(100, 100_000 * KIB);
+    let (hoarder, other) = (connect(&limiter, vec![task(1); 4]), connect(&limiter, [task(2)]));
+    let buffering = hoarder[..3].iter().chain(&other);
+    let mut buffers: Vec<_> = buffering.map(|permit| permit.reserve_buffer(64 * KIB)).collect();
+    let _idle_requests = hoarder[3].reserve_state(640 * KIB);
+    limiter.close_stalled(64 * KIB);
+    assert_eq!(open(&hoarder), [true; 4], "the data has only just arrived");
+    buffers[2].resize(32 * KIB);
+    limiter.close_stalled(64 * KIB);
+    assert_eq!(
+        (open(&hoarder), open(&other)),
+        (vec![true, false, true, true], vec![true])
+    );
+}
+
+#[test]
+fn transferred_connection_counts_only_against_its_new_limiter() {
+    let (from, to) = (limiter(1, KIB), limiter(1, KIB));
+    let permits = connect(&from, [task(1)]);
+    permits[0].transfer(&to, task(1));
+    assert_eq!((from.used(), to.used()), (Resources::default(), ONE));
+    drop(permits);
+    assert_eq!(to.used(), Resources::default());
+}
+
+proptest! {
+    #[test]
+    fn usage_never_exceeds_the_budget_and_returns_to_zero(
+        steps in prop::collection::vec((0..5_u8, 0..4_u16, 0..300 * KIB), 0..200),
+    ) {
+        let limiter = limiter(10, 1_000 * KIB);
+        let (mut permits, mut reservations) = (Permits::new(), Vec::new());
+        for (action, port, bytes) in steps {
+            let chosen = permits.get(bytes % permits.len().max(1)).cloned();
+            match (action, chosen) {
+                (0, Some(permit)) => permit.establish(),
+                (1, Some(permit)) => reservations.push(permit.reserve_buffer(bytes)),
+                (2, Some(permit)) => permits.retain(|other| !Arc::ptr_eq(other, &permit)),
+                _ => permits.extend(connect(&limiter, [external(port, "2001:db8::1")])),
+            }
+            let used = limiter.used();
+            prop_assert!(used.descriptors <= 10 && used.bytes <= 1_000 * KIB);
+        }
+        drop((permits, reservations));
+        prop_assert_eq!(limiter.used(), Resources::default());
+        prop_assert!(!limiter.evict_one());
+    }
+}
