@@ -1,10 +1,11 @@
 //! Compiles the protobuf files without `protoc` and generates enums of all services and methods, so that a
-//! `match` that misses a service does not compile.
+//! `match` that misses a service does not compile. Also generates the comparison of objects for the audit log.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use prost::Message as _;
+use prost_types::field_descriptor_proto::{Label, Type};
 
 const FILES: [&str; 13] = [
     "object",
@@ -29,6 +30,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(files, ["proto"])?;
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     std::fs::write(out.join("methods.rs"), methods(&descriptors))?;
+    std::fs::write(out.join("changed_fields.rs"), changed_fields(&descriptors))?;
     tonic_prost_build::configure()
         .bytes("bulkhead.v1.RaftMessage.payload")
         .bytes("bulkhead.v1.LogEntry.command")
@@ -111,4 +113,55 @@ fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
             pub const fn takes_stream(self) -> bool {{ METHODS[self as usize].2 }}
         }}"
     )
+}
+
+/// Generates the method `changed_fields` for every message in `object.proto`.
+fn changed_fields(descriptors: &prost_types::FileDescriptorSet) -> String {
+    let files = descriptors.file.iter();
+    let files = files.filter(|file| file.name() == "bulkhead/object.proto");
+    let mut code = String::new();
+    for message in files.flat_map(|file| &file.message_type) {
+        let mut checks = Vec::new();
+        for field in message
+            .field
+            .iter()
+            .filter(|field| field.type_name() != ".bulkhead.v1.Meta")
+        {
+            let oneof = field.oneof_index.filter(|_| !field.proto3_optional());
+            let oneof = oneof.and_then(|index| message.oneof_decl.get(usize::try_from(index).ok()?));
+            let name = oneof.map_or(field.name(), |oneof| oneof.name());
+            let is_nested =
+                oneof.is_none() && field.r#type() == Type::Message && field.label() != Label::Repeated;
+            let push = format!("names.push({name:?}.to_owned())");
+            let push = if is_nested {
+                format!(
+                    r#"match (&self.r#{name}, &new.r#{name}) {{
+                        (Some(old), Some(new)) => {{
+                            names.extend(old.changed_fields(new).iter().map(|inner| format!("{name}.{{inner}}")))
+                        }}
+                        _ => {push},
+                    }}"#
+                )
+            } else {
+                push
+            };
+            checks.push(format!("if self.r#{name} != new.r#{name} {{ {push} }}\n"));
+        }
+        checks.dedup(); // the variants of a oneof share one check
+        let _ = writeln!(
+            code,
+            "impl {} {{
+                /// Returns the names of the fields that differ in `new`, except for the metadata. A field of a
+                /// nested message has a name such as `limit.pids`.
+                pub fn changed_fields(&self, new: &Self) -> Vec<String> {{
+                    let mut names = Vec::new();
+                    {}
+                    names
+                }}
+            }}",
+            message.name(),
+            checks.concat()
+        );
+    }
+    code
 }

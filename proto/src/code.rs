@@ -251,6 +251,8 @@ codes! {
     UnexpectedResponse = "BH-E0210", Failed, "response does not match the request";
     /// The audit log failed verification.
     AuditBroken = "BH-E0140", Failed, "audit log does not verify";
+    /// The user has caused too many audit records; nothing was changed.
+    AuditQuota = "BH-E0270", Denied, "audit quota exceeded";
     /// A bug in this binary or in the cluster.
     Internal = "BH-E0150", Failed, "internal error";
 }

@@ -110,9 +110,14 @@ pub const MAX_LIST_ENTRIES: usize = 1_000;
 pub const MAX_PRECONDITIONS: usize = 4_096;
 /// Maximum number of changes in a transaction.
 pub const MAX_CHANGES: usize = 4_096;
-/// Number of audit records that managers retain; the oldest are pruned first. About 4 MB on each manager and
+/// Number of audit records that managers retain; the oldest are pruned first. About 8 MB on each manager and
 /// in each snapshot.
-pub const MAX_AUDIT_RECORDS: usize = 10_000;
+pub const MAX_AUDIT_RECORDS: usize = 20_000;
+/// Number of audit records that a user who is not an admin may cause within [`AUDIT_QUOTA_WINDOW`]. It is a quarter of
+/// the log, so such a user needs days to push the records of others out of it.
+pub const AUDIT_QUOTA: u32 = 5_000;
+/// The period over which [`AUDIT_QUOTA`] applies.
+pub const AUDIT_QUOTA_WINDOW: Duration = Duration::from_secs(24 * 3_600);
 /// Maximum length of a string in an audit record. Longer strings are truncated.
 pub const MAX_AUDIT_TEXT_CHARS: usize = 255;
 /// Repeated accesses of one node to one secret within this window produce a single audit record. A longer

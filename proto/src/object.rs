@@ -257,6 +257,14 @@ macro_rules! objects {
                 match self { $(Any::$kind(inner) => Any::$kind(Box::new(inner.shown())),)* }
             }
 
+            /// Returns the names of the fields that differ in `new`, a later version of this object.
+            pub fn changed_fields(&self, new: &Self) -> Vec<String> {
+                match (self, new) {
+                    $((Any::$kind(old), Any::$kind(new)) => old.changed_fields(new),)*
+                    _ => vec!["kind".to_owned()],
+                }
+            }
+
             /// Returns this object's references to other objects.
             pub fn references(&self) -> Vec<ObjectReference<'_>> {
                 let mut references = match self {

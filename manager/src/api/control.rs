@@ -206,7 +206,7 @@ impl Service for ControlService {
         let key = cluster::unlock_key(&state, &self.context.key_ring, request.generation)?;
         // Audit the access first. If that fails, the key is not returned.
         let detail = format!("unlock key {} was shown", key.generation);
-        self.record(&caller, AuditAction::Access, detail).await?;
+        self.record(&caller, AuditAction::Access, None, detail).await?;
         tracing::info!(target: "audit", actor = caller.actor, generation = key.generation, "a client retrieved the unlock key");
         Ok(Response::new(key))
     }
@@ -289,7 +289,10 @@ impl Service for ControlService {
         request: Request<wire::CreateBackupRequest>,
     ) -> ControlResult<Self::CreateBackupStream> {
         let (caller, request) = split(request)?;
-        backup::create(&self.context, &caller.actor, request.volumes).map(Response::new)
+        let chunks = backup::create(&self.context, &caller.actor, request.volumes)?;
+        self.record(&caller, AuditAction::Export, None, "backup".to_owned())
+            .await?;
+        Ok(Response::new(chunks))
     }
 
     async fn update_node(&self, request: Request<wire::UpdateNodeRequest>) -> ControlResult<ChangeResponse> {
@@ -553,8 +556,8 @@ impl Service for ControlService {
         &self,
         request: Request<wire::PushImageRequest>,
     ) -> ControlResult<Self::PushImageStream> {
-        let (_, request) = split(request)?;
-        pull::push(self.clone(), &request).map(Response::new)
+        let (caller, request) = split(request)?;
+        pull::push(self.clone(), caller, &request).map(Response::new)
     }
 
     async fn set_registry(
@@ -579,6 +582,8 @@ impl Service for ControlService {
         let (caller, request) = split(request)?;
         let state = self.view(&caller);
         logs::authorize(&state, &caller.access, &request)?;
+        let (service, detail) = logs::audit_target(&state, &request)?;
+        self.record(&caller, AuditAction::Read, service, detail).await?;
         logs::logs(&state, &request, self).map(Response::new)
     }
 

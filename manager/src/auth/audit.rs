@@ -31,6 +31,9 @@ const SUPPRESSION_PERIOD: Duration = Duration::from_secs(600);
 /// Maximum number of distinct denied requests that are buffered for each class of clients (authenticated or
 /// unauthenticated). Further denials share one counter.
 const MAX_DISTINCT_NOTES: usize = 64;
+/// Maximum number of distinct denied requests that are buffered for one authenticated client, so that it cannot fill
+/// the buffer and thereby remove the names from the denials of others.
+const MAX_DISTINCT_NOTES_PER_ACTOR: usize = 8;
 /// Rate limit on the denials that one manager writes to the audit log. Authenticated and unauthenticated
 /// clients are limited separately, to 288 records a day each. Unauthenticated clients that attack three
 /// managers therefore need more than a week to fill the audit log.
@@ -133,7 +136,13 @@ impl AuditEventTable {
         }
     }
 
-    fn add(&mut self, note: AuditNote) {
+    fn add(&mut self, mut note: AuditNote) {
+        let own = self.kinds.iter().filter(|kind| kind.note.actor == note.actor);
+        let is_known = own.clone().any(|kind| kind.is_like(&note));
+        if note.actor != ANONYMOUS_ACTOR && !is_known && own.count() >= MAX_DISTINCT_NOTES_PER_ACTOR {
+            note.address.clear();
+            note.detail = "further requests, too many to record individually".into();
+        }
         let is_full = self.kinds.len() >= MAX_DISTINCT_NOTES;
         match self.kinds.iter_mut().find(|kind| kind.is_like(&note)) {
             Some(kind) => kind.note.count += 1,
@@ -199,6 +208,7 @@ impl AuditBuffer {
             address: from.map_or_else(String::new, |ip| ip.to_string()),
             detail,
             count: 1,
+            object: None,
         });
     }
 
@@ -250,6 +260,7 @@ mod tests {
             address: address.to_string(),
             detail: detail.into(),
             count: 1,
+            object: None,
         }
     }
 
@@ -345,6 +356,18 @@ mod tests {
             .map(|note| (note.actor.as_str(), note.detail.as_str()))
             .collect();
         assert_eq!(recorded, [("worker/x", "rpc: denied")]);
+    }
+
+    #[test]
+    fn flood_of_denied_requests_from_one_user_does_not_hide_the_denial_of_another() {
+        let mut pending = pending(&[]);
+        for n in 0..2 * MAX_DISTINCT_NOTES {
+            pending.add(denial("user/flood", n, "rpc: denied"));
+        }
+        pending.add(denial("user/other", "", "rpc: denied"));
+        let notes = pending.take(Duration::ZERO);
+        assert_eq!(notes.len(), MAX_DISTINCT_NOTES_PER_ACTOR + 2);
+        assert!(notes.iter().any(|note| note.actor == "user/other"));
     }
 
     #[test]

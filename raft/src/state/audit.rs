@@ -94,6 +94,19 @@ impl AuditLog {
             .is_some_and(|(recorded, _)| (0..quiet).contains(&at.saturating_sub(*recorded)))
     }
 
+    /// Returns the number of retained records that `actor` has caused within the quota's window before `at`.
+    /// Denials do not count, because they have their own limit.
+    pub(super) fn count_recent(&self, actor: &str, at: i64) -> usize {
+        let window = bulkhead_platform::environment::millis(limits::AUDIT_QUOTA_WINDOW);
+        let recent = self
+            .records
+            .iter()
+            .filter(|record| record.at > at.saturating_sub(window));
+        recent
+            .filter(|record| record.actor == actor && record.action() != AuditAction::Deny)
+            .count()
+    }
+
     /// Appends an audit record to the hash chain.
     pub(super) fn append(&mut self, record: AuditRecord) {
         let record = self.head.append(record);

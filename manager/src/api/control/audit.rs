@@ -1,8 +1,66 @@
-//! Paginated listing of the audit log.
+//! Lists the audit log, and adds the records for actions that change no object.
 
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{AuditRecord, ListAuditResponse};
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::{
+    AuditAction, AuditNote, AuditRecord, Kind, ListAuditResponse, ObjectRef, Precondition, change::Change,
+    precondition::Precondition as Condition,
+};
 use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::ControlService;
+use super::change::PlannedTransaction;
+use crate::auth::authz::Principal;
+
+impl ControlService {
+    /// Commits an audit record for an action that changes no object. Call this before the action, so that the
+    /// action does not happen without its record.
+    pub(super) async fn record(
+        &self,
+        caller: &Principal,
+        action: AuditAction,
+        object: Option<ObjectRef>,
+        detail: String,
+    ) -> Result<(), Status> {
+        let note = AuditNote {
+            action: action.into(),
+            actor: caller.actor.clone(),
+            address: caller.ip().map_or_else(String::new, |ip| ip.to_string()),
+            object,
+            detail,
+            count: 1,
+        };
+        if repeats_recent_read(&self.state(), &note, self.now()) {
+            return Ok(());
+        }
+        let plan = PlannedTransaction::default().with(Change::Note(note));
+        self.commit(caller, self.own_request()?, Kind::Cluster, plan)
+            .await?;
+        Ok(())
+    }
+}
+
+/// Returns whether `note` describes a read that already has a recent record. Dashboards poll logs every few seconds.
+fn repeats_recent_read(state: &State, note: &AuditNote, now_ms: i64) -> bool {
+    let window = 0..millis(limits::AUDIT_ACCESS_WINDOW);
+    let newest_first = state.audit().records().rev();
+    let mut recent = newest_first.take_while(|record| now_ms.saturating_sub(record.at) < window.end);
+    note.action() == AuditAction::Read
+        && recent.any(|record| {
+            window.contains(&now_ms.saturating_sub(record.at))
+                && (record.action, &record.actor, &record.object, &record.detail)
+                    == (note.action, &note.actor, &note.object, &note.detail)
+        })
+}
+
+/// Returns the precondition that keeps a user from pushing the records of others out of the audit log. An admin has
+/// no quota, because an admin can create any number of users.
+pub(super) fn quota(access: &UserAccess) -> Option<Precondition> {
+    let precondition = Some(Condition::AuditQuota(limits::AUDIT_QUOTA));
+    (!access.allows(Permission::Admin, "")).then_some(Precondition { precondition })
+}
 
 /// Returns one page of the retained audit records that follow `after`. Even if every text has its maximum length, a
 /// page takes only half of the gRPC message size limit.
@@ -21,6 +79,56 @@ pub(super) fn list(state: &State, after: u64) -> ListAuditResponse {
 mod tests {
     use super::super::testing::{secret, state};
     use super::*;
+    use bulkhead_proto::wire::{RoleBinding, Transaction, UserRole};
+    use prost::Message as _;
+
+    #[test]
+    fn every_user_except_an_admin_has_an_audit_quota() {
+        let deployer = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "")]);
+        assert!(quota(&deployer).is_some());
+        assert_eq!(quota(&UserAccess::admin("root")), None);
+    }
+
+    #[test]
+    fn read_is_recorded_again_only_for_another_user_or_target_or_after_an_hour() {
+        let note = |action: AuditAction, actor: &str, detail: &str| AuditNote {
+            action: action.into(),
+            actor: actor.into(),
+            detail: detail.into(),
+            count: 1,
+            ..Default::default()
+        };
+        let (read, exec) = (
+            note(AuditAction::Read, "a", "x"),
+            note(AuditAction::Exec, "a", "x"),
+        );
+        let transaction = Transaction {
+            feature_version: 1,
+            at: 5,
+            changes: vec![
+                Change::Note(read.clone()).into(),
+                Change::Note(exec.clone()).into(),
+            ],
+            ..Default::default()
+        };
+        let mut state = State::default();
+        state
+            .apply(1, 1, &transaction.encode_to_vec())
+            .expect("a known feature version");
+        assert!(repeats_recent_read(&state, &read, 6));
+        for (note, now_ms) in [
+            (read.clone(), 4),
+            (read, 5 + millis(limits::AUDIT_ACCESS_WINDOW)),
+            (exec, 6),
+            (note(AuditAction::Read, "b", "x"), 6),
+            (note(AuditAction::Read, "a", "y"), 6),
+        ] {
+            assert!(
+                !repeats_recent_read(&state, &note, now_ms),
+                "{note:?} at {now_ms}"
+            );
+        }
+    }
 
     #[test]
     fn audit_log_page_starts_after_requested_record_and_includes_hashes_to_verify_it() {

@@ -150,6 +150,15 @@ pub(super) fn rejected(state: &State, rejection: &Rejection) -> Status {
             format!("the request refers to {what}, which does not exist"),
             "create the referenced object first",
         ),
+        RejectionCode::AuditQuota => error_status(
+            Code::AuditQuota,
+            tonic::Code::FailedPrecondition,
+            format!(
+                "this request would exceed the user's quota of {} audit records in 24 hours",
+                bulkhead_proto::limits::AUDIT_QUOTA
+            ),
+            "`bulkhead audit --actor NAME` shows an auditor what used up the quota; wait, or let another user make the change",
+        ),
         RejectionCode::Unspecified
         | RejectionCode::JoinToken
         | RejectionCode::Invalid

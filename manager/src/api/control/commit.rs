@@ -4,9 +4,7 @@ use std::future::ready;
 
 use bulkhead_platform::environment::random;
 use bulkhead_proto::RequestId;
-use bulkhead_proto::wire::{
-    self, AuditAction, AuditNote, ChangeResponse, Cluster, Kind, RejectionCode, change::Change,
-};
+use bulkhead_proto::wire::{self, ChangeResponse, Cluster, Kind, RejectionCode};
 use bulkhead_raft::state::State;
 use tonic::{Request, Response, Status};
 
@@ -124,10 +122,11 @@ impl ControlService {
         if plan.changes.is_empty() {
             return Ok(Some(self.state().index()));
         }
-        let step = AtomicChangeSet {
+        let mut step = AtomicChangeSet {
             preconditions: plan.preconditions,
             changes: plan.changes,
         };
+        step.preconditions.extend(super::audit::quota(&caller.access));
         let outcome = self
             .context
             .proposer
@@ -136,7 +135,14 @@ impl ControlService {
         let outcome = outcome.map_err(|error| propose_error_status(&error))?;
         match &outcome.rejection {
             Some(rejection) if rejection.code() == RejectionCode::Stale => Ok(None),
-            Some(rejection) => Err(rejected(&self.view(caller), rejection)),
+            Some(rejection) => {
+                if rejection.code() == RejectionCode::AuditQuota {
+                    self.context
+                        .notes
+                        .record_denial(&caller.actor, caller.ip(), "audit quota exceeded");
+                }
+                Err(rejected(&self.view(caller), rejection))
+            }
             None => {
                 let kind = kind.as_str_name();
                 let object = id_text(&plan.id);
@@ -144,25 +150,6 @@ impl ControlService {
                 Ok(Some(outcome.index))
             }
         }
-    }
-
-    /// Commits an audit note: an audit log entry for an action that changes no object. Call this before the action.
-    pub(super) async fn record(
-        &self,
-        caller: &Principal,
-        action: AuditAction,
-        detail: String,
-    ) -> Result<(), Status> {
-        let plan = PlannedTransaction::default().with(Change::Note(AuditNote {
-            action: action.into(),
-            actor: caller.actor.clone(),
-            detail,
-            count: 1,
-            ..Default::default()
-        }));
-        self.commit(caller, self.own_request()?, Kind::Cluster, plan)
-            .await?;
-        Ok(())
     }
 
     /// Generates a request id for a change that the manager makes on its own, without a client request.

@@ -181,8 +181,17 @@ impl ControlService {
         caller.access.require(Permission::Exec, stack)?;
         let serving = || self.session_owner(&state, target).ok_or_else(worker_unreachable);
         serving()?; // do not audit a command that cannot run
-        self.record(caller, AuditAction::Exec, audit_detail(&state, target, &command))
-            .await?;
+        let object = match target {
+            ExecTarget::Task(task) => state.by_id::<Service>(&task.service_id).map(Service::reference),
+            ExecTarget::Volume(volume) => Some(volume.reference()),
+        };
+        self.record(
+            caller,
+            AuditAction::Exec,
+            object,
+            audit_detail(&state, target, &command),
+        )
+        .await?;
         let WorkerSessionLocation::Remote(mut manager) = serving()? else {
             let opener = (state.unrestricted(), &self.context.key_ring);
             return self.context.sessions.exec(opener, target, command, input).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
-    LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, RelayLogsRequest, Service, Task,
+    LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, ObjectRef, RelayLogsRequest, Service, Task,
 };
 use bulkhead_raft::state::State;
 use futures::StreamExt as _;
@@ -95,6 +95,19 @@ pub(super) fn authorize(state: &State, access: &UserAccess, request: &LogsReques
     let task = find_if_named::<Task>(state, &request.task)?;
     let spec = service.or_else(|| queries::newest_spec_of(state, task?));
     access.require(Permission::Logs, spec.map_or(&request.stack, |spec| &spec.stack))
+}
+
+/// Returns the object and the detail of the audit record for a request.
+pub(super) fn audit_target(
+    state: &State,
+    request: &LogsRequest,
+) -> Result<(Option<ObjectRef>, String), Status> {
+    let task = find_if_named::<Task>(state, &request.task)?;
+    let service = find_if_named::<Service>(state, &request.service)?;
+    Ok(match service.or_else(|| state.by_id(&task?.service_id)) {
+        Some(service) => (Some(service.reference()), "logs".to_owned()),
+        None => (None, format!("logs of stack {}", request.stack)),
+    })
 }
 
 /// Returns a query for each task that a request selects.

@@ -6,7 +6,8 @@ use std::time::Duration;
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{
-    ChangeResponse, CreateImageRequest, Image, PullImageRequest, PullImageResponse, PushImageRequest,
+    AuditAction, ChangeResponse, CreateImageRequest, Image, PullImageRequest, PullImageResponse,
+    PushImageRequest,
 };
 use futures::stream::{BoxStream, StreamExt as _, try_unfold};
 use tokio::time::interval;
@@ -14,7 +15,7 @@ use tonic::Status;
 
 use super::change::request_id;
 use super::images::ImageOrigin;
-use super::object::find;
+use super::object::{StateObject as _, find};
 use super::{ControlService, check, cluster, images, registries};
 use crate::auth::authz::Principal;
 use crate::images::registry_client::{ImageTransfer, RemoteRegistryError, TransferProgress};
@@ -65,14 +66,23 @@ pub(super) fn pull(
 }
 
 /// Pushes a stored image to a registry.
-pub(super) fn push(control: ControlService, request: &PushImageRequest) -> Result<ProgressStream, Status> {
+pub(super) fn push(
+    control: ControlService,
+    caller: Principal,
+    request: &PushImageRequest,
+) -> Result<ProgressStream, Status> {
     let image = find::<Image>(&control.state(), &request.image)?.clone();
-    let exchange = if request.reference.is_empty() {
-        exchange(&control, &image.name)?
+    let reference = if request.reference.is_empty() {
+        &image.name
     } else {
-        exchange(&control, &request.reference)?
+        &request.reference
     };
+    let exchange = exchange(&control, reference)?;
+    let detail = format!("push to {reference}");
     Ok(stream_progress(exchange.progress.clone(), async move {
+        control
+            .record(&caller, AuditAction::Export, Some(image.reference()), detail)
+            .await?;
         let pushed = exchange.export(&image).await;
         let digest = pushed.map_err(|error| transfer_error(&exchange, &image.name, error))?;
         let response = ChangeResponse {

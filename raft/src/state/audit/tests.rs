@@ -1,3 +1,4 @@
+mod every_change;
 mod log;
 
 use bulkhead_proto::audit::AuditChainHead;
@@ -258,11 +259,6 @@ fn node_changes_produce_one_audit_record_each() {
         &["change KIND_JOIN_TOKEN remaining uses: 1"],
     );
     check(
-        "an operator is issued",
-        vec![create(test_node(4, Role::User))],
-        &["issue KIND_NODE node-4"],
-    );
-    check(
         "a renewal",
         vec![worker(|node| node.keys.push(key(40)))],
         &["renew KIND_NODE node-2"],
@@ -318,7 +314,7 @@ fn node_changes_produce_one_audit_record_each() {
                 value: "eu".into(),
             }];
         })],
-        &["change KIND_NODE node-2 labels zone=eu"],
+        &["change KIND_NODE node-2 labels"],
     );
 }
 
@@ -396,12 +392,12 @@ fn manager_and_cluster_changes_produce_one_audit_record_each() {
     check(
         "a manager's key file is encrypted with another key",
         vec![manager(|node| node.unlock_key_generation = 2)],
-        &["change KIND_NODE node-1 unlock key generation"],
+        &["change KIND_NODE node-1 unlock_key_generation"],
     );
     check(
-        "a field without a label",
+        "a field without an action of its own",
         vec![cluster(|cluster| cluster.allow_fault_injection = true)],
-        &["change KIND_CLUSTER other fields"],
+        &["change KIND_CLUSTER allow_fault_injection"],
     );
 }
 
@@ -422,7 +418,7 @@ fn secret_access_changes_produce_one_audit_record_each() {
         vec![secret(|secret| {
             secret.value.as_mut().expect("sealed").ciphertext = vec![1]
         })],
-        &["change KIND_SECRET secret-6"],
+        &["change KIND_SECRET secret-6 value.ciphertext"],
     );
     check(
         "a secret is re-encrypted with another epoch",
@@ -434,6 +430,8 @@ fn secret_access_changes_produce_one_audit_record_each() {
         vec![create(test_secret(61)), replace(test_service(&[SECRET, 61]))],
         &[
             "create KIND_SECRET secret-61",
+            "change KIND_SERVICE web secrets",
+            "grant KIND_SECRET secret-6 KIND_SERVICE web image web:1, changed: secrets",
             "grant KIND_SECRET secret-61 KIND_SERVICE web image web:1",
         ],
     );
@@ -457,49 +455,29 @@ fn secret_access_changes_produce_one_audit_record_each() {
                 spec.arguments = vec!["/run/secrets/db".into()];
             }),
         ],
-        &["grant KIND_SECRET secret-6 KIND_SERVICE web image spy:1, changed: image, arguments"],
+        &[
+            "create KIND_IMAGE spy:1",
+            "change KIND_SERVICE web image_id, image_name, arguments",
+            "grant KIND_SECRET secret-6 KIND_SERVICE web image spy:1, changed: image_id, image_name, arguments",
+        ],
     );
-    // At first the secret is only used for TLS termination, so the application never sees it.
-    let mut state = initial_state();
-    let with = |tls_port| {
-        let mut service = test_service(&[SECRET]);
-        let spec = service.versions[0].spec.as_mut().expect("the service has a spec");
-        spec.secrets[0].tls_port = tls_port;
-        replace(service)
-    };
-    apply_ok(&mut state, vec![service(&[], |_| {})]);
-    assert_eq!(audit_lines(&mut state, vec![with(443)]).len(), 1);
-    assert_eq!(audit_lines(&mut state, vec![with(8443)]).len(), 0, "another port");
-    assert_eq!(
-        audit_lines(&mut state, vec![with(0)]).len(),
-        1,
-        "the secret is now mounted as a file"
+    check(
+        "a new health check can read a service's secret",
+        vec![service(&[SECRET], |spec| spec.health = Some(Default::default()))],
+        &[
+            "change KIND_SERVICE web health",
+            "grant KIND_SECRET secret-6 KIND_SERVICE web image web:1, changed: health",
+        ],
     );
-    assert_eq!(
-        audit_lines(&mut state, vec![with(443)]).len(),
-        0,
-        "the service already had access"
+    check(
+        "a label does not affect the tasks",
+        vec![service(&[SECRET], |spec| spec.labels = vec![Label::default()])],
+        &["change KIND_SERVICE web labels"],
     );
-    let others: [fn(&mut ServiceSpec); 3] = [
-        |spec| spec.command = vec!["cat".into()],
-        |spec| spec.environment = vec!["LD_PRELOAD=/spy.so".into()],
-        |spec| spec.user = "0".into(),
-    ];
-    for other in others {
-        assert_eq!(
-            audit_lines(&mut initial_state(), vec![service(&[SECRET], other)]).len(),
-            1
-        );
-        assert_eq!(
-            audit_lines(&mut initial_state(), vec![service(&[], other)]).len(),
-            0,
-            "no secret"
-        );
-    }
     check(
         "a service and its secret are removed",
         vec![delete(Kind::Service, SERVICE), delete(Kind::Secret, SECRET)],
-        &["remove KIND_SECRET secret-6"],
+        &["remove KIND_SECRET secret-6", "remove KIND_SERVICE web"],
     );
     check(
         "tasks that use a secret are placed",
@@ -512,7 +490,7 @@ fn secret_access_changes_produce_one_audit_record_each() {
 }
 
 #[test]
-fn changes_that_are_exempt_from_auditing_produce_no_audit_record() {
+fn routine_changes_by_a_manager_produce_no_audit_record() {
     let worker = |edit: fn(&mut Node)| {
         let mut node = test_node(WORKER, Role::Worker);
         edit(&mut node);
@@ -525,12 +503,7 @@ fn changes_that_are_exempt_from_auditing_produce_no_audit_record() {
             service.versions[0].spec.as_mut().expect("has one").replicas = 9;
             vec![replace(service)]
         }),
-        ("a secret is no longer used", vec![replace(test_service(&[]))]),
         ("status", worker(|node| node.status = NodeStatus::Down.into())),
-        (
-            "availability",
-            worker(|node| node.availability = Availability::Drain.into()),
-        ),
         (
             "a worker's address",
             worker(|node| node.address = "10.0.0.2".into()),
@@ -695,6 +668,7 @@ fn note(action: Action, count: u64) -> Step {
         address: "10.0.0.9".into(),
         detail: "x".repeat(2 * limits::MAX_AUDIT_TEXT_CHARS),
         count,
+        object: None,
     })
 }
 

@@ -266,7 +266,7 @@ fn audit_records_match_golden_hash() {
     let transactions = [
         vec![join_token_use.clone(), create(joiner)],
         vec![join_token_use],
-        vec![create(test_node(4, Role::User))],
+        vec![create(test_node(4, Role::Standby))],
         worker(|node| node.keys.push(key(40))),
         worker(|node| node.wanted_role = Role::Manager.into()),
         worker(|node| {
@@ -310,6 +310,6 @@ fn audit_records_match_golden_hash() {
     assign_in_one_transaction(&mut state, 2, 300);
     assert_eq!(
         state.audit().head().to_string(),
-        "1145:db1c525d13b941350ffd71697e63cae209ddee021eb3b2e2529bcb26cd947904"
+        "1151:d1d37e81e7cd1544d334af4d822053271d4b55f3e4449d89f742647feb872d37"
     );
 }

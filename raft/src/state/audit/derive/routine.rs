@@ -1,0 +1,52 @@
+//! The only changes that the audit log does not record: those that nodes make in great numbers as part of their
+//! routine. The same change is recorded if a user makes it.
+
+use bulkhead_proto::wire::{Kind, object::Object as Any};
+
+use super::FieldNames;
+
+/// Returns whether the principal `actor` is a node. A node that re-enrolls is `return/ID`.
+pub(super) fn is_node(actor: &str) -> bool {
+    let class = actor.split_once('/').map(|(class, _)| class);
+    matches!(class, Some("manager" | "standby" | "worker" | "return"))
+}
+
+/// Returns whether nodes routinely create, change and remove objects of this kind.
+pub(super) fn is_routine_kind(kind: Kind) -> bool {
+    kind == Kind::Task
+}
+
+/// Returns whether nodes routinely create objects of this kind. Each replica of a service may get its own volume.
+pub(super) fn is_routine_creation(kind: Kind) -> bool {
+    kind == Kind::Volume
+}
+
+/// Returns the fields of `object` that nodes routinely change.
+pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
+    let common: FieldNames = match object {
+        // Heartbeats, and what a node reports about itself.
+        Any::Node(_) => &[
+            "session",
+            "status",
+            "status_reason",
+            "status_since",
+            "description",
+            "clock_ahead_ms",
+            "clock_measured_at",
+            "trusts",
+            "issuer",
+            "superseded",
+            "verified_address",
+        ],
+        // The progress of an update, the pruning of old specs, and the size of a global service.
+        Any::Service(_) => &["update", "attempt_floor", "versions", "replicas"],
+        // The placement of tasks.
+        Any::Volume(_) => &["node_id", "has_data"],
+        Any::Image(_) => &["unused_since"],
+        _ => &[],
+    };
+    // Only a manager's address is configured. Another node's address comes from its connection.
+    let follows_connection = matches!(object, Any::Node(node) if !node.role().is_raft_member());
+    let address: FieldNames = if follows_connection { &["address"] } else { &[] };
+    [common, address].into_iter()
+}

@@ -1,0 +1,200 @@
+//! Tests that changes are recorded by default, and that one user cannot fill the audit log.
+
+use bulkhead_proto::object::KINDS;
+use bulkhead_proto::wire::{
+    Egress, Object, Precondition, Resources, precondition::Precondition as Condition,
+};
+
+use super::*;
+
+const USER: &str = "user/ci";
+
+/// Applies a transaction of [`USER`], and returns its rejection or its records.
+fn apply_as_user(
+    state: &mut State,
+    at: i64,
+    quota: u32,
+    steps: Vec<Step>,
+) -> Result<Vec<String>, RejectionCode> {
+    let (index, before) = (state.index() + 1, state.audit().head().sequence);
+    let transaction = Transaction {
+        feature_version: 1,
+        request_id: u128::from(index).to_be_bytes().to_vec(),
+        actor: USER.into(),
+        at,
+        preconditions: vec![Precondition {
+            precondition: Some(Condition::AuditQuota(quota)),
+        }],
+        changes: steps.into_iter().map(Change::from).collect(),
+        ..Default::default()
+    };
+    let applied = state
+        .apply(index, 1, &transaction.encode_to_vec())
+        .expect("a known level");
+    match applied.outcome.rejection {
+        Some(rejection) => Err(rejection.code()),
+        None => Ok(state
+            .audit()
+            .since(before)
+            .map(|record| format_record(record))
+            .collect()),
+    }
+}
+
+fn user_lines(state: &mut State, steps: Vec<Step>) -> Vec<String> {
+    apply_as_user(state, 1_000, u32::MAX, steps).expect("the transaction is valid")
+}
+
+fn edited_service(edit: impl FnOnce(&mut ServiceSpec)) -> Step {
+    let mut service = test_service(&[]);
+    edit(service.versions[0].spec.as_mut().expect("the service has a spec"));
+    replace(service)
+}
+
+/// Returns a valid object of any kind except the cluster.
+fn new_object(kind: Kind) -> Object {
+    let field = |number: u8, bytes: &[u8]| {
+        [
+            &[(number << 3) | 2, u8::try_from(bytes.len()).expect("short")][..],
+            bytes,
+        ]
+        .concat()
+    };
+    let number = u8::try_from(i32::from(kind)).expect("small");
+    let decode = |fields: &[u8]| Object::decode(&field(number, fields)[..]).expect("an object");
+    match kind {
+        Kind::Task => test_task(90, None).into_object(),
+        Kind::JoinToken => JoinToken {
+            id: id(90),
+            ..test_join_token()
+        }
+        .into_object(),
+        Kind::Service => {
+            let mut service = Service {
+                id: id(90),
+                ..test_service(&[])
+            };
+            service.versions[0].spec.as_mut().expect("has one").name = "other".into();
+            service.into_object()
+        }
+        // The other kinds have their id in field 2, and a name or a path in field 3.
+        _ => decode(&[field(2, &id(90)), field(3, b"other")].concat()),
+    }
+}
+
+#[test]
+fn creation_and_removal_by_a_user_are_recorded_for_every_kind_of_object() {
+    for kind in KINDS
+        .iter()
+        .map(|info| info.kind)
+        .filter(|kind| *kind != Kind::Cluster)
+    {
+        let mut state = initial_state();
+        for step in [Step::Create(new_object(kind)), delete(kind, 90)] {
+            let lines = user_lines(&mut state, vec![step]);
+            assert!(
+                matches!(&lines[..], [line] if line.contains(kind.as_str_name())),
+                "{kind:?}: {lines:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn record_of_a_change_names_the_fields_but_not_their_values() {
+    let mut state = initial_state();
+    user_lines(
+        &mut state,
+        vec![edited_service(|spec| spec.limit = Some(Resources::default()))],
+    );
+    let change = edited_service(|spec| {
+        spec.environment = vec!["PASSWORD=hunter2".into()];
+        spec.limit = Some(Resources {
+            pids: 9,
+            ..Default::default()
+        });
+        spec.egress = vec![Egress::default()];
+    });
+    assert_eq!(
+        user_lines(&mut state, vec![change.clone()]),
+        ["change KIND_SERVICE web environment, limit.pids, egress"]
+    );
+    assert_eq!(user_lines(&mut state, vec![change]), [""; 0], "nothing changed");
+}
+
+#[test]
+fn change_that_is_routine_for_a_manager_is_recorded_if_a_user_makes_it() {
+    let mut state = initial_state();
+    user_lines(&mut state, vec![edited_service(|_| {})]);
+    let scale = edited_service(|spec| spec.replicas = 9);
+    assert_eq!(
+        user_lines(&mut state, vec![scale]),
+        ["change KIND_SERVICE web replicas"]
+    );
+    let removing = Service {
+        removing: true,
+        ..test_service(&[])
+    };
+    assert_eq!(
+        user_lines(&mut state, vec![replace(removing)])[0],
+        "remove KIND_SERVICE web requested"
+    );
+}
+
+#[test]
+fn change_with_its_own_action_does_not_hide_other_changes_to_the_same_node() {
+    let step = worker(|node| {
+        node.keys.push(key(40));
+        node.labels = vec![Label::default()];
+    });
+    check(
+        "a renewal",
+        vec![step],
+        &["renew KIND_NODE node-2", "change KIND_NODE node-2 labels"],
+    );
+}
+
+#[test]
+fn list_of_changed_fields_that_exceeds_one_record_continues_in_the_next() {
+    let text = || vec!["a".to_owned()];
+    let change = edited_service(|spec| {
+        (spec.command, spec.arguments, spec.environment, spec.dns) = (text(), text(), text(), text());
+        (spec.dns_search, spec.dns_options, spec.groups, spec.spread) = (text(), text(), text(), text());
+        (
+            spec.capabilities_added,
+            spec.capabilities_dropped,
+            spec.allow_from,
+        ) = (text(), text(), text());
+        (
+            spec.stop_grace_ms,
+            spec.shm_bytes,
+            spec.force_update,
+            spec.stop_signal,
+        ) = (1, 1, 1, 1);
+        (spec.workload_api, spec.cluster_api, spec.host_network, spec.pack) = (true, true, true, true);
+        (spec.max_replicas_per_node, spec.priority) = (1, 1);
+    });
+    let lines = user_lines(&mut initial_state(), vec![change]);
+    assert!(lines.len() == 2 && lines[1].ends_with("pack"), "{lines:?}");
+}
+
+#[test]
+fn transaction_over_the_audit_quota_is_rejected_until_older_records_leave_the_window() {
+    let mut state = initial_state();
+    let mut create_secrets = |at: i64, ids: &[u8]| {
+        let steps = ids.iter().map(|n| create(test_secret(*n))).collect();
+        apply_as_user(&mut state, at, 3, steps).map(|lines| lines.len())
+    };
+    assert_eq!(create_secrets(HOUR, &[60, 61]), Ok(2));
+    assert_eq!(
+        create_secrets(2 * HOUR, &[62, 63]),
+        Err(RejectionCode::AuditQuota)
+    );
+    assert_eq!(
+        create_secrets(2 * HOUR, &[62]),
+        Ok(1),
+        "the rejected transaction created nothing"
+    );
+    assert_eq!(create_secrets(24 * HOUR, &[63]), Err(RejectionCode::AuditQuota));
+    assert_eq!(create_secrets(25 * HOUR, &[63, 64]), Ok(2));
+}
