@@ -14,6 +14,7 @@ pub(crate) mod ownership;
 pub(crate) mod published;
 pub(crate) mod rate_limit;
 pub mod reports;
+pub(crate) mod revocation;
 pub(crate) mod secrets;
 pub(crate) mod session_fencing;
 mod sessions;

@@ -22,6 +22,7 @@ pub mod platform;
 pub mod policy;
 pub mod port;
 pub mod restart;
+pub mod revocation;
 mod role;
 pub mod selector;
 pub mod signal;

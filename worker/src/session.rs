@@ -25,6 +25,7 @@ use bulkhead_platform::error::error_chain;
 use bulkhead_platform::net::dial::DialError;
 use bulkhead_platform::sync::send_if_changed;
 use bulkhead_proto::limits;
+use bulkhead_proto::revocation::ValidIdentities;
 use bulkhead_proto::timeouts::{self, HeartbeatTimeouts, NODE_TIMEOUTS};
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -113,6 +114,8 @@ pub struct ManagerSession {
     pub managers: watch::Sender<wire::Managers>,
     /// Publishes the current connection to other components.
     pub connected: watch::Sender<Option<ManagerConnection>>,
+    /// Publishes the list of valid mesh identities, which is `None` until a manager has sent it.
+    pub identities: watch::Sender<Option<ValidIdentities>>,
     /// Publishes the node's availability, as last reported by a manager.
     pub availability: watch::Sender<wire::Availability>,
     /// The launcher client, for logs and exec.
@@ -356,6 +359,7 @@ impl ManagerSession {
                         Some(Down::StatusAck(ack)) => pending = Some(AgentInput::Acknowledged(ack.sequence)),
                         Some(Down::Managers(list)) => self.update_managers(list)?,
                         Some(Down::Published(list)) => pending = Some(AgentInput::Published(list)),
+                        Some(Down::Identities(update)) => self.identities.send_modify(|list| list.get_or_insert_default().apply(&update)),
                         Some(Down::Logs(request)) => spawn_stream(&mut log_streams, request.stream, |others| {
                             logs.clone().serve(request, others, channel.clone())
                         }),

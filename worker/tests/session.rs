@@ -82,6 +82,7 @@ impl WorkerUnderTest {
             },
             managers: managers_sender,
             connected,
+            identities: watch::Sender::default(),
             availability: watch::Sender::default(),
             runtime,
             stats_requests: mpsc::channel(1).0,

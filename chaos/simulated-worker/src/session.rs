@@ -101,7 +101,8 @@ async fn run_session(
             }
             Some(Down::Logs(request)) => drop(tokio::spawn(reject_logs(request.stream, client.clone()))),
             Some(Down::Exec(request)) => drop(tokio::spawn(reject_exec(request.stream, client.clone()))),
-            Some(Down::StatusAck(_) | Down::Heartbeat(_) | Down::Published(_)) | None => {}
+            Some(Down::StatusAck(_) | Down::Heartbeat(_) | Down::Published(_) | Down::Identities(_))
+            | None => {}
         }
     }
 }

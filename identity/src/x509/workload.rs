@@ -163,6 +163,14 @@ pub fn remaining_validity(der: &[u8]) -> Option<Duration> {
     Some(Duration::from_secs(end).saturating_sub(now))
 }
 
+/// Returns the commit index at which a certificate's task or worker was created, or `None` if the certificate does
+/// not state one. See [`bulkhead_proto::revocation`].
+pub fn created_index(der: &[u8]) -> Option<u64> {
+    let (_, x509) = X509Certificate::from_der(der).ok()?;
+    let unit = x509.subject().iter_organizational_unit().next()?;
+    unit.as_str().ok()?.parse().ok()
+}
+
 /// The private key and SPIFFE certificate of a task, or of a worker that forwards external traffic.
 #[derive(Debug, Clone)]
 pub struct SpiffeCredentials {
@@ -201,6 +209,12 @@ impl TrustedWorkloadIssuers {
         }
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider()).build();
         clients.map(Self).map_err(|_| WorkloadIdentityError::Issuers)
+    }
+
+    /// Returns whether one of these issuers has signed the workload certificate, and it has not expired.
+    pub fn has_issued(&self, der: &[u8]) -> bool {
+        self.verify(&CertificateDer::from(der), &[], UnixTime::now())
+            .is_ok()
     }
 
     /// Verifies a certificate and returns its identity. Tasks are both clients and servers, so one check
@@ -338,13 +352,15 @@ mod authority {
             &self.der
         }
 
-        /// Issues a certificate for a workload's key, valid for `validity` from now.
+        /// Issues a certificate for a workload's key, valid for `validity` from now. `created_index` is the
+        /// commit index at which the workload's task or worker was created.
         ///
         /// # Errors
         /// Fails if the time is out of range or the workload belongs to another cluster.
         pub fn issue(
             &self,
             workload: &WorkloadIdentity,
+            created_index: u64,
             key: &PublicKey,
             now_ms: i64,
             validity: Duration,
@@ -356,6 +372,7 @@ mod authority {
             let mut leaf = base_params(generate_serial()?, from, now_ms.saturating_add(millis(validity)))?;
             let name = &mut leaf.distinguished_name;
             name.push(DnType::OrganizationName, workload.cluster.to_string());
+            name.push(DnType::OrganizationalUnitName, created_index.to_string());
             let id = match &workload.path {
                 SpiffeIdPath::Task { task, .. } => task.to_string(),
                 SpiffeIdPath::Application { service } => service.clone(),
@@ -394,7 +411,7 @@ mod tests {
         let public = PublicKey::from_spki(&key.public()).expect("P-256");
         SpiffeCredentials {
             certificate: issuer
-                .issue(&workload, &public, at_ms, Duration::from_secs(3_600))
+                .issue(&workload, 1, &public, at_ms, Duration::from_secs(3_600))
                 .expect("issued"),
             workload,
             key,

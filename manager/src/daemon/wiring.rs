@@ -104,6 +104,11 @@ impl ManagerComponents {
         tasks.spawn("the key list", async move { listing.run(until).await });
         let sessions = self.sessions.clone().run(self.replica.clone(), stop());
         tasks.spawn("sessions", sessions);
+        let (replica, clock) = (self.replica.clone(), self.context.clock.clone());
+        tasks.spawn(
+            "revocation",
+            self.sessions.identities().run(replica, clock, stop()),
+        );
         tasks.spawn("status reports", committer.run(stop()));
         let liveness = dispatcher::report_liveness(context(), self.peers.clone(), stop());
         tasks.spawn("liveness reports", liveness);

@@ -8,7 +8,7 @@ use bulkhead_identity::x509::workload::{SpiffeIdPath, WorkloadIdentity};
 use bulkhead_platform::environment::blocking;
 use bulkhead_platform::rate_limit::{KeyedRateLimiter, RateLimit};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::wire::{CertifyTasksRequest, CertifyTasksResponse, ClusterSettings, TaskKey};
+use bulkhead_proto::wire::{CertifyTasksRequest, CertifyTasksResponse, ClusterSettings, Task, TaskKey};
 use bulkhead_proto::{ClusterId, Code, NodeId, limits};
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -16,6 +16,7 @@ use tonic::Status;
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::context::ManagerContext;
 use crate::workers::endpoints::authorized_identity;
+use crate::workers::revocation::task_valid_until;
 
 /// The rate limit on the task certificates that one worker may request. The burst covers the restart of a
 /// node with thousands of tasks, and the sustained rate costs a few percent of one CPU.
@@ -102,7 +103,13 @@ fn sign(
         };
         let key = PublicKey::from_spki(&task_key.public_key).ok()?;
         let validity = validity(&workload.path, &cluster.settings.unwrap_or_default());
-        issuer.issue(&workload, &key, now, validity).ok()
+        let meta = match state.by_id::<Task>(&task_key.task_id) {
+            Some(task) => task_valid_until(&state, task, now).and(task.meta.as_ref())?,
+            None => state.node(node)?.meta.as_ref()?,
+        };
+        issuer
+            .issue(&workload, meta.created_index, &key, now, validity)
+            .ok()
     };
     let certificates = request.tasks.iter().map(certificate);
     Ok(CertifyTasksResponse {

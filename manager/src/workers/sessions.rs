@@ -26,6 +26,7 @@ use super::endpoints;
 use super::execs::{PendingExec, with_guard};
 use super::published::PublishedPortsCache;
 use super::rate_limit::ReportRateLimiter;
+use super::revocation::IdentityFeed;
 use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
 use crate::ca::{manager_addresses, trust};
 use crate::replication::peers::PeerManagers;
@@ -54,6 +55,7 @@ struct SessionTableState {
     peers: OnceLock<PeerManagers>,
     managers: Mutex<Option<Arc<Managers>>>,
     published_cache: Mutex<PublishedPortsCache>,
+    identities: Arc<IdentityFeed>,
 }
 
 /// State shared between a session and the session table.
@@ -232,6 +234,11 @@ impl WorkerSessionTable {
     pub(crate) fn published(&self, state: &State) -> Arc<Published> {
         let workers = self.open().len();
         lock(&self.0.published_cache).list(state, workers)
+    }
+
+    /// Returns the source of the list of valid mesh identities.
+    pub(crate) fn identities(&self) -> Arc<IdentityFeed> {
+        self.0.identities.clone()
     }
 
     /// Watches committed state changes, wakes the worker sessions that each change affects, and updates the

@@ -194,8 +194,9 @@ impl ProxyState {
         match message.message.ok_or(ProxyError::UnexpectedMessage)? {
             To::Member(member) => {
                 // A worker that has just started does not know the key ring yet.
-                if member.key_ring > 0 {
-                    bulkhead_platform::sync::send_if_changed(&mesh.key_ring, member.key_ring);
+                if member.key_ring > 0 && member.key_ring != *mesh.key_ring.borrow() {
+                    mesh.identities.retire_issuers();
+                    mesh.key_ring.send_replace(member.key_ring);
                 }
                 let key_ring = self.member.key_ring;
                 if (Membership { key_ring, ..member }) != self.member {
@@ -208,6 +209,10 @@ impl ProxyState {
                 self.configured.cancel();
                 return Ok(self.publish(worker).await);
             }
+            To::Identities(list) => mesh
+                .identities
+                .peers
+                .send_modify(|peers| peers.set_identities(&list)),
             To::GetStats(_) => {
                 let stats = mesh.traffic_stats().await;
                 return Ok(notify_worker(worker, From::Stats(StatsResponse { stats })).await);

@@ -3,6 +3,7 @@
 //! most of the lifetime is left when the managers become unreachable.
 
 use crate::ipc::WorkerClient;
+use crate::peer_trust::{MeshCertificate, PeerTrust};
 use bulkhead_identity::x509::workload::{
     SpiffeCredentials, SpiffeIdPath, TaskCertResolver, TrustedWorkloadIssuers, WorkloadIdentity,
     WorkloadIdentityError,
@@ -16,12 +17,8 @@ use bulkhead_proto::wire::{CertifyTasksRequest, TaskKey};
 use bulkhead_proto::{ClusterId, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
-
-/// Time for which the previous issuing CA of task certificates stays trusted after a rotation. Other nodes
-/// may learn of the new CA slightly later, and present certificates from the previous CA until then.
-const PREVIOUS_ISSUER_GRACE: Duration = Duration::from_secs(60);
 
 /// The reason why the proxy could not obtain certificates.
 #[derive(Debug, thiserror::Error)]
@@ -58,10 +55,6 @@ struct TaskCertificateCache {
     svids: BTreeMap<SourceTask, CachedSvid>,
     /// The tasks that the worker may restart without a manager. They keep their certificates after they exit.
     restartable: BTreeSet<SourceTask>,
-    /// The certificates (DER) of the trusted issuing CAs. A CA that the managers no longer list has a
-    /// deadline, and stays trusted until then.
-    issuers: Vec<(Vec<u8>, Option<Instant>)>,
-    verifier: Option<TrustedWorkloadIssuers>,
 }
 
 /// The store of all workload identities on this node, shared by inbound and outbound connections.
@@ -71,6 +64,8 @@ pub(crate) struct WorkloadIdentityStore {
     pub(crate) cluster: ClusterId,
     /// The certificates that are presented to other nodes.
     pub(crate) tasks: TaskCertResolver,
+    /// Decides which certificates of other nodes are valid.
+    pub(crate) peers: watch::Sender<PeerTrust>,
     worker: WorkerClient,
     proxy_requests: RequestLock,
     /// Serializes certificate requests for the Workload API. It is a separate lock, so that they cannot delay the
@@ -85,6 +80,7 @@ impl WorkloadIdentityStore {
             cluster,
             worker,
             tasks: TaskCertResolver::default(),
+            peers: watch::Sender::default(),
             proxy_requests: RequestLock::default(),
             workload_api_requests: RequestLock::default(),
             inner: Mutex::default(),
@@ -98,8 +94,22 @@ impl WorkloadIdentityStore {
             .map(|cached| cached.svid.clone())
     }
 
+    /// Returns the issuers that are trusted now, or `None` if there are none.
     pub(crate) fn issuers(&self) -> Option<TrustedWorkloadIssuers> {
-        lock(&self.inner).verifier.clone()
+        TrustedWorkloadIssuers::from_ders(self.peers.borrow().issuer_ders(Instant::now())).ok()
+    }
+
+    /// Verifies a mesh certificate. Returns `None` unless it is valid now.
+    pub(crate) fn verify(&self, der: &[u8]) -> Option<MeshCertificate> {
+        self.peers.borrow().verify(der, Instant::now())
+    }
+
+    /// Starts the grace period of the known issuers and renews their certificates, because the managers have a new
+    /// issuer.
+    pub(crate) fn retire_issuers(&self) {
+        self.peers
+            .send_modify(|peers| peers.retire_issuers(Instant::now()));
+        self.schedule_renewal();
     }
 
     /// Sets the tasks that the worker may restart without a manager. They keep their certificates after they
@@ -194,7 +204,10 @@ impl WorkloadIdentityStore {
         let ToProxy::Certified(response) = response else {
             return Err(CertificateRequestError::UnexpectedResponse);
         };
-        self.trust(response.issuers)?;
+        let mut trusted = Ok(());
+        self.peers
+            .send_modify(|peers| trusted = peers.set_issuers(&response.issuers, Instant::now()));
+        trusted?;
         let issued = identities.iter().zip(keys).zip(response.certificates);
         let issued = issued.map(|(((_, workload_path), key), certificate)| {
             let workload = WorkloadIdentity {
@@ -225,31 +238,9 @@ impl WorkloadIdentityStore {
         issued.ok_or(CertificateRequestError::Denied)
     }
 
-    /// Returns the trusted issuer certificates (DER).
-    pub(crate) fn issuer_ders(&self) -> Vec<Vec<u8>> {
-        lock(&self.inner)
-            .issuers
-            .iter()
-            .map(|(der, _)| der.clone())
-            .collect()
-    }
-
-    /// Trusts the given issuing CAs, and keeps trusting the previous ones for a grace period.
-    fn trust(&self, current: Vec<Vec<u8>>) -> Result<(), WorkloadIdentityError> {
-        let now = Instant::now();
-        let mut inner = lock(&self.inner);
-        let previous = std::mem::take(&mut inner.issuers).into_iter();
-        let previous = previous.filter(|(der, _)| !current.contains(der));
-        let previous = previous.map(|(der, until)| (der, Some(until.unwrap_or(now + PREVIOUS_ISSUER_GRACE))));
-        let previous: Vec<_> = previous.filter(|(_, until)| *until > Some(now)).collect();
-        inner.issuers = current
-            .into_iter()
-            .map(|der| (der, None))
-            .chain(previous)
-            .collect();
-        inner.verifier = Some(TrustedWorkloadIssuers::from_ders(
-            inner.issuers.iter().map(|(der, _)| &der[..]),
-        )?);
-        Ok(())
+    /// Returns the concatenated certificates (DER) of the issuers that are trusted now.
+    pub(crate) fn bundle(&self) -> Vec<u8> {
+        let peers = self.peers.borrow();
+        peers.issuer_ders(Instant::now()).flatten().copied().collect()
     }
 }

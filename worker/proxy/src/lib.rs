@@ -21,6 +21,7 @@ mod ingress;
 mod ipc;
 mod mesh;
 mod outbound;
+mod peer_trust;
 mod raw_socket;
 mod routing_table;
 mod stats;

@@ -18,6 +18,7 @@ use crate::ingress::BindAddress;
 use crate::ipc::WorkerClient;
 use crate::routing_table::{RoutingTable, TargetReplicas, VirtualAddressTarget};
 use crate::stats::TrafficCounters;
+use crate::tunnel::InboundTunnels;
 use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
 use bulkhead_platform::sync::lock;
 use bulkhead_platform::sync::send_if_changed;
@@ -46,7 +47,7 @@ pub(crate) struct ServiceMesh {
     pub(crate) runtime: LauncherClient,
     pub(crate) listeners: HostListeners,
     pub(crate) sockets: SocketPool,
-    pub(crate) identities: WorkloadIdentityStore,
+    pub(crate) identities: Arc<WorkloadIdentityStore>,
     /// The current routing table.
     pub(crate) table: watch::Sender<Arc<RoutingTable>>,
     pub(crate) discovery: DiscoveryCache,
@@ -57,6 +58,7 @@ pub(crate) struct ServiceMesh {
     /// The load balancers of the published ports that are open on this node.
     pub(crate) published: Mutex<BTreeMap<BindAddress, Arc<Mutex<LoadBalancer>>>>,
     pub(crate) pool: TunnelPool,
+    pub(crate) inbound_tunnels: InboundTunnels,
     pub(crate) stats: TrafficCounters,
     pub(crate) forward_proxy: ForwardProxy,
 }
@@ -73,13 +75,14 @@ impl ServiceMesh {
             runtime,
             listeners: HostListeners::default(),
             sockets: SocketPool::default(),
-            identities: WorkloadIdentityStore::new(cluster, worker.clone()),
+            identities: Arc::new(WorkloadIdentityStore::new(cluster, worker.clone())),
             table: watch::Sender::default(),
             discovery: DiscoveryCache::new(worker),
             key_ring: watch::Sender::default(),
             balancers: Mutex::default(),
             published: Mutex::default(),
             pool: TunnelPool::default(),
+            inbound_tunnels: InboundTunnels::default(),
             stats: TrafficCounters::default(),
             forward_proxy,
         })

@@ -5,6 +5,8 @@
 //! is never shared between pairs. Ingress traffic from published ports has a separate tunnel to each task and
 //! carries the client's address in a header.
 
+mod peer;
+
 use crate::address;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient, StreamEndpoint};
@@ -23,6 +25,7 @@ use h2::client::SendRequest;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
 use http::{Method, Request, Response, StatusCode};
+use peer::{OutboundTunnel, TunnelPeer};
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::pin::Pin;
@@ -34,8 +37,10 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::TlsAcceptor;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
+
+pub(crate) use peer::InboundTunnels;
 
 /// The HTTP/2 flow control window of each stream in a node-to-node tunnel, in bytes. This node buffers up to
 /// that much data for an application that is not reading. A larger window would use more memory, but increase
@@ -61,6 +66,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A tunnel to a task that is no longer an endpoint of its service fails if the peer node does not answer a
 /// ping within this time. The clients of a lost task then reconnect to its replacement.
 const REMOVED_PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which the streams of a revoked peer may reset their connections to the application before they are aborted.
+const RESET_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Header with the address of the external client.
 const CLIENT_HEADER: &str = "client";
@@ -146,11 +153,7 @@ async fn connect(
     task: TaskId,
     at: SocketAddr,
 ) -> io::Result<SendRequest<Bytes>> {
-    let issuers = mesh.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
-    let connector = TlsConnector::from(workload::client_config(source_svid, &issuers, task));
-    let stream = TcpStream::connect(at).await?;
-    set_keepalive(&stream)?;
-    let stream = connector.connect(workload::server_name(task), stream).await?;
+    let (stream, tunnel) = OutboundTunnel::dial(&mesh.identities, source_svid, task, at).await?;
     let (window, windows) = window_sizes(&source_svid.workload.path);
     let (send, mut connection) = h2::client::Builder::new()
         .initial_window_size(window)
@@ -167,6 +170,8 @@ async fn connect(
     tokio::spawn(async move {
         tokio::select! {
             () = connection.unwrap_or_else(ended) => {}
+            () = tunnel.peer.revoked() => {}
+            never = tunnel.keep_renewing() => match never {},
             () = lost => tracing::debug!(task.id = %task, "closed the tunnel to a removed task on an unreachable node"),
         }
     });
@@ -237,10 +242,8 @@ async fn serve_tunnel(
     let acceptor = TlsAcceptor::from(workload::server_config(&mesh.identities.tasks, &issuers));
     let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
     let (_, tls) = stream.get_ref();
-    let peer_cert = tls.peer_certificates().and_then(|chain| chain.first());
-    let leaf = peer_cert.ok_or(io::ErrorKind::PermissionDenied)?;
-    let mut caller = WorkloadIdentity::from_certificate(leaf).map_err(io::Error::other)?;
-    let over = workload::remaining_validity(leaf).unwrap_or_default();
+    let peer = TunnelPeer::authenticate(tls, &mesh.identities)?;
+    let mut caller = peer.identity();
     let name = tls.server_name().and_then(|name| name.strip_suffix(".task"));
     let destination: TaskId = name
         .and_then(|id| id.parse().ok())
@@ -269,23 +272,31 @@ async fn serve_tunnel(
     drop(handshake_permit);
     // If the limit is reached, the client tries another replica.
     let _permit = tunnel_limit.try_acquire().map_err(io::Error::other)?;
+    let tunnel = mesh.inbound_tunnels.register(destination, peer);
+    let mut revoked = std::pin::pin!(tunnel.peer.revoked());
     let mut streams = JoinSet::new();
     let gone = wait_for_table(mesh.table.subscribe(), |table| {
         !table.local_tasks.contains_key(&destination)
     });
-    let over = mesh.listeners.draining.run_until_cancelled(timeout(over, gone));
+    let over = mesh.listeners.draining.run_until_cancelled(gone);
     let mut over = std::pin::pin!(over.fuse());
     let end = loop {
         tokio::select! {
             biased;
-            // The client now needs a new certificate or another replica. Open streams run to completion.
+            () = &mut revoked => {
+                drop(connection); // fails all of its streams
+                let _ = timeout(RESET_TIMEOUT, async { while streams.join_next().await.is_some() {} }).await;
+                return Ok(());
+            }
+            // The client now needs another replica or the next proxy. Open streams run to completion.
             _ = &mut over => connection.graceful_shutdown(),
             accepted = connection.accept() => match accepted {
                 None => break Ok(()),
                 Some(Err(error)) => break Err(io::Error::other(error)),
-                Some(Ok((request, respond))) => {
-                    streams.spawn(serve_stream(request, respond, caller.clone(), destination, mesh.clone()));
-                }
+                Some(Ok((request, mut respond))) => match tunnel.serve_renewal(&request) {
+                    Some(response) => drop(respond.send_response(response, true)),
+                    None => drop(streams.spawn(serve_stream(request, respond, caller.clone(), destination, mesh.clone()))),
+                },
             },
         }
         while streams.try_join_next().is_some() {}

@@ -17,6 +17,7 @@ use crate::logs::forward;
 use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession};
 use bulkhead_launcher_protocol::message::LauncherEvent;
 use bulkhead_platform::environment::random;
+use bulkhead_proto::revocation::ValidIdentities;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{Code, wire};
@@ -56,6 +57,8 @@ pub(crate) struct JoinedWorker {
     /// The latest information from the managers: their addresses, the trusted root CAs and the generation
     /// number of the cluster's keys.
     pub(crate) managers: watch::Sender<wire::Managers>,
+    /// The list of valid mesh identities, which is `None` until a manager has sent it.
+    pub(crate) identities: watch::Sender<Option<ValidIdentities>>,
     /// Additional addresses at which to look for the managers, from `--join` or from the host's
     /// administrator.
     pub(crate) candidate_addresses: watch::Sender<BTreeSet<String>>,
@@ -77,6 +80,7 @@ pub(crate) async fn run(
             ..Default::default()
         }),
         connected: watch::Sender::default(),
+        identities: watch::Sender::default(),
         candidate_addresses: watch::Sender::new(node.config.join.iter().cloned().collect()),
         node,
         key_store,
@@ -196,6 +200,7 @@ async fn spawn_components(
         description: node.description.clone(),
         managers: member.managers.clone(),
         connected: member.connected.clone(),
+        identities: member.identities.clone(),
         availability: watch::Sender::default(),
         runtime: node.runtime.clone(),
         stats_requests: count,

@@ -9,6 +9,7 @@ use crate::session::{ManagerConnection, StatsReply};
 use bulkhead_launcher_protocol::message::Request;
 use bulkhead_proto::limits;
 use bulkhead_proto::port::HostPort;
+use bulkhead_proto::revocation::ValidIdentities;
 use bulkhead_proto::wire::discovery_client::DiscoveryClient;
 use bulkhead_proto::wire::discovery_response::Payload;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -89,6 +90,8 @@ async fn serve_proxy(
     // Tasks need new certificates when the key ring changes.
     let mut managers = member.managers.subscribe();
     managers.mark_changed();
+    let mut identities = member.identities.subscribe();
+    identities.mark_changed();
     carried.mark_changed();
     port_errors.send_replace(PortErrors::new()); // a new proxy may be able to bind them
     let (mut pending, mut counting) = (JoinSet::new(), VecDeque::new());
@@ -96,6 +99,12 @@ async fn serve_proxy(
         let (number, message) = tokio::select! {
             biased;
             Ok(()) = managers.changed() => (0, To::Member(membership(member))),
+            Ok(()) = identities.changed() => {
+                let list = identities.borrow_and_update().as_ref().map(ValidIdentities::to_wire);
+                // Until a manager sends the list, the proxy keeps the one from the previous worker process.
+                let Some(list) = list else { continue };
+                (0, To::Identities(list))
+            }
             changed = carried.changed() => {
                 changed.map_err(io::Error::other)?;
                 let carried = carried.borrow_and_update().clone();

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status};
 
 /// Metadata that every request must carry, to prevent request forgery through a browser or proxy (SPIFFE
@@ -88,7 +88,7 @@ async fn issue_svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
             spiffe_id: issued.workload.to_string(),
             x509_svid_key: issued.key.pkcs8().to_vec(),
             x509_svid: issued.certificate,
-            bundle: identities.issuer_ders().concat(),
+            bundle: identities.bundle(),
             hint: String::new(),
         }],
         ..Default::default()
@@ -104,15 +104,17 @@ fn require_security_header<T>(request: &Request<T>) -> Result<(), Status> {
 }
 
 /// Returns a stream of a task's X.509 certificates (SVIDs). The stream yields one immediately, and a new one
-/// when half of the certificate's lifetime has passed or the issuing CA changes.
+/// when half of the certificate's lifetime has passed, the issuing CA changes, or the previous CA leaves the bundle.
 fn svid_stream(task: Arc<LocalTask>) -> impl Stream<Item = Result<X509svidResponse, Status>> {
     let issuer = task.mesh.key_ring.subscribe();
     stream::unfold(Some((task, issuer, true)), async |state| {
         let (task, mut issuer, first) = state?;
         if !first {
+            let now = Instant::now();
+            let retirement = task.mesh.identities.peers.borrow().next_retirement(now);
             tokio::select! {
                 Ok(()) = issuer.changed() => {}
-                () = sleep(WORKLOAD_RENEWAL_INTERVAL) => {}
+                () = sleep_until(retirement.unwrap_or(now + WORKLOAD_RENEWAL_INTERVAL)) => {}
             }
         }
         let response = issue_svid(&task).await;
@@ -211,6 +213,7 @@ mod tests {
                 let now = i64::try_from(SystemClock::start().wall_millis()).expect("a time");
                 let issued = issuer.issue(
                     &workload,
+                    1,
                     &key,
                     now,
                     bulkhead_proto::limits::APPLICATION_CERTIFICATE_VALIDITY,

@@ -1,0 +1,256 @@
+//! Decides which tasks and workers may use their mesh certificates, and sends each change to the workers.
+//!
+//! The list follows from the replicated state and the time, so every manager computes it on its own and nothing is
+//! stored about removed tasks. A session receives the whole list once, and then only the changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bulkhead_platform::environment::{Clock, millis};
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::revocation::{IdentityId, ValidIdentities};
+use bulkhead_proto::wire::{DesiredState, IdentityUpdate, Node, Task, TaskState};
+use bulkhead_proto::{NodeId, limits};
+use bulkhead_raft::RaftReplica;
+use bulkhead_raft::state::State;
+use tokio::sync::broadcast;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::queries;
+use crate::ticker::Ticker;
+
+/// Time for which a stopping task stays valid after its stop grace period. The instruction to stop may reach its
+/// worker late.
+const STOP_MARGIN: Duration = Duration::from_secs(10);
+/// Minimum time between two updates, which limits the messages to each worker while many tasks change.
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which the deadlines of stopping tasks are checked while nothing is committed.
+const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of updates that a session may fall behind before it needs the whole list again.
+const MAX_QUEUED_UPDATES: usize = 64;
+/// The deadline of an identity that has none.
+const NEVER: i64 = i64::MAX;
+
+fn is_valid_worker(node: &Node) -> bool {
+    node.role().runs_tasks() && node.quarantined_at == 0
+}
+
+/// Returns the time until which a task's certificates are valid, or `None` if they are revoked.
+///
+/// A task that must stop has a deadline, because a malicious worker never reports that it has stopped.
+pub(crate) fn task_valid_until(state: &State, task: &Task, now_ms: i64) -> Option<i64> {
+    let may_run = task.is_live() || task.state() == TaskState::Lost;
+    let has_valid_node = task.node_id.is_empty() || state.by_id(&task.node_id).is_some_and(is_valid_worker);
+    if !may_run || !has_valid_node {
+        return None;
+    }
+    if task.desired() < DesiredState::Shutdown {
+        return Some(NEVER);
+    }
+    let grace = match queries::spec_of(state, task).map_or(0, |spec| spec.stop_grace_ms) {
+        0 => limits::STOP_GRACE,
+        grace_ms => Duration::from_millis(grace_ms),
+    };
+    let deadline = task.desired_since.saturating_add(millis(grace + STOP_MARGIN));
+    (now_ms < deadline).then_some(deadline)
+}
+
+/// The list of valid identities, and the data with which it is updated incrementally.
+#[derive(Debug, Default)]
+struct IdentityTracker {
+    valid: ValidIdentities,
+    /// The state that `valid` describes.
+    seen: State,
+    /// The times at which the stopping tasks are revoked.
+    deadlines: BTreeMap<IdentityId, i64>,
+}
+
+impl IdentityTracker {
+    /// Brings the list up to date. Returns the change, if there is one.
+    fn advance(&mut self, state: &State, now_ms: i64) -> Option<IdentityUpdate> {
+        let (mut added, mut removed) = (Vec::new(), Vec::new());
+        let changed = changed_identities(state, &self.seen);
+        let overdue = self.deadlines.iter().filter(|(_, deadline)| **deadline <= now_ms);
+        let candidates: BTreeSet<IdentityId> = overdue.map(|(id, _)| *id).chain(changed).collect();
+        for id in candidates {
+            let until = match state.by_id::<Task>(&id) {
+                Some(task) => task_valid_until(state, task, now_ms),
+                None => state.by_id(&id).is_some_and(is_valid_worker).then_some(NEVER),
+            };
+            match until {
+                None | Some(NEVER) => self.deadlines.remove(&id),
+                Some(deadline) => self.deadlines.insert(id, deadline),
+            };
+            match (self.valid.contains(&id), until.is_some()) {
+                (false, true) => added.extend(id),
+                // Even a task that was never listed needs an update, whose index revokes its certificates.
+                (_, false) => removed.extend(id),
+                (true, true) => {}
+            }
+        }
+        // The same holds for a task that was created and deleted between two calls, and so is in neither state.
+        let may_have_missed = state.index() > self.seen.index().saturating_add(1);
+        self.seen = state.clone();
+        if added.is_empty() && removed.is_empty() && !may_have_missed {
+            return None;
+        }
+        let update = IdentityUpdate {
+            complete: false,
+            index: state.index(),
+            added,
+            removed,
+        };
+        self.valid.apply(&update);
+        Some(update)
+    }
+}
+
+/// Returns the tasks and workers whose validity may differ between two states.
+fn changed_identities(state: &State, older: &State) -> Vec<IdentityId> {
+    let mut ids: Vec<&[u8]> = Vec::new();
+    for difference in state.since(older) {
+        if let Some((old, new)) = difference.of::<Task>() {
+            ids.extend(old.or(new).map(|task| &task.id[..]));
+        } else if let Some((old, new)) = difference.of::<Node>()
+            && old.is_some_and(is_valid_worker) != new.is_some_and(is_valid_worker)
+            && let Some(node) = old.or(new)
+            && let Ok(id) = NodeId::try_from(&node.id[..])
+        {
+            ids.push(&node.id);
+            ids.extend(queries::tasks_of(state, id).map(|task| &task.id[..]));
+        }
+    }
+    ids.into_iter().filter_map(|id| id.try_into().ok()).collect()
+}
+
+/// The source of the updates that this manager's sessions send to their workers.
+#[derive(Debug)]
+pub(crate) struct IdentityFeed {
+    tracker: Mutex<IdentityTracker>,
+    updates: broadcast::Sender<IdentityUpdate>,
+}
+
+impl Default for IdentityFeed {
+    fn default() -> Self {
+        Self {
+            tracker: Mutex::default(),
+            updates: broadcast::Sender::new(MAX_QUEUED_UPDATES),
+        }
+    }
+}
+
+impl IdentityFeed {
+    /// Returns the current list, and a receiver for all later changes.
+    pub(crate) fn subscribe(
+        &self,
+        replica: &RaftReplica,
+        now_ms: i64,
+    ) -> (IdentityUpdate, broadcast::Receiver<IdentityUpdate>) {
+        let mut tracker = lock(&self.tracker);
+        // The list is empty until it is first computed, and an empty list revokes nothing.
+        if tracker.valid.index() == 0 {
+            self.publish(&mut tracker, replica, now_ms);
+        }
+        (tracker.valid.to_wire(), self.updates.subscribe())
+    }
+
+    /// Updates the list after each commit and at each deadline, until `stop` is canceled.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        replica: RaftReplica,
+        clock: Arc<dyn Clock>,
+        stop: CancellationToken,
+    ) {
+        let mut applied = replica.applied();
+        let mut ticker = Ticker::new(DEADLINE_CHECK_INTERVAL, &stop);
+        while ticker.next_or_applied(&mut applied).await.is_some() {
+            self.publish(&mut lock(&self.tracker), &replica, clock.now_ms());
+            sleep(MIN_UPDATE_INTERVAL).await;
+        }
+    }
+
+    fn publish(&self, tracker: &mut IdentityTracker, replica: &RaftReplica, now_ms: i64) {
+        if let Some(update) = tracker.advance(&replica.state(), now_ms) {
+            let _ = self.updates.send(update); // fails if this manager has no sessions
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_raft::state::{create, delete, replace};
+
+    use super::*;
+    use crate::controllers::orchestrator::removal;
+    use crate::workers::endpoints::testing::{commit, node, service, task};
+
+    /// Returns a state with the workers 1 and 2, which run the tasks 21 and 22, and a tracker that has seen it.
+    fn fixture() -> (State, IdentityTracker) {
+        let state = crate::testing::state([
+            create(node(1)),
+            create(node(2)),
+            create(service(11, "web", &[], &[])),
+            create(task(21, 11, 1, TaskState::Running)),
+            create(task(22, 11, 2, TaskState::Running)),
+        ]);
+        let mut tracker = IdentityTracker::default();
+        tracker.advance(&state, 0);
+        assert_eq!(listed(&tracker), [1, 2, 21, 22]);
+        (state, tracker)
+    }
+
+    fn listed(tracker: &IdentityTracker) -> Vec<u8> {
+        tracker.valid.to_wire().added.into_iter().step_by(16).collect()
+    }
+
+    fn stopping(n: u8, node: u8) -> Task {
+        Task {
+            desired: DesiredState::Shutdown.into(),
+            desired_since: 1_000,
+            ..task(n, 11, node, TaskState::Running)
+        }
+    }
+
+    #[test]
+    fn removing_or_quarantining_a_worker_revokes_the_worker_and_its_tasks_at_once() {
+        let id = NodeId::from_bytes([1; 16]);
+        for is_quarantine in [false, true] {
+            let (mut state, mut tracker) = fixture();
+            let changes = if is_quarantine {
+                removal::quarantine(&state, id, &node(1), 1_000)
+            } else {
+                removal::remove_node(&state, id, 1_000)
+            };
+            commit(&mut state, changes);
+            let update = tracker.advance(&state, 1_000).expect("the list changes");
+            assert_eq!(update.removed, [[1; 16], [21; 16]].concat());
+            assert_eq!(listed(&tracker), [2, 22]);
+        }
+    }
+
+    #[test]
+    fn stopping_task_is_revoked_after_its_grace_period_even_if_its_worker_reports_nothing() {
+        let (mut state, mut tracker) = fixture();
+        commit(&mut state, vec![replace(stopping(21, 1))]);
+        let deadline = 1_000 + millis(limits::STOP_GRACE + STOP_MARGIN);
+        assert_eq!(tracker.advance(&state, deadline - 1), None);
+        tracker.advance(&state, deadline);
+        assert_eq!(listed(&tracker), [1, 2, 22]);
+        assert!(tracker.deadlines.is_empty());
+    }
+
+    #[test]
+    fn task_that_is_created_and_deleted_between_two_updates_is_revoked_without_being_stored() {
+        let (mut state, mut tracker) = fixture();
+        commit(&mut state, vec![create(task(23, 11, 1, TaskState::Complete))]);
+        let created_index = state.index();
+        assert!(!tracker.valid.is_revoked(&[23; 16], created_index));
+        let deletion = delete(state.by_id::<Task>(&[23; 16]).expect("the task exists"));
+        commit(&mut state, vec![deletion]);
+        tracker.advance(&state, 0);
+        assert!(tracker.valid.is_revoked(&[23; 16], created_index));
+        assert_eq!(listed(&tracker), [1, 2, 21, 22]);
+    }
+}

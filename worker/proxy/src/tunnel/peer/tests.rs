@@ -1,0 +1,171 @@
+use super::*;
+use crate::forward_proxy::ForwardProxy;
+use crate::ipc::WorkerClient;
+use crate::mesh::ServiceMesh;
+use crate::peer_trust::REPLACED_ISSUER_GRACE;
+use crate::peer_trust::tests::{CLUSTER, VALIDITY, certificate, issuer, list, task_path};
+use crate::routing_table::{RoutingTable, TaskRoutes};
+use crate::tunnel;
+use bulkhead_launcher_client::LauncherConnection;
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+use bulkhead_proto::wire::from_proxy::Message as FromProxy;
+use bulkhead_proto::wire::to_proxy::Message as ToProxy;
+use bulkhead_proto::wire::{CertifyTasksResponse, ServiceSpec};
+use bytes::Bytes;
+use h2::client::SendRequest;
+use tokio::net::TcpListener;
+use tokio::task::yield_now;
+
+const CLIENT: u8 = 1;
+const SERVER: u8 = 2;
+
+fn id(task: u8) -> TaskId {
+    TaskId::from_bytes([task; 16])
+}
+
+/// Starts a node that runs one task. A fake manager signs its keys with the issuer of the key ring epoch `epoch`.
+async fn start_node(task: u8, epoch: watch::Receiver<u32>) -> Arc<ServiceMesh> {
+    let (near, _) = SeqpacketConnection::pair().expect("a pair");
+    let runtime = LauncherConnection::connected(near).expect("a client").runtime;
+    let (worker, mut requests) = WorkerClient::new();
+    tokio::spawn(async move {
+        while let Some((FromProxy::Certify(request), respond)) = requests.recv().await {
+            let epoch = *epoch.borrow();
+            let _ = respond.send(ToProxy::Certified(CertifyTasksResponse {
+                certificates: vec![certificate(epoch, task, &request.tasks[0].public_key)],
+                issuers: vec![issuer(epoch).der().to_vec()],
+            }));
+        }
+    });
+    let mesh = ServiceMesh::new(runtime, CLUSTER, worker, ForwardProxy::default());
+    let routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+    mesh.table.send_replace(Arc::new(RoutingTable {
+        local_tasks: [(id(task), routes)].into(),
+        ..Default::default()
+    }));
+    set_valid_tasks(&mesh, &[CLIENT, SERVER]);
+    certify(&mesh, task).await;
+    mesh
+}
+
+fn set_valid_tasks(mesh: &ServiceMesh, tasks: &[u8]) {
+    let peers = &mesh.identities.peers;
+    peers.send_modify(|peers| peers.set_identities(&list(10, tasks)));
+}
+
+async fn certify(mesh: &ServiceMesh, task: u8) {
+    let wanted = [(Some(id(task)), task_path(task))].into();
+    assert!(mesh.identities.reconcile(wanted).await.expect("a response"));
+}
+
+struct TwoNodes {
+    client: Arc<ServiceMesh>,
+    server: Arc<ServiceMesh>,
+    at: SocketAddr,
+    epoch: watch::Sender<u32>,
+}
+
+impl TwoNodes {
+    async fn start() -> Self {
+        let epoch = watch::Sender::new(1);
+        let server = start_node(SERVER, epoch.subscribe()).await;
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let at = listener.local_addr().expect("an address");
+        tokio::spawn(tunnel::serve(listener, server.clone()));
+        Self {
+            client: start_node(CLIENT, epoch.subscribe()).await,
+            server,
+            at,
+            epoch,
+        }
+    }
+
+    fn svid(&self) -> Arc<SpiffeCredentials> {
+        self.client
+            .identities
+            .svid(Some(id(CLIENT)))
+            .expect("a certificate")
+    }
+
+    /// Opens a tunnel whose client neither closes nor renews it.
+    async fn open_unchecked(&self) -> io::Result<(SendRequest<Bytes>, OutboundTunnel)> {
+        let (identities, svid) = (&self.client.identities, self.svid());
+        let (stream, tunnel) = OutboundTunnel::dial(identities, &svid, id(SERVER), self.at).await?;
+        let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
+        tokio::spawn(connection);
+        Ok((sender, tunnel))
+    }
+
+    async fn replace_issuer(&self) {
+        self.epoch.send_replace(2);
+        for (mesh, task) in [(&self.client, CLIENT), (&self.server, SERVER)] {
+            mesh.identities.retire_issuers();
+            certify(mesh, task).await;
+        }
+    }
+}
+
+/// Returns whether the server responds to a request in the tunnel.
+async fn is_open(sender: &SendRequest<Bytes>) -> bool {
+    yield_now().await;
+    let request = Request::get("https://task/").body(()).expect("a request");
+    let response = async { sender.clone().ready().await?.send_request(request, true)?.0.await };
+    response.await.is_ok()
+}
+
+async fn skip_time(duration: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(duration).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn server_closes_the_tunnel_of_a_revoked_client_and_rejects_new_ones() {
+    let nodes = TwoNodes::start().await;
+    let (sender, _) = nodes.open_unchecked().await.expect("a tunnel");
+    assert!(is_open(&sender).await);
+    set_valid_tasks(&nodes.server, &[SERVER]);
+    assert!(!is_open(&sender).await);
+    if let Ok((sender, _)) = nodes.open_unchecked().await {
+        assert!(!is_open(&sender).await);
+    }
+}
+
+#[tokio::test]
+async fn client_closes_the_tunnel_to_a_revoked_server_and_opens_no_new_one() {
+    let nodes = TwoNodes::start().await;
+    let svid = nodes.svid();
+    let connect = || Box::pin(tunnel::connect(&nodes.client, &svid, id(SERVER), nodes.at));
+    let sender = connect().await.expect("a tunnel");
+    assert!(is_open(&sender).await);
+    set_valid_tasks(&nodes.client, &[CLIENT]);
+    assert!(!is_open(&sender).await);
+    let error = connect().await.expect_err("the server is revoked");
+    assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
+}
+
+#[tokio::test]
+async fn server_closes_a_tunnel_when_the_certificate_of_its_client_expires() {
+    let nodes = TwoNodes::start().await;
+    let (sender, _) = nodes.open_unchecked().await.expect("a tunnel");
+    assert!(is_open(&sender).await);
+    skip_time(VALIDITY + Duration::from_secs(1)).await;
+    assert!(!is_open(&sender).await);
+}
+
+#[tokio::test]
+async fn tunnel_outlives_its_replaced_issuer_only_if_it_is_renewed() {
+    let nodes = TwoNodes::start().await;
+    let (abandoned, _) = nodes.open_unchecked().await.expect("a tunnel");
+    let (renewed, tunnel) = nodes.open_unchecked().await.expect("a tunnel");
+    assert!(is_open(&abandoned).await && is_open(&renewed).await);
+    nodes.replace_issuer().await;
+    Box::pin(tunnel.renew())
+        .await
+        .expect("both ends have new certificates");
+    assert!(is_open(&abandoned).await, "the grace period has not ended");
+    skip_time(REPLACED_ISSUER_GRACE + Duration::from_secs(1)).await;
+    assert!(!is_open(&abandoned).await);
+    assert!(is_open(&renewed).await);
+    assert_eq!(futures::FutureExt::now_or_never(tunnel.peer.revoked()), None);
+}
