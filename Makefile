@@ -75,6 +75,7 @@ golden: setup
 	@bash scripts/setup.sh networks
 	cargo build --locked --workspace --bins
 	UPDATE_GOLDEN=1 cargo test --locked -p bulkhead-proto --lib compatibility::
+	UPDATE_GOLDEN=1 cargo test --locked -p bulkhead-proto --lib method::reference::
 	BULKHEAD_BIN="$(DEBUG)" bash tests/hosts/golden.sh create
 
 # Simulates Raft replicas with SEEDS seeds and whole daemons with 100. As root, it also injects all fault types into a real

@@ -12,11 +12,20 @@ pub use connection::AcceptedConnection;
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
+
+/// Returns the address that identifies an unauthenticated client for limits: its IPv4 address or its IPv6 /64 prefix. One
+/// client usually controls a whole /64 (RFC 6177).
+pub fn source_prefix(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
+        v4 @ IpAddr::V4(_) => v4,
+    }
+}
 
 /// A bidirectional byte stream: TCP, a local socket or a simulated connection.
 pub trait AsyncByteStream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}

@@ -6,6 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// Interval at which a [`KeyedRateLimiter`] removes its full buckets. Doing that on every request would make each request
+/// visit all keys.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A sustained rate and a burst size.
 #[derive(Debug, Clone, Copy)]
 pub struct RateLimit {
@@ -88,6 +92,8 @@ pub struct KeyedRateLimiter<K> {
     max_keys: usize,
     /// The buckets that are not full. `None` is the key of the overflow bucket.
     buckets: BTreeMap<Option<K>, TokenBucket>,
+    /// The time at which the full buckets were last removed.
+    swept_at: Duration,
 }
 
 impl<K: Ord + Copy> KeyedRateLimiter<K> {
@@ -98,6 +104,7 @@ impl<K: Ord + Copy> KeyedRateLimiter<K> {
             rate,
             max_keys,
             buckets: BTreeMap::new(),
+            swept_at: Duration::ZERO,
         }
     }
 
@@ -115,7 +122,10 @@ impl<K: Ord + Copy> KeyedRateLimiter<K> {
     /// Spends tokens from the bucket of `key`, as [`TokenBucket::spend`] does. Also removes the buckets that
     /// have refilled completely.
     pub fn spend(&mut self, key: K, tokens: u64, now: Duration) {
-        self.buckets.retain(|_, bucket| bucket.full_at > now);
+        if now >= self.swept_at + SWEEP_INTERVAL {
+            self.buckets.retain(|_, bucket| bucket.full_at > now);
+            self.swept_at = now;
+        }
         let (key, rate) = (self.bucket_key(key), self.rate);
         self.buckets
             .entry(key)

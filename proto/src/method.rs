@@ -1,8 +1,16 @@
-//! The RPC authorization table. It is exhaustive, so a service without an entry does not compile.
+//! The gRPC methods, and who may call each of them how often.
+
+mod budget;
+#[cfg(test)]
+mod reference;
+mod table;
 
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
 use std::fmt;
+
+pub use budget::CallBudget;
+pub use table::RequiredPermission;
 
 /// The authenticated class of a caller, determined before the request is read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -84,12 +92,22 @@ impl Method {
 
     /// Returns the classes of callers that may call the method.
     pub const fn callers(self) -> CallerClassSet {
-        CallerClassSet(self.row().0)
+        CallerClassSet(self.rule().callers)
     }
 
     /// Returns the check that the caller's key must pass.
     pub const fn key_check(self) -> CallerKeyCheck {
-        self.row().1
+        self.rule().key_check
+    }
+
+    /// Returns the permission that a user needs to call the method.
+    pub const fn permission(self) -> RequiredPermission {
+        self.rule().permission
+    }
+
+    /// Returns the limits on the calls of one caller.
+    pub const fn budget(self) -> CallBudget {
+        self.rule().budget
     }
 
     /// Returns whether the method is a linearizable read: on any manager, its response reflects everything
@@ -109,33 +127,6 @@ impl Method {
                 | Method::ControlWatch
                 | Method::ControlListAudit
         )
-    }
-
-    /// Returns the method's entry in the authorization table. Each gRPC service has a default entry, which
-    /// individual methods override.
-    const fn row(self) -> (&'static [CallerClass], CallerKeyCheck) {
-        use CallerClass::{Anonymous, Local, Manager, Standby, User, Worker};
-        match (self.service(), self) {
-            (Service::Enrollment | Service::Authentication, _) => {
-                (&[Anonymous, Worker, Manager, User, Standby], CallerKeyCheck::None)
-            }
-
-            (_, Method::DispatcherDeregister) => (&[Worker, Standby], CallerKeyCheck::Listed),
-            (_, Method::DispatcherStandbyHeartbeat) => (&[Standby], CallerKeyCheck::Listed),
-            (_, Method::DispatcherRenew) => (&[Worker, Manager, User, Standby], CallerKeyCheck::Listed),
-            (Service::Dispatcher | Service::Discovery, _) => (&[Worker], CallerKeyCheck::Listed),
-
-            (Service::Raft, _) => (&[Manager], CallerKeyCheck::Member),
-            (Service::Peer, _) => (&[Manager], CallerKeyCheck::Listed),
-
-            // The holder of the recovery key can read every secret in the next backup, which operators must
-            // not.
-            (_, Method::ControlSetRecoveryKey) => (&[Local], CallerKeyCheck::Listed),
-            (_, Method::ControlGetClusterStatus) => (&[User, Local], CallerKeyCheck::ListedMaybeStale),
-            (Service::Control, _) => (&[User, Local], CallerKeyCheck::Listed),
-
-            (Service::Local, _) => (&[Local], CallerKeyCheck::None),
-        }
     }
 }
 

@@ -246,14 +246,33 @@ impl UserAccess {
         }
     }
 
+    /// Checks that the user has `permission` in the cluster or in at least one stack.
+    ///
+    /// # Errors
+    /// Returns a denial if not. Its hint suggests a stack in which the user already has a role.
+    pub fn require_anywhere(&self, permission: Permission) -> Result<(), Status> {
+        if self.allows_anywhere(permission) {
+            return Ok(());
+        }
+        let stack = self.scopes(Permission::Read).next().unwrap_or("STACK");
+        Err(self.denial_in("in any stack", permission, stack))
+    }
+
     /// Returns the error for a missing permission. It names the user, the permission, and the command with which an
     /// administrator grants it.
     pub fn denial(&self, permission: Permission, stack: &str) -> Status {
-        let (name, role) = (&self.name, permission.narrowest_role());
-        let (scope, flag) = if stack.is_empty() || !role.binds_to_stacks() {
-            ("for the cluster".to_owned(), String::new())
+        if stack.is_empty() || !permission.narrowest_role().binds_to_stacks() {
+            self.denial_in("for the cluster", permission, "")
         } else {
-            (format!("in stack {stack}"), format!(" --stack {stack}"))
+            self.denial_in(&format!("in stack {stack}"), permission, stack)
+        }
+    }
+
+    fn denial_in(&self, scope: &str, permission: Permission, stack: &str) -> Status {
+        let (name, role) = (&self.name, permission.narrowest_role());
+        let flag = match stack {
+            "" => String::new(),
+            stack => format!(" --stack {stack}"),
         };
         Code::Denied.to_status(
             format!("user {name} does not have the permission '{permission}' {scope}"),

@@ -155,6 +155,7 @@ impl Service for ControlService {
             .and_then(|wrapper| wrapper.object.as_ref());
         let object = object.ok_or_else(|| check::invalid("object", "this field is required"))?;
         let (kind, id) = (object.kind(), &request.request_id);
+        kind.write_permission().check(&caller.access)?;
         let decide = |state| async move {
             plan_if_retry(&state, kind, object.id(), id)?.map_or_else(|| create::create(object), Ok)
         };
@@ -165,11 +166,13 @@ impl Service for ControlService {
 
     async fn list_objects(&self, request: Request<wire::ListRequest>) -> ControlResult<wire::ListResponse> {
         let (caller, request) = split(request)?;
+        request.kind().read_permission().check(&caller.access)?;
         list::list(&self.view(&caller), &request, self.now()).map(Response::new)
     }
 
     async fn remove_object(&self, request: Request<wire::RemoveRequest>) -> ControlResult<ChangeResponse> {
         let kind = request.get_ref().kind();
+        kind.write_permission().check(&Principal::of(&request)?.access)?;
         let wire::RemoveRequest { selector, force, .. } = request.get_ref();
         let members = self.raft_members(selector, *force && kind == Kind::Node).await?;
         let remove = |state: &_, request: &_| remove::remove(state, request, &members, self.now());

@@ -1,6 +1,7 @@
 //! Authorization of RPCs: the decision ([`decide`](decide())), and the layer that applies it before any
 //! service sees a request.
 
+mod call_limiter;
 mod decide;
 mod guard;
 mod layer;
@@ -16,6 +17,7 @@ use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::{CallerClass, Code, KeyId, Role};
 use tonic::Status;
 
+pub(crate) use call_limiter::CallLimiter;
 pub use decide::{AuthzDecision, CallerKeyStatus, RaftReplicaFreshness, decide};
 pub(crate) use layer::{AuthzLayer, RpcAuthorizer};
 pub use listing::KeyRegistry;
@@ -54,11 +56,10 @@ impl Principal {
                 (caller, Some(certificate.clone()), format!("{role}/{node}"))
             }
         };
-        let access = match caller {
-            CallerClass::Local | CallerClass::Operator => UserAccess::admin(&actor),
-            CallerClass::Anonymous | CallerClass::Worker | CallerClass::Manager | CallerClass::Standby => {
-                UserAccess::default()
-            }
+        // The layer looks up a user's role bindings after it has checked the key.
+        let access = match peer {
+            PeerIdentity::Local { .. } => UserAccess::admin(&actor),
+            PeerIdentity::Anonymous | PeerIdentity::Node(_) => UserAccess::default(),
         };
         Self {
             caller,
@@ -129,6 +130,14 @@ pub(crate) fn stale_replica_error() -> Status {
     Code::NoQuorum.to_status(
         "this manager's state may be out of date: it has no contact with a leader that has a quorum",
         "try another manager, or `bulkhead cluster status`",
+    )
+}
+
+/// Returns the error for a caller that has exceeded its budget for a method. The request had no effect.
+fn over_budget_error(path: &str) -> Status {
+    Code::Busy.to_status(
+        format!("this client has sent too many requests to {path}, or has too many of them open"),
+        "wait, and try again with fewer concurrent requests",
     )
 }
 

@@ -12,7 +12,7 @@ use super::task_group::TaskGroup;
 use crate::api::control::{self, ControlService};
 use crate::api::peer::PeerService;
 use crate::auth::audit;
-use crate::auth::authz::{AuthzLayer, KeyRegistry, RpcAuthorizer};
+use crate::auth::authz::{AuthzLayer, CallLimiter, KeyRegistry, RpcAuthorizer};
 use crate::ca::ClusterCa;
 use crate::ca::external_signer::{self, SignerClient};
 use crate::context::ManagerContext;
@@ -137,6 +137,7 @@ impl ManagerComponents {
             peers: self.peers.clone(),
             clock: context.clock.clone(),
             notes: context.notes.clone(),
+            limiter: CallLimiter::default(),
             stop: tasks.stop_token(),
         }));
         let (health, health_loop) = control::health(context.fresh.clone(), tasks.stop_token());

@@ -15,12 +15,17 @@ use tonic::Status;
 
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::context::ManagerContext;
+use crate::queries;
 use crate::workers::endpoints::authorized_identity;
 use crate::workers::revocation::task_valid_until;
 
 /// The rate limit on the task certificates that one worker may request. The burst covers the restart of a
 /// node with thousands of tasks, and the sustained rate costs a few percent of one CPU.
 const KEY_RATE_LIMIT: RateLimit = RateLimit::events(8_192, Duration::from_millis(5));
+/// The number of tasks from which a worker gets the whole rate limit. A worker with fewer tasks gets a proportional share.
+const TASKS_FOR_FULL_RATE: usize = 256;
+/// The number of tasks that a worker's share includes in addition to those that are assigned to it.
+const SPARE_TASKS: usize = 16;
 /// Maximum number of requests for task certificates that a manager signs concurrently. Further requests wait
 /// in order.
 const MAX_CONCURRENT_REQUESTS: usize = 2;
@@ -51,7 +56,10 @@ impl TaskCertifier {
         request: CertifyTasksRequest,
     ) -> Result<CertifyTasksResponse, Status> {
         let node = caller.node_and_key()?.0.node;
-        if !self.try_charge(node, request.tasks.len(), context.clock.monotonic()) {
+        let state = context.replica.state();
+        let live_tasks = queries::tasks_of(&state, node).filter(|task| task.is_live());
+        let tasks = live_tasks.take(TASKS_FOR_FULL_RATE).count();
+        if !self.try_charge(node, request.tasks.len(), tasks, context.clock.monotonic()) {
             context.record_denial(caller, "task certificates: over the rate limit");
             return Err(Code::Busy.to_status(
                 "this worker has exceeded its rate limit for task certificates",
@@ -68,11 +76,11 @@ impl TaskCertifier {
         signed.await.map_err(|_| failed())?
     }
 
-    /// Counts a request for this many task certificates against a worker's rate limit. Returns `false` if the
+    /// Counts a request for `keys` certificates against the rate limit of a worker with `tasks` tasks. Returns `false` if the
     /// worker must wait.
-    fn try_charge(&self, node: NodeId, keys: usize, now: Duration) -> bool {
+    fn try_charge(&self, node: NodeId, keys: usize, tasks: usize, now: Duration) -> bool {
         // Even a request without keys decrypts the issuer's key.
-        let cost = keys.clamp(1, limits::MAX_TASK_KEYS);
+        let cost = keys.clamp(1, limits::MAX_TASK_KEYS) * TASKS_FOR_FULL_RATE.div_ceil(tasks + SPARE_TASKS);
         lock(&self.rate_limiter).try_spend(node, cost as u64, now)
     }
 }
@@ -170,14 +178,30 @@ mod tests {
     }
 
     #[test]
+    fn worker_with_one_task_gets_a_small_share_of_the_certificate_rate() {
+        let (certifier, worker) = (TaskCertifier::default(), NodeId::from_bytes([1; 16]));
+        let times = (0..15_000).map(Duration::from_millis);
+        let requests = times.filter(|now| certifier.try_charge(worker, limits::MAX_TASK_KEYS, 1, *now));
+        assert_eq!(requests.count() * limits::MAX_TASK_KEYS, 768);
+    }
+
+    #[test]
+    fn worker_that_starts_one_thousand_tasks_is_not_rate_limited() {
+        let (certifier, worker) = (TaskCertifier::default(), NodeId::from_bytes([1; 16]));
+        // Each task needs a certificate for the mesh, and one for the Workload API.
+        assert!((1..=1_000).all(|tasks| certifier.try_charge(worker, 2, tasks, Duration::ZERO)));
+    }
+
+    #[test]
     fn worker_that_floods_certificate_requests_is_rate_limited_without_affecting_other_workers() {
         let (flooder, other) = (NodeId::from_bytes([1; 16]), NodeId::from_bytes([2; 16]));
         for (keys, burst) in [(0, 8_192), (limits::MAX_TASK_KEYS, 32)] {
             let (certifier, now) = (TaskCertifier::default(), Duration::from_secs(1));
-            let allowed = (0..10_000).filter(|_| certifier.try_charge(flooder, keys, now));
+            let allowed =
+                (0..10_000).filter(|_| certifier.try_charge(flooder, keys, TASKS_FOR_FULL_RATE, now));
             assert_eq!(allowed.count(), burst);
-            assert!(certifier.try_charge(other, keys, now));
-            assert!(certifier.try_charge(flooder, keys, now + Duration::from_secs(2)));
+            assert!(certifier.try_charge(other, keys, TASKS_FOR_FULL_RATE, now));
+            assert!(certifier.try_charge(flooder, keys, TASKS_FOR_FULL_RATE, now + Duration::from_secs(2)));
         }
     }
 }

@@ -23,10 +23,8 @@ use crate::sync::lock;
 use ledger::{ConnectionId, Ledger, Usage};
 use permit::CloseSignal;
 
-/// The prefix lengths by which IPv6 addresses are grouped. One host usually controls a /64, and one site up to a
-/// /48 (RFC 6177).
+/// The length of the IPv6 prefix that one site may control (RFC 6177).
 const IPV6_SITE_PREFIX: u32 = 48;
-const IPV6_HOST_PREFIX: u32 = 64;
 
 /// A number of file descriptors and an amount of memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -97,7 +95,7 @@ impl Client {
             IpAddr::V6(ip) => {
                 let prefix = |length: u32| Ipv6Addr::from_bits(ip.to_bits() & !(u128::MAX >> length));
                 self.with(Account::Site(prefix(IPV6_SITE_PREFIX)))
-                    .with(Account::Address(prefix(IPV6_HOST_PREFIX).into()))
+                    .with(Account::Address(super::source_prefix(address)))
             }
             v4 => self.with(Account::Address(v4)),
         }

@@ -30,7 +30,7 @@ pub(super) fn watch(
     request: &WatchRequest,
 ) -> Result<BoxStream<'static, Result<WatchResponse, Status>>, Status> {
     let kinds = request.kinds.iter().map(|kind| match Kind::try_from(*kind) {
-        Ok(kind) if kind != Kind::Unspecified => Ok(kind),
+        Ok(kind) if kind != Kind::Unspecified => kind.read_permission().check(&access).map(|()| kind),
         _ => Err(check::invalid("kinds", "unknown object kind")),
     });
     let kinds: Vec<Kind> = kinds.collect::<Result<_, _>>()?;

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::call_limiter::CallPermit;
 use super::{
     CallerKeyStatus, Principal, RpcAuthorizer, lost_contact_error, response_withheld_error,
     root_rotated_error, unlisted_key_error,
@@ -39,6 +40,8 @@ pub(super) struct AuthorizedResponseBody {
     /// Whether part of the response has been sent.
     started: bool,
     closed: bool,
+    /// Counts the call as open until the response has ended.
+    permit: Option<CallPermit>,
 }
 
 impl AuthorizedResponseBody {
@@ -54,7 +57,13 @@ impl AuthorizedResponseBody {
             waiting: None,
             started: false,
             closed: false,
+            permit: None,
         }
+    }
+
+    pub(super) fn holding(mut self, permit: CallPermit) -> Self {
+        self.permit = Some(permit);
+        self
     }
 
     fn waiting(&mut self) -> &mut BoxFuture<'static, Status> {
@@ -64,6 +73,7 @@ impl AuthorizedResponseBody {
 
     fn end(&mut self, reason: &Status) -> Result<Frame<bytes::Bytes>, Status> {
         self.closed = true;
+        drop(self.permit.take());
         self.body = Body::empty(); // drops the service's pending output and its side of the stream
         let mut trailers = HeaderMap::new();
         reason.add_header(&mut trailers)?;

@@ -1,12 +1,14 @@
-//! The tower layer in front of every service. It reads the connection's authenticated peer, calls
-//! [`decide`](super::decide()), and adds the [`Principal`] to the request.
+//! The tower layer in front of every service. It reads the connection's authenticated peer, charges the call to the
+//! peer's budget, calls [`decide`](super::decide()), checks a user's permission, and adds the [`Principal`] to the request.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bulkhead_identity::{ConnectInfo, PeerIdentity};
 use bulkhead_platform::environment::Clock;
-use bulkhead_proto::{CallerClass, CallerKeyCheck, ClusterId, Code, Method};
+use bulkhead_platform::net::source_prefix;
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::{CODE_KEY, CallerClass, CallerKeyCheck, ClusterId, Code, Method};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -15,10 +17,11 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
+use super::call_limiter::{BudgetOwner, CallLimiter, CallPermit};
 use super::guard::{AuthorizedResponseBody, GuardedRequestBody, StreamAuthorization};
 use super::{
     AuthzDecision, CallerKeyStatus, KeyRegistry, Principal, RaftReplicaFreshness, decide, denied,
-    root_rotated_error, stale_replica_error, unlisted_key_error,
+    over_budget_error, root_rotated_error, stale_replica_error, unlisted_key_error,
 };
 use crate::auth::audit::AuditBuffer;
 use crate::ca::clone_detection::{self, ClonedNodeReport};
@@ -43,6 +46,7 @@ pub(crate) struct RpcAuthorizer {
     pub(crate) peers: PeerManagers,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) notes: AuditBuffer,
+    pub(crate) limiter: CallLimiter,
     /// Closes all open streams when cancelled.
     pub(crate) stop: CancellationToken,
 }
@@ -85,20 +89,21 @@ where
         let authorizer = self.authorizer.clone();
         async move {
             // Without connection information, the caller is anonymous.
-            let principal = match request.extensions().get::<ConnectInfo>() {
+            let mut principal = match request.extensions().get::<ConnectInfo>() {
                 Some(info) => Principal::new(&info.peer, info.address, info.opened_ms),
                 None => Principal::new(&PeerIdentity::Anonymous, None, 0),
             };
             let path = request.uri().path().to_owned();
             let method = Method::from_path(&path);
-            if let Err(status) = authorizer.authorize(&path, method, &principal).await {
-                return Ok(status.into_http());
-            }
+            let permit = match authorizer.admit(&path, method, &mut principal).await {
+                Ok(permit) => permit,
+                Err(status) => return Ok(status.into_http()),
+            };
             let stop = authorizer.stop.clone();
             let authorization = method
                 .is_some_and(|method| method.key_check() == CallerKeyCheck::Listed)
                 .then(|| StreamAuthorization {
-                    authorizer,
+                    authorizer: authorizer.clone(),
                     principal: principal.clone(),
                 });
             request.extensions_mut().insert(principal);
@@ -106,8 +111,20 @@ where
                 request = request.map(|body| Body::new(GuardedRequestBody { body, authorization }));
             }
             let response = ready.call(request).await?;
+            // A handler denies a request about a stack in which the user lacks the permission.
+            let is_denied = response
+                .headers()
+                .get(CODE_KEY)
+                .is_some_and(|code| code == Code::Denied.as_str());
+            if let Some(authorization) = &authorization
+                && is_denied
+                && authorization.principal.caller == CallerClass::User
+            {
+                authorizer.record_denial(method, &authorization.principal);
+            }
             let authorization = authorization.filter(|_| !method.is_some_and(may_remove_callers_key));
-            Ok(response.map(|body| Body::new(AuthorizedResponseBody::new(body, authorization, stop))))
+            let guarded = |body| AuthorizedResponseBody::new(body, authorization, stop).holding(permit);
+            Ok(response.map(guarded).map(Body::new))
         }
         .boxed()
     }
@@ -119,7 +136,81 @@ fn may_remove_callers_key(method: Method) -> bool {
     matches!(method, Method::DispatcherDeregister | Method::PeerForward)
 }
 
+/// Returns the path of a method for logs and errors. The caller controls all other paths, so they are not repeated.
+fn known_path(method: Option<Method>) -> &'static str {
+    method.map_or("unknown method", Method::path)
+}
+
 impl RpcAuthorizer {
+    /// Decides whether a call may reach its handler, and sets the permissions of a user in `principal`.
+    async fn admit(
+        &self,
+        path: &str,
+        method: Option<Method>,
+        principal: &mut Principal,
+    ) -> Result<CallPermit, Status> {
+        // The budget comes first, because authorizing a call may cost a round trip to the leader.
+        let permit = self.charge(method, principal)?;
+        if !permit.delay.is_zero() {
+            tokio::time::sleep(permit.delay).await;
+        }
+        self.authorize(path, method, principal).await?;
+        if let Some(required) = method.map(Method::permission) {
+            principal.access = self.access(principal);
+            if required.check(&principal.access).is_err() {
+                // The role may have just been granted on another manager.
+                self.fresh.catch_up(&self.peers).await;
+                principal.access = self.access(principal);
+                let checked = required.check(&principal.access);
+                checked.inspect_err(|_| self.record_denial(method, principal))?;
+            }
+        }
+        Ok(permit)
+    }
+
+    /// Charges a call to the caller's budget for the method.
+    fn charge(&self, method: Option<Method>, principal: &Principal) -> Result<CallPermit, Status> {
+        let (owner, is_admin) = match &principal.certificate {
+            Some(certificate) if self.key(principal) == CallerKeyStatus::Listed => {
+                let is_admin = self.access(principal).allows(Permission::Admin, "");
+                (BudgetOwner::Listed(certificate.subject().node), is_admin)
+            }
+            Some(certificate) => (BudgetOwner::Unlisted(certificate.key_id()), false),
+            None if principal.caller == CallerClass::Local => (BudgetOwner::Local, true),
+            None => (BudgetOwner::Anonymous(principal.ip().map(source_prefix)), false),
+        };
+        let permit = self
+            .limiter
+            .admit(method, owner, is_admin, self.clock.monotonic());
+        permit.ok_or_else(|| {
+            let path = known_path(method);
+            let what = format_args!("rpc: {path}: over the rate limit");
+            self.notes.record_denial(&principal.actor, principal.ip(), what);
+            over_budget_error(path)
+        })
+    }
+
+    /// Returns the caller's current permissions.
+    fn access(&self, principal: &Principal) -> UserAccess {
+        match &principal.certificate {
+            Some(certificate) if principal.caller == CallerClass::User => {
+                self.listing.user_access(certificate.subject().node)
+            }
+            Some(_) | None => principal.access.clone(),
+        }
+    }
+
+    fn record_denial(&self, method: Option<Method>, principal: &Principal) {
+        let (path, actor) = (known_path(method), &principal.actor);
+        let address = principal
+            .address
+            .map(|socket| socket.to_string())
+            .unwrap_or_default();
+        tracing::warn!(target: "audit", path, actor, address, "RPC denied");
+        self.notes
+            .record_denial(actor, principal.ip(), format_args!("rpc: {path}"));
+    }
+
     async fn authorize(
         &self,
         path: &str,
@@ -169,12 +260,7 @@ impl RpcAuthorizer {
                 "use binaries of the same version",
             ),
         };
-        let address = address.map(|socket| socket.to_string()).unwrap_or_default();
-        // Log only known paths, because the caller controls all others.
-        let path = method.map_or("unknown method", Method::path);
-        tracing::warn!(target: "audit", path, actor, address, "RPC denied");
-        self.notes
-            .record_denial(actor, principal.ip(), format_args!("rpc: {path}"));
+        self.record_denial(method, principal);
         Err(error)
     }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::{Certificate, CertificateSubject};
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::Node;
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::RaftReplica;
@@ -67,6 +68,15 @@ impl KeyRegistry {
     /// time at which the caller's connection was opened.
     pub fn lookup(&self, subject: &CertificateSubject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
         key_state(&self.replica.state(), subject, key, opened_ms)
+    }
+
+    /// Returns the current permissions of the user with this id. A user that does not exist has none.
+    pub(super) fn user_access(&self, id: NodeId) -> UserAccess {
+        let state = self.replica.state();
+        let user = state.by_id::<bulkhead_proto::wire::User>(id.as_bytes());
+        user.map_or_else(UserAccess::default, |user| {
+            UserAccess::new(&user.name, &user.bindings)
+        })
     }
 
     /// Returns whether the certificate's root CA was rotated out and is no longer trusted. Returns `false` for a

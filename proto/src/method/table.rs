@@ -1,0 +1,180 @@
+//! The authorization table: the callers, the permission and the rate limit of each method, and the permissions for each
+//! kind of object.
+//!
+//! The table has no default row, so a new method or kind does not compile until it has one.
+
+use tonic::Status;
+
+use super::CallerClass::{self, Anonymous, Local, Manager, Standby, User, Worker};
+use super::{CallBudget, CallerKeyCheck, Method};
+use crate::permission::{Permission, UserAccess};
+use crate::wire::Kind;
+
+/// The permission that a user needs for a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RequiredPermission {
+    /// Every caller that may call the method is allowed.
+    None,
+    /// The user needs the permission in the stack that the request is about.
+    InStack(Permission),
+    /// The user needs the permission for the whole cluster.
+    InCluster(Permission),
+    /// The user needs `read` in the stack that the request is about, or `metrics`.
+    ReadOrMetrics,
+}
+
+impl RequiredPermission {
+    /// Checks the part of the requirement that does not depend on the request's stack. The handler checks the stack.
+    ///
+    /// # Errors
+    /// Returns a denial that names the missing permission.
+    pub fn check(self, access: &UserAccess) -> Result<(), Status> {
+        match self {
+            Self::None => Ok(()),
+            Self::InStack(permission) => access.require_anywhere(permission),
+            Self::InCluster(permission) => access.require(permission, ""),
+            Self::ReadOrMetrics if access.allows(Permission::Metrics, "") => Ok(()),
+            Self::ReadOrMetrics => access.require_anywhere(Permission::Read),
+        }
+    }
+}
+
+const READ: RequiredPermission = RequiredPermission::InStack(Permission::Read);
+const DEPLOY: RequiredPermission = RequiredPermission::InStack(Permission::Deploy);
+const ADMIN: RequiredPermission = RequiredPermission::InCluster(Permission::Admin);
+
+impl Kind {
+    /// Returns the permission that is needed to list and to watch objects of this kind.
+    pub const fn read_permission(self) -> RequiredPermission {
+        self.permissions().0
+    }
+
+    /// Returns the permission that is needed to create and to remove objects of this kind.
+    pub const fn write_permission(self) -> RequiredPermission {
+        self.permissions().1
+    }
+
+    const fn permissions(self) -> (RequiredPermission, RequiredPermission) {
+        match self {
+            Kind::Service | Kind::Task | Kind::Image | Kind::Network => (READ, DEPLOY),
+            Kind::Secret | Kind::Config | Kind::Volume => (READ, DEPLOY),
+            Kind::Cluster | Kind::Node | Kind::Registry | Kind::Grant | Kind::Stack => (READ, ADMIN),
+            Kind::JoinToken | Kind::User | Kind::Unspecified => (ADMIN, ADMIN),
+        }
+    }
+}
+
+/// A row of the authorization table.
+pub(super) struct MethodRule {
+    pub(super) callers: &'static [CallerClass],
+    pub(super) key_check: CallerKeyCheck,
+    pub(super) permission: RequiredPermission,
+    pub(super) budget: CallBudget,
+}
+
+/// Returns the rule for a method of the control API.
+const fn users(permission: RequiredPermission, budget: CallBudget) -> MethodRule {
+    MethodRule {
+        permission,
+        ..only(&[User, Local], budget)
+    }
+}
+
+/// Returns the rule for a method that these callers may call with a key that the cluster state lists.
+const fn only(callers: &'static [CallerClass], budget: CallBudget) -> MethodRule {
+    MethodRule {
+        callers,
+        key_check: CallerKeyCheck::Listed,
+        permission: RequiredPermission::None,
+        budget,
+    }
+}
+
+/// Returns the rule for a method that needs no certificate, because its request carries the proof.
+const fn anyone(budget: CallBudget) -> MethodRule {
+    MethodRule {
+        key_check: CallerKeyCheck::None,
+        ..only(&[Anonymous, Worker, Manager, User, Standby], budget)
+    }
+}
+
+const fn raft_members(budget: CallBudget) -> MethodRule {
+    MethodRule {
+        key_check: CallerKeyCheck::Member,
+        ..only(&[Manager], budget)
+    }
+}
+
+impl Method {
+    /// Returns the method's row in the authorization table.
+    #[rustfmt::skip]
+    pub(super) const fn rule(self) -> MethodRule {
+        use RequiredPermission::{InCluster, InStack, ReadOrMetrics};
+        use {CallBudget as B, Method as M};
+        match self {
+            // A client needs the status to find a manager and to follow a root rotation.
+            M::ControlGetClusterStatus => MethodRule {
+                key_check: CallerKeyCheck::ListedMaybeStale,
+                ..users(RequiredPermission::None, B::READ)
+            },
+            M::ControlGetCurrentUser => users(RequiredPermission::None, B::READ),
+            M::ControlListObjects => users(READ, B::READ),
+            M::ControlWatch => users(READ, B::STREAM),
+            M::ControlExplain | M::ControlGetExposure => users(READ, B::SCAN),
+            M::ControlGetTrafficStats => users(ReadOrMetrics, B::SCAN),
+            M::ControlGetRotation => users(InCluster(Permission::Read), B::READ),
+            M::ControlLogs => users(InStack(Permission::Logs), B::STREAM),
+            M::ControlExec => users(InStack(Permission::Exec), B::STREAM),
+            M::ControlListAudit => users(InCluster(Permission::Audit), B::READ),
+            M::ControlCreateBackup => users(InCluster(Permission::Backup), B::BACKUP),
+
+            M::ControlCreateObject | M::ControlRemoveObject
+            | M::ControlCreateService | M::ControlUpdateService
+            | M::ControlCreateSecret | M::ControlCreateConfig
+            | M::ControlCreateVolume | M::ControlReplaceVolume
+            | M::ControlCreateImage => users(DEPLOY, B::WRITE),
+            M::ControlDeployStack | M::ControlRebalanceServices => users(DEPLOY, B::SCAN),
+            M::ControlPushBlob | M::ControlPullImage => users(DEPLOY, B::STREAM),
+            // A push uses the cluster's registry logins, and changes a registry that all stacks pull from.
+            M::ControlPushImage => users(InCluster(Permission::Deploy), B::STREAM),
+
+            M::ControlUpdateCluster | M::ControlSetStackLimits | M::ControlCreateGrant | M::ControlSetRegistry
+            | M::ControlRotateRoot | M::ControlCancelRotation | M::ControlMoveSigner | M::ControlRotateKeyRing
+            | M::ControlGetUnlockKey | M::ControlRotateUnlockKey | M::ControlConfirmUnlockKey
+            | M::ControlUpdateNode | M::ControlChangeNode
+            | M::ControlCreateJoinToken | M::ControlRevokeAllJoinTokens
+            | M::ControlIssueOperator
+            | M::ControlCreateUser | M::ControlUpdateUser | M::ControlRemoveUser
+            | M::ControlCreateLoginToken => users(ADMIN, B::MANAGE),
+            // The holder of the recovery key can read every secret in the next backup, which users must not.
+            M::ControlSetRecoveryKey => only(&[Local], B::MANAGE),
+
+            M::EnrollmentGetRoot | M::EnrollmentEnroll
+            | M::EnrollmentReenroll | M::EnrollmentGetManagers => anyone(B::JOIN),
+            M::AuthenticationLogin | M::AuthenticationRenewCredential
+            | M::AuthenticationGetRootHistory => anyone(B::LOGIN),
+
+            M::DispatcherSession | M::DispatcherAnnounceRestart => only(&[Worker], B::NODE),
+            M::DispatcherFetchBlob | M::DispatcherCertifyTasks
+            | M::DispatcherPushLogs | M::DispatcherServeExec => only(&[Worker], B::BULK),
+            M::DispatcherDeregister => only(&[Worker, Standby], B::NODE),
+            M::DispatcherStandbyHeartbeat => only(&[Standby], B::NODE),
+            M::DispatcherRenew => only(&[Worker, Manager, Standby], B::NODE),
+            M::DiscoveryStatus | M::DiscoveryList => only(&[Worker], B::DISCOVERY),
+
+            M::RaftAppend => raft_members(B::REPLICATION),
+            M::RaftVote | M::RaftPreVote | M::RaftInstallSnapshot | M::RaftTransferLeader => raft_members(B::BULK),
+            M::PeerForward | M::PeerReadIndex | M::PeerHasSession
+            | M::PeerRelayLogs | M::PeerRelayExec => only(&[Manager], B::REPLICATION),
+            M::PeerReportLiveness | M::PeerReplicateBlob | M::PeerPullBlob => only(&[Manager], B::BULK),
+            M::PeerRegisterEnvelopeKey | M::PeerJoinRaft | M::PeerLeaveRaft
+            | M::PeerPrepareRemoval | M::PeerReadmit => only(&[Manager], B::NODE),
+
+            M::LocalGetStatus | M::LocalInit | M::LocalJoin | M::LocalLeave | M::LocalSetAddresses
+            | M::LocalUnlock | M::LocalRestore | M::LocalRecover => MethodRule {
+                key_check: CallerKeyCheck::None,
+                ..only(&[Local], B::MANAGE)
+            },
+        }
+    }
+}
