@@ -11,6 +11,7 @@ pub mod grpc;
 pub mod hardening;
 pub mod http_client;
 pub mod locked_memory;
+pub mod log_sink;
 pub mod logging;
 pub mod net;
 pub mod rate_limit;

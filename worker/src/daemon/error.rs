@@ -2,8 +2,8 @@
 
 use crate::agent::AgentError;
 use crate::daemon::key_store::KeyStoreError;
-use crate::logs::forward::LoadTrustAnchorsError;
 use bulkhead_launcher_client::RuntimeError;
+use bulkhead_platform::log_sink::LoadTrustAnchorsError;
 use std::io;
 use std::net::SocketAddr;
 use tokio::task::JoinError;

@@ -18,6 +18,7 @@ use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession};
 use bulkhead_launcher_protocol::message::LauncherEvent;
 use bulkhead_platform::environment::random;
 use bulkhead_proto::revocation::ValidIdentities;
+use bulkhead_platform::log_sink;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{Code, wire};
@@ -215,8 +216,8 @@ async fn spawn_components(
     let mut components = JoinSet::new();
     // Forward logs if the host's administrator has configured a sink.
     if let Some(sink) = node.config.send_logs.clone() {
-        let anchor = forward::load_trust_anchors(node.config.send_logs_ca.as_deref())?;
-        let sender = forward::LogSinkClient::new(sink, anchor);
+        let anchor = log_sink::load_trust_anchors(node.config.send_logs_ca.as_deref())?;
+        let sender = log_sink::LogSinkClient::new(sink, anchor);
         let forwarding = forward::run(
             node.runtime.clone(),
             member.key_store.name.clone(),

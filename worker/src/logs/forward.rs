@@ -5,17 +5,15 @@
 //! many files were overwritten.
 
 mod checkpoint;
-mod format;
-mod sink;
+mod entry;
 mod tailer;
 
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_platform::backoff::BackoffPolicy;
+use bulkhead_platform::log_sink::{LogDeliveryError, LogSinkClient};
 use bulkhead_proto::TaskId;
 use checkpoint::LogForwardCheckpoints;
-use format::LogEntry;
-pub use sink::LogSink;
-pub(crate) use sink::{LoadTrustAnchorsError, LogSinkClient, load_trust_anchors};
+use entry::TaskLogEntry;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,11 +91,11 @@ pub(crate) async fn run(
 
 /// Splits a batch into chunks that are limited in both bytes and lines, because a task may write very many
 /// short lines.
-fn split_batch(batch: &[LogEntry]) -> impl Iterator<Item = &[LogEntry]> {
+fn split_batch(batch: &[TaskLogEntry]) -> impl Iterator<Item = &[TaskLogEntry]> {
     let mut rest = batch;
     std::iter::from_fn(move || {
         let mut bytes = 0;
-        let fits = |entry: &&LogEntry| {
+        let fits = |entry: &&TaskLogEntry| {
             bytes += entry.line.text.len();
             bytes <= MAX_CHUNK_BYTES
         };
@@ -110,11 +108,16 @@ fn split_batch(batch: &[LogEntry]) -> impl Iterator<Item = &[LogEntry]> {
 
 /// Sends log entries to the log sink, and retries until the sink accepts or permanently rejects them. Newer
 /// lines wait in the tasks' log files during the retries.
-async fn deliver(sender: &mut LogSinkClient, node: &str, batch: &[LogEntry]) {
+async fn deliver(sender: &mut LogSinkClient, node: &str, batch: &[TaskLogEntry]) {
     let mut backoff = RETRY_BACKOFF.start();
     loop {
-        let Err(error) = sender.send(node, batch).await else {
-            return;
+        let error = match sender.send(node, batch).await {
+            Ok(()) => return,
+            Err(LogDeliveryError::Rejected(status)) => {
+                tracing::warn!(%status, lines = batch.len(), "the log sink rejected the logs; they will not be retried");
+                return;
+            }
+            Err(error) => error,
         };
         tracing::warn!(error = %bulkhead_platform::error::error_chain(&error), "could not forward logs; will retry");
         sleep(backoff.next_delay()).await;
@@ -134,14 +137,14 @@ mod tests {
             slot: 1,
             started_at_ms: 0,
         });
-        let entry = |bytes: usize| LogEntry {
+        let entry = |bytes: usize| TaskLogEntry {
             source: source.clone(),
             line: LogLine {
                 text: vec![b'x'; bytes],
                 ..Default::default()
             },
         };
-        let sizes = |batch: &[LogEntry]| split_batch(batch).map(<[_]>::len).collect::<Vec<_>>();
+        let sizes = |batch: &[TaskLogEntry]| split_batch(batch).map(<[_]>::len).collect::<Vec<_>>();
         assert_eq!(sizes(&[]), [0; 0]);
         assert_eq!(sizes(&vec![entry(0); 10_000]), [4_096, 4_096, 1_808]);
         let long = [

@@ -1,7 +1,7 @@
 //! Tails the logs that are forwarded, round-robin across tasks.
 
 use super::checkpoint::LogForwardCheckpoints;
-use super::format::LogEntry;
+use super::entry::TaskLogEntry;
 use super::{BATCH_BYTES, LogSource};
 use crate::logs::{LogError, LogReadState, LogReader};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
@@ -95,7 +95,7 @@ impl LogTailer {
     }
 
     /// Reads new lines from all task logs, round-robin. Returns the lines, and whether more are available.
-    pub(super) async fn read(&mut self, runtime: &LauncherClient) -> (Vec<LogEntry>, bool) {
+    pub(super) async fn read(&mut self, runtime: &LauncherClient) -> (Vec<TaskLogEntry>, bool) {
         let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
         let first = self.all.range((after, Bound::Unbounded));
         let order: Vec<TaskId> = first.chain(&self.all).map(|(task, _)| *task).collect();
@@ -117,7 +117,7 @@ impl LogTailer {
             for line in lines.into_iter().filter(|line| line.at >= log.since_ms) {
                 bytes += line.text.len();
                 let source = log.source.clone();
-                batch.push(LogEntry { source, line });
+                batch.push(TaskLogEntry { source, line });
             }
             self.last = Some(*task);
         }
@@ -212,7 +212,7 @@ mod tests {
             read = logs.read(&runtime) => read,
             () = serve_log_files(&launcher, directory) => unreachable!(),
         };
-        let text = |entry: LogEntry| {
+        let text = |entry: TaskLogEntry| {
             (
                 entry.source.slot,
                 String::from_utf8_lossy(&entry.line.text).into_owned(),

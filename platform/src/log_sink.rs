@@ -1,17 +1,25 @@
-//! The sink for forwarded logs: its address, and the client that sends lines to it.
+//! The destination of forwarded logs, and the client that sends entries to it. Workers forward the logs of tasks,
+//! and managers forward the audit log.
 
-use super::format::{self, LogEntry};
-use bulkhead_identity::x509::pem;
-use bulkhead_platform::external_tls::{self, TrustAnchor};
-use bulkhead_platform::http_client;
-use bulkhead_platform::net::DuplexIo;
-use bulkhead_platform::net::dial::DialError;
+mod audit;
+mod format;
+
+pub use audit::audit_record_json;
+pub use format::{LogEntry, LogMessage, LogStream, format_time};
+
+use crate::environment::blocking;
+use crate::external_tls::{self, TrustAnchor};
+use crate::http_client;
+use crate::net::DuplexIo;
+use crate::net::dial::DialError;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use http::header::{CONNECTION, CONTENT_TYPE, HOST};
 use http::uri::Authority;
 use http::{Request, StatusCode, Uri};
 use http_body_util::Full;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -36,13 +44,16 @@ pub struct LogSink {
 
 /// The reason why log entries could not be delivered.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum LogDeliveryError {
+pub enum LogDeliveryError {
     #[error("could not connect to the log sink")]
     Connect(#[source] DialError),
     #[error("the HTTP request to the log sink failed")]
     Request(#[source] hyper::Error),
     #[error("the log sink responded with {0}")]
     Status(StatusCode),
+    /// The sink will probably reject the same entries again.
+    #[error("the log sink rejected the entries with {0}")]
+    Rejected(StatusCode),
     #[error("could not write to the log sink")]
     Write(#[source] io::Error),
     #[error("could not write to the log sink")]
@@ -52,7 +63,7 @@ pub(super) enum LogDeliveryError {
 }
 
 /// The client that delivers log entries to a sink.
-pub(crate) struct LogSinkClient {
+pub struct LogSinkClient {
     sink: LogSink,
     anchor: TrustAnchor,
     /// The open syslog connection. Syslog has no responses.
@@ -171,9 +182,15 @@ impl LogSink {
     }
 }
 
+impl std::fmt::Debug for LogSinkClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("LogSinkClient").field(&self.sink).finish()
+    }
+}
+
 impl LogSinkClient {
     /// Creates a client that verifies the sink's certificate against `anchor`.
-    pub(crate) fn new(log_sink: LogSink, anchor: TrustAnchor) -> Self {
+    pub fn new(log_sink: LogSink, anchor: TrustAnchor) -> Self {
         let open = None;
         Self {
             sink: log_sink,
@@ -182,38 +199,26 @@ impl LogSinkClient {
         }
     }
 
-    /// Sends log entries of this node. After an error, the caller must send them again.
-    pub(super) async fn send(&mut self, node: &str, entries: &[LogEntry]) -> Result<(), LogDeliveryError> {
+    /// Sends log entries of this node. After an error, the sink may have some or none of them.
+    pub async fn send(&mut self, node: &str, entries: &[impl LogEntry]) -> Result<(), LogDeliveryError> {
         match &self.sink.kind {
-            LogSinkKind::File => self
-                .append(&format::json_lines(node, entries))
-                .map_err(LogDeliveryError::Write),
+            LogSinkKind::File => {
+                let (path, text) = (self.sink.address.clone(), format::json_lines(node, entries));
+                let written = blocking(move || append(&path, &text)).await;
+                written
+                    .unwrap_or_else(|error| Err(error.into()))
+                    .map_err(LogDeliveryError::Write)
+            }
             LogSinkKind::Syslog => self.write(&format::syslog(node, entries)).await,
             LogSinkKind::Otlp(path) => {
                 let request = format::otlp(node, entries).to_string();
-                let status = with_timeout(self.sink.post(&self.anchor, path, request)).await??;
-                if RETRYABLE.contains(&status) {
-                    return Err(LogDeliveryError::Status(status));
+                match with_timeout(self.sink.post(&self.anchor, path, request)).await?? {
+                    status if status.is_success() => Ok(()),
+                    status if RETRYABLE.contains(&status) => Err(LogDeliveryError::Status(status)),
+                    status => Err(LogDeliveryError::Rejected(status)),
                 }
-                if !status.is_success() {
-                    tracing::warn!(%status, lines = entries.len(), "the log sink rejected the logs; they will not be retried");
-                }
-                Ok(())
             }
         }
-    }
-
-    /// Appends `text` to the log sink's file. The file is reopened for each write, so that it can be rotated.
-    /// If a write is incomplete, the written part is removed.
-    fn append(&self, text: &[u8]) -> io::Result<()> {
-        let mut file = std::fs::File::options()
-            .append(true)
-            .create(true)
-            .open(&self.sink.address)?;
-        let length = file.metadata()?.len();
-        file.write_all(text).inspect_err(|_| {
-            let _ = file.set_len(length); // fails for a pipe
-        })
     }
 
     /// Writes to the syslog connection. The timeout applies to each write, so a slow sink is tolerated but a
@@ -245,6 +250,21 @@ impl LogSinkClient {
     }
 }
 
+/// Appends `text` to a file and syncs it. The file is reopened for each write, so that it can be rotated. If a write
+/// is incomplete, the written part is removed.
+fn append(path: &str, text: &[u8]) -> io::Result<()> {
+    let mut file = std::fs::File::options().append(true).create(true).open(path)?;
+    let before = file.metadata()?;
+    file.write_all(text).inspect_err(|_| {
+        let _ = file.set_len(before.len()); // fails for a pipe
+    })?;
+    if before.is_file() {
+        file.sync_data()
+    } else {
+        Ok(())
+    }
+}
+
 async fn with_timeout<T>(future: impl Future<Output = T>) -> Result<T, LogDeliveryError> {
     timeout(IO_TIMEOUT, future)
         .await
@@ -263,14 +283,16 @@ pub struct LoadTrustAnchorsError {
 ///
 /// # Errors
 /// Fails if the file cannot be read or has no valid certificate.
-pub(crate) fn load_trust_anchors(file: Option<&Path>) -> Result<TrustAnchor, LoadTrustAnchorsError> {
+pub fn load_trust_anchors(file: Option<&Path>) -> Result<TrustAnchor, LoadTrustAnchorsError> {
     let Some(path) = file else {
         return Ok(TrustAnchor::public());
     };
-    let read = || {
-        Ok(TrustAnchor::public_and(&pem::certificate(&std::fs::read(
-            path,
-        )?)?)?)
+    let read = || -> Result<TrustAnchor, Box<dyn std::error::Error + Send + Sync>> {
+        let text = std::fs::read(path)?;
+        match &CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>()?[..] {
+            [certificate] => Ok(TrustAnchor::public_and(certificate)?),
+            _ => Err("the file must contain exactly one PEM certificate".into()),
+        }
     };
     read().map_err(|source| LoadTrustAnchorsError {
         path: path.to_owned(),
