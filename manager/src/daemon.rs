@@ -2,6 +2,7 @@
 //! on it is a member or a standby of that cluster, also after a restart; its key file records which.
 
 mod addresses;
+mod audit_forwarding;
 mod bootstrap;
 mod client;
 mod consensus_runtime;
@@ -54,6 +55,7 @@ use self::stage::DaemonStage;
 use self::standby::StandbyManager;
 use self::task_group::TaskGroup;
 
+pub use self::audit_forwarding::AuditSinkConfig;
 pub use self::consensus_runtime::ConsensusRuntime;
 pub use self::environment::{ManagerEnvironment, ReplicaObserver};
 pub use self::error::DaemonError;
@@ -74,6 +76,8 @@ pub struct ManagerConfig {
     pub unlock_key_file: Option<PathBuf>,
     /// The role to join as. Once in a cluster, the key file determines the role.
     pub role: Role,
+    /// The destination to which this manager forwards the audit log.
+    pub audit_sink: Option<AuditSinkConfig>,
 }
 
 /// The format version of the data directory. Raise it for any change that the previous release cannot read.
@@ -96,6 +100,7 @@ pub(crate) struct ManagerDaemon {
     /// Additional addresses at which to look for the other managers, from `--join` or from the host's
     /// administrator.
     candidate_addresses: Mutex<BTreeSet<String>>,
+    audit_sink: Option<AuditSinkConfig>,
     stage: Mutex<DaemonStage>,
     attempts: JoinAttempts,
     /// Tasks that the daemon owns and awaits at shutdown.
@@ -140,6 +145,7 @@ pub async fn run_on(
         role: config.role,
         candidate_addresses: Mutex::new(config.addresses.managers.iter().cloned().collect()),
         address_flags: config.addresses,
+        audit_sink: config.audit_sink,
         stage: Mutex::new(DaemonStage::Empty(String::new())),
         attempts,
         work: TaskTracker::new(),
@@ -303,6 +309,9 @@ impl ManagerDaemon {
         tasks.spawn("trust", maintenance::follow_trust(own()));
         tasks.spawn("store re-encryption", maintenance::reseal_on_request(own()));
         tasks.spawn("manager addresses", addresses::follow(self.clone(), own()));
+        if let Some(sink) = self.audit_sink.clone() {
+            tasks.spawn("audit log forwarding", audit_forwarding::forward(sink, own()));
+        }
         tasks.spawn("demotion", demotion::follow(own()));
         tasks.spawn("election timeout", election_timeout::follow(self.clone(), own()));
         self.work

@@ -5,9 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use bulkhead_identity::key_file::ensure_private_dir;
-use bulkhead_manager::daemon::{self, ManagerConfig, UnattendedJoinOptions};
+use bulkhead_manager::daemon::{self, AuditSinkConfig, ManagerConfig, UnattendedJoinOptions};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::hardening::{self, DaemonKind};
+use bulkhead_platform::log_sink::{LogSink, load_trust_anchors};
 use bulkhead_platform::logging;
 use bulkhead_proto::Role;
 use bulkhead_proto::text::printable;
@@ -60,6 +61,13 @@ struct ManagerArgs {
     /// credential bulkhead.unlock-key, if present]
     #[arg(long, value_name = "FILE")]
     unlock_key_file: Option<PathBuf>,
+    /// Forward the audit log to syslog+tls://HOST:6514, otlp+https://HOST:4318 or file:/PATH; a collector on this
+    /// host may also use syslog+tcp:// or otlp+http://
+    #[arg(long, value_name = "DESTINATION")]
+    send_audit: Option<LogSink>,
+    /// CA certificate (PEM) to trust for --send-audit, in addition to the public roots
+    #[arg(long, value_name = "FILE", requires = "send_audit")]
+    send_audit_ca: Option<PathBuf>,
     /// Log filter, such as `info,bulkhead_raft=debug`
     #[arg(long, value_name = "FILTER", default_value = "info,openraft=warn")]
     log: String,
@@ -69,8 +77,9 @@ fn main() -> ExitCode {
     let arguments = ManagerArgs::parse();
     let filter = EnvFilter::try_new(&arguments.log).unwrap_or_else(|_| EnvFilter::new("info,openraft=warn"));
     let dropped_logs = logging::start(filter);
-    let runtime = match confine(&arguments.data) {
-        Ok(runtime) => runtime,
+    let prepared = confine(&arguments.data).and_then(|runtime| Ok((runtime, config(arguments)?)));
+    let (runtime, config) = match prepared {
+        Ok(prepared) => prepared,
         Err(error) => {
             eprintln!(
                 "bulkhead-manager: cannot start: {}",
@@ -82,7 +91,7 @@ fn main() -> ExitCode {
     let stop = CancellationToken::new();
     runtime.spawn(dropped_logs.report_suppressed());
     runtime.spawn(stop_at_signal(stop.clone()));
-    match runtime.block_on(daemon::run(config(arguments), stop)) {
+    match runtime.block_on(daemon::run(config, stop)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bulkhead-manager: {}", printable(&error_chain(&error)));
@@ -116,7 +125,12 @@ async fn stop_at_signal(stop: CancellationToken) -> std::io::Result<()> {
     Ok(())
 }
 
-fn config(arguments: ManagerArgs) -> ManagerConfig {
+fn config(arguments: ManagerArgs) -> anyhow::Result<ManagerConfig> {
+    let audit_sink = arguments.send_audit.map(|sink| {
+        let anchor = load_trust_anchors(arguments.send_audit_ca.as_deref());
+        anchor.map(|anchor| AuditSinkConfig { sink, anchor })
+    });
+    let audit_sink = audit_sink.transpose().context("--send-audit-ca")?;
     let socket = arguments.data.join("manager.sock");
     let addresses = SetAddressesRequest {
         listen: arguments.listen.clone(),
@@ -133,7 +147,8 @@ fn config(arguments: ManagerArgs) -> ManagerConfig {
             ..Default::default()
         },
     });
-    ManagerConfig {
+    Ok(ManagerConfig {
+        audit_sink,
         data: arguments.data,
         socket: arguments.socket.unwrap_or(socket),
         join,
@@ -144,5 +159,5 @@ fn config(arguments: ManagerArgs) -> ManagerConfig {
         } else {
             Role::Manager
         },
-    }
+    })
 }

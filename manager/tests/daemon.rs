@@ -40,6 +40,7 @@ fn start(data: &Path) -> RunningManager {
         join: None,
         addresses: bulkhead_proto::wire::SetAddressesRequest::default(),
         unlock_key_file: None,
+        audit_sink: None,
         role: bulkhead_proto::Role::Manager,
     };
     RunningManager {

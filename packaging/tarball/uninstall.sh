@@ -37,7 +37,8 @@ if [ "$*" = --purge ]; then
         # A mount point or a symbolic link stays, empty.
         rmdir "$directory" 2>/dev/null || true
     done
-    # A later user with the same ID must not inherit the backups.
+    # A later user with the same ID must not inherit the backups or the forwarded audit log.
+    [ ! -d /var/log/bulkhead-manager ] || chown -R root:root /var/log/bulkhead-manager
     [ ! -d /var/lib/bulkhead-backups ] || chown -R root:root /var/lib/bulkhead-backups
     # Other launchers, such as those of "bulkhead dev up", may still have claims here.
     [ ! -d /run/bulkhead ] || find /run/bulkhead -depth -type d -empty -delete

@@ -128,6 +128,7 @@ impl SimDaemonMachine {
             }),
             addresses: bulkhead_proto::wire::SetAddressesRequest::default(),
             unlock_key_file: None,
+            audit_sink: None,
             role: bulkhead_proto::Role::Manager,
         };
         let slot = self.replica.clone();

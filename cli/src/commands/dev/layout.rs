@@ -97,6 +97,8 @@ pub(super) struct DevCluster {
     pub(super) simulated: u16,
     /// The workers' `--send-logs` destination, if any.
     pub(super) send_logs: Option<String>,
+    /// The managers' `--send-audit` destination, if any.
+    pub(super) send_audit: Option<String>,
 }
 
 impl DevCluster {
@@ -137,6 +139,7 @@ impl DevCluster {
             nodes: (1..).zip(kinds).map(node).collect(),
             simulated,
             send_logs: None,
+            send_audit: None,
         }
     }
 

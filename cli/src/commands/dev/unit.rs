@@ -190,6 +190,10 @@ fn command(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Resu
         command.args(cluster.of(DevNodeKind::Manager).map(DevNode::listen));
     }
     command.arg("--data").arg(directory.data(node));
+    if let (DevNodeKind::Manager | DevNodeKind::Standby, Some(destination)) = (node.kind, &cluster.send_audit)
+    {
+        command.args(["--send-audit", destination]);
+    }
     if node.kind == DevNodeKind::Standby {
         command.arg("--standby");
     }

@@ -52,6 +52,9 @@ pub(super) struct DevUpArgs {
     /// Destination to which the workers forward task logs, in the format of bulkhead-worker's --send-logs
     #[arg(long, value_name = "DESTINATION")]
     send_logs: Option<String>,
+    /// Destination to which the managers forward the audit log, in the format of bulkhead-manager's --send-audit
+    #[arg(long, value_name = "DESTINATION")]
+    send_audit: Option<String>,
     /// Use the shortest election and node timeouts for fast failover; a slow machine may then report false
     /// failures
     #[arg(long, env = "BULKHEAD_DEV_FAST_FAILOVER", value_parser = clap::builder::FalseyValueParser::new())]
@@ -101,6 +104,7 @@ pub(super) async fn run(
     let simulated = options.simulated_workers;
     let mut cluster = DevCluster::plan(counts, simulated, options.subnet, context, group);
     cluster.send_logs = options.send_logs;
+    cluster.send_audit = options.send_audit;
     for manager in cluster
         .of(DevNodeKind::Manager)
         .chain(cluster.of(DevNodeKind::Standby))
