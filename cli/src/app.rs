@@ -51,7 +51,7 @@ pub(crate) struct GlobalOptions {
 }
 
 impl GlobalOptions {
-    fn style(&self) -> OutputStyleArgs {
+    pub(crate) fn style(&self) -> OutputStyleArgs {
         OutputStyleArgs {
             format: self.format,
             quiet: self.quiet,

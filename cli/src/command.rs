@@ -111,7 +111,7 @@ enum RootCommand {
     Object(object::ObjectCommand),
     /// Print cluster events
     Events(events::EventsArgs),
-    /// Show and verify the audit log of changes to identities, secrets and keys
+    /// Show, follow and verify the audit log of changes, commands and denied requests
     Audit(audit::AuditOptions),
     /// Check whether the daemon at --socket is ready
     #[command(hide = true)]

@@ -1,13 +1,14 @@
-//! `audit`: shows who changed the cluster's identities, secrets and keys, and verifies that this log has not
-//! been tampered with.
+//! `audit`: shows and follows the audit log, and verifies that it has not been tampered with.
 
+mod follow;
+mod retention;
 mod verify;
 
+use bulkhead_platform::log_sink::audit_record_json;
 use bulkhead_proto::audit::{AuditChainHead, action_name};
 use bulkhead_proto::object;
-use bulkhead_proto::wire::{AuditAction, AuditRecord, Kind, ObjectRef, Role};
+use bulkhead_proto::wire::{AuditAction, AuditRecord, Kind, ObjectRef};
 use clap::Args;
-use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
 use crate::args::quantity::{PointInTime, since};
@@ -21,18 +22,19 @@ pub(crate) struct AuditOptions {
     /// Show only records since a relative time such as 10m, or a timestamp such as 2026-01-31T12:00:00Z
     #[arg(long, value_name = "WHEN", value_parser = since)]
     since: Option<PointInTime>,
-    /// Show only records of this operator, node, join token or user: a name, or a principal such as
-    /// operator/ID
+    /// Show only records of this user, node or join token: a name, or a principal such as user/ID
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
-    /// Show only records about this object. KIND is cluster, node, operator, token (a join token), secret or
-    /// service; NAME is a name or ID
+    /// Show only records about this object, such as service/web or user/ci. NAME is a name or ID, and may be omitted
     #[arg(long, value_name = "KIND/NAME", value_parser = parse_object_filter)]
     object: Option<ObjectFilter>,
     #[command(flatten)]
     filters: FilterArgs,
+    /// Keep printing new records, until Ctrl-C
+    #[arg(short, long, conflicts_with = "watch")]
+    follow: bool,
     /// Verify the whole log, and that every reachable manager has the same one; with -q, print only its head
-    #[arg(long, conflicts_with_all = ["since", "actor", "object", "filters"])]
+    #[arg(long, conflicts_with_all = ["since", "actor", "object", "filters", "follow"])]
     verify: bool,
     /// Also verify that nothing was rewritten since this head was printed: the head, or a file that contains
     /// it
@@ -49,59 +51,55 @@ pub(crate) async fn run(audit: AuditOptions, app: &mut CliInvocation<'_>) -> Res
         .since
         .map_or(i64::MIN, |since| since.resolve(text::now_ms()));
     let log = verify::fetch(&mut connection).await?;
-    let is_selected = |record: &&AuditRecord| {
-        record.at >= since
-            && audit
-                .actor
-                .as_ref()
-                .is_none_or(|actor| matches_actor(record, actor))
-            && audit.object.as_ref().is_none_or(|object| object.matches(record))
+    retention::warn_if_short(&log, app);
+    let table = |records: &[AuditRecord]| {
+        let is_selected = |record: &&AuditRecord| {
+            record.at >= since
+                && audit
+                    .actor
+                    .as_ref()
+                    .is_none_or(|actor| matches_actor(record, actor))
+                && audit.object.as_ref().is_none_or(|object| object.matches(record))
+        };
+        OutputTable {
+            headers: &["TIME", "ACTION", "OBJECT", "BY", "DETAIL"],
+            keys: &["action", "actor", "actor_name", "address", "index", "sequence"],
+            rows: records.iter().filter(is_selected).map(row).collect(),
+        }
     };
-    let listing = OutputTable {
-        headers: &["TIME", "ACTION", "OBJECT", "BY", "DETAIL"],
-        keys: &["action", "actor", "actor_name", "address", "index", "sequence"],
-        rows: log.records.iter().filter(is_selected).map(row).collect(),
-    };
-    app.list(listing, &audit.filters)
+    if audit.follow {
+        follow::run(&mut connection, log, table, &audit.filters, app).await
+    } else {
+        app.list(table(&log.records), &audit.filters)
+    }
 }
 
 /// The value of `--object`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ObjectFilter {
-    kind: &'static str,
+    kind: Kind,
     /// A name or ID prefix. Empty matches any object of the kind.
     name: String,
 }
 
-const OBJECT_KINDS: [&str; 6] = ["cluster", "node", "operator", "token", "secret", "service"];
-
 fn parse_object_filter(text: &str) -> Result<ObjectFilter, String> {
     let (noun, name) = text.split_once('/').unwrap_or((text, ""));
-    let unknown = || {
-        format!(
-            "expected KIND/NAME, where KIND is one of {} and NAME is a name or ID",
-            OBJECT_KINDS.join(", ")
-        )
-    };
-    let noun = OBJECT_KINDS
-        .into_iter()
-        .find(|kind| *kind == noun)
-        .ok_or_else(unknown)?;
+    let kind = super::events::kind(noun)
+        .map_err(|kinds| format!("invalid KIND in KIND/NAME: {kinds}"))?
+        .kind;
     let name = name.to_owned();
-    Ok(ObjectFilter { kind: noun, name })
+    Ok(ObjectFilter { kind, name })
 }
 
 impl ObjectFilter {
     fn matches(&self, record: &AuditRecord) -> bool {
-        let is_match = |reference: &Option<ObjectRef>, name: &str, role: Role| {
+        let is_match = |reference: &Option<ObjectRef>, name: &str| {
             reference.as_ref().is_some_and(|object| {
-                // An operator is stored as a node with the operator role.
-                kind_name(object.kind(), role) == self.kind
+                object.kind() == self.kind
                     && (name == self.name || text::id(&object.id).starts_with(&self.name))
             })
         };
-        is_match(&record.object, &record.name, record.role())
-            || is_match(&record.related, &record.related_name, Role::Unspecified)
+        is_match(&record.object, &record.name) || is_match(&record.related, &record.related_name)
     }
 }
 
@@ -111,16 +109,9 @@ fn matches_actor(record: &AuditRecord, actor: &str) -> bool {
     record.actor == actor || (record.actor_name == actor && !actor.is_empty()) || id == actor
 }
 
-fn kind_name(kind: Kind, role: Role) -> &'static str {
-    match (kind, role) {
-        (Kind::Node, Role::User) => "operator",
-        (kind, _) => object::noun(kind),
-    }
-}
-
 /// Formats an object reference for a table cell.
-fn format_object(reference: &ObjectRef, name: &str, role: Role) -> String {
-    let noun = kind_name(reference.kind(), role);
+fn format_object(reference: &ObjectRef, name: &str) -> String {
+    let noun = object::noun(reference.kind());
     match (reference.kind(), name) {
         (Kind::Cluster, _) => noun.to_owned(),
         (_, "") => format!("{noun}/{}", text::short(&text::id(&reference.id))),
@@ -146,10 +137,10 @@ fn detail(record: &AuditRecord) -> String {
     // Omit the related object if it is the actor.
     let other = |_: &&ObjectRef| record.related_name.is_empty() || record.related_name != record.actor_name;
     let related = record.related.as_ref().filter(other);
-    let related = related.map(|object| format_object(object, &record.related_name, Role::Unspecified));
+    let related = related.map(|object| format_object(object, &record.related_name));
     let related = related.map(|related| match record.action() {
         AuditAction::Join => format!("by {related}"),
-        AuditAction::Deny => format!("claims to be {related}"),
+        AuditAction::Deny => format!("reported by {related}"),
         AuditAction::Unlock => format!("of {related}"),
         _ => format!("to {related}"),
     });
@@ -173,44 +164,19 @@ fn row(record: &AuditRecord) -> OutputTableRow {
         cells: vec![
             text::date(record.at),
             action_name(record.action()).to_owned(),
-            object.map_or_else(
-                || "-".to_owned(),
-                |object| format_object(object, &record.name, record.role()),
-            ),
+            object.map_or_else(|| "-".to_owned(), |object| format_object(object, &record.name)),
             format_actor(record),
             detail(record),
         ],
-        json: json(record),
+        json: audit_record_json(record),
     }
-}
-
-fn json(record: &AuditRecord) -> Value {
-    let reference = |reference: &Option<ObjectRef>, name: &str, role: Role| {
-        let object = reference.as_ref()?;
-        Some(json!({ "kind": kind_name(object.kind(), role), "id": text::id(&object.id), "name": name }))
-    };
-    json!({
-        "sequence": record.sequence,
-        "index": record.index,
-        "at": text::time(record.at),
-        "action": action_name(record.action()),
-        "object": reference(&record.object, &record.name, record.role()),
-        "role": record.role().is_specified().then(|| text::role(record.role())),
-        "actor": record.actor,
-        "actor_name": record.actor_name,
-        "address": record.address,
-        "related": reference(&record.related, &record.related_name, Role::Unspecified),
-        "key_id": hex(&record.key_id),
-        "until": text::time(record.until),
-        "detail": record.detail,
-        "count": record.count,
-        "request_id": text::id(&record.request_id),
-        "hash": hex(&record.hash),
-    })
 }
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::wire::Role;
+    use serde_json::Value;
+
     use super::*;
 
     fn reference(kind: Kind, n: u8) -> Option<ObjectRef> {
@@ -269,11 +235,11 @@ mod tests {
                 "deny",
                 "-",
                 "anonymous from 10.0.0.9",
-                "join: BH-E0081 join token rejected; claims to be node/manager-1; 40 times",
+                "join: BH-E0081 join token rejected; reported by node/manager-1; 40 times",
             ]
         );
-        assert_eq!(json(&join())["object"]["kind"], "node");
-        assert_eq!(json(&denial())["object"], Value::Null);
+        assert_eq!(audit_record_json(&join())["object"]["kind"], "node");
+        assert_eq!(audit_record_json(&denial())["object"], Value::Null);
     }
 
     #[test]
@@ -285,18 +251,18 @@ mod tests {
             ("node", true),
             (&format!("node/{}", &text::id(&[1; 16])[..8]), true),
             ("token", true),
-            ("operator/worker-1", false),
+            ("user/worker-1", false),
             ("secret", false),
         ] {
             assert_eq!(object(given).matches(&join()), found, "{given}");
         }
         assert!(
             object("node/manager-1").matches(&denial()),
-            "the claimed identity matches"
+            "the reporting manager matches"
         );
         assert!(parse_object_filter("colour/red").is_err());
-        let operator = AuditRecord {
-            actor: format!("operator/{}", text::id(&[5; 16])),
+        let user = AuditRecord {
+            actor: format!("user/{}", text::id(&[5; 16])),
             actor_name: "alice".into(),
             ..join()
         };
@@ -304,10 +270,10 @@ mod tests {
             ("alice", true),
             ("bob", false),
             ("", false),
-            (operator.actor.as_str(), true),
+            (user.actor.as_str(), true),
             (&text::id(&[5; 16]), true),
         ] {
-            assert_eq!(matches_actor(&operator, given), found, "{given}");
+            assert_eq!(matches_actor(&user, given), found, "{given}");
         }
         assert!(matches_actor(&denial(), "anonymous"));
     }

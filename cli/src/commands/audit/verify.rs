@@ -15,7 +15,7 @@ use crate::output::lines;
 /// Maximum number of attempts to read the log, which keeps changing while it is read.
 const MAX_ATTEMPTS: usize = 5;
 /// The label that the CLI prints with most errors from audit log verification, to identify what failed.
-const ERROR_SUBJECT: &str = "audit log";
+pub(super) const ERROR_SUBJECT: &str = "audit log";
 /// Maximum size of a file that contains a saved head of the audit log's hash chain.
 const MAX_HEAD_FILE_BYTES: u64 = 4 << 10;
 
@@ -24,7 +24,7 @@ const MAX_HEAD_FILE_BYTES: u64 = 4 << 10;
 pub(super) struct AuditLog {
     /// The hash chain's position and hash just before the oldest audit record that is still stored.
     /// Verification of the chain starts from this value.
-    anchor: AuditChainHead,
+    pub(super) anchor: AuditChainHead,
     pub(super) records: Vec<AuditRecord>,
 }
 
@@ -151,6 +151,7 @@ pub(super) async fn run(
         let verdict = verify_chain(&log, &heads, earlier)?;
         round += 1;
         if !verdict.needs_retry() || round == MAX_ATTEMPTS {
+            super::retention::warn_if_short(&log, app);
             break verdict;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -252,7 +253,7 @@ fn check_saved_head(
     Ok(())
 }
 
-fn integrity_error(subject: &str, reason: impl Into<String>) -> CliError {
+pub(super) fn integrity_error(subject: &str, reason: impl Into<String>) -> CliError {
     let help = "preserve the managers' data, and compare the output of 'bulkhead --context NAME audit --format \
      jsonl' for each; see docs/reference/audit.md";
     CliError::new(Code::AuditBroken, subject, reason, help)

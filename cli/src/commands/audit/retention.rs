@@ -1,0 +1,67 @@
+//! Warns if the audit log has dropped recent records, which may mean that someone filled it on purpose.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::format_actor;
+use super::verify::AuditLog;
+use crate::app::CliInvocation;
+use crate::output::text;
+
+/// The period that the retained records are expected to cover.
+const EXPECTED_RETENTION: Duration = Duration::from_secs(14 * 24 * 3_600);
+
+pub(super) fn warn_if_short(log: &AuditLog, app: &mut CliInvocation<'_>) {
+    if let Some(warning) = warning(log, text::now_ms()) {
+        app.print_stderr(&warning);
+    }
+}
+
+fn warning(log: &AuditLog, now_ms: i64) -> Option<String> {
+    let oldest = log.records.first().filter(|_| log.anchor.sequence > 0)?;
+    let age = Duration::from_millis(u64::try_from(now_ms.saturating_sub(oldest.at)).unwrap_or(0));
+    if age >= EXPECTED_RETENTION {
+        return None;
+    }
+    let mut by_actor = BTreeMap::new();
+    for record in &log.records {
+        by_actor.entry(&record.actor).or_insert((0, record)).0 += 1;
+    }
+    let (count, record) = by_actor.into_values().max_by_key(|(count, _)| *count)?;
+    Some(format!(
+        "warning: the audit log has dropped {} records and covers only the last {}; {} caused {count} of the {} that \
+         remain\n    to keep all records, start the managers with --send-audit",
+        log.anchor.sequence,
+        text::rough_duration(age),
+        format_actor(record),
+        log.records.len(),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_platform::environment::millis;
+    use bulkhead_proto::wire::AuditRecord;
+
+    use super::*;
+
+    #[test]
+    fn log_that_dropped_recent_records_gets_a_warning_that_names_its_busiest_actor() {
+        let record = |actor: &str| AuditRecord {
+            actor: actor.into(),
+            ..Default::default()
+        };
+        let mut log = AuditLog {
+            records: ["alice", "flood", "flood"].map(record).into(),
+            ..Default::default()
+        };
+        assert_eq!(warning(&log, 1), None, "nothing was dropped");
+        log.anchor.sequence = 7;
+        assert!(
+            warning(&log, 1)
+                .expect("a warning")
+                .contains("flood caused 2 of the 3")
+        );
+        assert_eq!(warning(&log, millis(EXPECTED_RETENTION)), None);
+    }
+}
