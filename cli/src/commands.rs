@@ -19,6 +19,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod object;
 pub(crate) mod operator;
+pub(crate) mod owner;
 pub(crate) mod policy;
 pub(crate) mod registry;
 pub(crate) mod secret;

@@ -4,6 +4,7 @@
 //! A blob is acknowledged to its sender once it is stored on this manager. An image is committed only when a
 //! majority of the managers hold all of its blobs. The other managers fetch them from a peer on first use.
 
+mod access;
 mod gc;
 mod image;
 mod index;
@@ -52,6 +53,9 @@ pub struct ImageRegistry {
     /// One lock per blob digest. If many workers request the same layer at once, this manager fetches it only
     /// once.
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
+    uploads: Arc<access::RecentUploads>,
+    /// The blobs that this handle may use. `None`: all.
+    access: Option<Arc<access::BlobAccess>>,
 }
 
 impl std::fmt::Debug for ImageRegistry {
@@ -67,6 +71,8 @@ impl ImageRegistry {
             store: BlobStore::open(directory).map_err(disk_error("be opened"))?,
             peers,
             pulls: Arc::default(),
+            uploads: Arc::default(),
+            access: None,
         })
     }
 
@@ -150,6 +156,9 @@ impl ImageRegistry {
 
     /// Ensures that the blob is stored locally, fetching it from a peer if needed.
     pub(crate) async fn ensure(&self, digest: Digest) -> Result<(), BlobError> {
+        if !self.may_use(digest) {
+            return Err(BlobError::NotFound(digest));
+        }
         self.fetch_from_peers(digest, self.peers.others()).await
     }
 

@@ -1,6 +1,9 @@
 //! Queries of the replicated state that several parts of the manager share.
 
+use std::collections::BTreeSet;
+
 use bulkhead_identity::Certificate;
+use bulkhead_proto::object::rollback_target;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
@@ -8,6 +11,8 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{NodeId, Role};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
+
+use crate::controllers::orchestrator::update;
 
 /// Returns the cluster's heartbeat timeouts for detecting failed nodes.
 pub fn timeouts(state: &State) -> HeartbeatTimeouts {
@@ -51,6 +56,45 @@ pub fn find_port_conflict<'a>(
             .all(|published| published.mode() == PublishMode::Host);
         (port.on_host() == taken.on_host() && !both_host_mode).then(|| (other, port.on_host()))
     })
+}
+
+/// Returns the first port of `spec` that belongs to another stack. A stack keeps a port for as long as any task may
+/// publish it, in either mode. Ports in `own_ports`, which the service already publishes, are not checked.
+pub fn find_foreign_port(state: &State, spec: &ServiceSpec, own_ports: &[PublishedPort]) -> Option<HostPort> {
+    let mut new = spec
+        .ports
+        .iter()
+        .filter(|port| !own_ports.contains(port))
+        .peekable();
+    new.peek()?;
+    let is_foreign =
+        |service: &&Service| current_spec(service).is_some_and(|other| other.stack != spec.stack);
+    let specs = state
+        .services()
+        .filter(is_foreign)
+        .flat_map(|service| active_specs(state, service));
+    let taken: BTreeSet<HostPort> = specs
+        .flat_map(|other| &other.ports)
+        .map(PublishedPort::on_host)
+        .collect();
+    new.map(PublishedPort::on_host).find(|port| taken.contains(port))
+}
+
+/// Returns the specs with which tasks of a service run or may start: the current one, those of its live tasks, and the
+/// rollback target of an unfinished update.
+pub fn active_specs<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a ServiceSpec> {
+    let live = state.users_of::<Task>(service).filter(|task| task.is_live());
+    let mut numbers: BTreeSet<u64> = live.map(|task| task.spec_version).collect();
+    let rollback = rollback_target(service).filter(|_| update::is_in_progress(service));
+    numbers.extend(
+        service
+            .versions
+            .last()
+            .into_iter()
+            .chain(rollback)
+            .map(|version| version.number),
+    );
+    numbers.into_iter().filter_map(|number| service.spec(number))
 }
 
 /// Returns the spec that a task was created from, or `None` if that version no longer exists.

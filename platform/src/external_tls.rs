@@ -167,11 +167,24 @@ async fn connect_tls(
     anchor: &TrustAnchor,
     own: Option<Arc<CertifiedKey>>,
 ) -> Result<TlsStream<Stream>, DialError> {
+    handshake(reach_plain(address).await?, address, anchor, own).await
+}
+
+/// Starts TLS on a connection to `address`, with the client certificate `own` if one is given.
+///
+/// # Errors
+/// Fails if the server's certificate is not valid for the host under `anchor`.
+pub async fn handshake(
+    stream: Stream,
+    address: &str,
+    anchor: &TrustAnchor,
+    own: Option<Arc<CertifiedKey>>,
+) -> Result<TlsStream<Stream>, DialError> {
     let builder = tls::client_builder().with_root_certificates(anchor.0.clone());
     let connector = TlsConnector::from(Arc::new(tls::finish_client(builder, own, ALPN)));
     let (host, _) = dial::split(address)?;
     let name = ServerName::try_from(host.to_owned()).map_err(|_| DialError::Address(address.to_owned()))?;
-    let handshake = connector.connect(name, reach_plain(address).await?).await;
+    let handshake = connector.connect(name, stream).await;
     handshake.map_err(|error| DialError::tls(address, error))
 }
 

@@ -249,6 +249,10 @@ codes! {
     NotConfirmed = "BH-E0130", Usage, "not confirmed";
     /// A worker sent something other than what the CLI requested.
     UnexpectedResponse = "BH-E0210", Failed, "response does not match the request";
+    /// A service uses an object that its owner has not shared with the service's stack.
+    NotShared = "BH-E0230", Denied, "not shared with this stack";
+    /// A request would create or replace an object under a name that does not belong to its stack.
+    OtherOwner = "BH-E0231", Denied, "name belongs to another owner";
     /// The audit log failed verification.
     AuditBroken = "BH-E0140", Failed, "audit log does not verify";
     /// The user has caused too many audit records; nothing was changed.

@@ -28,6 +28,7 @@ pub mod selector;
 pub mod signal;
 pub mod slot;
 pub mod spiffe;
+pub mod stack_name;
 mod state_digest;
 pub mod status_error;
 pub mod template;

@@ -34,6 +34,7 @@ impl Code {
             Code::BadField | Code::OverLimit | Code::Invalid => tonic::Code::InvalidArgument,
             Code::BadRoot | Code::BadCertificateRequest => tonic::Code::InvalidArgument,
             Code::Denied | Code::UnknownCaller | Code::CertificateTime => tonic::Code::PermissionDenied,
+            Code::NotShared | Code::OtherOwner => tonic::Code::PermissionDenied,
             Code::NoQuorum | Code::OutcomeUnknown | Code::NotReady => tonic::Code::Unavailable,
             Code::Unreachable | Code::SignerFailed => tonic::Code::Unavailable,
             Code::Busy | Code::StorageFull => tonic::Code::ResourceExhausted,

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bulkhead_compose::value::file::user_id;
-use bulkhead_proto::{limits, selector};
+use bulkhead_proto::{limits, selector, stack_name};
 
 use crate::args::field::{self, environment_entry};
 use crate::args::quantity;
@@ -61,6 +61,14 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
     selector::validate_new_name(text)
         .map_err(|error| CliError::new(Code::BadField, "name", error.to_string(), error.hint()).one_line())?;
     Ok(text.to_owned())
+}
+
+/// Parses the name of a new service or network, which may have the prefix of a stack.
+pub(crate) fn member_name(text: &str) -> Result<String, String> {
+    match stack_name::prefix(text) {
+        Some(_) => field::member_name(text),
+        None => name(text),
+    }
 }
 
 #[cfg(test)]

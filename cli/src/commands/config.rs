@@ -12,6 +12,7 @@ use crate::app::CliInvocation;
 use crate::args::field;
 use crate::args::parsers::file_name;
 use crate::client::connection::{ApiConnection, Control};
+use crate::commands::owner::{OwnedName, OwnerArgs};
 use crate::commands::secret::{VALUE_HEADERS, read_bounded, value_cells};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
@@ -35,6 +36,8 @@ pub(crate) enum ConfigCommand {
         /// Label, as key=value
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
+        #[command(flatten)]
+        owner: OwnerArgs,
         /// Expand placeholders such as {{.Task.Slot}}, {{.Service.Name}} and {{env "NAME"}} for each task
         #[arg(long)]
         template: bool,
@@ -73,16 +76,21 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
             name,
             file,
             label,
+            owner,
             template,
         } => {
+            let value = content(&file)?;
+            let mut connection = app.connect()?;
+            let OwnedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
             let new = CreateConfigRequest {
                 name,
-                value: content(&file)?,
+                value,
                 labels: label,
                 template,
+                stack,
                 ..Default::default()
             };
-            let id = store(&mut app.connect()?, new).await?;
+            let id = store(&mut connection, new).await?;
             app.print_id(&id)?;
         }
         ConfigCommand::Rotate { name, file, waiting } => {
@@ -143,15 +151,18 @@ fn content(file: &std::path::Path) -> Result<Vec<u8>, CliError> {
 
 impl PrintableObject for Config {
     const HEADERS: &'static [&'static str] = VALUE_HEADERS;
-    const KEYS: &'static [&'static str] = &["id", "name"];
+    const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
     fn cells(&self, _: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
-        value_cells(app, self, &self.name, self.size)
+        value_cells(app, self, (&self.name, &self.stack), self.size)
     }
 
     fn json(&self, _: &ListItem) -> Value {
         let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
-        let fields = json!({ "size": self.size, "template": self.template, "replaced_by": replaced_by });
+        let fields = json!({
+            "size": self.size, "template": self.template, "replaced_by": replaced_by,
+            "stack": self.stack, "shared_with": self.shared_with,
+        });
         let mut shown = resource::with_common_fields(self, &self.name, &self.labels, fields);
         // List responses omit the content.
         if !self.value.is_empty() {

@@ -22,7 +22,7 @@ use bulkhead_docker_api::{
 use bulkhead_platform::net::limiter::{
     ACCEPT_RETRY_DELAY, Account, Client, ConnectionLimiter, ConnectionPermit, Resources,
 };
-use bulkhead_proto::wire::{ClusterStatus, Image, Kind, ListRequest};
+use bulkhead_proto::wire::{ClusterStatus, Kind, ListRequest};
 use bytes::Bytes;
 use clap::Subcommand;
 use futures::stream::{FuturesUnordered, Stream, StreamExt as _};
@@ -37,6 +37,8 @@ use tonic::Status;
 
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
+use crate::commands::image;
+use crate::commands::owner::OwnerArgs;
 use crate::error::{CliError, Code, Exit};
 
 /// Maximum number of open connections, which the client processes share fairly.
@@ -240,8 +242,9 @@ async fn distribution(operator: &DockerClientSession, path: &str) -> Result<Dist
     let name = name.trim_start_matches("docker.io/");
     let name = name.trim_start_matches("library/");
     let mut connection = operator.connection.lock().await;
-    crate::commands::image::resolve_quietly(&mut connection, name, None).await?;
-    let image: Image = connection.get(name).await?;
+    let stack = OwnerArgs::default().image_stack(&mut connection).await?;
+    image::resolve_quietly(&mut connection, &stack, name, None).await?;
+    let image = image::find(&mut connection, &stack, name).await?;
     let media_type = if image.manifests.is_empty() {
         bulkhead_oci::media_type::MANIFEST
     } else {

@@ -9,6 +9,7 @@ mod pack;
 mod resolve;
 
 pub(crate) use command::{ImageCommand, run};
+pub(crate) use exchange::find;
 pub(crate) use load::{load_as, store};
 pub(crate) use pack::pack_layer;
 pub(crate) use resolve::{PullArgs, describe_digest_change, preview, resolve, resolve_quietly};

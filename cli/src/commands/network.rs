@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
 use crate::args::field;
-use crate::args::parsers::name;
+use crate::args::parsers::member_name;
+use crate::commands::owner::OwnerArgs;
 use crate::error::CliError;
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
@@ -16,17 +17,19 @@ use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
 #[derive(Debug, Subcommand)]
 #[command(
     after_help = "Services in the same network can connect to each other by name, on any port. A stack file defines \
-     its own networks; a network created here can be shared by several stacks with 'external: true'."
+     its own networks; a stack joins any other network with 'external: true', once 'bulkhead stack share' allows that."
 )]
 pub(crate) enum NetworkCommand {
     /// Create a network
     Create {
         /// Name of the network
-        #[arg(value_parser = name)]
+        #[arg(value_parser = member_name)]
         name: String,
         /// Set a label
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
+        #[command(flatten)]
+        owner: OwnerArgs,
         /// Accepted for compatibility with Docker: there is one kind of network
         #[arg(short, long, hide = true)]
         driver: Option<String>,
@@ -46,14 +49,20 @@ pub(crate) enum NetworkCommand {
 
 pub(crate) async fn run(command: NetworkCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
-        NetworkCommand::Create { name, label, .. } => {
+        NetworkCommand::Create {
+            name, label, owner, ..
+        } => {
+            let mut connection = app.connect()?;
+            let owned = owner.qualify(app, &mut connection, &name).await?;
             let network = Network {
                 id: text::new_id().to_vec(),
-                name,
+                stack: owned.prefix(),
+                name: owned.name,
                 labels: label,
+                keep_unused: true,
                 ..Default::default()
             };
-            let id = app.connect()?.create(network).await?;
+            let id = connection.create(network).await?;
             app.print_id(&id)
         }
         NetworkCommand::Ls(filters) => resource::ls::<Network>(app, &filters).await,
@@ -65,16 +74,22 @@ pub(crate) async fn run(command: NetworkCommand, app: &mut CliInvocation<'_>) ->
 }
 
 impl PrintableObject for Network {
-    const HEADERS: &'static [&'static str] = &["ID", "NAME", "SERVICES"];
+    const HEADERS: &'static [&'static str] = &["ID", "NAME", "STACK", "SERVICES"];
     const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
     fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         let id = app.id_cell(&text::id(&self.id));
-        vec![id, self.name.clone(), list_item.services.join(" ")]
+        vec![
+            id,
+            self.name.clone(),
+            text::or_dash(&self.stack),
+            list_item.services.join(" "),
+        ]
     }
 
     fn json(&self, list_item: &ListItem) -> Value {
-        let fields = json!({ "stack": self.stack, "services": list_item.services });
+        let fields =
+            json!({ "stack": self.stack, "shared_with": self.shared_with, "services": list_item.services });
         resource::with_common_fields(self, &self.name, &self.labels, fields)
     }
 }

@@ -140,6 +140,7 @@ impl PrintableObject for Registry {
         json!({
             "id": text::id(&self.id), "name": self.name, "user": self.username, "trust": trust(self),
             "plain_http": self.plain_http, "secret_id": text::id(&self.secret_id), "updated_by": resource::updated_by(self),
+            "shared_with": self.shared_with,
         })
     }
 }

@@ -16,6 +16,7 @@ use crate::args::field;
 use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::file_name;
 use crate::client::connection::{ApiConnection, Control};
+use crate::commands::owner::{OwnedName, OwnerArgs};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
@@ -34,6 +35,8 @@ pub(crate) enum SecretCommand {
         /// Set a label
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
+        #[command(flatten)]
+        owner: OwnerArgs,
     },
     /// Replace a secret's value, and the tasks that use it, following their services' update policies. The
     /// old value is deleted with the last of those tasks
@@ -104,9 +107,20 @@ pub(crate) fn exposed_json(exposed: &ExposedSecret) -> Value {
 
 pub(crate) async fn run(command: SecretCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
-        SecretCommand::Create { name, file, label } => {
+        SecretCommand::Create {
+            name,
+            file,
+            label,
+            owner,
+        } => {
             let value = read_value(&file)?;
-            let id = store(&mut app.connect()?, (&name, &label), &value, false).await?;
+            let mut connection = app.connect()?;
+            let OwnedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
+            let request = CreateSecretRequest {
+                stack,
+                ..create_request((&name, &label), &value, false)
+            };
+            let id = send(&mut connection, request).await?;
             app.print_id(&id)?;
         }
         SecretCommand::Rotate { name, file, waiting } => {
@@ -144,14 +158,14 @@ async fn with_uses(
 }
 
 /// The columns of secrets and configs.
-pub(crate) const VALUE_HEADERS: &[&str] = &["ID", "NAME", "SIZE", "CREATED"];
+pub(crate) const VALUE_HEADERS: &[&str] = &["ID", "NAME", "SIZE", "STACK", "CREATED"];
 
 /// Returns the table row of a secret or config. After a rotation, the name belongs to the new object. The old
 /// object is kept only for the tasks that were started with it.
 pub(crate) fn value_cells(
     app: &CliInvocation<'_>,
     object: &impl StateObject,
-    name: &str,
+    (name, stack): (&str, &str),
     bytes: u32,
 ) -> Vec<String> {
     let old = if object.name().is_some() { "" } else { " (old)" };
@@ -159,6 +173,7 @@ pub(crate) fn value_cells(
         app.id_cell(&text::id(object.id())),
         format!("{name}{old}"),
         text::bytes(bytes.into()),
+        text::or_dash(stack),
         text::from_now(resource::created_at(object)),
     ]
 }
@@ -198,7 +213,11 @@ pub(crate) async fn store(
     value: &Zeroizing<Vec<u8>>,
     replace: bool,
 ) -> Result<Vec<u8>, CliError> {
-    let request = CreateSecretRequest {
+    send(connection, create_request((name, labels), value, replace)).await
+}
+
+fn create_request((name, labels): (&str, &[Label]), value: &[u8], replace: bool) -> CreateSecretRequest {
+    CreateSecretRequest {
         request_id: text::new_id().to_vec(),
         secret_id: text::new_id().to_vec(),
         name: name.to_owned(),
@@ -206,8 +225,11 @@ pub(crate) async fn store(
         labels: labels.to_vec(),
         replace,
         stack: String::new(),
-    };
-    let subject = format!("secret {name}");
+    }
+}
+
+async fn send(connection: &mut ApiConnection, request: CreateSecretRequest) -> Result<Vec<u8>, CliError> {
+    let subject = format!("secret {}", request.name);
     let response = connection
         .change(&subject, request, Control::create_secret)
         .await?;
@@ -249,15 +271,18 @@ pub(crate) fn read_bounded(
 
 impl PrintableObject for Secret {
     const HEADERS: &'static [&'static str] = VALUE_HEADERS;
-    const KEYS: &'static [&'static str] = &["id", "name"];
+    const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
     fn cells(&self, _: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
-        value_cells(app, self, &self.name, self.size)
+        value_cells(app, self, (&self.name, &self.stack), self.size)
     }
 
     fn json(&self, _: &ListItem) -> Value {
         let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
-        let fields = json!({ "size": self.size, "replaced_by": replaced_by });
+        let fields = json!({
+            "size": self.size, "replaced_by": replaced_by,
+            "stack": self.stack, "shared_with": self.shared_with,
+        });
         resource::with_common_fields(self, &self.name, &self.labels, fields)
     }
 }

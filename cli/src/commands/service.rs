@@ -184,9 +184,12 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
         app.info(&note);
     }
     let pull_policy = create.pull.policy();
-    let spec = create.spec()?;
+    let owner = create.owner.clone();
+    let mut spec = create.spec()?;
     let mut connection = app.connect()?;
-    image::resolve(app, &mut connection, &spec.image_name, pull_policy).await?;
+    let owned = owner.qualify(app, &mut connection, &spec.name).await?;
+    (spec.stack, spec.name) = (owned.prefix(), owned.name);
+    image::resolve(app, &mut connection, &spec.stack, &spec.image_name, pull_policy).await?;
     let id = send_create(&mut connection, &spec).await?;
     // Print the id first, so that a user who interrupts the wait still has it.
     app.print(&format!("{}\n", text::id(&id)))?;
@@ -211,7 +214,8 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
     }
     let before = newest(&connection.get(&update.service).await?);
     if let Some(image) = &update.changes.image {
-        image::resolve(app, &mut connection, image, update.pull.policy()).await?;
+        let stack = newest(&connection.get(&update.service).await?).stack;
+        image::resolve(app, &mut connection, &stack, image, update.pull.policy()).await?;
     }
     let spec = Box::pin(apply(&mut connection, &update.service, |spec| {
         update.changes.apply(spec)

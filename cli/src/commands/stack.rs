@@ -2,6 +2,7 @@
 
 mod build;
 mod problems;
+mod share;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use bulkhead_compose::{
 };
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::limits;
+use bulkhead_proto::stack_name;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
     Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Image, ListItem, Placement, Secret,
@@ -79,6 +81,8 @@ pub(crate) enum StackCommand {
         /// Name of the stack
         stack: String,
     },
+    /// Let other stacks use a secret, config, volume, network, image or registry, or withdraw that consent
+    Share(share::ShareArgs),
     /// Fetch the logs of a stack, in chronological order
     Logs(service::logs::StackLogsArgs),
     /// Remove stacks with their services and networks. Volumes and secrets are kept
@@ -184,6 +188,7 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
             service::ps(app, member_names(app, &[stack]).await?, &filters).await?;
         }
         StackCommand::Export { stack } => export(app, &stack).await?,
+        StackCommand::Share(args) => share::run(args, app).await?,
         StackCommand::Logs(logs) => return service::logs::of_stack(logs, app).await,
         StackCommand::Rm { stacks, waiting } => {
             let names = member_names(app, &stacks).await?;
@@ -221,7 +226,7 @@ async fn deploy(
     let volumes = storage::report_local_volumes(app, &mut connection, &stack).await?;
     stack.build_images(app, &mut connection).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
-        image::resolve(app, &mut connection, &name, policy).await?;
+        image::resolve(app, &mut connection, &stack.name, &name, policy).await?;
     }
     stack.store_secrets(app, &mut connection).await?;
     stack.store_configs(&mut connection).await?;
@@ -252,7 +257,7 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
     }
     storage::report_local_volumes(app, &mut connection, &stack).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
-        if let Some(digest) = image::preview(app, &mut connection, &name, policy).await? {
+        if let Some(digest) = image::preview(app, &mut connection, &stack.name, &name, policy).await? {
             let users = stack
                 .specs
                 .services
@@ -490,11 +495,13 @@ impl LoadedStack {
             let packed = image::pack_layer(&layer)?;
             let digest: String = packed.manifest.hex().chars().take(12).collect();
             let name = format!("{}-files:{digest}", spec.name.replace('_', "/"));
-            let found: Result<Image, CliError> = connection.get(&name).await;
+            let found: Result<Image, CliError> = connection
+                .get(&stack_name::stored_image_name(&self.name, &name))
+                .await;
             spec.files_id = match found {
                 Ok(image) => image.id,
                 Err(error) if error.code() != Code::NotFound => return Err(error),
-                Err(_) if upload => image::store(app, &packed, &name).await?,
+                Err(_) if upload => image::store(app, &packed, &self.name, &name).await?,
                 Err(_) => Vec::new(),
             };
         }

@@ -19,6 +19,7 @@ use crate::args::parsers::{duration_in, file_name};
 use crate::args::quantity::size_value;
 use crate::client::connection::{ApiConnection, Control};
 use crate::commands::copy::{self, CopyRequest};
+use crate::commands::owner::{OwnedName, OwnerArgs};
 use crate::error::{CliError, Code};
 use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::new_file::binary_stdout;
@@ -47,6 +48,8 @@ pub(crate) enum VolumeCommand {
         /// Set a label
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
+        #[command(flatten)]
+        owner: OwnerArgs,
     },
     /// List volumes with their nodes and services
     #[command(visible_alias = "list")]
@@ -146,13 +149,17 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             node,
             size,
             label,
+            owner,
         } => {
+            let mut connection = app.connect()?;
+            let OwnedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
             let request = CreateVolumeRequest {
+                stack,
                 size_bytes: size.unwrap_or_default(),
                 labels: label,
                 ..create_request(name, node)
             };
-            app.print_id(&create(&mut app.connect()?, request).await?)
+            app.print_id(&create(&mut connection, request).await?)
         }
         VolumeCommand::Export { volume, pause } => export(app, &volume, &pause).await,
         VolumeCommand::Move { volume, node } => replace::move_volume(app, &volume, &node).await,
@@ -245,8 +252,8 @@ async fn import(
 }
 
 impl PrintableObject for Volume {
-    const HEADERS: &'static [&'static str] = &["ID", "NAME", "SIZE", "NODE", "SERVICES", "CREATED"];
-    const KEYS: &'static [&'static str] = &["id", "name", "node"];
+    const HEADERS: &'static [&'static str] = &["ID", "NAME", "SIZE", "NODE", "SERVICES", "STACK", "CREATED"];
+    const KEYS: &'static [&'static str] = &["id", "name", "node", "stack"];
 
     fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         vec![
@@ -264,12 +271,14 @@ impl PrintableObject for Volume {
                 (false, node) => node.into(),
             },
             text::or_dash(&list_item.services.join(" ")),
+            text::or_dash(&self.stack),
             text::from_now(resource::created_at(self)),
         ]
     }
 
     fn json(&self, list_item: &ListItem) -> Value {
         let fields = json!({
+            "stack": self.stack, "shared_with": self.shared_with,
             "size_bytes": self.size_bytes,
             "node": list_item.node_name,
             "node_id": text::id(&self.node_id),

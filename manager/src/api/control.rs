@@ -33,11 +33,13 @@ mod operators;
 mod pending_joins;
 mod pull;
 mod rebalance;
+mod references;
 mod registries;
 mod remove;
 mod rotation;
 mod secrets;
 mod services;
+mod sharing;
 mod stack_limits;
 mod stacks;
 mod status;
@@ -402,6 +404,14 @@ impl Service for ControlService {
         .await
     }
 
+    async fn share_object(
+        &self,
+        request: Request<wire::ShareObjectRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let kind = request.get_ref().kind();
+        self.change(request, kind, sharing::share).await
+    }
+
     async fn create_volume(
         &self,
         request: Request<wire::CreateVolumeRequest>,
@@ -530,7 +540,8 @@ impl Service for ControlService {
         &self,
         request: Request<Streaming<wire::PushBlobRequest>>,
     ) -> ControlResult<wire::PushBlobResponse> {
-        self.registry.push(request.into_inner()).await.map(Response::new)
+        let (caller, parts) = split(request)?;
+        self.blob_store(&caller).push(parts).await.map(Response::new)
     }
 
     async fn create_image(

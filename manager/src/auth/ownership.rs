@@ -1,16 +1,32 @@
-//! Stack ownership: which stack an object belongs to.
+//! Stack ownership: which stack an object belongs to, who may change it, and which services may use it.
+//!
+//! [`check_changes`] checks every transaction of every user before it is committed, whichever request planned it.
+//! [`withheld_object`] lets the scheduler stop the tasks of a service whose stack has lost an owner's consent.
 
-use bulkhead_proto::wire::Service;
+mod changes;
+mod consent;
+
+use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::object::Object as Any;
+use bulkhead_proto::wire::{Kind, Service, Stack, User};
 use bulkhead_raft::state::{State, current_spec};
+
+pub(crate) use changes::{check_changes, other_owner_error};
+pub(crate) use consent::{check_consent, is_used_by, share_command, withheld_object};
 
 /// Returns the stack that owns `object`, which is `""` for an object of no stack. Returns `None` for the kinds that
 /// belong to the cluster, such as nodes and grants. A task belongs to the stack of its service.
 pub fn owner_stack<'a>(state: &'a State, object: &'a Any) -> Option<&'a str> {
-    let of_service = |service: &'a Service| current_spec(service).map_or("", |spec| &*spec.stack);
     match object {
-        Any::Service(service) => Some(of_service(service)),
-        Any::Task(task) => Some(state.by_id(&task.service_id).map_or("", of_service)),
+        Any::Task(task) => Some(state.by_id(&task.service_id).map_or("", service_stack)),
+        other => recorded_owner(other),
+    }
+}
+
+/// Like [`owner_stack`], for the kinds whose objects record their owner. Tasks do not.
+fn recorded_owner(object: &Any) -> Option<&str> {
+    match object {
+        Any::Service(service) => Some(service_stack(service)),
         Any::Secret(secret) => Some(&secret.stack),
         Any::Config(config) => Some(&config.stack),
         Any::Volume(volume) => Some(&volume.stack),
@@ -18,6 +34,10 @@ pub fn owner_stack<'a>(state: &'a State, object: &'a Any) -> Option<&'a str> {
         Any::Image(image) => Some(&image.stack),
         _ => None,
     }
+}
+
+fn service_stack(service: &Service) -> &str {
+    current_spec(service).map_or("", |spec| &spec.stack)
 }
 
 /// Returns the other stacks that may use `object`.
@@ -30,5 +50,42 @@ pub fn shared_with(object: &Any) -> &[String] {
         Any::Image(image) => &image.shared_with,
         Any::Registry(registry) => &registry.shared_with,
         _ => &[],
+    }
+}
+
+/// Returns whether the owner of `object` lets the services of `stack` use it.
+fn is_shared_with(object: &Any, stack: &str) -> bool {
+    shared_with(object).iter().any(|shared| shared == stack)
+}
+
+/// Returns the stack for which `name` is reserved: the one that its prefix names, if that stack exists. A name such as
+/// `db_password` is an ordinary name for as long as there is no stack `db`.
+pub(crate) fn reserving_stack<'a>(state: &State, name: &'a str) -> Option<&'a str> {
+    stack_name::prefix(name).filter(|stack| stack_exists(state.unrestricted(), stack))
+}
+
+/// Returns whether a stack owns an object, has limits, or has a user.
+fn stack_exists(state: &State, stack: &str) -> bool {
+    const OWNED: [Kind; 6] = [
+        Kind::Service,
+        Kind::Network,
+        Kind::Secret,
+        Kind::Config,
+        Kind::Volume,
+        Kind::Image,
+    ];
+    let objects = OWNED.into_iter().flat_map(|kind| state.list(kind));
+    let mut owners = objects.filter_map(|stored| recorded_owner(stored.object.as_ref()?));
+    let mut bindings = state.all::<User>().flat_map(|user| &user.bindings);
+    state.named::<Stack>(stack).is_some()
+        || bindings.any(|binding| binding.stack == stack)
+        || owners.any(|owner| owner == stack)
+}
+
+/// Returns the owner of a new secret, config or volume: the stack `requested`, or else the one that reserves `name`.
+pub(crate) fn new_owner(state: &State, requested: &str, name: &str) -> String {
+    match requested {
+        "" => reserving_stack(state, name).unwrap_or_default().to_owned(),
+        requested => requested.to_owned(),
     }
 }

@@ -23,7 +23,7 @@ use serde::Deserialize;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
-use self::http::{HttpUrl, RegistryResponse, RequestOptions};
+use self::http::{AllowedAddresses, HttpUrl, RegistryResponse, RequestOptions};
 use super::{BlobError, ImageError};
 
 pub(crate) use exchange::{ImageTransfer, TransferProgress};
@@ -84,6 +84,9 @@ pub(crate) enum RemoteRegistryError {
     /// A redirect is insecure, or there are too many.
     #[error("refused to follow an unsafe redirect from the registry to {0}")]
     Redirect(String),
+    /// The client may connect only to public addresses, and the host has none.
+    #[error("{0} does not resolve to a public address")]
+    NotPublic(String),
     /// A document exceeds the size limit.
     #[error("the registry sent a JSON response of more than {0} bytes")]
     TooLarge(usize),
@@ -137,6 +140,7 @@ pub(crate) struct RemoteRegistry {
     /// The CA certificates for verifying other hosts that the registry redirects to.
     redirect_anchor: TrustAnchor,
     login: Option<RegistryCredentials>,
+    addresses: AllowedAddresses,
     /// The `Authorization` header from the last successful authentication.
     authorization: Mutex<Option<HeaderValue>>,
 }
@@ -167,8 +171,19 @@ impl RemoteRegistry {
             anchor,
             redirect_anchor: beyond,
             login,
+            addresses: AllowedAddresses::Any,
             authorization: Mutex::default(),
         })
+    }
+
+    /// Creates an anonymous client that connects only to public addresses, also after a redirect. A user who chooses
+    /// `registry` therefore cannot reach the manager's own host or network.
+    pub(crate) fn public(registry: &str) -> Self {
+        let client = Self::new(registry, &[], false, None);
+        Self {
+            addresses: AllowedAddresses::Public,
+            ..client.expect("a client without a CA certificate is valid")
+        }
     }
 
     /// Checks that the registry responds and accepts the credentials (OCI Distribution Specification,
@@ -200,7 +215,8 @@ impl RemoteRegistry {
         loop {
             let own = self.is_own(&url);
             let authorization = lock(&self.authorization).clone().filter(|_| own);
-            let mut reply = http::send_request(&url, self.anchor(&url), options, authorization).await?;
+            let mut reply =
+                http::send_request(&url, self.anchor(&url), self.addresses, options, authorization).await?;
             match reply.response.status() {
                 status if status.is_success() => return Ok(reply),
                 StatusCode::UNAUTHORIZED if own && !challenged => {
@@ -278,7 +294,8 @@ impl RemoteRegistry {
             accept: "application/json",
             ..RequestOptions::default()
         };
-        let mut reply = http::send_request(&url, self.anchor(&url), &options, self.basic()).await?;
+        let mut reply =
+            http::send_request(&url, self.anchor(&url), self.addresses, &options, self.basic()).await?;
         match reply.response.status() {
             StatusCode::OK => bearer(&reply.read_to_end(MAX_DOCUMENT_BYTES).await?),
             _ => Err(error_from_response(&mut reply).await),

@@ -56,7 +56,13 @@ impl ImageRegistry {
             return Err(out_of_order());
         };
         let digest = parse_digest(&bytes)?;
-        match self.store.touch(digest).await {
+        // The response must not reveal a blob that the user may not use, so such a blob is received again.
+        let stored = if self.may_use(digest) {
+            self.store.touch(digest).await
+        } else {
+            None
+        };
+        match stored {
             Some(found) if found == size => return Ok(PushBlobResponse { existed: true }),
             Some(_) => return Err(BlobError::Corrupt(digest).into()),
             None => {}
@@ -69,6 +75,7 @@ impl ImageRegistry {
             }
         }
         incoming.finish().await?;
+        self.record_upload(digest);
         Ok(PushBlobResponse { existed: false })
     }
 

@@ -197,7 +197,8 @@ fn has_inbound_rules(spec: &ServiceSpec) -> bool {
     !allow_from.is_empty() || policy.is_some() || !networks.is_empty()
 }
 
-fn may_connect(client: &ServiceSpec, upstream: &ServiceSpec) -> bool {
+/// Returns whether `upstream` accepts connections from `client`.
+pub(crate) fn may_connect(client: &ServiceSpec, upstream: &ServiceSpec) -> bool {
     policy::callers(upstream).any(|name| name == client.name) || share_network(client, upstream)
 }
 
@@ -215,7 +216,7 @@ fn network_members<'a>(
 }
 
 /// Returns whether two services share a network.
-fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+pub(crate) fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     let mut networks = one.networks.iter();
     networks.any(|ours| {
         other

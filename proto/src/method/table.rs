@@ -132,7 +132,7 @@ impl Method {
             | M::ControlCreateService | M::ControlUpdateService
             | M::ControlCreateSecret | M::ControlCreateConfig
             | M::ControlCreateVolume | M::ControlReplaceVolume
-            | M::ControlCreateImage => users(DEPLOY, B::WRITE),
+            | M::ControlCreateImage | M::ControlShareObject => users(DEPLOY, B::WRITE),
             M::ControlDeployStack | M::ControlRebalanceServices => users(DEPLOY, B::SCAN),
             M::ControlPushBlob | M::ControlPullImage => users(DEPLOY, B::STREAM),
             // A push uses the cluster's registry logins, and changes a registry that all stacks pull from.

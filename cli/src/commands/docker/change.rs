@@ -101,7 +101,13 @@ async fn create_service(operator: &DockerClientSession, body: &Value) -> Handler
     let networks = operator.list(Kind::Network).await?;
     let TranslatedSpec { spec, warnings } = translator(&networks).translate(body)?;
     let mut connection = operator.connection.lock().await;
-    image::resolve_quietly(&mut connection, &spec.image_name, Some(PullPolicy::Missing)).await?;
+    image::resolve_quietly(
+        &mut connection,
+        &spec.stack,
+        &spec.image_name,
+        Some(PullPolicy::Missing),
+    )
+    .await?;
     let id = match spec.stack.is_empty() {
         true => service::send_create(&mut connection, &spec).await?,
         // Create a stack's service the way 'bulkhead stack deploy' does, so that all clients see it as part
@@ -151,7 +157,13 @@ async fn update_service(
         translator(&networks).translate_update(&current, &reported.spec, body)?
     };
     if spec.image_name != current.image_name {
-        image::resolve_quietly(&mut connection, &spec.image_name, Some(PullPolicy::Missing)).await?;
+        image::resolve_quietly(
+            &mut connection,
+            &spec.stack,
+            &spec.image_name,
+            Some(PullPolicy::Missing),
+        )
+        .await?;
     }
     let version = query.option("version").parse();
     let request = UpdateServiceRequest {

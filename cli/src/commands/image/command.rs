@@ -5,19 +5,20 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_oci::layout::{BlobDescriptor, LayoutImage};
 use bulkhead_proto::object::StateObject as _;
-use bulkhead_proto::platform;
 use bulkhead_proto::wire::{Image, ListItem};
+use bulkhead_proto::{platform, stack_name};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
-use super::exchange::{digest, pull_from_registry, push_to_registry};
+use super::exchange::{digest, find_stored, pull_from_registry, push_to_registry};
 use super::layout_error::to_cli_error;
 use super::load::{self, store};
 use super::pack::{PackOptions, pack};
 use crate::app::CliInvocation;
 use crate::args::input;
 use crate::args::parsers::image_name;
+use crate::commands::owner::OwnerArgs;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
 use crate::output::{FilterArgs, lines, text};
@@ -42,6 +43,8 @@ pub(crate) enum ImageCommand {
         /// Load only one image, under this name [default: all images, under their names in the archive]
         #[arg(short, long, value_parser = image_name)]
         tag: Option<String>,
+        #[command(flatten)]
+        owner: OwnerArgs,
     },
     /// Pull an image from its registry, or update it if its tag has moved; deployments do this automatically
     Pull {
@@ -54,6 +57,8 @@ pub(crate) enum ImageCommand {
         /// Replace an image of this name that was loaded instead of pulled
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        owner: OwnerArgs,
     },
     /// Push a stored image to a registry, using the credentials from 'registry login'
     Push {
@@ -96,16 +101,28 @@ pub(crate) struct PackImageArgs {
     output: Option<PathBuf>,
     #[command(flatten)]
     options: PackOptions,
+    #[command(flatten)]
+    owner: OwnerArgs,
 }
 
 pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         ImageCommand::Pack(options) => pack_and_store(&options, app).await,
-        ImageCommand::Load { path, input, tag } => {
+        ImageCommand::Load {
+            path,
+            input,
+            tag,
+            owner,
+        } => {
             let layout = load::open(app, path.or(input).as_deref())?;
-            load::load(app, layout, tag.as_deref()).await
+            load::load(app, layout, tag.as_deref(), &owner).await
         }
-        ImageCommand::Pull { image, tag, force } => pull_from_registry(app, &image, tag, force).await,
+        ImageCommand::Pull {
+            image,
+            tag,
+            force,
+            owner,
+        } => pull_from_registry(app, &image, tag, force, &owner).await,
         ImageCommand::Push { image, to } => push_to_registry(app, image, to).await,
         ImageCommand::Check { path, tag } => {
             let image = load::open(app, Some(&path))?
@@ -114,9 +131,13 @@ pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> R
             app.show(|| format_check_result(&image), || checked_json(&image))
         }
         ImageCommand::Ls(filters) => resource::ls::<Image>(app, &filters).await,
-        ImageCommand::Inspect(args) => resource::inspect::<Image>(app, &args.selectors).await,
+        ImageCommand::Inspect(args) => {
+            let selectors = with_own_stack(app, args.selectors).await?;
+            resource::inspect::<Image>(app, &selectors).await
+        }
         ImageCommand::Rm(args) => {
-            resource::rm(app, Image::ABOUT, &args.selectors, false, RemovalOutput::ById).await
+            let selectors = with_own_stack(app, args.selectors).await?;
+            resource::rm(app, Image::ABOUT, &selectors, false, RemovalOutput::ById).await
         }
         ImageCommand::Prune => {
             let mut connection = app.connect()?;
@@ -124,6 +145,22 @@ pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> R
             resource::prune(app, &mut connection, &unused, "").await
         }
     }
+}
+
+/// Replaces each name for which the user's only stack has its own image with the full name of that image.
+async fn with_own_stack(
+    app: &CliInvocation<'_>,
+    mut selectors: Vec<String>,
+) -> Result<Vec<String>, CliError> {
+    let mut connection = app.connect()?;
+    let stack = OwnerArgs::default().image_stack(&mut connection).await?;
+    for selector in selectors.iter_mut().filter(|_| !stack.is_empty()) {
+        let full_name = stack_name::stored_image_name(&stack, selector);
+        if find_stored(&mut connection, "", &full_name).await?.is_some() {
+            *selector = full_name;
+        }
+    }
+    Ok(selectors)
 }
 
 async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -139,13 +176,14 @@ async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) ->
         write_new(path, &packed.archive)?;
         return app.print(&format!("{}\n", packed.manifest));
     }
-    let id = store(app, &packed, &options.tag).await?;
+    let stack = options.owner.image_stack(&mut app.connect()?).await?;
+    let id = store(app, &packed, &stack, &options.tag).await?;
     app.print_id(&id)
 }
 
 impl PrintableObject for Image {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "DIGEST", "PLATFORMS", "SIZE", "CREATED"];
-    const KEYS: &'static [&'static str] = &["id", "name", "digest"];
+    const KEYS: &'static [&'static str] = &["id", "name", "digest", "stack"];
 
     fn cells(&self, _: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         let digest = digest(&self.manifest_digest);
@@ -168,6 +206,8 @@ impl PrintableObject for Image {
         let mut all = json!({
             "id": text::id(&self.id),
             "name": self.name,
+            "stack": self.stack,
+            "shared_with": self.shared_with,
             "digest": digest(&self.manifest_digest),
             "platforms": self.platforms(),
             "size": self.size,

@@ -2,11 +2,13 @@
 
 use std::path::Path;
 
+use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::{Image, PullImageRequest, PullImageResponse, PulledBlob, PushImageRequest};
 use tonic::{Response, Status, Streaming};
 
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
+use crate::commands::owner::OwnerArgs;
 use crate::error::{CliError, Code, from_status};
 use crate::output::{ProgressDisplay, text};
 
@@ -25,12 +27,28 @@ pub(super) fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", text::hex(bytes))
 }
 
-/// Returns the stored image with this name or id.
+/// Returns the image that the services of `stack` get for this name or id: the stack's own, or else the cluster's.
+pub(crate) async fn find(
+    connection: &mut ApiConnection,
+    stack: &str,
+    selector: &str,
+) -> Result<Image, CliError> {
+    match connection
+        .get(&stack_name::stored_image_name(stack, selector))
+        .await
+    {
+        Err(error) if error.code() == Code::NotFound && !stack.is_empty() => connection.get(selector).await,
+        found => found,
+    }
+}
+
+/// Like [`find`], but returns `None` if there is no such image.
 pub(super) async fn find_stored(
     connection: &mut ApiConnection,
+    stack: &str,
     selector: &str,
 ) -> Result<Option<Image>, CliError> {
-    match connection.get(selector).await {
+    match find(connection, stack, selector).await {
         Err(error) if error.code() == Code::NotFound => Ok(None),
         found => found.map(Some),
     }
@@ -49,14 +67,17 @@ pub(super) async fn pull_from_registry(
     reference: &str,
     tag: Option<String>,
     force: bool,
+    owner: &OwnerArgs,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
+    let stack = owner.image_stack(&mut connection).await?;
     let name = tag.as_deref().unwrap_or(reference);
-    let previous = find_stored(&mut connection, name).await?;
+    let previous = find_stored(&mut connection, &stack, name).await?;
     let request = PullImageRequest {
         reference: reference.to_owned(),
         name: name.to_owned(),
         force,
+        stack,
         ..Default::default()
     };
     let pulled = pull(&mut app.progress(), &mut connection, request).await?;
@@ -112,7 +133,7 @@ pub(super) async fn push_to_registry(
             error
         }
     })?;
-    let to = to.unwrap_or_else(|| found.name.clone());
+    let to = to.unwrap_or_else(|| stack_name::split_image_name(&found.name).1.to_owned());
     let request = PushImageRequest {
         image: text::id(&found.id),
         reference: to.clone(),

@@ -22,6 +22,7 @@ use crate::app::CliInvocation;
 use crate::args::input::chunks;
 use crate::args::parsers::image_name;
 use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
+use crate::commands::owner::OwnerArgs;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{ProgressDisplay, text};
 
@@ -52,12 +53,14 @@ pub(super) async fn load(
     app: &mut CliInvocation<'_>,
     layout: ImageLayout,
     tag: Option<&str>,
+    owner: &OwnerArgs,
 ) -> Result<(), CliError> {
     // Find all images first, so that an invalid archive changes nothing.
     let images = match tag {
         Some(tag) => vec![(tag.to_owned(), find_as(&layout, tag)?)],
         None => find_all(&layout)?,
     };
+    let stack = owner.image_stack(&mut app.connect()?).await?;
     let layout = Arc::new(layout);
     for (name, image) in images {
         let platforms: Vec<String> = image
@@ -65,7 +68,7 @@ pub(super) async fn load(
             .iter()
             .map(|image| platform::linux(&image.architecture))
             .collect();
-        let id = upload(app, &layout, image, &name).await?;
+        let id = upload(app, &layout, image, &stack, &name).await?;
         app.info(&format!("loaded image {name} for {}", platforms.join(" and ")));
         app.print_id(&id)?;
     }
@@ -76,22 +79,24 @@ pub(super) async fn load(
 pub(crate) async fn load_as(
     app: &mut CliInvocation<'_>,
     path: &Path,
+    stack: &str,
     name: &str,
 ) -> Result<Vec<u8>, CliError> {
     let layout = ImageLayout::open(path).map_err(to_cli_error)?;
     let image = find_as(&layout, name)?;
-    upload(app, &Arc::new(layout), image, name).await
+    upload(app, &Arc::new(layout), image, stack, name).await
 }
 
 /// Stores a packed image in the cluster and returns its id.
 pub(crate) async fn store(
     app: &mut CliInvocation<'_>,
     packed: &PackedImage,
+    stack: &str,
     name: &str,
 ) -> Result<Vec<u8>, CliError> {
     let file = NamedTempFile::new().and_then(|mut file| file.write_all(&packed.archive).map(|()| file));
     let file = file.or_cli_error(Code::Unwritable, "temporary file", "free disk space in $TMPDIR")?;
-    load_as(app, file.path(), name).await
+    load_as(app, file.path(), stack, name).await
 }
 
 /// Finds the image with this name. A layout with only one image may be given any name.
@@ -124,6 +129,7 @@ async fn upload(
     app: &mut CliInvocation<'_>,
     layout: &Arc<ImageLayout>,
     image: LayoutImage,
+    stack: &str,
     name: &str,
 ) -> Result<Vec<u8>, CliError> {
     for architecture in &image.absent_architectures {
@@ -134,9 +140,17 @@ async fn upload(
         ));
     }
     let mut connection = app.connect()?;
-    let previous = find_stored(&mut connection, name).await?;
+    let previous = find_stored(&mut connection, stack, name).await?;
     let digest = image.root.digest;
-    let id = create_image(app.progress(), &mut connection, layout, Arc::new(image), name).await?;
+    let id = create_image(
+        app.progress(),
+        &mut connection,
+        layout,
+        Arc::new(image),
+        stack,
+        name,
+    )
+    .await?;
     if let Some(message) = previous.and_then(|previous| describe_move(&previous, digest.as_bytes())) {
         app.info(&message);
     }
@@ -149,6 +163,7 @@ async fn create_image(
     connection: &mut ApiConnection,
     layout: &Arc<ImageLayout>,
     image: Arc<LayoutImage>,
+    stack: &str,
     name: &str,
 ) -> Result<Vec<u8>, CliError> {
     let progress = RefCell::new(progress);
@@ -164,7 +179,7 @@ async fn create_image(
             .iter()
             .map(|image| image.architecture.clone())
             .collect(),
-        stack: String::new(),
+        stack: stack.to_owned(),
         stage: false,
     };
     let mut layer_check = Some(check_layers_in_background(layout.clone(), image.clone()));

@@ -1,6 +1,8 @@
 //! Applies a service's pull policy before its spec is sent. The managers then pin the spec to the stored image.
 
 use bulkhead_compose::value::pull_policy::PullPolicy;
+use bulkhead_proto::permission::Permission;
+use bulkhead_proto::stack_name;
 use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::{Image, PullImageRequest, ServiceSpec};
 use clap::Args;
@@ -8,6 +10,7 @@ use clap::Args;
 use super::exchange::{describe_move, digest, find_stored, pull};
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
+use crate::commands::owner::current_access;
 use crate::error::{CliError, Code};
 use crate::output::{ProgressDisplay, ProgressKind, text};
 
@@ -46,7 +49,8 @@ enum RefreshDecision {
 }
 
 fn decide(selector: &str, stored: &Image, policy: Option<PullPolicy>, now_ms: i64) -> RefreshDecision {
-    let is_name = stored.name == selector || stored.name.strip_suffix(":latest") == Some(selector);
+    let (_, name) = stack_name::split_image_name(&stored.name);
+    let is_name = name == selector || name.strip_suffix(":latest") == Some(selector);
     // Unlike a tag, an id or a digest cannot move.
     if !is_name || selector.contains('@') {
         return RefreshDecision::Keep;
@@ -80,10 +84,11 @@ enum TagStatus {
 pub(crate) async fn resolve(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
+    stack: &str,
     name: &str,
     policy: Option<PullPolicy>,
 ) -> Result<(), CliError> {
-    let status = apply_policy(&mut app.progress(), connection, pull_request(name), policy).await?;
+    let status = apply_policy(&mut app.progress(), connection, pull_request(stack, name), policy).await?;
     report(app, name, status);
     Ok(())
 }
@@ -92,12 +97,13 @@ pub(crate) async fn resolve(
 pub(crate) async fn preview(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
+    stack: &str,
     name: &str,
     policy: Option<PullPolicy>,
 ) -> Result<Option<Vec<u8>>, CliError> {
     let request = PullImageRequest {
         dry_run: true,
-        ..pull_request(name)
+        ..pull_request(stack, name)
     };
     let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
     Ok(report(app, name, status))
@@ -106,12 +112,13 @@ pub(crate) async fn preview(
 /// Like [`resolve`], for a caller that cannot print. A tag that could not be checked is an error.
 pub(crate) async fn resolve_quietly(
     connection: &mut ApiConnection,
+    stack: &str,
     name: &str,
     policy: Option<PullPolicy>,
 ) -> Result<(), CliError> {
     let mut discarded = std::io::sink();
     let mut progress = ProgressDisplay::new(ProgressKind::None, false, &mut discarded);
-    match apply_policy(&mut progress, connection, pull_request(name), policy).await? {
+    match apply_policy(&mut progress, connection, pull_request(stack, name), policy).await? {
         TagStatus::Current | TagStatus::Moved { .. } => Ok(()),
         TagStatus::Unchecked(error) => Err(error),
     }
@@ -129,9 +136,10 @@ pub(crate) fn describe_digest_change(old: &ServiceSpec, new: &ServiceSpec) -> Op
     })
 }
 
-fn pull_request(name: &str) -> PullImageRequest {
+fn pull_request(stack: &str, name: &str) -> PullImageRequest {
     PullImageRequest {
         reference: name.to_owned(),
+        stack: stack.to_owned(),
         ..Default::default()
     }
 }
@@ -158,11 +166,22 @@ fn report(app: &mut CliInvocation<'_>, name: &str, status: TagStatus) -> Option<
 async fn apply_policy(
     progress: &mut ProgressDisplay<'_>,
     connection: &mut ApiConnection,
-    request: PullImageRequest,
+    mut request: PullImageRequest,
     policy: Option<PullPolicy>,
 ) -> Result<TagStatus, CliError> {
     let name = request.reference.clone();
-    let Some(stored) = find_stored(connection, &name).await? else {
+    let stored = find_stored(connection, &request.stack, &name).await?;
+    // A user who may deploy to every stack pulls for the whole cluster, unless the stack has its own image of this name.
+    let is_own = stored
+        .as_ref()
+        .is_some_and(|stored| stored.stack == request.stack);
+    if !is_own
+        && !request.stack.is_empty()
+        && current_access(connection).await?.allows(Permission::Deploy, "")
+    {
+        request.stack.clear();
+    }
+    let Some(stored) = stored else {
         return pull_missing(progress, connection, request, policy)
             .await
             .map(|()| TagStatus::Current);

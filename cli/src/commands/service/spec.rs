@@ -19,9 +19,10 @@ use super::{WaitOptions, file_refs, value};
 use crate::args::field::{self, clap_parser};
 use crate::args::input;
 use crate::args::mount::{self, ServiceMount};
-use crate::args::parsers::name;
+use crate::args::parsers::member_name;
 use crate::args::parsers::{image_name, variable};
 use crate::commands::image::PullArgs;
+use crate::commands::owner::OwnerArgs;
 use crate::error::{CliError, Code};
 use crate::view::spec::{format_service_port, upstream_text};
 
@@ -34,8 +35,10 @@ pub(crate) struct CreateServiceArgs {
     #[arg(required = true, trailing_var_arg = true, num_args = 1.., value_names = ["IMAGE", "COMMAND"])]
     image_and_command: Vec<String>,
     /// Name of the service
-    #[arg(long, value_parser = name)]
+    #[arg(long, value_parser = member_name)]
     name: String,
+    #[command(flatten)]
+    pub(super) owner: OwnerArgs,
     /// Number of replicas
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(..=i64::from(limits::MAX_REPLICAS)))]
     replicas: u32,

@@ -177,7 +177,7 @@ impl LoadedStack {
         }
         for (name, id) in ids {
             // An image's id is the digest of its configuration, which covers the layers.
-            let stored: Result<Image, CliError> = connection.get(name).await;
+            let stored: Result<Image, CliError> = image::find(connection, &self.name, name).await;
             if stored.is_ok_and(|image| text::hex(&image.config_digest) == id) {
                 app.info(&format!("image {name} is unchanged"));
                 continue;
@@ -185,7 +185,7 @@ impl LoadedStack {
             let directory = temporary_directory()?;
             let archive = directory.path().join("image.tar");
             run(builder.save_command(&id, &archive), name).await?;
-            image::load_as(app, &archive, name).await?;
+            image::load_as(app, &archive, &self.name, name).await?;
         }
         Ok(())
     }

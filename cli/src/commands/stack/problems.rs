@@ -210,7 +210,7 @@ impl LoadedStack {
         for (name, policy) in self.images_to_pull(wanted) {
             // With these policies, nothing is pulled, and the image must be in the cluster.
             if matches!(policy, Some(PullPolicy::Never | PullPolicy::Build)) {
-                let resolved = image::resolve_quietly(connection, &name, policy).await;
+                let resolved = image::resolve_quietly(connection, &self.name, &name, policy).await;
                 problems.extend(resolved.err().map(Problem::from));
             }
         }

@@ -147,6 +147,7 @@ pub(super) async fn find_or_create(
     let request = CreateVolumeRequest {
         size_bytes: stored.size_bytes,
         labels: stored.labels.clone(),
+        stack: stored.stack.clone(),
         ..create_request(stored.name.clone(), None)
     };
     match create(connection, request).await {

@@ -4,8 +4,9 @@ use std::future::ready;
 
 use bulkhead_platform::environment::random;
 use bulkhead_proto::RequestId;
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{self, ChangeResponse, Cluster, Kind, RejectionCode};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{ObjectKey, State};
 use tonic::{Request, Response, Status};
 
 use super::change::{
@@ -14,6 +15,7 @@ use super::change::{
 use super::object::id_text;
 use super::{ControlResult, ControlService, cluster, split};
 use crate::auth::authz::Principal;
+use crate::auth::ownership;
 use crate::plan::AtomicChangeSet;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::internal;
@@ -36,7 +38,7 @@ writes! {
     RemoveRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
     CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest,
     UpdateClusterRequest, RotateUnlockKeyRequest, ConfirmUnlockKeyRequest, RotateKeyRingRequest,
-    CancelRotationRequest, SetRecoveryKeyRequest, ReplaceVolumeRequest, SetStackLimitsRequest
+    CancelRotationRequest, SetRecoveryKeyRequest, ReplaceVolumeRequest, ShareObjectRequest, SetStackLimitsRequest
 }
 
 impl ControlService {
@@ -98,6 +100,7 @@ impl ControlService {
             let plan = decide(state.clone()).await?;
             let id = plan.id.clone();
             let (index, state) = if plan.changes.is_empty() {
+                check_unchanged_object(&state, caller, kind, &id)?;
                 (Some(state.index()), state)
             } else {
                 (self.commit(caller, request, kind, plan).await?, self.view(caller))
@@ -122,6 +125,7 @@ impl ControlService {
         if plan.changes.is_empty() {
             return Ok(Some(self.state().index()));
         }
+        ownership::check_changes(&self.state(), &caller.access, &plan.changes)?;
         let mut step = AtomicChangeSet {
             preconditions: plan.preconditions,
             changes: plan.changes,
@@ -158,4 +162,12 @@ impl ControlService {
             random(&*self.context.entropy).map_err(|error| internal("cannot get random bytes", &error))?;
         Ok(RequestId::from_bytes(bytes))
     }
+}
+
+/// Checks that the caller may change the object of a request that turned out to change nothing. Otherwise a user who may
+/// only read a secret could test guesses of its value.
+fn check_unchanged_object(state: &State, caller: &Principal, kind: Kind, id: &[u8]) -> Result<(), Status> {
+    let stored = ObjectKey::parse(kind, id).and_then(|key| state.get(key));
+    let owner = stored.and_then(|stored| ownership::owner_stack(state, stored.object.as_ref()?));
+    owner.map_or(Ok(()), |stack| caller.access.require(Permission::Deploy, stack))
 }

@@ -2,7 +2,7 @@
 
 use bulkhead_proto::limits;
 use bulkhead_proto::template;
-use bulkhead_proto::wire::{Config, CreateConfigRequest};
+use bulkhead_proto::wire::{Config, CreateConfigRequest, Kind};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
@@ -25,7 +25,11 @@ pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Pla
             return Err(check::invalid("value", &why));
         }
     }
+    let old = state.named::<Config>(&request.name).filter(|_| request.replace);
+    let old_owner = old.map(|old| old.stack.as_str());
     let new = Config {
+        stack: values::owner(state, Kind::Config, &request.name, &request.stack, old_owner)?,
+        shared_with: old.map(|old| old.shared_with.clone()).unwrap_or_default(),
         id: request.config_id.clone(),
         name: request.name.clone(),
         value: request.value.clone(),
@@ -34,7 +38,6 @@ pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Pla
         size: u32::try_from(request.value.len()).unwrap_or(u32::MAX),
         ..Default::default()
     };
-    let old = state.named::<Config>(&request.name).filter(|_| request.replace);
     if let Some(old) = old.filter(|old| (&old.value, old.template) == (&new.value, new.template)) {
         return Ok(PlannedTransaction::edit(old, |config| config.labels = new.labels));
     }

@@ -3,15 +3,16 @@
 //! targets.
 //!
 //! A service's environment, command and secrets stay private: only the spec fields needed for discovery are
-//! returned.
+//! returned. A task of a stack sees only that stack and the services that it may connect to, because the stack's
+//! deployers control the task.
 
 use bulkhead_proto::wire::discovery_server::{Discovery, DiscoveryServer};
 use bulkhead_proto::wire::{
-    ClusterStatus, DiscoveryRequest, Kind, ListItem, ListRequest, ListResponse, MemberStatus, Service,
-    ServiceSpec, Task, object::Object as Any,
+    ClusterStatus, DiscoveryRequest, Kind, ListItem, ListRequest, ListResponse, MemberStatus, Network,
+    NetworkMember, Service, ServiceSpec, Task, object::Object as Any,
 };
 use bulkhead_proto::{Code, NodeId, limits};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{ObjectFilter, State, current_spec};
 use tonic::{Request, Response, Status};
 
 use super::list::list;
@@ -20,9 +21,11 @@ use crate::auth::authz::Principal;
 use crate::auth::visibility::public_node;
 use crate::queries;
 use crate::workers::assignments::may_still_run;
+use crate::workers::endpoints::{may_connect, share_network};
 
 /// Returns a copy of a service spec with only the fields that tasks may read through the discovery API.
-fn public_spec(spec: &ServiceSpec) -> ServiceSpec {
+fn public_spec(state: &State, spec: &ServiceSpec) -> ServiceSpec {
+    let is_visible = |member: &&NetworkMember| state.by_id::<Network>(&member.network_id).is_some();
     ServiceSpec {
         name: spec.name.clone(),
         labels: spec.labels.clone(),
@@ -30,17 +33,17 @@ fn public_spec(spec: &ServiceSpec) -> ServiceSpec {
         global: spec.global,
         image_name: spec.image_name.clone(),
         ports: spec.ports.clone(),
-        networks: spec.networks.clone(),
+        networks: spec.networks.iter().filter(is_visible).cloned().collect(),
         stack: spec.stack.clone(),
         ..Default::default()
     }
 }
 
-fn redact_service(service: &mut Service) {
+fn redact_service(state: &State, service: &mut Service) {
     let older = service.versions.len().saturating_sub(1);
     service.versions.drain(..older);
     for newest in &mut service.versions {
-        newest.spec = newest.spec.as_ref().map(public_spec);
+        newest.spec = newest.spec.as_ref().map(|spec| public_spec(state, spec));
     }
     if let Some(update) = &mut service.update {
         update.message.clear(); // may contain application output
@@ -49,6 +52,8 @@ fn redact_service(service: &mut Service) {
 
 fn redact_task(task: &mut Task) {
     task.pending_reasons.clear();
+    task.eviction_reason.clear();
+    task.preempted_task_ids.clear();
     if let Some(status) = &mut task.status {
         status.message.clear();
         status.profile.clear();
@@ -57,24 +62,77 @@ fn redact_task(task: &mut Task) {
 
 /// Removes from a list item the fields that tasks may not read through the discovery API. An item of a kind
 /// that the API does not expose is cleared.
-fn redact_item(listed: &mut ListItem) {
-    listed.spec = listed.spec.as_ref().map(public_spec);
+fn redact_item(state: &State, listed: &mut ListItem) {
+    listed.spec = listed.spec.as_ref().map(|spec| public_spec(state, spec));
     match listed.object.as_mut().and_then(|object| object.object.as_mut()) {
-        Some(Any::Service(service)) => redact_service(service),
+        Some(Any::Service(service)) => redact_service(state, service),
         Some(Any::Task(task)) => redact_task(task),
         Some(Any::Node(node)) => **node = public_node(node),
-        Some(Any::Network(_)) => {}
+        Some(Any::Network(network)) => network.shared_with.clear(),
         _ => *listed = ListItem::default(),
     }
 }
 
-/// Returns whether a task may use the discovery API: it runs on the calling node, and its service enables the
-/// API.
-fn may_discover(state: &State, node: NodeId, task: &[u8]) -> bool {
+/// Returns the state as a task sees it, or `None` unless the task runs on the calling node and its service enables the API.
+fn task_view(state: &State, node: NodeId, task: &[u8]) -> Option<State> {
     let task = state.by_id::<Task>(task);
-    let local_task = task.filter(|task| task.node_id == node.as_bytes() && may_still_run(task));
-    let spec = local_task.and_then(|task| queries::spec_of(state, task));
-    spec.is_some_and(|spec| spec.cluster_api)
+    let task = task.filter(|task| task.node_id == node.as_bytes() && may_still_run(task))?;
+    queries::spec_of(state, task).filter(|spec| spec.cluster_api)?;
+    let client = queries::newest_spec_of(state, task)?;
+    Some(if client.stack.is_empty() {
+        state.clone()
+    } else {
+        state.restricted(StackTaskFilter(client.clone()))
+    })
+}
+
+/// The filter for a task of a stack, with the newest spec of the task's service.
+#[derive(Debug)]
+struct StackTaskFilter(ServiceSpec);
+
+impl StackTaskFilter {
+    fn shows_service(&self, spec: &ServiceSpec) -> bool {
+        let client = &self.0;
+        let is_upstream = || {
+            client
+                .upstreams
+                .iter()
+                .any(|upstream| upstream.service == spec.name)
+        };
+        spec.stack == client.stack
+            || share_network(client, spec)
+            || (is_upstream() && may_connect(client, spec))
+    }
+
+    fn shows_network(&self, network: &Network) -> bool {
+        let client = &self.0;
+        network.stack == client.stack
+            || client
+                .networks
+                .iter()
+                .any(|member| member.network_id == network.id)
+    }
+}
+
+impl ObjectFilter for StackTaskFilter {
+    fn shows(&self, state: &State, object: &Any) -> bool {
+        match object {
+            Any::Service(service) => current_spec(service).is_some_and(|spec| self.shows_service(spec)),
+            Any::Task(task) => {
+                queries::newest_spec_of(state, task).is_some_and(|spec| self.shows_service(spec))
+            }
+            Any::Network(network) => self.shows_network(network),
+            Any::Cluster(_) | Any::Node(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Does nothing, because [`redact_item`] applies to every task.
+    fn redact(&self, _: &State, _: &mut Any) {}
+
+    fn shows_audit_log(&self) -> bool {
+        false
+    }
 }
 
 impl ControlService {
@@ -83,18 +141,15 @@ impl ControlService {
         DiscoveryServer::new(self).max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
     }
 
-    /// Returns the cluster state if the requesting task may use the discovery API, and an error otherwise.
+    /// Returns the task's view of the cluster state if the requesting task may use the discovery API, and an error otherwise.
     fn authorized_state(&self, request: &Request<DiscoveryRequest>) -> Result<State, Status> {
         let (subject, _) = Principal::of(request)?.node_and_key()?;
-        let state = self.state();
-        if may_discover(&state, subject.node, &request.get_ref().task_id) {
-            Ok(state)
-        } else {
-            Err(Code::Denied.to_status(
+        task_view(&self.state(), subject.node, &request.get_ref().task_id).ok_or_else(|| {
+            Code::Denied.to_status(
                 "the task is not assigned to this node, or its service does not enable the discovery API",
                 "`service update --cluster-api` lets a service's tasks read the cluster's state",
-            ))
-        }
+            )
+        })
     }
 }
 
@@ -135,13 +190,15 @@ impl Discovery for ControlService {
             ..Default::default()
         };
         let mut page = list(&state, &request, self.now())?;
-        page.objects.iter_mut().for_each(redact_item);
+        page.objects.iter_mut().for_each(|item| redact_item(&state, item));
         Ok(Response::new(page))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::object::IntoObject as _;
+    use bulkhead_proto::stack_name;
     use bulkhead_proto::wire::{DesiredState, Label};
 
     use super::super::testing::{image, secret, service, state, task};
@@ -165,11 +222,63 @@ mod tests {
             placed(4, 2),
             placed(5, 3),
         ]);
-        let may = |node: u8, task: u8| may_discover(&state, NodeId::from_bytes([node; 16]), &[task; 16]);
+        let may =
+            |node: u8, task: u8| task_view(&state, NodeId::from_bytes([node; 16]), &[task; 16]).is_some();
         assert!(may(1, 4));
         assert!(!may(2, 4), "the task runs on another node");
         assert!(!may(1, 5), "the service does not enable the API");
-        assert!(!may(1, 9) && !may_discover(&state, NodeId::from_bytes([1; 16]), b"x"));
+        assert!(!may(1, 9) && task_view(&state, NodeId::from_bytes([1; 16]), b"x").is_none());
+    }
+
+    #[test]
+    fn task_of_a_stack_discovers_only_its_stack_and_the_services_that_it_may_connect_to() {
+        let network = |id: u8, name: &str| Network {
+            id: vec![id; 16],
+            name: name.into(),
+            stack: "billing".into(),
+            ..Default::default()
+        };
+        let member = |id: u8, name: &str, networks: &[u8]| {
+            service(id, name, 1, |spec| {
+                spec.stack = stack_name::prefix(name).unwrap_or_default().into();
+                spec.cluster_api = true;
+                spec.allow_from = vec!["shop_proxy".into()];
+                let join = |id: &u8| NetworkMember {
+                    network_id: vec![*id; 16],
+                    name: format!("network-{id}"),
+                    ..Default::default()
+                };
+                spec.networks = networks.iter().map(join).collect();
+            })
+        };
+        let state = state([
+            super::super::testing::node(1, "n", bulkhead_proto::wire::Role::Worker),
+            network(7, "network-7").into_object(),
+            network(8, "network-8").into_object(),
+            member(2, "shop_proxy", &[7]),
+            member(3, "billing_api", &[7, 8]),
+            member(4, "billing_db", &[8]),
+            task(5, 2, |task| {
+                (task.node_id, task.spec_version) = (vec![1; 16], 1);
+                task.desired = DesiredState::Running.into();
+            }),
+            task(6, 4, |task| task.spec_version = 1),
+        ]);
+        let view = task_view(&state, NodeId::from_bytes([1; 16]), &[5; 16]).expect("the API is enabled");
+        let mut seen = String::new();
+        for kind in [Kind::Service, Kind::Task, Kind::Network] {
+            let mut page = list(&view, &ListRequest::of(kind), 0).expect("a list");
+            page.objects.iter_mut().for_each(|item| redact_item(&view, item));
+            seen += &format!("{page:?}");
+        }
+        assert!(
+            seen.contains("billing_api") && seen.contains("network-7"),
+            "{seen}"
+        );
+        assert!(
+            !seen.contains("billing_db") && !seen.contains("network-8"),
+            "{seen}"
+        );
     }
 
     #[test]
@@ -184,14 +293,14 @@ mod tests {
             command: vec!["canary".into()],
             ..Default::default()
         };
-        let redacted = public_spec(&spec);
+        let redacted = public_spec(&state([]), &spec);
         assert!(redacted.labels == spec.labels && !format!("{redacted:?}").contains("canary"));
         let mut other = ListItem {
             object: Some(secret(1, "canary")),
             services: vec!["canary".into()],
             ..Default::default()
         };
-        super::redact_item(&mut other);
+        super::redact_item(&state([]), &mut other);
         assert_eq!(other, ListItem::default(), "tasks see four kinds of objects");
     }
 }

@@ -1,9 +1,10 @@
 //! Images. An image's content never changes, so all replicas of a spec run the same code. Storing other content under
 //! an existing name creates a new image, and marks the old one as superseded.
 
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::selector::{self, NameError};
 use bulkhead_proto::wire::{ChangeResponse, CreateImageRequest, Image};
-use bulkhead_proto::{Code, Digest};
+use bulkhead_proto::{Code, Digest, stack_name};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
@@ -11,7 +12,7 @@ use super::change::{PlannedTransaction, new_id, plan_if_retry};
 use super::object::{StateObject, untagged};
 use super::{ControlService, check};
 use crate::auth::authz::Principal;
-use crate::images::{self, ImageError};
+use crate::images::{self, ImageError, ImageRegistry};
 use crate::status_error::error_status;
 
 /// Checks that the image with this digest may be stored under `name`. A pull must not accidentally replace an
@@ -33,12 +34,16 @@ pub(super) fn check_name(
         return Ok(());
     }
     let loaded = images::parse_digest(&current.manifest_digest)?;
+    let pull_arguments = match stack_name::split_image_name(name) {
+        ("", reference) => reference.to_owned(),
+        (stack, reference) => format!("--stack {stack} {reference}"),
+    };
     Err(error_status(
         Code::NameTaken,
         tonic::Code::AlreadyExists,
         format!("image '{name}' was loaded as {loaded}, and its registry has different content ({digest})"),
         format!(
-            "replace it with `bulkhead image pull --force {name}`, or keep it with the pull policy 'missing'"
+            "replace it with `bulkhead image pull --force {pull_arguments}`, or keep it with the pull policy 'missing'"
         ),
     ))
 }
@@ -69,6 +74,9 @@ fn plan_store(
     let mut new = Image {
         superseded: false,
         unused_since: 0,
+        shared_with: current
+            .map(|current| current.shared_with.clone())
+            .unwrap_or_default(),
         ..reused.unwrap_or(image).clone()
     };
     (new.pulled, new.pulled_at) = match origin {
@@ -129,7 +137,39 @@ pub(super) enum ImageOrigin {
     Loaded,
 }
 
+/// Checks that the caller may store images for `stack`, and returns the name under which the image `name` is stored.
+pub(super) fn stored_name(caller: &Principal, stack: &str, name: &str) -> Result<String, Status> {
+    if !stack.is_empty() {
+        selector::validate_name(stack).map_err(|error| check::bad_name(&error))?;
+    }
+    caller.access.require(Permission::Deploy, stack)?;
+    Ok(stack_name::stored_image_name(stack, &check::image_name(name)?))
+}
+
+/// Returns the id of a new image. A stack cannot choose the id, because a service that asks for a missing image such as
+/// `elasticsearch` would get the image whose id starts with that name.
+fn stored_id(stack: &str, requested: [u8; 16]) -> Vec<u8> {
+    if stack.is_empty() {
+        requested.to_vec()
+    } else {
+        Digest::of(&requested).as_bytes()[..requested.len()].to_vec()
+    }
+}
+
 impl ControlService {
+    /// Returns the blob store without the blobs that only the images of other stacks contain.
+    pub(super) fn blob_store(&self, caller: &Principal) -> ImageRegistry {
+        let deploys_to = |stack: &String| caller.access.allows(Permission::Deploy, stack);
+        if deploys_to(&String::new()) {
+            return self.registry.clone();
+        }
+        let is_usable = |image: &&Image| {
+            image.stack.is_empty() || deploys_to(&image.stack) || image.shared_with.iter().any(deploys_to)
+        };
+        self.registry
+            .restricted_to(&caller.actor, self.state().all::<Image>().filter(is_usable))
+    }
+
     /// Creates an image from blobs on this manager, after replicating them to a majority of the managers.
     pub(super) async fn add_image(
         &self,
@@ -138,15 +178,11 @@ impl ControlService {
         origin: ImageOrigin,
     ) -> Result<ChangeResponse, Status> {
         let root = images::parse_digest(&request.manifest_digest)?;
-        let (id, name) = (
-            new_id(&request.image_id)?.to_vec(),
-            check::image_name(&request.name)?,
-        );
+        let name = stored_name(caller, &request.stack, &request.name)?;
+        let id = stored_id(&request.stack, new_id(&request.image_id)?);
         let architectures = architectures(&self.state(), &name, request);
-        let described = self
-            .registry
-            .describe(root, request.manifest_size, &architectures)
-            .await;
+        let store = self.blob_store(caller);
+        let described = store.describe(root, request.manifest_size, &architectures).await;
         let mut image = described.map_err(|error| image_error_status(root, error))?;
         self.registry
             .replicate(&Vec::from_iter(images::blobs(&image).into_keys()))
@@ -154,7 +190,7 @@ impl ControlService {
         for manifest in &mut image.manifests {
             (manifest.id, manifest.name) = (id.clone(), name.clone());
         }
-        (image.id, image.name) = (id, name);
+        (image.id, image.name, image.stack) = (id, name, request.stack.clone());
         let decide = |state: &State| match plan_if_retry(state, Image::KIND, &image.id, &request.request_id)?
         {
             Some(done) => Ok(done),

@@ -20,6 +20,12 @@ pub(super) fn check(network: &Network) -> Result<(), Status> {
             ));
         }
     }
+    if !network.shared_with.is_empty() {
+        return Err(check::invalid(
+            "shared_with",
+            "share the network with `bulkhead stack share`",
+        ));
+    }
     check::labels(&network.labels)
 }
 

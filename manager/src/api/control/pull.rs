@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use bulkhead_oci::ImageReference;
-use bulkhead_proto::Digest;
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{
     AuditAction, ChangeResponse, CreateImageRequest, Image, PullImageRequest, PullImageResponse,
-    PushImageRequest,
+    PushImageRequest, Registry,
 };
+use bulkhead_proto::{Digest, stack_name};
 use futures::stream::{BoxStream, StreamExt as _, try_unfold};
 use tokio::time::interval;
 use tonic::Status;
@@ -18,7 +19,7 @@ use super::images::ImageOrigin;
 use super::object::{StateObject as _, find};
 use super::{ControlService, check, cluster, images, registries};
 use crate::auth::authz::Principal;
-use crate::images::registry_client::{ImageTransfer, RemoteRegistryError, TransferProgress};
+use crate::images::registry_client::{ImageTransfer, RemoteRegistry, RemoteRegistryError, TransferProgress};
 
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,7 +34,6 @@ pub(super) fn pull(
     request: PullImageRequest,
 ) -> Result<ProgressStream, Status> {
     request_id(&request.request_id)?;
-    let exchange = exchange(&control, &request.reference)?;
     let (name, origin) = if !request.name.is_empty() && request.name != request.reference {
         (&request.name, ImageOrigin::Loaded)
     } else if request.force {
@@ -41,14 +41,29 @@ pub(super) fn pull(
     } else {
         (&request.reference, ImageOrigin::Pulled)
     };
+    let stored_name = images::stored_name(&caller, &request.stack, name)?;
     let name = check::image_name(name)?;
+    let exchange = exchange(&control, &caller, &request.stack, &request.reference)?;
     Ok(stream_progress(exchange.progress.clone(), async move {
         let root = exchange.resolve().await;
         let root = root.map_err(|error| transfer_error(&exchange, &name, error))?;
         let digest = Digest::of(&root);
-        images::check_name(&control.state(), &name, digest, origin)?;
+        let state = control.state();
+        images::check_name(&state, &stored_name, digest, origin)?;
         if request.dry_run {
             return Ok((ChangeResponse::default(), digest));
+        }
+        // A copy of the cluster's image would only replace the tasks of the stack.
+        let is_current =
+            |image: &&Image| origin == ImageOrigin::Pulled && image.manifest_digest == digest.as_bytes();
+        if state.named::<Image>(&stored_name).is_none()
+            && let Some(image) = state.named::<Image>(&name).filter(is_current)
+        {
+            let response = ChangeResponse {
+                id: image.id.clone(),
+                ..ChangeResponse::default()
+            };
+            return Ok((response, digest));
         }
         let imported = exchange.import(&root).await;
         let create_request = CreateImageRequest {
@@ -73,11 +88,11 @@ pub(super) fn push(
 ) -> Result<ProgressStream, Status> {
     let image = find::<Image>(&control.state(), &request.image)?.clone();
     let reference = if request.reference.is_empty() {
-        &image.name
+        stack_name::split_image_name(&image.name).1
     } else {
         &request.reference
     };
-    let exchange = exchange(&control, reference)?;
+    let exchange = exchange(&control, &caller, "", reference)?;
     let detail = format!("push to {reference}");
     Ok(stream_progress(exchange.progress.clone(), async move {
         control
@@ -93,20 +108,33 @@ pub(super) fn push(
     }))
 }
 
-/// Prepares an image pull or push with the registry that `reference` names, using the credentials that the
-/// cluster stores for that registry.
-fn exchange(control: &ControlService, reference: &str) -> Result<ImageTransfer, Status> {
+/// Prepares an image pull or push with the registry that `reference` names. A caller who is limited to some stacks gets the
+/// registry's stored settings and credentials only if the registry is shared with `stack`.
+fn exchange(
+    control: &ControlService,
+    caller: &Principal,
+    stack: &str,
+    reference: &str,
+) -> Result<ImageTransfer, Status> {
     let reference = reference.parse::<ImageReference>();
     let reference = reference.map_err(|error| check::invalid("image", &error.to_string()))?;
     let state = control.state();
-    Ok(ImageTransfer {
-        local: control.registry.clone(),
-        remote: registries::remote(
+    let registry = state.named::<Registry>(&reference.registry);
+    let is_shared =
+        registry.is_some_and(|registry| registry.shared_with.iter().any(|shared| shared == stack));
+    let remote = if is_shared || caller.access.allows(Permission::Deploy, "") {
+        registries::remote(
             &state,
             &reference.registry,
             cluster(&state)?,
             &control.context.key_ring,
-        )?,
+        )?
+    } else {
+        RemoteRegistry::public(&reference.registry)
+    };
+    Ok(ImageTransfer {
+        local: control.blob_store(caller),
+        remote,
         reference,
         progress: TransferProgress::default(),
     })

@@ -2,7 +2,7 @@
 //! is never sent to a worker.
 
 use bulkhead_oci::ImageReference;
-use bulkhead_proto::wire::{Cluster, Registry, Secret, SetRegistryRequest};
+use bulkhead_proto::wire::{Cluster, Kind, Registry, Secret, SetRegistryRequest};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 use super::change::{PlannedTransaction, new_id};
 use super::object::StateObject;
 use super::{check, secrets};
+use crate::auth::ownership::share_command;
 use crate::images::registry_client::{RegistryCredentials, RemoteRegistry, RemoteRegistryError};
 use crate::keys::key_ring::KeyRing;
 use crate::status_error::{error_status, internal};
@@ -72,6 +73,7 @@ pub(super) fn set(
         secret_id,
         ca: request.ca.clone(),
         plain_http: request.plain_http,
+        shared_with: old.map(|old| old.shared_with.clone()).unwrap_or_default(),
         ..Default::default()
     };
     Ok(match old {
@@ -117,12 +119,18 @@ pub(super) fn registry_error_status(registry: &str, error: &RemoteRegistryError)
     let cause = std::error::Error::source(error).map_or_else(String::new, |source| format!(": {source}"));
     let message = format!("registry {registry}: {error}{cause}");
     let login = format!("bulkhead registry login {registry}");
+    let share = share_command(Kind::Registry, registry, "STACK");
     let hint = match error {
-        RemoteRegistryError::Login => format!("run `{login} -u USER`; if the credentials are correct, check the image's name"),
+        RemoteRegistryError::Login => format!(
+            "run `{login} -u USER`; if the credentials are correct, check the image's name; a stack's deployers also need `{share}`"
+        ),
         RemoteRegistryError::NotFound => format!("check the name and the tag; a private image needs `{login} -u USER`"),
         RemoteRegistryError::Dial(bulkhead_platform::net::dial::DialError::Tls { .. }) => {
             format!("for a registry with a private CA, run `{login} --ca FILE`; for one without TLS, use --plain-http")
         }
+        RemoteRegistryError::NotPublic(_) => format!(
+            "check the name; for a registry in a private network, an administrator must run `{login}` and `{share}`"
+        ),
         RemoteRegistryError::RateLimited(_) => "wait until the rate limit ends, or log in to get a higher limit".into(),
         _ => "the managers connect to registries: check their outbound network, or load an archive with `bulkhead image load`".into(),
     };

@@ -26,6 +26,8 @@ pub(super) fn create(
     check::labels(&request.labels)?;
     values::check_size("secret", value.len(), limits::MAX_SECRET_BYTES)?;
     let old = state.named::<Secret>(&request.name).filter(|_| request.replace);
+    let old_owner = old.map(|old| old.stack.as_str());
+    let stack = values::owner(state, Kind::Secret, &request.name, &request.stack, old_owner)?;
     if let Some(old) = old
         && has_value(old, value, cluster, ring)?
     {
@@ -36,6 +38,8 @@ pub(super) fn create(
     values::check_combined_size(old.map_or(0, |secret| secret.size as usize), value.len())?;
     let mut new = encrypted_secret(id, value, cluster, ring)?;
     (new.name, new.labels) = (request.name.clone(), request.labels.clone());
+    new.stack = stack;
+    new.shared_with = old.map(|old| old.shared_with.clone()).unwrap_or_default();
     values::store(state, old, new, |secret| &mut secret.successor)
 }
 

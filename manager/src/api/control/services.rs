@@ -9,14 +9,14 @@ use bulkhead_proto::wire::{
     Availability, Config, CreateServiceRequest, Image, ListItem, Network, Node, PublishedPort, Registry,
     RestartCondition, Secret, Service, ServiceSpec, Task, TaskState, UpdateServiceRequest,
 };
-use bulkhead_proto::{Code, ServiceId, limits};
-use bulkhead_raft::state::{ObjectKey, State};
+use bulkhead_proto::{Code, ServiceId, limits, status_error};
+use bulkhead_raft::state::State;
 use prost::Message as _;
 use tonic::Status;
 
 use super::change::{PlannedTransaction, conflict_error, new_id};
-use super::object::{StateObject, current_spec, find, label, untagged};
-use super::{check, default_limits, egress, grants, networks};
+use super::object::{StateObject, current_spec, find, label};
+use super::{check, default_limits, egress, grants, networks, references};
 use crate::controllers::orchestrator::cron;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
 use crate::queries::{find_port_conflict, is_on_down_node};
@@ -98,10 +98,10 @@ fn resolve_one(
         return Err(check::invalid("spec", "this field is required"));
     };
     // An existing service keeps its name even if that would no longer be valid.
-    if current.is_none_or(|old| old.name != requested.name) {
+    if requested.stack.is_empty() && current.is_none_or(|old| old.name != requested.name) {
         check::name(&requested.name)?;
     }
-    if requested.stack != current.map_or("", |old| &old.stack) {
+    if current.is_some_and(|old| old.stack != requested.stack) {
         return Err(check::invalid(
             "stack",
             "a service cannot be moved into or out of a stack",
@@ -111,7 +111,7 @@ fn resolve_one(
     let own_ports = current.map_or(&[][..], |old| &old.ports);
     let all = || state.unrestricted().services().filter_map(current_spec);
     let others = || all().filter(|other| other.name != requested.name);
-    check_port_conflicts(others(), &spec, own_ports)?;
+    check_port_conflicts(state, others(), &spec, own_ports)?;
     networks::check_capacity(others(), std::slice::from_ref(&spec))?;
     Ok(spec)
 }
@@ -140,6 +140,16 @@ impl SpecResolutionContext {
             result => result.map(Some),
         }
     }
+
+    /// Like [`Self::collect`], for the lookup of an object that need not exist yet in a dry run.
+    fn collect_reference<T>(&self, found: Result<T, Status>) -> Result<Option<T>, Status> {
+        match found {
+            Err(status) if self.dry_run && status_error::code(&status) == Some(Code::UnknownReference) => {
+                Ok(None)
+            }
+            found => self.collect(found),
+        }
+    }
 }
 
 /// Returns the spec with the names of its image, secrets and networks resolved to ids. `current` is the
@@ -160,60 +170,7 @@ pub(super) fn resolve(
     if let Some(current) = current.filter(|old| old.global && spec.global) {
         spec.replicas = current.replicas; // the leader maintains this count
     }
-    if !spec.files_id.is_empty() && state.by_id::<Image>(&spec.files_id).is_none() {
-        let why = format!("the files of service {} are not in the cluster", spec.name);
-        return Err(check::invalid("files", &why));
-    }
-    for membership in &mut spec.networks {
-        let created = with
-            .networks
-            .iter()
-            .find(|network| network.name == membership.name);
-        let found = created.map_or_else(|| find(state, &membership.name), Ok);
-        let found = found.map_err(|status| missing_reference_error::<Network>(&status));
-        let Some(found) = with.collect(found)? else {
-            continue;
-        };
-        membership.network_id.clone_from(&found.id);
-        membership.name.clone_from(&found.name);
-    }
-    pin_image(state, &mut spec, with)?;
-    for secret in &mut spec.secrets {
-        if secret.secret_id.is_empty() {
-            let is_renamed = !secret.source.is_empty();
-            let source = if is_renamed { &secret.source } else { &secret.name };
-            let Some(found) = find_reference::<Secret>(state, source, with)? else {
-                continue;
-            };
-            secret.secret_id.clone_from(&found.id);
-            secret.source.clear();
-            if !is_renamed {
-                // A secret may be selected by id or id prefix, but the task sees it under its name.
-                secret.name.clone_from(&found.name);
-            }
-        }
-        let key = ObjectKey::parse(Secret::KIND, &secret.secret_id);
-        if key.is_some_and(|key| state.unrestricted().users::<Registry>(key).next().is_some()) {
-            return Err(Code::Denied.to_status(
-                format!(
-                    "secret {} is a registry login, which tasks cannot use",
-                    secret.name
-                ),
-                "if the application needs the password, store it in a separate secret",
-            ));
-        }
-    }
-    for config in &mut spec.configs {
-        let found = match state.by_id::<Config>(&config.config_id) {
-            Some(config) => Some(config),
-            None => find_reference(state, &config.name, with)?,
-        };
-        if let Some(found) = found {
-            config.config_id.clone_from(&found.id);
-            config.name.clone_from(&found.name);
-            config.template = found.template;
-        }
-    }
+    resolve_references(state, &mut spec, with)?;
     if let Some(schedule) = &mut spec.schedule {
         let known = current.and_then(|old| old.schedule.as_ref());
         let known = known.filter(|old| old.cron == schedule.cron);
@@ -240,20 +197,80 @@ pub(super) fn resolve(
     Ok(spec)
 }
 
+/// Resolves the images, networks, secrets and configs of a spec to ids, and checks that their owners consent.
+fn resolve_references(
+    state: &State,
+    spec: &mut ServiceSpec,
+    with: &SpecResolutionContext,
+) -> Result<(), Status> {
+    let stack = spec.stack.clone();
+    if !spec.files_id.is_empty() {
+        with.collect(references::find_by_id::<Image>(state, &stack, &spec.files_id))?;
+    }
+    for membership in &mut spec.networks {
+        let created = with
+            .networks
+            .iter()
+            .find(|network| network.name == membership.name);
+        let found = created
+            .cloned()
+            .map_or_else(|| references::find(state, &stack, &membership.name), Ok);
+        if let Some(found) = with.collect(found)? {
+            (membership.network_id, membership.name) = (found.id, found.name);
+        }
+    }
+    pin_image(state, spec, with)?;
+    for secret in &mut spec.secrets {
+        let is_renamed = !secret.source.is_empty();
+        let found = match (secret.secret_id.is_empty(), is_renamed) {
+            (true, true) => references::find::<Secret>(state, &stack, &secret.source),
+            (true, false) => references::find(state, &stack, &secret.name),
+            (false, _) => references::find_by_id(state, &stack, &secret.secret_id),
+        };
+        let Some(found) = with.collect_reference(found)? else {
+            continue;
+        };
+        if state.unrestricted().users_of::<Registry>(&found).next().is_some() {
+            return Err(Code::Denied.to_status(
+                format!(
+                    "secret {} is a registry login, which tasks cannot use",
+                    secret.name
+                ),
+                "if the application needs the password, store it in a separate secret",
+            ));
+        }
+        if secret.secret_id.is_empty() && !is_renamed {
+            // A secret may be selected by id or id prefix, but the task sees it under its name.
+            secret.name = found.name;
+        }
+        secret.secret_id = found.id;
+        secret.source.clear();
+    }
+    for config in &mut spec.configs {
+        let found = match state.by_id::<Config>(&config.config_id) {
+            Some(pinned) => references::find_by_id::<Config>(state, &stack, &pinned.id),
+            None => references::find(state, &stack, &config.name),
+        };
+        if let Some(found) = with.collect_reference(found)? {
+            (config.config_id, config.name, config.template) = (found.id, found.name, found.template);
+        }
+    }
+    Ok(())
+}
+
 /// Pins a spec to the image that its image name refers to. A spec that is already pinned to an image of that name keeps
 /// it, even if the name has moved since. Scaling a service or rolling it back therefore never runs new code.
 fn pin_image(state: &State, spec: &mut ServiceSpec, with: &SpecResolutionContext) -> Result<(), Status> {
-    let has_name =
-        |image: &&Image| untagged(Image::KIND, &image.name) == untagged(Image::KIND, &spec.image_name);
-    let image = match state.by_id::<Image>(&spec.image_id).filter(has_name) {
-        Some(image) => Some(image),
-        None => find_reference(state, &spec.image_name, with)?,
+    let pinned = state.by_id::<Image>(&spec.image_id);
+    let found = match pinned.filter(|image| references::is_image_name(image, &spec.image_name)) {
+        Some(pinned) => references::find_by_id(state, &spec.stack, &pinned.id),
+        None => references::find_image(state, &spec.stack, &spec.image_name),
     };
-    if let Some(image) = image {
-        spec.image_id.clone_from(&image.id);
+    if let Some(image) = with.collect_reference(found)? {
+        spec.image_id = image.id;
         // A dry run may specify the digest that the deployment will pull.
         if !with.dry_run || spec.image_digest.is_empty() {
-            spec.image_digest.clone_from(&image.manifest_digest);
+            spec.image_digest = image.manifest_digest;
         }
     }
     Ok(())
@@ -263,48 +280,26 @@ fn pin_image(state: &State, spec: &mut ServiceSpec, with: &SpecResolutionContext
 /// can belong to only one service. Host-mode ports may be shared, because the scheduler places their tasks on
 /// different nodes. The ports in `own_ports`, which the service already publishes, are not checked.
 pub(super) fn check_port_conflicts<'a>(
+    state: &State,
     others: impl Iterator<Item = &'a ServiceSpec>,
     spec: &ServiceSpec,
     own_ports: &[PublishedPort],
 ) -> Result<(), Status> {
-    match find_port_conflict(others, spec, own_ports) {
-        None => Ok(()),
-        Some((other, port)) => Err(Code::InUse.to_status(
-            format!("service {} already publishes port {port}", other.name),
-            "publish another port; two services can share one if both have mode=host, and then run on different workers",
-        )),
-    }
-}
-
-/// Finds an object that a spec refers to. Returns `None` if it is missing in a dry run.
-fn find_reference<'a, T: StateObject>(
-    state: &'a State,
-    selector: &str,
-    with: &SpecResolutionContext,
-) -> Result<Option<&'a T>, Status> {
-    match find::<T>(state, selector) {
-        Err(status) if with.dry_run && status.code() == tonic::Code::NotFound => Ok(None),
-        found => found
-            .map(Some)
-            .map_err(|status| missing_reference_error::<T>(&status)),
-    }
-}
-
-/// Converts the "not found" error for an object that a service spec refers to, such as a secret, into a
-/// different error. Clients would otherwise conclude that the service itself was not found.
-fn missing_reference_error<T: StateObject>(status: &Status) -> Status {
-    if status.code() != tonic::Code::NotFound {
-        return status.clone();
-    }
-    let noun = T::ABOUT.noun;
-    let verb = if T::KIND == Image::KIND { "load" } else { "create" };
-    Code::UnknownReference.to_status(
-        format!(
-            "the service refers to an object that does not exist: {}",
-            status.message()
-        ),
-        format!("create the {noun} first with `bulkhead {noun} {verb}`, or correct its name"),
-    )
+    let Some((other, port)) = find_port_conflict(others, spec, own_ports) else {
+        return Ok(());
+    };
+    let hidden = state
+        .unrestricted()
+        .named::<Service>(&other.name)
+        .filter(|service| !state.contains(*service));
+    let holder = hidden.map_or_else(
+        || format!("service {}", other.name),
+        |_| "another stack".to_owned(),
+    );
+    Err(Code::InUse.to_status(
+        format!("{holder} already publishes port {port}"),
+        "publish another port; two services of one stack can share it if both have mode=host, and then run on different workers",
+    ))
 }
 
 /// Returns the computed fields of a service's list item: replica counts, URLs and the next run.
@@ -643,11 +638,11 @@ mod tests {
             let others = || state.services().filter_map(current_spec);
             let own_ports = [port(requested)];
             assert!(
-                check_port_conflicts(others(), &spec, &own_ports).is_ok(),
+                check_port_conflicts(&state, others(), &spec, &own_ports).is_ok(),
                 "the service already has the port"
             );
             spec.name = "other".into();
-            assert_eq!(check_port_conflicts(others(), &spec, &[]).is_ok(), free);
+            assert_eq!(check_port_conflicts(&state, others(), &spec, &[]).is_ok(), free);
         }
     }
 }

@@ -97,7 +97,7 @@ pub(super) fn deploy(
         let has_few_ports = |spec: &&ServiceSpec| spec.ports.len() <= limits::MAX_SPEC_LIST_ENTRIES;
         if let Some(spec) = resolved.as_ref().filter(has_few_ports) {
             let others = other_stacks(state, &request.stack).chain(&specs);
-            with.collect(check_port_conflicts(others, spec, &[]))?;
+            with.collect(check_port_conflicts(state, others, spec, &[]))?;
             specs.push(spec.clone());
         }
         // The scheduler must not see an invalid spec. A missing grant does not make it invalid.
@@ -131,7 +131,7 @@ pub(super) fn deploy(
         if request.prune {
             written.push((Some(old), revision::remove(old)));
         } else if let Some(kept) = current_spec(old) {
-            with.collect(check_port_conflicts(specs.iter(), kept, &[]))?;
+            with.collect(check_port_conflicts(state, specs.iter(), kept, &[]))?;
             problems.extend(take_problems(&with, &kept.name));
             specs.push(kept.clone());
         }

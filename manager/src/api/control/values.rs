@@ -3,13 +3,14 @@
 //! A replacement is a new object. The old object is kept for the tasks that started with it, and the leader
 //! deletes it when none remain ([`crate::controllers::orchestrator`]).
 
-use bulkhead_proto::wire::{Registry, Volume};
+use bulkhead_proto::wire::{Kind, Registry, Volume};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::PlannedTransaction;
 use super::object::StateObject;
+use crate::auth::ownership::{new_owner, other_owner_error};
 use crate::status_error::failed_precondition;
 
 /// Plans to store the secret or config `new`, which replaces `old` if that is given. `successor` selects the
@@ -34,6 +35,22 @@ pub(super) fn store<T: StateObject>(
     let mut replaced = old.clone();
     *successor(&mut replaced) = new.id().to_vec();
     Ok(plan.unless_changed(old).replace(replaced).create(new))
+}
+
+/// Returns the owner of the secret or config `name` that a request for `stack` stores. `old_owner` is the owner of the value
+/// that it replaces, which never changes.
+pub(super) fn owner(
+    state: &State,
+    kind: Kind,
+    name: &str,
+    stack: &str,
+    old_owner: Option<&str>,
+) -> Result<String, Status> {
+    match old_owner {
+        None => Ok(new_owner(state, stack, name)),
+        Some(owner) if stack.is_empty() || stack == owner => Ok(owner.to_owned()),
+        Some(owner) => Err(other_owner_error(kind, name, owner, stack)),
+    }
 }
 
 /// Checks that a value has between 1 and `most` bytes.

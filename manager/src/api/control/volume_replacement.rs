@@ -5,8 +5,8 @@
 //! interruption loses nothing. If a task uses the original meanwhile, the scheduler clears [`Volume::replacement`], and
 //! the outdated replacement is rejected.
 
-use bulkhead_proto::Code;
 use bulkhead_proto::wire::{Node, ReplaceVolumeRequest, Volume};
+use bulkhead_proto::{Code, limits, stack_name};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
@@ -32,6 +32,9 @@ pub(super) fn begin(
         plan = discard(plan, state, abandoned);
     }
     replacement.replaces.clone_from(&original.id);
+    replacement.stack.clone_from(&original.stack);
+    replacement.name = stack_name::with_prefix(&original.stack, &replacement.name);
+    replacement.name.truncate(limits::MAX_NAME_CHARS);
     Ok(plan.unless_changed(original).replace(Volume {
         replacement: replacement.id.clone(),
         ..original.clone()
@@ -56,7 +59,7 @@ pub(super) fn check_import(state: &State, volume: &Volume) -> Result<(), Status>
     }
 }
 
-/// Plans the last step of a volume move or restore: the new volume gets the name and the labels of the
+/// Plans the last step of a volume move or restore: the new volume gets the name, labels and sharing of the
 /// original, and the original is removed.
 pub(super) fn finish(state: &State, request: &ReplaceVolumeRequest) -> Result<PlannedTransaction, Status> {
     let replacement = existing(state, &request.replacement_id)?;
@@ -65,7 +68,7 @@ pub(super) fn finish(state: &State, request: &ReplaceVolumeRequest) -> Result<Pl
     }
     let original = existing(state, &replacement.replaces)?;
     check_no_live_tasks(state, original)?;
-    if original.replacement != replacement.id {
+    if original.replacement != replacement.id || original.stack != replacement.stack {
         return Err(failed_precondition(
             Code::Conflict,
             format!(
@@ -92,6 +95,7 @@ pub(super) fn finish(state: &State, request: &ReplaceVolumeRequest) -> Result<Pl
     Ok(discard(plan, state, original).replace(Volume {
         name: original.name.clone(),
         labels: original.labels.clone(),
+        shared_with: original.shared_with.clone(),
         replaces: Vec::new(),
         has_data: true,
         ..replacement.clone()

@@ -2,7 +2,7 @@
 
 use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::wire::{Cluster, CreateVolumeRequest, Node, Secret, Service, ServiceSpec, Task, Volume};
-use bulkhead_proto::{Code, limits};
+use bulkhead_proto::{Code, limits, stack_name};
 use bulkhead_raft::state::State;
 use tonic::Status;
 use zeroize::Zeroizing;
@@ -11,6 +11,7 @@ use super::change::PlannedTransaction;
 use super::object::{current_spec, describe, find_if_named, label};
 use super::remove::in_use;
 use super::{check, secrets, volume_replacement};
+use crate::auth::ownership::new_owner;
 use crate::controllers::scheduler::may_use;
 use crate::keys::key_ring::KeyRing;
 use crate::queries;
@@ -58,6 +59,7 @@ pub(super) fn create(
         name: request.name.clone(),
         labels: request.labels.clone(),
         size_bytes: request.size_bytes,
+        stack: new_owner(state, &request.stack, &request.name),
         ..Default::default()
     };
     let mut plan = PlannedTransaction::about(&volume.id);
@@ -85,14 +87,15 @@ pub(super) fn create(
         plan = plan.unless_changed(node);
         volume.node_id.clone_from(&node.id);
     }
-    if request.size_bytes > 0 {
-        let secret = key()?;
-        volume.secret_id.clone_from(&secret.id);
-        plan = plan.create(secret);
-    }
-
     if !request.replaces.is_empty() {
         plan = volume_replacement::begin(plan, state, &mut volume, &request.replaces)?;
+    }
+    if request.size_bytes > 0 {
+        let mut secret = key()?;
+        secret.name = stack_name::with_prefix(&volume.stack, &secret.name);
+        secret.stack.clone_from(&volume.stack);
+        volume.secret_id.clone_from(&secret.id);
+        plan = plan.create(secret);
     }
     Ok(plan.create(volume))
 }

@@ -11,6 +11,7 @@ use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::wire::{Cluster, DesiredState, Grant, Kind, Node, Service, Task, Volume};
 use bulkhead_raft::state::{ObjectDifference, ObjectKey, State, StateObject as _, current_spec};
 
+use crate::auth::ownership::shared_with;
 use crate::controllers::orchestrator::update::{is_in_progress, policy};
 use crate::controllers::orchestrator::{self, SlotsToReconcile};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
@@ -209,6 +210,22 @@ impl PendingChanges {
         }
     }
 
+    /// Marks the services of each stack that has gained or lost the consent to use an object.
+    fn track_sharing(&mut self, state: &State, difference: &ObjectDifference<'_>) {
+        let [old, new] = [difference.old, difference.new].map(|stored| {
+            stored
+                .and_then(|stored| stored.object.as_ref())
+                .map_or(&[][..], shared_with)
+        });
+        if old != new {
+            self.mark_matching_dirty(state, |service| {
+                current_spec(service)
+                    .is_some_and(|spec| old.contains(&spec.stack) != new.contains(&spec.stack))
+            });
+            self.capacity_changed = true;
+        }
+    }
+
     fn mark_services_dirty(&mut self, services: impl IntoIterator<Item = ObjectKey>) {
         let services = services.into_iter();
         self.services
@@ -226,6 +243,7 @@ impl PendingChanges {
 
     fn record<'a>(&mut self, state: &State, difference: &ObjectDifference<'a>) {
         self.track_replaced_values(state, difference);
+        self.track_sharing(state, difference);
         if let Some((old, new)) = difference.of::<Task>() {
             let is_routine = old
                 .zip(new)

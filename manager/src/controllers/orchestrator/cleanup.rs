@@ -26,7 +26,9 @@ pub(crate) fn delete_expired(state: &State, now_ms: i64) -> ControllerPlan {
 
 /// Deletes stack networks that no service uses anymore. Networks that an operator created are kept.
 pub(crate) fn delete_unused_networks(state: &State) -> ControllerPlan {
-    let stack_networks = state.all::<Network>().filter(|network| !network.stack.is_empty());
+    let stack_networks = state
+        .all::<Network>()
+        .filter(|network| !network.stack.is_empty() && !network.keep_unused);
     let unused = stack_networks.filter(|network| state.users_of::<Service>(*network).next().is_none());
     unused.map(AtomicChangeSet::deleting).collect()
 }

@@ -16,7 +16,7 @@ use super::restart::{self, RestartDecision};
 use super::{drain, outage, revision, task, update};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
-use crate::queries::find_port_conflict;
+use crate::queries::{find_foreign_port, find_port_conflict};
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
 pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
@@ -223,6 +223,9 @@ impl<'a> ReconcilePass<'a> {
     fn rollback_spec(&self) -> Result<wire::ServiceSpec, String> {
         let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
         let rollback = with_task_template(self.spec, older.ok_or("there is no previous spec")?);
+        if let Some(port) = find_foreign_port(self.state, &rollback, &self.spec.ports) {
+            return Err(format!("its port {port} is now published outside of its stack"));
+        }
         let others = self.state.services().filter_map(current_spec);
         let others = others.filter(|other| other.name != self.spec.name);
         match find_port_conflict(others, &rollback, &self.spec.ports) {

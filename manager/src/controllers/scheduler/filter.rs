@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint, SecretExposure};
+use bulkhead_proto::object::noun;
 use bulkhead_proto::{platform, policy, wire};
 use bulkhead_raft::state::State;
 
@@ -13,6 +14,7 @@ use super::filter_reason::FilterReason;
 use super::grants::{self, HostAccessRequest};
 use super::node_info::{Id, NodeEquivalenceClass, NodeInfo};
 use super::volumes::VolumeConstraint;
+use crate::auth::ownership::{share_command, withheld_object};
 
 /// The requirements that a service's task places on a node.
 #[derive(Debug, Clone)]
@@ -26,6 +28,8 @@ pub(crate) struct PlacementRequest<'a> {
     conditions: Vec<ParsedConstraint>,
     secret_exposure: SecretExposure,
     host_access: Vec<HostAccessRequest<'a>>,
+    /// Set if the task uses an object of another stack without the owner's consent, so that no node may run it.
+    missing_consent: Option<FilterReason>,
 }
 
 /// A placement constraint that is parsed once and then evaluated against every node.
@@ -56,6 +60,12 @@ impl<'a> PlacementRequest<'a> {
             conditions: spec.constraints.iter().map(ParsedConstraint::of).collect(),
             secret_exposure,
             host_access: grants::host_access_requests(state, spec),
+            missing_consent: withheld_object(state, service, spec).map(|(kind, name)| {
+                FilterReason::NotShared {
+                    what: format!("{} {name}", noun(kind)),
+                    command: share_command(kind, &name, &spec.stack),
+                }
+            }),
         })
     }
 
@@ -81,10 +91,12 @@ impl<'a> PlacementRequest<'a> {
         static_reasons(node, self).next().is_none()
     }
 
-    /// Returns whether the service's platform, placement constraints and host access grants allow its tasks on the node.
+    /// Returns whether the service's platform, placement constraints and host access grants allow its tasks on the node,
+    /// and the owners of the objects that it uses consent.
     pub(crate) fn allows(&self, node: &wire::Node) -> bool {
         let mut conditions = self.conditions.iter();
         conditions.all(|condition| condition.check(node, self.secret_exposure).is_none())
+            && self.missing_consent.is_none()
             && platform_reasons(node, self).next().is_none()
             && self
                 .host_access
@@ -221,6 +233,7 @@ fn static_reasons<'r>(
                 .iter()
                 .filter_map(|access| access.filter_reason(node)),
         )
+        .chain(request.missing_consent.clone())
         .chain(platform_reasons(node, request))
         .chain(missing_features(node, request.spec))
 }

@@ -160,6 +160,12 @@ filter_reasons! {
         advice: "bulkhead grant create",
         fix: node_action(5, format!("'bulkhead grant create' allows access to {what}")),
     }
+    // `what` is an object of another stack, and `command` gives its owner's consent.
+    NotShared { what: String, command: String } in "sharing" {
+        reason: format!("{what} is not shared with the service's stack"),
+        advice: format!("ask its owner to run '{command}'"),
+        fix: node_action(5, format!("the owner runs '{command}'")),
+    }
     // The resource is not in the host's allowlist, or only as read-only.
     NotAllowlisted { what: String } in "allowlist" {
         reason: format!("the node's allowlist does not allow {what}, or not in this mode"),
@@ -196,7 +202,7 @@ impl FilterReason {
             Self::Constraint { .. } | Self::SelfReported { .. } | Self::ReplicaLimit { .. } => false,
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,
             Self::VolumeElsewhere { .. } | Self::NoVolumeSize { .. } | Self::VolumeLost { .. } => false,
-            Self::NotGranted { .. } | Self::NotAllowlisted { .. } => false,
+            Self::NotGranted { .. } | Self::NotAllowlisted { .. } | Self::NotShared { .. } => false,
             Self::Platform { .. } | Self::ImagePlatform { .. } => false,
         }
     }

@@ -7,6 +7,7 @@ use bulkhead_proto::wire;
 use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
 
+use crate::auth::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
 
 /// The placeholder for the slot number in a volume name, as in Docker.
@@ -107,6 +108,7 @@ impl<'a> VolumePlacements<'a> {
             let mut volume = found.unwrap_or_else(|| wire::Volume {
                 id: derive_volume_id(task, &name),
                 name: name.clone(),
+                stack: new_owner(self.state, &spec.stack, &name),
                 ..Default::default()
             });
             if volume.node_id.is_empty() {

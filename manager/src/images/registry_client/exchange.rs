@@ -93,7 +93,9 @@ impl ImageTransfer {
 
     /// Returns an index or manifest from this manager's store, or else from the registry.
     async fn fetch_manifest(&self, digest: Digest) -> Result<Vec<u8>, RemoteRegistryError> {
-        if let Ok(content) = self.local.store.read_document(digest).await {
+        if self.local.may_use(digest)
+            && let Ok(content) = self.local.store.read_document(digest).await
+        {
             return Ok(content);
         }
         let content = self.download_manifest(&digest.to_string()).await?;
@@ -153,9 +155,12 @@ impl ImageTransfer {
 
     async fn store_manifest(&self, content: &[u8]) -> Result<(), BlobError> {
         let size = content.len() as u64;
-        let incoming = self.local.store.receive(Digest::of(content), Some(size)).await?;
+        let digest = Digest::of(content);
+        let incoming = self.local.store.receive(digest, Some(size)).await?;
         incoming.write(content.to_vec()).await?;
-        incoming.finish().await
+        incoming.finish().await?;
+        self.local.record_upload(digest);
+        Ok(())
     }
 
     /// Pulls the config and the layers that a manifest lists.
@@ -279,7 +284,9 @@ impl ImageTransfer {
             before = incoming.written();
             error.backoff(tries, digest).await?;
         }
-        Ok(incoming.finish().await?)
+        incoming.finish().await?;
+        self.local.record_upload(digest);
+        Ok(())
     }
 
     /// Downloads the remaining bytes of a blob.

@@ -1,11 +1,14 @@
 //! Sends one HTTP request to a registry. The size and duration of the response are bounded.
 
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::external_tls::{self, TrustAnchor};
 use bulkhead_platform::http_client;
+use bulkhead_platform::net::dial;
 use bulkhead_proto::Digest;
+use bulkhead_proto::egress::is_blocked_address;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use http::header::{
@@ -28,6 +31,42 @@ const MAX_HEADER_BYTES: usize = 64 << 10;
 /// Timeout for the start of a response and between its chunks.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const MALFORMED: RemoteRegistryError = RemoteRegistryError::Format("a malformed address");
+
+/// The IP addresses that a client may connect to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AllowedAddresses {
+    /// No loopback, link-local or private address.
+    Public,
+    Any,
+}
+
+impl AllowedAddresses {
+    /// Returns the allowed addresses of `host:port`. The caller connects to exactly these, so a second DNS response cannot
+    /// redirect it.
+    async fn resolve(self, address: &str) -> Result<Vec<SocketAddr>, RemoteRegistryError> {
+        let found = dial::resolve(address).await;
+        if self == Self::Any {
+            return Ok(found?);
+        }
+        // A name that does not exist gets the same error, so that internal names cannot be enumerated.
+        let mut found = found.unwrap_or_default();
+        found.retain(|socket| is_public(socket.ip()));
+        if found.is_empty() {
+            return Err(RemoteRegistryError::NotPublic(address.to_owned()));
+        }
+        Ok(found)
+    }
+}
+
+fn is_public(address: IpAddr) -> bool {
+    let is_private = match address.to_canonical() {
+        // 100.64.0.0/10 is the shared address space of RFC 6598.
+        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..=127, ..]),
+        // Only 2000::/3 is global unicast (RFC 4291).
+        IpAddr::V6(ip) => ip.segments()[0] >> 13 != 1,
+    };
+    !is_private && !is_blocked_address(address)
+}
 
 /// An HTTP or HTTPS URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -163,6 +202,7 @@ pub(super) struct RegistryResponse {
 pub(super) async fn send_request(
     url: &HttpUrl,
     anchor: &TrustAnchor,
+    addresses: AllowedAddresses,
     options: &RequestOptions<'_>,
     authorization: Option<HeaderValue>,
 ) -> Result<RegistryResponse, RemoteRegistryError> {
@@ -192,10 +232,11 @@ pub(super) async fn send_request(
     }
     let request = request.body(body).or(Err(MALFORMED))?;
     let sent = async {
+        let stream = dial::connect(&url.address, &addresses.resolve(&url.address).await?).await?;
         let stream = if url.tls {
-            Either::Left(external_tls::connect_anonymously(&url.address, anchor).await?)
+            Either::Left(external_tls::handshake(stream, &url.address, anchor, None).await?)
         } else {
-            Either::Right(external_tls::reach_plain(&url.address).await?)
+            Either::Right(stream)
         };
         Ok::<_, RemoteRegistryError>(http_client::send_request(stream, request, MAX_HEADER_BYTES).await?)
     };
@@ -246,6 +287,23 @@ impl RegistryResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn loopback_link_local_and_private_addresses_are_not_public() {
+        let is_public = |text: &str| is_public(text.parse().expect("an address"));
+        for address in [
+            "127.0.0.1",
+            "10.1.2.3",
+            "169.254.169.254",
+            "100.64.0.1",
+            "::1",
+            "fd00::1",
+            "::ffff:10.0.0.1",
+        ] {
+            assert!(!is_public(address), "{address}");
+        }
+        assert!(is_public("192.0.2.1") && is_public("2001:db8::1"));
+    }
 
     #[test]
     fn query_values_are_percent_encoded() {

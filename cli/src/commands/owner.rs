@@ -1,0 +1,111 @@
+//! Decides which stack owns an object that a command creates.
+
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::stack_name;
+use bulkhead_proto::wire::GetCurrentUserRequest;
+use clap::Args;
+
+use crate::app::CliInvocation;
+use crate::args::parsers;
+use crate::client::connection::{ApiConnection, Control};
+use crate::error::CliError;
+
+/// The flag that names the owner of a new object.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct OwnerArgs {
+    /// The stack that owns it; its name gets the stack's prefix [default: the stack of the name's prefix, or the only
+    /// stack that you may deploy to]
+    #[arg(long, value_parser = parsers::name)]
+    stack: Option<String>,
+}
+
+/// The full name of a new object, and the stack that the request names as its owner.
+pub(crate) struct OwnedName {
+    pub(crate) name: String,
+    /// Empty if the name's prefix decides, or the object belongs to no stack.
+    pub(crate) stack: String,
+}
+
+impl OwnedName {
+    /// Returns the owner of a service or network, whose prefix always names its stack.
+    pub(crate) fn prefix(&self) -> String {
+        stack_name::prefix(&self.name).unwrap_or_default().to_owned()
+    }
+}
+
+impl OwnerArgs {
+    /// Returns the owner of a new image, which is empty for an image of no stack.
+    pub(crate) async fn image_stack(&self, connection: &mut ApiConnection) -> Result<String, CliError> {
+        match &self.stack {
+            Some(stack) => Ok(stack.clone()),
+            None => Ok(only_stack(&current_access(connection).await?)),
+        }
+    }
+
+    /// Returns the full name and the owner of a new object. Tells the user if the name gets a prefix.
+    pub(crate) async fn qualify(
+        &self,
+        app: &mut CliInvocation<'_>,
+        connection: &mut ApiConnection,
+        name: &str,
+    ) -> Result<OwnedName, CliError> {
+        let stack = match (&self.stack, stack_name::prefix(name)) {
+            (None, Some(_)) => String::new(),
+            _ => self.image_stack(connection).await?,
+        };
+        let full_name = stack_name::with_prefix(&stack, name);
+        if full_name != name {
+            app.info(&format!("in stack {stack}, {name} is named {full_name}"));
+        }
+        Ok(OwnedName {
+            name: full_name,
+            stack,
+        })
+    }
+}
+
+/// Returns the permissions of the user of this connection.
+pub(crate) async fn current_access(connection: &mut ApiConnection) -> Result<UserAccess, CliError> {
+    let user = connection.query(
+        "current user",
+        GetCurrentUserRequest {},
+        Control::get_current_user,
+    );
+    user.await.map(|user| UserAccess::new(&user.name, &user.bindings))
+}
+
+/// Returns the stack that a user may deploy to, if there is exactly one. Otherwise returns an empty name.
+fn only_stack(access: &UserAccess) -> String {
+    let mut stacks = access.scopes(Permission::Deploy);
+    let first = stacks.next().unwrap_or_default();
+    let is_only = stacks.all(|stack| stack == first);
+    if is_only { first } else { "" }.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{RoleBinding, UserRole};
+
+    use super::*;
+
+    #[test]
+    fn default_stack_exists_only_for_a_deployer_of_exactly_one_stack() {
+        use UserRole::{Admin, Deployer, Viewer};
+        for (bindings, expected) in [
+            (&[(Deployer, "shop"), (Viewer, "billing")][..], "shop"),
+            (&[(Deployer, "shop"), (Deployer, "billing")], ""),
+            (&[(Deployer, "shop"), (Admin, "")], ""),
+            (&[(Viewer, "shop")], ""),
+        ] {
+            let bindings: Vec<_> = bindings
+                .iter()
+                .map(|(role, stack)| RoleBinding::new(*role, stack))
+                .collect();
+            assert_eq!(
+                only_stack(&UserAccess::new("ci", &bindings)),
+                expected,
+                "{bindings:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! `stack share`: gives or withdraws the consent that the services of other stacks use an object.
+
+use bulkhead_proto::object::noun;
+use bulkhead_proto::wire::{Kind, ShareObjectRequest};
+use clap::{ArgGroup, Args, ValueEnum};
+
+use crate::app::CliInvocation;
+use crate::args::parsers::name;
+use crate::client::connection::Control;
+use crate::error::CliError;
+use crate::output::text;
+
+/// Arguments of `stack share`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("stacks").args(["with", "withdraw"]).required(true).multiple(true)))]
+pub(crate) struct ShareArgs {
+    /// Kind of the object
+    kind: SharedKind,
+    /// Name or ID; the first 12 characters of an ID are enough
+    object: String,
+    /// Let the services of this stack use the object
+    #[arg(long, value_name = "STACK", value_delimiter = ',', value_parser = name)]
+    with: Vec<String>,
+    /// Stop sharing the object with this stack; fails if one of its services uses the object
+    #[arg(long, value_name = "STACK", value_delimiter = ',', value_parser = name)]
+    withdraw: Vec<String>,
+    /// Withdraw the consent although it is in use, and stop the tasks that use the object
+    #[arg(short, long, requires = "withdraw")]
+    force: bool,
+}
+
+/// The kinds of objects that can be shared.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum SharedKind {
+    Secret,
+    Config,
+    Volume,
+    Network,
+    Image,
+    Registry,
+}
+
+pub(super) async fn run(args: ShareArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let kind = match args.kind {
+        SharedKind::Secret => Kind::Secret,
+        SharedKind::Config => Kind::Config,
+        SharedKind::Volume => Kind::Volume,
+        SharedKind::Network => Kind::Network,
+        SharedKind::Image => Kind::Image,
+        SharedKind::Registry => Kind::Registry,
+    };
+    let subject = format!("{} {}", noun(kind), args.object);
+    let request = ShareObjectRequest {
+        request_id: text::new_id().to_vec(),
+        kind: kind.into(),
+        selector: args.object,
+        stack_add: args.with,
+        stack_rm: args.withdraw,
+        force: args.force,
+    };
+    let changed = app
+        .connect()?
+        .change(&subject, request, Control::share_object)
+        .await?;
+    app.print_id(&changed.id)
+}

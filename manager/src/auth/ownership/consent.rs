@@ -1,0 +1,140 @@
+//! Decides which objects the services of a stack may use: the stack's own, and those that their owner shares with it.
+//!
+//! A service of no stack needs no consent. It cannot come from a stack file, and only a user who may change every
+//! stack can create it.
+
+use bulkhead_proto::object::noun;
+use bulkhead_proto::wire::object::Object as Any;
+use bulkhead_proto::wire::{Kind, NetworkMember, Service, ServiceSpec, VolumeMount};
+use bulkhead_proto::{Code, stack_name};
+use bulkhead_raft::state::{ObjectKey, State, current_spec};
+use tonic::Status;
+
+use super::{is_shared_with, recorded_owner, reserving_stack};
+use crate::controllers::scheduler::{SLOT_PLACEHOLDER, may_use};
+use crate::queries::active_specs;
+
+/// Returns the images, secrets and configs that `spec` refers to, and the networks of `networks`. Each has the name by
+/// which the spec refers to it.
+pub(super) fn references<'a>(
+    spec: &'a ServiceSpec,
+    networks: &'a [NetworkMember],
+) -> impl Iterator<Item = (ObjectKey, &'a str)> {
+    let images = [
+        (Kind::Image, &spec.image_id, spec.image_name.as_str()),
+        (Kind::Image, &spec.files_id, "FILES"),
+    ];
+    let secrets = spec.secrets.iter();
+    let secrets = secrets.map(|secret| (Kind::Secret, &secret.secret_id, secret.name.as_str()));
+    let configs = spec.configs.iter();
+    let configs = configs.map(|config| (Kind::Config, &config.config_id, config.name.as_str()));
+    let networks = networks.iter();
+    let networks = networks.map(|network| (Kind::Network, &network.network_id, network.name.as_str()));
+    let all = images.into_iter().chain(secrets).chain(configs).chain(networks);
+    all.filter_map(|(kind, id, name)| Some((ObjectKey::parse(kind, id)?, name)))
+}
+
+/// Returns the existing volumes that any replica of a service uses for `mount`.
+pub(super) fn mounted_volumes<'a>(state: &'a State, mount: &VolumeMount) -> Vec<&'a Any> {
+    if !mount.source.contains(SLOT_PLACEHOLDER) {
+        let stored = state.by_name(Kind::Volume, &mount.source);
+        return Vec::from_iter(stored.and_then(|stored| stored.object.as_ref()));
+    }
+    let volumes = state
+        .list(Kind::Volume)
+        .filter_map(|stored| stored.object.as_ref());
+    let is_mounted = |volume: &&Any| volume.name().is_some_and(|name| may_use(mount, name));
+    volumes.filter(is_mounted).collect()
+}
+
+/// Returns the existing objects that a task with `spec` uses, each with the name by which the spec refers to it. A task
+/// is always in the networks of the newest spec of its service.
+fn used_objects<'a>(
+    state: &'a State,
+    spec: &'a ServiceSpec,
+    newest: &'a ServiceSpec,
+) -> impl Iterator<Item = (&'a Any, &'a str)> {
+    let references = references(spec, &newest.networks);
+    let referenced = references.filter_map(|(key, name)| Some((state.get(key)?.object.as_ref()?, name)));
+    let mounted = spec.volumes.iter().flat_map(|mount| {
+        let volumes = mounted_volumes(state, mount).into_iter();
+        volumes.map(|volume| (volume, mount.source.as_str()))
+    });
+    referenced.chain(mounted)
+}
+
+/// Returns whether `object` belongs to a stack other than `stack`, and is not shared with it.
+fn is_withheld(object: &Any, stack: &str) -> bool {
+    let is_foreign = recorded_owner(object).is_some_and(|owner| !owner.is_empty() && owner != stack);
+    !stack.is_empty() && is_foreign && !is_shared_with(object, stack)
+}
+
+/// Checks that the services of `stack` may use `object`, as far as its owner decides that.
+pub(crate) fn check_consent(object: &Any, stack: &str) -> Result<(), Status> {
+    if is_withheld(object, stack) {
+        Err(not_shared_error(
+            object.kind(),
+            object.name().unwrap_or("NAME"),
+            stack,
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns the kind and name of an object of another stack that a task with `spec` would use without consent.
+pub(crate) fn withheld_object(
+    state: &State,
+    service_id: &[u8],
+    spec: &ServiceSpec,
+) -> Option<(Kind, String)> {
+    if spec.stack.is_empty() {
+        return None;
+    }
+    let state = state.unrestricted();
+    let newest = state.by_id(service_id).and_then(current_spec).unwrap_or(spec);
+    let withheld = used_objects(state, spec, newest).find(|(object, _)| is_withheld(object, &spec.stack));
+    if let Some((object, name)) = withheld {
+        return Some((object.kind(), name.to_owned()));
+    }
+    // The owner has removed a volume that it had shared. Placing the task would create a volume with that name.
+    let mut sources = spec.volumes.iter().map(|mount| &mount.source);
+    let reserved = sources.find(|name| {
+        stack_name::prefix(name) != Some(spec.stack.as_str())
+            && !name.contains(SLOT_PLACEHOLDER)
+            && state.by_name(Kind::Volume, name).is_none()
+            && reserving_stack(state, name).is_some()
+    });
+    reserved.map(|name| (Kind::Volume, name.clone()))
+}
+
+/// Returns whether a service of `stack` uses `object`, or may return to it by an automatic rollback.
+pub(crate) fn is_used_by(state: &State, object: &Any, stack: &str) -> bool {
+    let uses_object = |service: &Service| {
+        let newest = current_spec(service).filter(|spec| spec.stack == stack);
+        newest.is_some_and(|newest| {
+            let mut used = active_specs(state, service).flat_map(|spec| used_objects(state, spec, newest));
+            used.any(|(used, _)| used.key() == object.key())
+        })
+    };
+    state.services().any(uses_object)
+}
+
+/// Returns the command with which the owner of an object shares it with `stack`.
+pub(crate) fn share_command(kind: Kind, name: &str, stack: &str) -> String {
+    format!("bulkhead stack share {} {name} --with {stack}", noun(kind))
+}
+
+/// Returns the error for an object that `stack` may not use. It does not reveal whether the object exists.
+pub(super) fn not_shared_error(kind: Kind, name: &str, stack: &str) -> Status {
+    Code::NotShared.to_status(
+        format!(
+            "no {} '{name}' belongs to stack {stack} or is shared with it",
+            noun(kind)
+        ),
+        format!(
+            "use a name that starts with {stack}_, or ask the owner to run `{}`",
+            share_command(kind, name, stack)
+        ),
+    )
+}

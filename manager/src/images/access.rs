@@ -1,0 +1,64 @@
+//! Restricts which blobs a user who is limited to some stacks may put into an image.
+//!
+//! The store keeps each blob once, for all stacks. A digest is not a secret, so knowing it does not give access to the
+//! blob: the user must have uploaded the content, or may already use an image that contains it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex};
+
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::Digest;
+use bulkhead_proto::wire::Image;
+
+use super::{ImageRegistry, blobs};
+
+/// Maximum number of uploads that a manager remembers for one user. The blobs of an image are a small part of that.
+const MAX_REMEMBERED_UPLOADS: usize = 4_096;
+
+/// The blobs that each user has recently sent to this manager or pulled through it, oldest first.
+pub(super) type RecentUploads = Mutex<BTreeMap<String, VecDeque<Digest>>>;
+
+/// The blobs that one user may use.
+pub(super) struct BlobAccess {
+    actor: String,
+    /// The blobs of the images that the user may use.
+    blobs: BTreeSet<Digest>,
+}
+
+impl ImageRegistry {
+    /// Returns a handle to this store that contains only the blobs of `images`, and those that `actor` has uploaded.
+    pub(crate) fn restricted_to<'a>(&self, actor: &str, images: impl Iterator<Item = &'a Image>) -> Self {
+        let access = BlobAccess {
+            actor: actor.to_owned(),
+            blobs: images.flat_map(|image| blobs(image).into_keys()).collect(),
+        };
+        Self {
+            access: Some(Arc::new(access)),
+            ..self.clone()
+        }
+    }
+
+    /// Returns whether this handle may use the stored copy of a blob.
+    pub(super) fn may_use(&self, digest: Digest) -> bool {
+        self.access.as_ref().is_none_or(|access| {
+            let uploads = lock(&self.uploads);
+            access.blobs.contains(&digest)
+                || uploads
+                    .get(&access.actor)
+                    .is_some_and(|recent| recent.contains(&digest))
+        })
+    }
+
+    /// Records that the user of this handle has provided the whole content of a blob.
+    pub(super) fn record_upload(&self, digest: Digest) {
+        let Some(access) = self.access.as_ref().filter(|_| !self.may_use(digest)) else {
+            return;
+        };
+        let mut uploads = lock(&self.uploads);
+        let recent = uploads.entry(access.actor.clone()).or_default();
+        if recent.len() == MAX_REMEMBERED_UPLOADS {
+            recent.pop_front();
+        }
+        recent.push_back(digest);
+    }
+}

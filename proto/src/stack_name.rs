@@ -1,0 +1,64 @@
+//! How the names of objects refer to their stack.
+//!
+//! A stack's name contains no `_`, so the prefix of a name such as `shop_db` identifies exactly one stack. An image
+//! of a stack is stored as `shop//web:1`. No image reference contains `//`, so a stack's image can never take the
+//! name of another image.
+
+use crate::selector::validate_name;
+
+const IMAGE_SEPARATOR: &str = "//";
+
+/// Returns the stack that the prefix of `name` refers to, such as `shop` for `shop_db`. That stack need not exist.
+pub fn prefix(name: &str) -> Option<&str> {
+    let (stack, _) = name.split_once('_')?;
+    validate_name(stack).is_ok().then_some(stack)
+}
+
+/// Adds the prefix of `stack` to `name`, unless the name already has it or `stack` is empty.
+pub fn with_prefix(stack: &str, name: &str) -> String {
+    if stack.is_empty() || prefix(name) == Some(stack) {
+        name.to_owned()
+    } else {
+        format!("{stack}_{name}")
+    }
+}
+
+/// Returns the name under which the cluster stores the image that the services of `stack` call `reference`.
+pub fn stored_image_name(stack: &str, reference: &str) -> String {
+    if stack.is_empty() {
+        reference.to_owned()
+    } else {
+        format!("{stack}{IMAGE_SEPARATOR}{reference}")
+    }
+}
+
+/// Splits the name of a stored image into its stack, which is empty if it has none, and its reference.
+pub fn split_image_name(name: &str) -> (&str, &str) {
+    name.split_once(IMAGE_SEPARATOR).unwrap_or(("", name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_of_a_name_ends_at_its_first_underscore() {
+        for (name, stack) in [
+            ("a_b_db", Some("a")),
+            ("a-b_db", Some("a-b")),
+            ("db", None),
+            ("_db", None),
+            ("DB_PASSWORD", None),
+            ("a{{.Task.Slot}}_data", None),
+        ] {
+            assert_eq!(prefix(name), stack, "{name}");
+        }
+    }
+
+    #[test]
+    fn stack_prefix_is_added_only_once() {
+        for (name, expected) in [("db", "a_db"), ("a_db", "a_db"), ("ab_db", "a_ab_db")] {
+            assert_eq!(with_prefix("a", name), expected);
+        }
+    }
+}
