@@ -14,6 +14,7 @@ pub mod plan;
 pub mod queries;
 mod recovery;
 pub mod replication;
+mod stack_limits;
 pub mod status_error;
 #[cfg(test)]
 mod testing;

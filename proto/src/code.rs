@@ -253,6 +253,8 @@ codes! {
     NotShared = "BH-E0230", Denied, "not shared with this stack";
     /// A request would create or replace an object under a name that does not belong to its stack.
     OtherOwner = "BH-E0231", Denied, "name belongs to another owner";
+    /// A change would exceed a limit that an administrator has set for the stack.
+    StackLimit = "BH-E0240", Denied, "stack limit exceeded";
     /// The audit log failed verification.
     AuditBroken = "BH-E0140", Failed, "audit log does not verify";
     /// The user has caused too many audit records; nothing was changed.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::wire::{PublishMode, PublishedPort};
+use crate::wire::{PortRange, PublishMode, PublishedPort};
 
 /// A port with its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -88,6 +88,24 @@ impl PublishedPort {
             address,
             address_v6,
             ..self
+        }
+    }
+}
+
+impl PortRange {
+    /// Returns whether the range contains at least one port, and only ports from 1 to 65535.
+    pub fn is_valid(&self) -> bool {
+        1 <= self.first && self.first <= self.last && self.last <= u32::from(u16::MAX)
+    }
+}
+
+/// Formats the range as `80` or `8000-8099`.
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.first == self.last {
+            write!(f, "{}", self.first)
+        } else {
+            write!(f, "{}-{}", self.first, self.last)
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `bulkhead stack`: deploys, inspects and removes applications that are defined in Compose files.
 
 mod build;
+mod limit;
 mod problems;
 mod share;
 mod storage;
@@ -85,6 +86,8 @@ pub(crate) enum StackCommand {
     Share(share::ShareArgs),
     /// Fetch the logs of a stack, in chronological order
     Logs(service::logs::StackLogsArgs),
+    /// Show the limits of a stack, or change them
+    Limit(limit::LimitArgs),
     /// Remove stacks with their services and networks. Volumes and secrets are kept
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
@@ -189,6 +192,7 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
         }
         StackCommand::Export { stack } => export(app, &stack).await?,
         StackCommand::Share(args) => share::run(args, app).await?,
+        StackCommand::Limit(args) => limit::run(app, args).await?,
         StackCommand::Logs(logs) => return service::logs::of_stack(logs, app).await,
         StackCommand::Rm { stacks, waiting } => {
             let names = member_names(app, &stacks).await?;

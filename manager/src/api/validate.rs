@@ -36,7 +36,7 @@ pub(super) const MAX_PIDS: u32 = 100_000;
 const MAX_LIST_ENTRIES: usize = limits::MAX_SPEC_LIST_ENTRIES;
 const MAX_TMPFS_MOUNTS: usize = 16;
 const MAX_PATH_BYTES: usize = 4_096;
-const PRIORITY_RANGE: RangeInclusive<i32> = -1_000..=1_000;
+pub(super) const PRIORITY_RANGE: RangeInclusive<i32> = -1_000..=1_000;
 /// The shortest time between two health checks.
 const MIN_HEALTH_INTERVAL_MS: u64 = 100;
 const MAX_HEALTH_RETRIES: u32 = 1_000;

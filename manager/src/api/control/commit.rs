@@ -126,6 +126,7 @@ impl ControlService {
             return Ok(Some(self.state().index()));
         }
         ownership::check_changes(&self.state(), &caller.access, &plan.changes)?;
+        let plan = super::stack_limits::enforce(&self.state(), &caller.access, plan)?;
         let mut step = AtomicChangeSet {
             preconditions: plan.preconditions,
             changes: plan.changes,

@@ -64,6 +64,7 @@ pub(super) fn page<'a>(
 pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem {
     let more = match object {
         Any::Service(service) => services::summarize(state, service, now_ms),
+        Any::Stack(stack) => super::stack_limits::summarize(state, stack),
         Any::Task(task) => tasks::list_details(state, task),
         _ => ListItem::default(),
     };

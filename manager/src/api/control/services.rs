@@ -176,6 +176,7 @@ pub(super) fn resolve(
         let known = known.filter(|old| old.cron == schedule.cron);
         schedule.since = known.map_or(0, |old| old.since); // a changed schedule starts from now
     }
+    crate::stack_limits::add_required_settings(state, &mut spec, current);
     let settings = state.cluster().and_then(|cluster| cluster.settings);
     default_limits::apply(&mut spec, current, &settings.unwrap_or_default());
     if is_valid {

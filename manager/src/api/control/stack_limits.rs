@@ -1,14 +1,24 @@
-//! The limits that an administrator sets for a stack.
+//! Stores the limits of a stack, and applies them to each plan before it is committed.
 
-use bulkhead_proto::selector;
-use bulkhead_proto::wire::{SetStackLimitsRequest, Stack, StackLimits};
-use bulkhead_raft::state::State;
+use std::collections::BTreeMap;
+
+use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint};
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::change::Change as Step;
+use bulkhead_proto::wire::precondition::Precondition as Condition;
+use bulkhead_proto::wire::{
+    Change, Kind, ListItem, Precondition, Sandbox, Service, SetStackLimitsRequest, Stack, StackLimits,
+};
+use bulkhead_proto::{Code, limits, selector};
+use bulkhead_raft::state::{ObjectKey, State};
 use tonic::Status;
 
 use super::change::{PlannedTransaction, conflict_error};
 use super::check;
-use super::object::StateObject as _;
-use super::stacks::derived_id;
+use super::object::{StateObject as _, current_spec};
+use super::stacks::{MAX_PROBLEMS, derived_id, to_problem};
+use crate::api::validate::PRIORITY_RANGE;
+use crate::stack_limits::{self, DeployScope, LimitViolation, SpecChanges, desired_spec};
 
 /// Plans to replace the limits of a stack. The stack need not have services yet.
 pub(super) fn set(state: &State, request: &SetStackLimitsRequest) -> Result<PlannedTransaction, Status> {
@@ -16,6 +26,7 @@ pub(super) fn set(state: &State, request: &SetStackLimitsRequest) -> Result<Plan
     let old = state.named::<Stack>(&request.stack);
     let limits = request.limits.clone();
     let limits = limits.filter(|limits| *limits != StackLimits::default());
+    limits.iter().try_for_each(validate)?;
     if old.and_then(|old| old.limits.as_ref()) == limits.as_ref() {
         return Ok(old.map(PlannedTransaction::done).unwrap_or_default());
     }
@@ -26,13 +37,231 @@ pub(super) fn set(state: &State, request: &SetStackLimitsRequest) -> Result<Plan
         Some(old) if limits.is_none() => PlannedTransaction::done(old).unless_changed(old).delete(old),
         Some(old) => PlannedTransaction::edit(old, |stack| stack.limits = limits),
         None => {
-            let id = derived_id(&request.request_id, "limits");
-            PlannedTransaction::about(&id).create(Stack {
-                id: id.to_vec(),
+            let key = stack_key(&request.stack);
+            PlannedTransaction::about(key.id()).create(Stack {
+                meta: None,
+                id: key.id().to_vec(),
                 name: request.stack.clone(),
                 limits,
-                ..Stack::default()
             })
         }
     })
+}
+
+fn validate(limits: &StackLimits) -> Result<(), Status> {
+    let ranges = limits.ports.as_ref().map_or(&[][..], |ports| &ports.ranges);
+    if ranges.len().max(limits.constraints.len()) > limits::MAX_SPEC_LIST_ENTRIES {
+        let why = format!(
+            "at most {} port ranges and constraints are allowed",
+            limits::MAX_SPEC_LIST_ENTRIES
+        );
+        return Err(check::over_limit("limits", &why));
+    }
+    if let Some(range) = ranges.iter().find(|range| !range.is_valid()) {
+        return Err(check::invalid(
+            "ports",
+            &format!("{range} is not a range of ports from 1 to 65535"),
+        ));
+    }
+    if Sandbox::try_from(limits.sandbox).is_err() {
+        return Err(check::invalid("sandbox", "the sandbox is unknown"));
+    }
+    if limits
+        .max_priority
+        .is_some_and(|priority| !PRIORITY_RANGE.contains(&priority))
+    {
+        return Err(check::invalid(
+            "max_priority",
+            "a priority must be from -1000 to 1000",
+        ));
+    }
+    for constraint in &limits.constraints {
+        let constraint = PlacementConstraint::try_from(constraint);
+        let constraint = constraint.map_err(|error| check::invalid("constraints", &error.to_string()))?;
+        if constraint.attribute == NodeAttribute::Hostname {
+            let why = "a node reports its own hostname, so use node.id or node.labels to confine a stack";
+            return Err(check::invalid("constraints", why));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `plan` violates the limits of a stack. Otherwise returns it with the preconditions under which that holds.
+///
+/// A plan that changes services also rewrites their stack's object. Of two concurrent plans that each fit on their
+/// own, the second therefore conflicts, and is checked again against the result of the first.
+pub(super) fn enforce(
+    state: &State,
+    access: &UserAccess,
+    mut plan: PlannedTransaction,
+) -> Result<PlannedTransaction, Status> {
+    if let Some(violation) = violations(state, access, &plan.changes).into_iter().next() {
+        return Err(match violation {
+            (service, status) if service.is_empty() => status,
+            (service, status) => Status::with_metadata(
+                status.code(),
+                format!("service {service}: {}", status.message()),
+                status.metadata().clone(),
+            ),
+        });
+    }
+    let mut stacks = changes_by_stack(&plan.changes);
+    stacks.retain(|_, changes| changes.values().any(Option::is_some));
+    let keys: Vec<ObjectKey> = stacks.into_keys().map(stack_key).collect();
+    for key in keys {
+        match state.one::<Stack>(key) {
+            Some(stack) => plan = plan.unless_changed(stack).replace(stack.clone()),
+            None => plan.preconditions.push(Precondition {
+                precondition: Some(Condition::Absent(key.to_wire())),
+            }),
+        }
+    }
+    Ok(plan)
+}
+
+/// Returns an error for each limit that `changes` violate, with the name of the service if it concerns only one.
+pub(super) fn violations(state: &State, access: &UserAccess, changes: &[Change]) -> Vec<(String, Status)> {
+    let scope = match access.allows(Permission::Deploy, "") {
+        true => DeployScope::Cluster,
+        false => DeployScope::Stack,
+    };
+    let mut errors = Vec::new();
+    for (stack, changes) in changes_by_stack(changes) {
+        for violation in stack_limits::check(state.unrestricted(), stack, &changes, scope) {
+            errors.push((violation.service.clone(), violation_error(stack, &violation)));
+        }
+    }
+    errors
+}
+
+/// Returns the computed fields of a stack's list item: what its services use, and the limits that they exceed.
+pub(super) fn summarize(state: &State, stack: &Stack) -> ListItem {
+    let (usage, violations) = stack_limits::report(state.unrestricted(), stack);
+    let violations = violations.iter().take(MAX_PROBLEMS);
+    let problem =
+        |violation: &LimitViolation| to_problem(&violation.service, &violation_error(&stack.name, violation));
+    ListItem {
+        usage: Some(usage),
+        violations: violations.map(problem).collect(),
+        ..ListItem::default()
+    }
+}
+
+/// Returns the services of stacks that `changes` write, by stack.
+fn changes_by_stack(changes: &[Change]) -> BTreeMap<&str, SpecChanges<'_>> {
+    let mut stacks: BTreeMap<&str, SpecChanges<'_>> = BTreeMap::new();
+    for change in changes {
+        if let Some(Step::Create(object) | Step::Replace(object)) = &change.change
+            && let Some(service) = Service::of(object)
+            && let Some(spec) = current_spec(service).filter(|spec| !spec.stack.is_empty())
+        {
+            stacks
+                .entry(spec.stack.as_str())
+                .or_default()
+                .insert(spec.name.as_str(), desired_spec(service));
+        }
+    }
+    stacks
+}
+
+fn violation_error(stack: &str, violation: &LimitViolation) -> Status {
+    let flag = violation.rule.name();
+    Code::StackLimit.to_status(
+        violation.to_string(),
+        format!("stay within the limit, or ask an administrator to change it: bulkhead stack limit {stack} --{flag} VALUE"),
+    )
+}
+
+/// Returns the key of a stack's object. It depends only on the name, so that a plan can require its absence.
+fn stack_key(stack: &str) -> ObjectKey {
+    ObjectKey::new(Kind::Stack, derived_id(b"limits", stack))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{PortRange, PortRanges, RejectionCode, Transaction};
+    use bulkhead_raft::state::FEATURE_VERSION;
+    use prost::Message as _;
+
+    use super::super::testing::{apply_plan, assert_error, service, state};
+    use super::*;
+
+    fn request(limits: StackLimits) -> SetStackLimitsRequest {
+        SetStackLimitsRequest {
+            stack: "shop".into(),
+            limits: Some(limits),
+            ..Default::default()
+        }
+    }
+
+    fn limit_to_three_replicas(state: &mut State) {
+        let limits = StackLimits {
+            replicas: Some(3),
+            ..Default::default()
+        };
+        let plan = set(state, &request(limits)).expect("valid limits");
+        apply_plan(state, &[9; 16], plan);
+    }
+
+    /// Plans to create a service with two replicas.
+    fn plan_service(state: &State, id: u8) -> Result<PlannedTransaction, Status> {
+        let service = service(id, &format!("shop_s{id}"), 2, |spec| spec.stack = "shop".into());
+        let plan = PlannedTransaction::default().with(Step::Create(service));
+        enforce(state, &UserAccess::admin("root"), plan)
+    }
+
+    fn is_stale(state: &State, plan: PlannedTransaction) -> bool {
+        let transaction = Transaction {
+            feature_version: FEATURE_VERSION,
+            preconditions: plan.preconditions,
+            changes: plan.changes,
+            ..Default::default()
+        };
+        let applied = state
+            .clone()
+            .apply(state.index() + 1, 1, &transaction.encode_to_vec());
+        let rejection = applied.expect("a supported feature version").outcome.rejection;
+        rejection.is_some_and(|rejection| rejection.code() == RejectionCode::Stale)
+    }
+
+    #[test]
+    fn second_of_two_concurrent_requests_that_exceed_the_limit_together_is_rejected() {
+        let mut state = state([]);
+        limit_to_three_replicas(&mut state);
+        let [first, second] = [1, 2].map(|id| plan_service(&state, id).expect("each fits on its own"));
+        apply_plan(&mut state, &[1; 16], first);
+        assert!(is_stale(&state, second));
+        let status = plan_service(&state, 2).expect_err("four replicas");
+        assert_error(
+            &status,
+            Code::StackLimit,
+            "'replicas'",
+            "stack limit shop --replicas",
+        );
+    }
+
+    #[test]
+    fn request_that_was_planned_before_the_stack_had_limits_is_planned_again() {
+        let mut state = state([]);
+        let plan = plan_service(&state, 1).expect("there are no limits");
+        limit_to_three_replicas(&mut state);
+        assert!(is_stale(&state, plan));
+    }
+
+    #[test]
+    fn invalid_limits_are_rejected() {
+        let ranges = vec![PortRange { first: 90, last: 80 }];
+        let reversed = StackLimits {
+            ports: Some(PortRanges { ranges }),
+            ..Default::default()
+        };
+        let too_high = StackLimits {
+            max_priority: Some(1_001),
+            ..Default::default()
+        };
+        for (limits, field) in [(reversed, "ports"), (too_high, "max_priority")] {
+            let status = set(&state([]), &request(limits)).expect_err(field);
+            assert_error(&status, Code::BadField, field, "");
+        }
+    }
 }

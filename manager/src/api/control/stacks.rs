@@ -20,7 +20,7 @@ use crate::status_error::failed_precondition;
 /// Maximum number of services in a stack. All of them must fit in one transaction.
 const MAX_STACK_SERVICES: usize = 256;
 /// Maximum number of problems that a dry run reports.
-const MAX_PROBLEMS: usize = 200;
+pub(super) const MAX_PROBLEMS: usize = 200;
 
 /// The changes needed to deploy a stack.
 #[derive(Debug)]
@@ -177,20 +177,23 @@ fn updated_service(
 
 /// Removes the errors that a dry run has collected, and returns them as problems of `service`.
 fn take_problems(with: &SpecResolutionContext, service: &str) -> Vec<StackProblem> {
-    let problem = |status: Status| {
-        let hint = status.metadata().get_bin(HINT_KEY);
-        let hint = hint.and_then(|hint| hint.to_bytes().ok()).unwrap_or_default();
-        StackProblem {
-            service: service.chars().take(limits::MAX_NAME_CHARS).collect(),
-            code: status_error::code(&status)
-                .unwrap_or(Code::Invalid)
-                .as_str()
-                .to_owned(),
-            message: status.message().to_owned(),
-            hint: String::from_utf8_lossy(&hint).into_owned(),
-        }
-    };
-    with.errors.take().into_iter().map(problem).collect()
+    let errors = with.errors.take();
+    errors.iter().map(|status| to_problem(service, status)).collect()
+}
+
+/// Converts an error to a problem of `service`, or of the whole stack if `service` is empty.
+pub(super) fn to_problem(service: &str, status: &Status) -> StackProblem {
+    let hint = status.metadata().get_bin(HINT_KEY);
+    let hint = hint.and_then(|hint| hint.to_bytes().ok()).unwrap_or_default();
+    StackProblem {
+        service: service.chars().take(limits::MAX_NAME_CHARS).collect(),
+        code: status_error::code(status)
+            .unwrap_or(Code::Invalid)
+            .as_str()
+            .to_owned(),
+        message: status.message().to_owned(),
+        hint: String::from_utf8_lossy(&hint).into_owned(),
+    }
 }
 
 /// Returns a plan that creates `networks` and creates or replaces each service.

@@ -17,6 +17,7 @@ use super::{drain, outage, revision, task, update};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::{find_foreign_port, find_port_conflict};
+use crate::stack_limits;
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
 pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
@@ -218,13 +219,17 @@ impl<'a> ReconcilePass<'a> {
         plan
     }
 
-    /// Returns the spec to roll back to. Fails if there is none, or if another service now publishes one of
-    /// its ports.
+    /// Returns the spec to roll back to. Fails if there is none, if it would exceed a limit of its stack, or if
+    /// another service now publishes one of its ports.
     fn rollback_spec(&self) -> Result<wire::ServiceSpec, String> {
         let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
-        let rollback = with_task_template(self.spec, older.ok_or("there is no previous spec")?);
+        let older = older.ok_or("there is no previous spec")?;
+        let rollback = with_task_template(self.spec, older);
         if let Some(port) = find_foreign_port(self.state, &rollback, &self.spec.ports) {
             return Err(format!("its port {port} is now published outside of its stack"));
+        }
+        if let Some(violation) = stack_limits::check_rollback(self.state, older, &rollback).first() {
+            return Err(violation.to_string());
         }
         let others = self.state.services().filter_map(current_spec);
         let others = others.filter(|other| other.name != self.spec.name);

@@ -182,7 +182,7 @@ impl<'a> PreemptionPlanner<'a> {
             let is_same_service = id(&task.service_id) == Some(request.service);
             // A run-once task would never be restarted.
             let is_once = spec.restart.is_some_and(|policy| policy.once);
-            spec.priority < request.spec.priority && !is_same_service && !is_once
+            may_preempt(request.spec, spec) && !is_same_service && !is_once
         });
         // Tasks that are already stopping come first, then the lowest priority, then the most recently
         // started.
@@ -222,6 +222,13 @@ impl<'a> PreemptionPlanner<'a> {
             stopping: tasks(stopping),
         })
     }
+}
+
+/// Returns whether the tasks of `spec` outrank those of `victim`. A service of a stack needs a positive priority to
+/// preempt tasks outside its stack, because every deployer may use the default priority.
+fn may_preempt(spec: &ServiceSpec, victim: &ServiceSpec) -> bool {
+    let may_reach = spec.stack.is_empty() || spec.stack == victim.stack || spec.priority > 0;
+    victim.priority < spec.priority && may_reach
 }
 
 /// Returns whether the node is rejected only because of resources that its tasks have reserved.

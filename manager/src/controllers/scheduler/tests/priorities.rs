@@ -182,3 +182,25 @@ fn higher_priority_task_preempts_other_tasks_and_waits_until_they_stop() {
     assert_eq!(placement(&cluster.tasks[3]), (Some(1), 0));
     assert_eq!(placement(&cluster.tasks[4]), (Some(2), 1));
 }
+
+#[test]
+fn service_of_a_stack_needs_a_positive_priority_to_preempt_another_stack() {
+    let in_stack = |mut service: wire::Service, stack: &str| {
+        service.versions[0].spec.as_mut().expect("a spec").stack = stack.into();
+        service
+    };
+    for (victim_stack, priority, is_preempted) in [("batch", 0, false), ("batch", 1, true), ("shop", 0, true)]
+    {
+        let mut cluster = ClusterFixture {
+            nodes: vec![node(1, 300)],
+            services: vec![
+                in_stack(with_priority(7, 300, -1), victim_stack),
+                in_stack(with_priority(9, 300, priority), "shop"),
+            ],
+            tasks: vec![assigned_task(7, 1, 1), pending(9, 1)],
+        };
+        cluster.run_pass();
+        let is_stopping = cluster.tasks[0].desired() == wire::DesiredState::Shutdown;
+        assert_eq!(is_stopping, is_preempted, "{victim_stack} {priority}");
+    }
+}

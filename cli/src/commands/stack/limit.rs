@@ -1,0 +1,302 @@
+//! `stack limit`: shows and changes the limits of a stack.
+
+use bulkhead_compose::value::keyword::SANDBOX;
+use bulkhead_compose::value::service::constraint;
+use bulkhead_proto::object::StateObject as _;
+use bulkhead_proto::text::printable;
+use bulkhead_proto::wire::{
+    Constraint, ListItem, PortRange, PortRanges, Sandbox, SetStackLimitsRequest, Stack, StackLimits,
+};
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+
+use crate::app::CliInvocation;
+use crate::args::quantity;
+use crate::client::connection::{ApiConnection, Control};
+use crate::error::{CliError, Code};
+use crate::output::text;
+
+/// The value with which a flag removes its limit.
+const UNLIMITED: &str = "unlimited";
+
+/// The value of a flag: the new limit, or `None` for [`UNLIMITED`].
+type Limit<T> = Option<T>;
+
+/// Arguments of `stack limit`.
+#[derive(Debug, Args)]
+pub(crate) struct LimitArgs {
+    /// Name of the stack, which need not be deployed yet
+    #[arg(value_parser = crate::args::parsers::name)]
+    stack: String,
+    #[command(flatten)]
+    changes: LimitChanges,
+}
+
+/// The flags that change limits. A limit whose flag is absent stays as it is.
+#[derive(Debug, Default, PartialEq, Args)]
+struct LimitChanges {
+    /// Total of the memory limits of all replicas, or 'unlimited'
+    #[arg(long, value_name = "SIZE", value_parser = limit(quantity::size_value))]
+    memory: Option<Limit<u64>>,
+    /// Total of the CPU limits of all replicas, or 'unlimited'
+    #[arg(long, value_name = "CPUS", value_parser = limit(|text| quantity::cpus(text).map_err(|error| error.one_line())))]
+    cpus: Option<Limit<u64>>,
+    /// Total number of replicas, or 'unlimited'
+    #[arg(long, value_name = "COUNT", value_parser = limit(number::<u64>))]
+    replicas: Option<Limit<u64>>,
+    /// Ports that services may publish, such as 443,8000-8099; or 'none' or 'unlimited'
+    #[arg(long, value_name = "RANGES", value_parser = limit(port_ranges))]
+    ports: Option<Limit<PortRanges>>,
+    /// Whether egress rules must name specific hosts and networks
+    #[arg(long, value_enum, value_name = "MODE")]
+    egress: Option<EgressMode>,
+    /// The most permissive sandbox that services may use: restricted or baseline
+    #[arg(long, value_name = "PROFILE", value_parser = SANDBOX.parser())]
+    sandbox: Option<i32>,
+    /// Highest priority of a service, or 'default': 0 for the stack's deployers, and any for other users
+    #[arg(long, value_name = "PRIORITY", allow_negative_numbers = true, value_parser = priority)]
+    max_priority: Option<Limit<i32>>,
+    /// Placement constraint that every service gets; may be repeated, and replaces the previous constraints. 'none'
+    /// removes them
+    #[arg(long = "constraint", value_name = "CONSTRAINT", value_parser = optional_constraint)]
+    constraints: Vec<Limit<Constraint>>,
+    /// Remove all limits before applying the other flags
+    #[arg(long)]
+    reset: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum EgressMode {
+    Restricted,
+    Unrestricted,
+}
+
+impl LimitChanges {
+    fn apply(self, old: StackLimits) -> StackLimits {
+        let mut limits = if self.reset { StackLimits::default() } else { old };
+        limits.memory_bytes = self.memory.unwrap_or(limits.memory_bytes);
+        limits.cpu_millis = self.cpus.unwrap_or(limits.cpu_millis);
+        limits.replicas = self.replicas.unwrap_or(limits.replicas);
+        limits.max_priority = self.max_priority.unwrap_or(limits.max_priority);
+        limits.sandbox = self.sandbox.unwrap_or(limits.sandbox);
+        if let Some(ports) = self.ports {
+            limits.ports = ports;
+        }
+        if let Some(mode) = self.egress {
+            limits.deny_unrestricted_egress = mode == EgressMode::Restricted;
+        }
+        if !self.constraints.is_empty() {
+            limits.constraints = self.constraints.into_iter().flatten().collect();
+        }
+        limits
+    }
+}
+
+pub(super) async fn run(app: &mut CliInvocation<'_>, args: LimitArgs) -> Result<(), CliError> {
+    let LimitArgs { stack, changes } = args;
+    let mut connection = app.connect()?;
+    let mut item = find(&mut connection, &stack).await?;
+    if changes != LimitChanges::default() {
+        let old = item.of::<Stack>().cloned().unwrap_or_default();
+        let request = SetStackLimitsRequest {
+            request_id: text::new_id().to_vec(),
+            stack: stack.clone(),
+            version: old.version(),
+            limits: Some(changes.apply(old.limits.unwrap_or_default())),
+        };
+        let subject = format!("stack {stack}");
+        connection
+            .change(&subject, request, Control::set_stack_limits)
+            .await?;
+        item = find(&mut connection, &stack).await?;
+    }
+    let limits = item.of::<Stack>().and_then(|stack| stack.limits.clone());
+    let limits = limits.unwrap_or_default();
+    app.show(|| describe(&limits, &item), || to_json(&stack, &limits, &item))?;
+    for violation in &item.violations {
+        let subject = text::or(&violation.service, &stack);
+        app.print_stderr(&printable(&format!("warning: {subject}: {}", violation.message)));
+    }
+    if !item.violations.is_empty() {
+        app.print_stderr(
+            "no task was stopped; these services can be scaled down or removed, but cannot grow until they fit the limits",
+        );
+    }
+    Ok(())
+}
+
+/// Returns the list item with a stack's limits, which is empty if the stack has none.
+async fn find(connection: &mut ApiConnection, stack: &str) -> Result<ListItem, CliError> {
+    match connection.one(Stack::ABOUT, stack).await {
+        Ok(item) if item.of::<Stack>().is_some_and(|found| found.name == stack) => Ok(item),
+        Err(error) if error.code() != Code::NotFound => Err(error),
+        _ => Ok(ListItem::default()),
+    }
+}
+
+fn describe(limits: &StackLimits, item: &ListItem) -> String {
+    let usage = item.usage.unwrap_or_default();
+    let total = |limit: Option<u64>, used: u64, format: fn(u64) -> String| {
+        limit.map_or(UNLIMITED.to_owned(), |limit| {
+            format!("{} ({} in use)", format(limit), format(used))
+        })
+    };
+    let list = |items: Vec<String>| text::or(&items.join(", "), "none").to_owned();
+    let cpus = |millis: u64| (millis as f64 / 1_000.0).to_string();
+    let priority = limits.max_priority.map(|priority| priority.to_string());
+    let rows = [
+        (
+            "memory",
+            total(limits.memory_bytes, usage.memory_bytes, text::bytes),
+        ),
+        ("cpus", total(limits.cpu_millis, usage.cpu_millis, cpus)),
+        (
+            "replicas",
+            total(limits.replicas, usage.replicas, |count| count.to_string()),
+        ),
+        ("ports", port_texts(limits).map_or(UNLIMITED.to_owned(), list)),
+        ("egress", egress_word(limits).to_owned()),
+        ("sandbox", sandbox_word(limits).to_owned()),
+        (
+            "max-priority",
+            priority.unwrap_or_else(|| "default (0 for the stack's deployers)".to_owned()),
+        ),
+        ("constraint", list(constraint_texts(limits))),
+    ];
+    rows.map(|(rule, value)| format!("{rule:<14}{}\n", printable(&value)))
+        .concat()
+}
+
+fn to_json(stack: &str, limits: &StackLimits, item: &ListItem) -> Value {
+    let usage = item.usage.map(|usage| {
+        json!({ "memory_bytes": usage.memory_bytes, "cpu_millis": usage.cpu_millis, "replicas": usage.replicas })
+    });
+    let violations = item.violations.iter();
+    let violations = violations.map(|found| json!({ "service": found.service, "message": found.message }));
+    json!({
+        "name": stack,
+        "memory_bytes": limits.memory_bytes,
+        "cpu_millis": limits.cpu_millis,
+        "replicas": limits.replicas,
+        "ports": port_texts(limits),
+        "egress": egress_word(limits),
+        "sandbox": sandbox_word(limits),
+        "max_priority": limits.max_priority,
+        "constraints": constraint_texts(limits),
+        "usage": usage,
+        "violations": violations.collect::<Vec<_>>(),
+    })
+}
+
+fn port_texts(limits: &StackLimits) -> Option<Vec<String>> {
+    Some(
+        limits
+            .ports
+            .as_ref()?
+            .ranges
+            .iter()
+            .map(PortRange::to_string)
+            .collect(),
+    )
+}
+
+fn constraint_texts(limits: &StackLimits) -> Vec<String> {
+    limits
+        .constraints
+        .iter()
+        .map(bulkhead_proto::constraint::text)
+        .collect()
+}
+
+fn egress_word(limits: &StackLimits) -> &'static str {
+    if limits.deny_unrestricted_egress {
+        "restricted"
+    } else {
+        "unrestricted"
+    }
+}
+
+fn sandbox_word(limits: &StackLimits) -> &'static str {
+    match limits.sandbox() {
+        Sandbox::Restricted => "restricted",
+        Sandbox::Baseline | Sandbox::Unspecified => "baseline",
+    }
+}
+
+/// Returns a parser that accepts [`UNLIMITED`] and the values that `parse` accepts.
+fn limit<T: 'static>(
+    parse: fn(&str) -> Result<T, String>,
+) -> impl Fn(&str) -> Result<Limit<T>, String> + Clone + Send + Sync + 'static {
+    move |text| (text != UNLIMITED).then(|| parse(text)).transpose()
+}
+
+fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| "expected a whole number".to_owned())
+}
+
+fn priority(text: &str) -> Result<Limit<i32>, String> {
+    (text != "default").then(|| number(text)).transpose()
+}
+
+fn optional_constraint(text: &str) -> Result<Limit<Constraint>, String> {
+    let parsed = (text != "none").then(|| constraint(text));
+    parsed.transpose().map_err(|error| error.one_line())
+}
+
+fn port_ranges(text: &str) -> Result<PortRanges, String> {
+    let parse = |range: &str| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let (first, last) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
+        Some(PortRange { first, last }).filter(PortRange::is_valid)
+    };
+    let ranges = match text {
+        "none" => Some(Vec::new()),
+        _ => text.split(',').map(parse).collect(),
+    };
+    let ranges = ranges.ok_or("expected ports from 1 to 65535 and ranges of them, such as 443,8000-8099")?;
+    Ok(PortRanges { ranges })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        changes: LimitChanges,
+    }
+
+    fn apply(flags: &str, old: StackLimits) -> StackLimits {
+        let words = std::iter::once("limit").chain(flags.split(' '));
+        Command::try_parse_from(words)
+            .expect("valid flags")
+            .changes
+            .apply(old)
+    }
+
+    #[test]
+    fn flag_changes_or_removes_only_its_own_limit() {
+        let first = apply(
+            "--memory 1g --replicas 0 --ports 443,8000-8099 --max-priority -5",
+            StackLimits::default(),
+        );
+        assert_eq!(port_texts(&first).expect("limited"), ["443", "8000-8099"]);
+        let second = apply("--memory unlimited --ports none", first);
+        assert_eq!(
+            (second.memory_bytes, second.replicas, second.max_priority),
+            (None, Some(0), Some(-5))
+        );
+        assert_eq!(port_texts(&second), Some(Vec::new()));
+        assert_eq!(apply("--reset", second), StackLimits::default());
+    }
+
+    #[test]
+    fn invalid_port_range_is_rejected() {
+        for text in ["", "0", "90-80", "1-65536", "80,"] {
+            assert!(port_ranges(text).is_err(), "{text}");
+        }
+    }
+}

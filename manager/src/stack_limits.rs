@@ -1,0 +1,199 @@
+//! Decides whether changes to the services of a stack stay within the limits that an administrator has set.
+//!
+//! Every request and every automatic rollback goes through [`check`]. A stack can be above its limits, because
+//! lowering a limit stops nothing. Its services may then shrink or stay as they are, but may not grow.
+
+mod rules;
+#[cfg(test)]
+mod tests;
+mod usage;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bulkhead_proto::object::{current_spec, task_template};
+use bulkhead_proto::wire::{Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage};
+use bulkhead_raft::state::State;
+
+use self::usage::{LimitedResource, replica_count};
+
+/// One of the limits of a stack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LimitRule {
+    Memory,
+    Cpus,
+    Replicas,
+    Ports,
+    Egress,
+    Sandbox,
+    MaxPriority,
+    Constraint,
+}
+
+impl LimitRule {
+    /// Returns the name of the rule, which is also its flag in `bulkhead stack limit`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::Cpus => "cpus",
+            Self::Replicas => "replicas",
+            Self::Ports => "ports",
+            Self::Egress => "egress",
+            Self::Sandbox => "sandbox",
+            Self::MaxPriority => "max-priority",
+            Self::Constraint => "constraint",
+        }
+    }
+}
+
+/// A limit that a stack or one of its services exceeds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LimitViolation {
+    /// The name of the service, or empty if the total of all services is too high.
+    pub(crate) service: String,
+    pub(crate) rule: LimitRule,
+    detail: String,
+}
+
+impl fmt::Display for LimitViolation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the stack's limit '{}' is exceeded: {}",
+            self.rule.name(),
+            self.detail
+        )
+    }
+}
+
+/// The scope of the permission with which a change is made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DeployScope {
+    /// The caller may deploy only to named stacks. Unless the limits say otherwise, the highest priority is 0.
+    Stack,
+    /// The caller may deploy anywhere.
+    Cluster,
+}
+
+/// The new specs of some services of one stack, by name. `None` removes a service.
+pub(crate) type SpecChanges<'a> = BTreeMap<&'a str, Option<&'a ServiceSpec>>;
+
+/// Returns the limits of `stack` that `changes` violate. `state` must not hide any object.
+pub(crate) fn check(
+    state: &State,
+    stack: &str,
+    changes: &SpecChanges<'_>,
+    scope: DeployScope,
+) -> Vec<LimitViolation> {
+    let mut limits = limits_of(state, stack).cloned().unwrap_or_default();
+    if scope == DeployScope::Stack {
+        limits.max_priority.get_or_insert(0);
+    }
+    let services = services_of(state, stack);
+    let updates = changes.iter().filter_map(|(name, new)| {
+        let old = services.get(name).copied().and_then(desired_spec);
+        Some((old, (*new)?))
+    });
+    let mut violations = Vec::new();
+    for (old, new) in updates.clone() {
+        let adds_no_task = old.is_some_and(|old| {
+            task_template(old) == task_template(new) && replica_count(state, new) <= replica_count(state, old)
+        });
+        if !adds_no_task {
+            violations.extend(rules::violations(&limits, new));
+        }
+    }
+    for resource in LimitedResource::ALL {
+        let needed = |spec: &ServiceSpec| resource.needed(state, spec);
+        if updates
+            .clone()
+            .any(|(old, new)| needed(new) > old.map_or(0, needed))
+        {
+            violations.extend(resource.violation(&limits, || resource.total(state, &services, changes)));
+        }
+    }
+    violations
+}
+
+/// Returns the limits that an automatic rollback violates. `rollback` has the task template of `older`, and the
+/// service's current number of replicas.
+pub(crate) fn check_rollback(
+    state: &State,
+    older: &ServiceSpec,
+    rollback: &ServiceSpec,
+) -> Vec<LimitViolation> {
+    if rollback.stack.is_empty() {
+        return Vec::new();
+    }
+    // Whoever set the older priority did so for the older replicas. A deployer of the stack may have added more since.
+    let current = state.named::<Service>(&rollback.name).and_then(current_spec);
+    let raises_priority = current.is_none_or(|current| rollback.priority > current.priority);
+    let scope = match raises_priority && replica_count(state, rollback) > replica_count(state, older) {
+        true => DeployScope::Stack,
+        false => DeployScope::Cluster,
+    };
+    let changes = SpecChanges::from([(rollback.name.as_str(), Some(rollback))]);
+    check(state, &rollback.stack, &changes, scope)
+}
+
+/// Returns what the services of `stack` use now, and the limits that they exceed.
+pub(crate) fn report(state: &State, stack: &Stack) -> (StackUsage, Vec<LimitViolation>) {
+    let limits = stack.limits.clone().unwrap_or_default();
+    let services = services_of(state, &stack.name);
+    let total = |resource: LimitedResource| resource.total(state, &services, &SpecChanges::new());
+    let usage = StackUsage {
+        memory_bytes: total(LimitedResource::Memory),
+        cpu_millis: total(LimitedResource::Cpu),
+        replicas: total(LimitedResource::Replicas),
+    };
+    let totals = LimitedResource::ALL.map(|resource| resource.violation(&limits, || total(resource)));
+    let specs = services.values().copied().filter_map(desired_spec);
+    let of_services = specs.flat_map(|spec| rules::violations(&limits, spec));
+    (usage, totals.into_iter().flatten().chain(of_services).collect())
+}
+
+/// Adds the placement constraints and the sandbox that the stack's limits require to `spec`. A service that is only
+/// scaled down stays as it is, because the additions would replace its tasks.
+pub(crate) fn add_required_settings(state: &State, spec: &mut ServiceSpec, current: Option<&ServiceSpec>) {
+    let Some(limits) = limits_of(state, &spec.stack) else {
+        return;
+    };
+    let is_scaled_down = current.is_some_and(|current| {
+        let comparable = ServiceSpec {
+            default_limit: current.default_limit,
+            ..spec.clone()
+        };
+        spec.replicas < current.replicas && task_template(&comparable) == task_template(current)
+    });
+    if is_scaled_down {
+        return;
+    }
+    for constraint in &limits.constraints {
+        if !spec.constraints.contains(constraint) {
+            spec.constraints.push(constraint.clone());
+        }
+    }
+    // Added capabilities ask for the baseline sandbox, which `check` then reports.
+    let has_no_preference = spec.sandbox() == Sandbox::Unspecified && spec.capabilities_added.is_empty();
+    if limits.sandbox() == Sandbox::Restricted && has_no_preference {
+        spec.set_sandbox(Sandbox::Restricted);
+    }
+}
+
+fn limits_of<'a>(state: &'a State, stack: &str) -> Option<&'a StackLimits> {
+    state.named::<Stack>(stack)?.limits.as_ref()
+}
+
+/// Returns the services of `stack` by name, including those that are being removed.
+fn services_of<'a>(state: &'a State, stack: &str) -> BTreeMap<&'a str, &'a Service> {
+    let of_stack = |service: &'a Service| {
+        let spec = current_spec(service).filter(|spec| spec.stack == stack)?;
+        Some((&*spec.name, service))
+    };
+    state.services().filter_map(of_stack).collect()
+}
+
+/// Returns the spec of a service, unless the service is being removed.
+pub(crate) fn desired_spec(service: &Service) -> Option<&ServiceSpec> {
+    current_spec(service).filter(|_| !service.removing)
+}

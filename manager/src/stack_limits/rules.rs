@@ -1,0 +1,148 @@
+//! The limits that apply to each service of a stack on its own.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use bulkhead_proto::egress::{EgressDestination, EgressHost};
+use bulkhead_proto::wire::{PortRange, Sandbox, ServiceSpec, StackLimits};
+use bulkhead_proto::{constraint, dns};
+
+use super::usage::LimitedResource;
+use super::{LimitRule, LimitViolation};
+
+/// Maximum number of public addresses that the egress rules of a service may cover if egress is restricted: one /16.
+const MAX_PUBLIC_ADDRESSES: u64 = 1 << 16;
+
+/// Returns the limits that `spec` violates, whatever the other services of its stack are.
+pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<LimitViolation> {
+    let mut violations = Vec::new();
+    let mut add = |rule, detail: String| {
+        let service = spec.name.clone();
+        violations.push(LimitViolation {
+            service,
+            rule,
+            detail,
+        });
+    };
+    for resource in LimitedResource::ALL {
+        if resource.limit(limits).is_some() && resource.per_task(spec).is_none() {
+            let key = resource.rule().name();
+            add(
+                resource.rule(),
+                format!("the service has no limit of its own; set deploy.resources.limits.{key}"),
+            );
+        }
+    }
+    if let Some(allowed) = &limits.ports {
+        let is_allowed = |port: u32| {
+            allowed
+                .ranges
+                .iter()
+                .any(|range| (range.first..=range.last).contains(&port))
+        };
+        for port in spec.ports.iter().filter(|port| !is_allowed(port.host)) {
+            let ranges = format_ranges(&allowed.ranges);
+            add(
+                LimitRule::Ports,
+                format!(
+                    "the service publishes port {}, and may publish {ranges}",
+                    port.host
+                ),
+            );
+        }
+        if spec.host_network {
+            add(
+                LimitRule::Ports,
+                "the host network lets the service listen on any port".to_owned(),
+            );
+        }
+    }
+    if limits.deny_unrestricted_egress {
+        for reason in unrestricted_egress(spec) {
+            add(LimitRule::Egress, reason);
+        }
+    }
+    if limits.sandbox() == Sandbox::Restricted && spec.sandbox() != Sandbox::Restricted {
+        let detail = "the service must use the restricted sandbox, which has no capabilities";
+        add(LimitRule::Sandbox, detail.to_owned());
+    }
+    if let Some(highest) = limits.max_priority.filter(|highest| spec.priority > *highest) {
+        let detail = format!(
+            "the service has priority {}, and the highest allowed is {highest}",
+            spec.priority
+        );
+        add(LimitRule::MaxPriority, detail);
+    }
+    for missing in limits
+        .constraints
+        .iter()
+        .filter(|required| !spec.constraints.contains(required))
+    {
+        add(
+            LimitRule::Constraint,
+            format!(
+                "the service does not have the constraint {}",
+                constraint::text(missing)
+            ),
+        );
+    }
+    violations
+}
+
+/// Returns the settings with which a service could reach destinations that its egress rules do not name.
+fn unrestricted_egress(spec: &ServiceSpec) -> Vec<String> {
+    let mut reasons = Vec::new();
+    let mut public_networks = BTreeSet::new();
+    for rule in spec.egress.iter().flat_map(EgressDestination::try_from) {
+        match rule.host {
+            // Public DNS services map the subdomains of one domain to every address, so no wildcard is specific.
+            EgressHost::Any | EgressHost::Subdomains(_) => {
+                reasons.push(format!("the egress rule {rule} does not name specific hosts"));
+            }
+            EgressHost::Network(address, prefix) if !is_private(address, prefix) => {
+                public_networks.insert((address, prefix));
+            }
+            EgressHost::Network(..) | EgressHost::Name(_) => {}
+        }
+    }
+    let addresses: u64 = public_networks
+        .iter()
+        .map(|(_, prefix)| 1_u64 << (32 - prefix))
+        .sum();
+    if addresses > MAX_PUBLIC_ADDRESSES {
+        reasons.push(format!(
+            "the egress rules cover {addresses} public addresses, and may cover {MAX_PUBLIC_ADDRESSES}"
+        ));
+    }
+    if let Some(server) = dns::external_servers(spec)
+        .next()
+        .filter(|_| !spec.egress.is_empty())
+    {
+        reasons.push(format!(
+            "the DNS server {server} could resolve an allowed name to any address"
+        ));
+    }
+    if spec.host_network {
+        reasons.push("egress rules do not apply to the host network".to_owned());
+    }
+    reasons
+}
+
+/// Returns whether a network lies within one of the private ranges of RFC 1918.
+fn is_private(address: Ipv4Addr, prefix: u8) -> bool {
+    let shortest_prefix = match address.octets() {
+        [10, ..] => 8,
+        [172, ..] => 12,
+        _ => 16,
+    };
+    address.is_private() && prefix >= shortest_prefix
+}
+
+fn format_ranges(ranges: &[PortRange]) -> String {
+    let ranges: Vec<String> = ranges.iter().map(PortRange::to_string).collect();
+    if ranges.is_empty() {
+        "no port".to_owned()
+    } else {
+        ranges.join(", ")
+    }
+}

@@ -1,0 +1,262 @@
+use bulkhead_proto::ServiceId;
+use bulkhead_proto::constraint::PlacementConstraint;
+use bulkhead_proto::egress::EgressDestination;
+use bulkhead_proto::wire::{
+    Change, Constraint, Node, PortRange, PortRanges, PublishedPort, Resources, Role, Task,
+};
+use bulkhead_raft::state::create;
+
+use super::*;
+use crate::controllers::orchestrator::revision;
+use crate::testing;
+
+const MIB: u64 = 1 << 20;
+
+/// Returns the spec of a service of the stack `shop` whose tasks may each use `memory_mib` and one CPU.
+fn spec(name: &str, replicas: u32, memory_mib: u64) -> ServiceSpec {
+    ServiceSpec {
+        name: format!("shop_{name}"),
+        stack: "shop".into(),
+        replicas,
+        limit: Some(Resources {
+            memory_bytes: memory_mib * MIB,
+            cpu_millis: 1_000,
+            pids: 0,
+        }),
+        ..ServiceSpec::default()
+    }
+}
+
+fn service(id: u8, spec: ServiceSpec) -> Service {
+    revision::create(ServiceId::from_bytes([id; 16]), spec, 0)
+}
+
+/// Returns a state with three workers, `objects`, and `limits` for the stack `shop`.
+fn state(limits: StackLimits, objects: impl IntoIterator<Item = Change>) -> State {
+    let worker = |id: u8| Node {
+        id: vec![id; 16],
+        name: format!("worker-{id}"),
+        role: Role::Worker.into(),
+        ..Node::default()
+    };
+    let stack = Stack {
+        id: vec![9; 16],
+        name: "shop".into(),
+        limits: Some(limits),
+        meta: None,
+    };
+    let workers = [1, 2, 3].map(worker).map(create);
+    testing::state(workers.into_iter().chain([create(stack)]).chain(objects))
+}
+
+fn limits(edit: impl FnOnce(&mut StackLimits)) -> StackLimits {
+    let mut limits = StackLimits::default();
+    edit(&mut limits);
+    limits
+}
+
+fn memory_limit(mib: u64) -> StackLimits {
+    limits(|limits| limits.memory_bytes = Some(mib * MIB))
+}
+
+fn constraint(text: &str) -> Constraint {
+    (&text.parse::<PlacementConstraint>().expect("a valid constraint")).into()
+}
+
+/// Returns the rules that a deployer of the stack violates by writing `specs`.
+fn violated(state: &State, specs: &[ServiceSpec]) -> Vec<LimitRule> {
+    let changes = specs.iter().map(|spec| (&*spec.name, Some(spec))).collect();
+    let violations = check(state, "shop", &changes, DeployScope::Stack);
+    violations.iter().map(|violation| violation.rule).collect()
+}
+
+#[test]
+fn total_of_all_services_may_reach_each_limit_but_not_exceed_it() {
+    let limits = limits(|limits| {
+        (limits.memory_bytes, limits.cpu_millis, limits.replicas) = (Some(400 * MIB), Some(4_000), Some(4));
+    });
+    let state = state(limits, [create(service(1, spec("db", 2, 100)))]);
+    assert_eq!(violated(&state, &[spec("web", 2, 100)]), []);
+    assert_eq!(violated(&state, &[spec("web", 2, 101)]), [LimitRule::Memory]);
+    assert_eq!(
+        violated(&state, &[spec("web", 3, 10)]),
+        [LimitRule::Cpus, LimitRule::Replicas]
+    );
+    assert_eq!(violated(&state, &[spec("db", 1, 100), spec("web", 3, 100)]), []);
+}
+
+#[test]
+fn total_that_overflows_exceeds_the_limit() {
+    let huge = |name| spec(name, 1 << 15, 1 << 28);
+    let state = state(memory_limit(100), []);
+    assert_eq!(violated(&state, &[huge("a"), huge("b")]), [LimitRule::Memory]);
+}
+
+#[test]
+fn service_needs_a_memory_limit_of_its_own_or_the_default_of_the_cluster() {
+    let state = state(memory_limit(100), []);
+    assert_eq!(violated(&state, &[spec("web", 1, 0)]), [LimitRule::Memory]);
+    for (default_mib, expected) in [(100, &[][..]), (101, &[LimitRule::Memory][..])] {
+        let with_default = ServiceSpec {
+            default_limit: spec("web", 1, default_mib).limit,
+            ..spec("web", 1, 0)
+        };
+        assert_eq!(violated(&state, &[with_default]), expected);
+    }
+}
+
+#[test]
+fn global_service_counts_one_replica_for_each_eligible_worker() {
+    let state = state(limits(|limits| limits.replicas = Some(2)), []);
+    let mut global = spec("agent", 0, 10);
+    global.global = true;
+    assert_eq!(violated(&state, &[global.clone()]), [LimitRule::Replicas]);
+    global.constraints.push(constraint("node.name!=worker-1"));
+    assert_eq!(violated(&state, &[global]), []);
+}
+
+#[test]
+fn tasks_of_a_paused_update_keep_their_share_of_the_limit() {
+    let shrunk = revision::revise(&service(1, spec("db", 1, 100)), spec("db", 1, 10), 0).expect("revised");
+    let old_task = Task {
+        id: vec![7; 16],
+        service_id: shrunk.id.clone(),
+        node_id: vec![1; 16],
+        slot: 1,
+        spec_version: 1,
+        ..Task::default()
+    };
+    let stopped = state(memory_limit(100), [create(shrunk.clone())]);
+    assert_eq!(violated(&stopped, &[spec("web", 1, 90)]), []);
+    let paused = state(memory_limit(100), [create(shrunk), create(old_task)]);
+    assert_eq!(violated(&paused, &[spec("web", 1, 90)]), [LimitRule::Memory]);
+    assert_eq!(violated(&paused, &[spec("db", 1, 100)]), [], "it may roll back");
+}
+
+#[test]
+fn stack_above_its_limits_may_scale_down_but_not_grow() {
+    let running = |replicas| ServiceSpec {
+        priority: 5,
+        ..spec("db", replicas, 100)
+    };
+    let lowered = StackLimits {
+        max_priority: Some(1),
+        ..memory_limit(100)
+    };
+    let state = state(lowered, [create(service(1, running(5)))]);
+    assert_eq!(violated(&state, &[running(4)]), []);
+    assert_eq!(
+        violated(&state, &[running(6)]),
+        [LimitRule::MaxPriority, LimitRule::Memory]
+    );
+    assert_eq!(
+        violated(&state, &[running(3), spec("web", 1, 10)]),
+        [LimitRule::Memory]
+    );
+    let (usage, violations) = report(&state, state.named("shop").expect("the stack has limits"));
+    assert_eq!(
+        (usage.memory_bytes, usage.replicas, violations.len()),
+        (500 * MIB, 5, 2)
+    );
+}
+
+#[test]
+fn published_port_must_be_in_an_allowed_range() {
+    let ranges = vec![PortRange {
+        first: 8000,
+        last: 8099,
+    }];
+    let state = state(limits(|limits| limits.ports = Some(PortRanges { ranges })), []);
+    for (host, is_allowed) in [(7999, false), (8000, true), (8099, true), (8100, false)] {
+        let mut web = spec("web", 1, 10);
+        web.ports.push(PublishedPort {
+            host,
+            ..PublishedPort::default()
+        });
+        assert_eq!(violated(&state, &[web]).is_empty(), is_allowed, "{host}");
+    }
+    let mut on_host = spec("web", 1, 10);
+    on_host.host_network = true;
+    assert_eq!(violated(&state, &[on_host]), [LimitRule::Ports]);
+}
+
+#[test]
+fn restricted_egress_denies_the_equivalents_of_any() {
+    let state = state(limits(|limits| limits.deny_unrestricted_egress = true), []);
+    for (rules, dns, is_allowed) in [
+        ("api.example.com:443 192.0.2.0/24:443 10.0.0.0/8:5432", "", true),
+        ("198.18.0.0/16:80 198.18.0.0/16:443", "", true),
+        ("any", "", false),
+        ("*:443", "", false),
+        ("*.com:443", "", false),
+        ("*.example.com:443", "", false),
+        ("0.0.0.0/1:443", "", false),
+        ("10.0.0.0/1:443", "", false),
+        ("198.18.0.0/16:443 198.19.0.0/16:443", "", false),
+        ("api.example.com:443 192.0.2.53:53", "192.0.2.53", false),
+    ] {
+        let mut web = spec("web", 1, 10);
+        let parse = |rule: &str| rule.parse::<EgressDestination>().expect("a valid rule").into();
+        web.egress = rules.split(' ').map(parse).collect();
+        web.dns = dns.split_terminator(' ').map(String::from).collect();
+        assert_eq!(violated(&state, &[web]).is_empty(), is_allowed, "{rules}");
+    }
+}
+
+#[test]
+fn deployer_of_a_stack_gets_a_positive_priority_only_from_the_limits() {
+    let mut urgent = spec("web", 1, 10);
+    urgent.priority = 1;
+    let unlimited = state(StackLimits::default(), []);
+    assert_eq!(violated(&unlimited, &[urgent.clone()]), [LimitRule::MaxPriority]);
+    let changes = SpecChanges::from([("shop_web", Some(&urgent))]);
+    assert_eq!(check(&unlimited, "shop", &changes, DeployScope::Cluster), []);
+    let raised = state(limits(|limits| limits.max_priority = Some(1)), []);
+    assert_eq!(violated(&raised, &[urgent]), []);
+}
+
+#[test]
+fn required_constraints_and_sandbox_are_added_unless_the_service_only_scales_down() {
+    let required = limits(|limits| {
+        limits.constraints.push(constraint("node.labels.team==shop"));
+        limits.set_sandbox(Sandbox::Restricted);
+    });
+    let (state, current) = (state(required, []), spec("web", 2, 10));
+    assert_eq!(
+        violated(&state, &[spec("web", 1, 10)]),
+        [LimitRule::Sandbox, LimitRule::Constraint]
+    );
+    let completed = |mut spec: ServiceSpec| {
+        add_required_settings(&state, &mut spec, Some(&current));
+        spec
+    };
+    assert_eq!(violated(&state, &[completed(spec("web", 3, 10))]), []);
+    assert_eq!(completed(spec("web", 1, 10)), spec("web", 1, 10));
+    let mut baseline = spec("web", 3, 10);
+    baseline.set_sandbox(Sandbox::Baseline);
+    assert_eq!(violated(&state, &[completed(baseline)]), [LimitRule::Sandbox]);
+}
+
+#[test]
+fn automatic_rollback_cannot_multiply_the_replicas_of_a_larger_or_more_urgent_spec() {
+    let older = ServiceSpec {
+        priority: 100,
+        ..spec("db", 1, 100)
+    };
+    for (replicas, expected) in [
+        (1, &[][..]),
+        (10, &[LimitRule::MaxPriority, LimitRule::Memory][..]),
+    ] {
+        let failing = revision::revise(&service(1, older.clone()), spec("db", replicas, 10), 0);
+        let state = state(memory_limit(100), [create(failing.expect("revised"))]);
+        let rollback = ServiceSpec {
+            replicas,
+            ..older.clone()
+        };
+        let violations = check_rollback(&state, &older, &rollback);
+        assert_eq!(
+            Vec::from_iter(violations.iter().map(|violation| violation.rule)),
+            expected
+        );
+    }
+}

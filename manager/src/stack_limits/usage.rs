@@ -1,0 +1,136 @@
+//! The limits that apply to the total of a stack's services. All sums saturate.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::constraint::{PlacementConstraint, SecretExposure};
+use bulkhead_proto::wire::{Node, Resources, Service, ServiceSpec, StackLimits, Task};
+use bulkhead_raft::state::State;
+
+use super::{LimitRule, LimitViolation, SpecChanges, desired_spec};
+use crate::queries::is_on_down_node;
+
+/// A resource whose total a stack's limits can restrict.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LimitedResource {
+    Memory,
+    Cpu,
+    Replicas,
+}
+
+impl LimitedResource {
+    pub(super) const ALL: [Self; 3] = [Self::Memory, Self::Cpu, Self::Replicas];
+
+    pub(super) fn rule(self) -> LimitRule {
+        match self {
+            Self::Memory => LimitRule::Memory,
+            Self::Cpu => LimitRule::Cpus,
+            Self::Replicas => LimitRule::Replicas,
+        }
+    }
+
+    pub(super) fn limit(self, limits: &StackLimits) -> Option<u64> {
+        match self {
+            Self::Memory => limits.memory_bytes,
+            Self::Cpu => limits.cpu_millis,
+            Self::Replicas => limits.replicas,
+        }
+    }
+
+    /// Returns the most that one task of `spec` can use, or `None` if it has no limit.
+    pub(super) fn per_task(self, spec: &ServiceSpec) -> Option<u64> {
+        let amount = |resources: Resources| match self {
+            Self::Memory => resources.memory_bytes,
+            Self::Cpu => resources.cpu_millis,
+            Self::Replicas => 1,
+        };
+        let limits = [spec.limit, spec.default_limit].map(Option::unwrap_or_default);
+        limits.into_iter().map(amount).find(|amount| *amount > 0)
+    }
+
+    /// Returns the most that all replicas of `spec` can use.
+    pub(super) fn needed(self, state: &State, spec: &ServiceSpec) -> u64 {
+        replica_count(state, spec).saturating_mul(self.per_task(spec).unwrap_or(0))
+    }
+
+    /// Returns the total of a stack's `services` after `changes`.
+    ///
+    /// A service whose tasks still hold more than its current spec needs counts with that amount. Otherwise a paused
+    /// update or a long stop grace period would free a share of the limit that is still in use.
+    pub(super) fn total(
+        self,
+        state: &State,
+        services: &BTreeMap<&str, &Service>,
+        changes: &SpecChanges<'_>,
+    ) -> u64 {
+        let needed = |spec: Option<&ServiceSpec>| spec.map_or(0, |spec| self.needed(state, spec));
+        let existing = services.iter().map(|(name, &service)| {
+            let before = needed(desired_spec(service));
+            let after = changes.get(name).map_or(before, |spec| needed(*spec));
+            match self.held(state, service) {
+                held if held > before => after.max(held),
+                _ => after,
+            }
+        });
+        let created = changes.iter().filter(|(name, _)| !services.contains_key(*name));
+        let created = created.map(|(_, spec)| needed(*spec));
+        existing.chain(created).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the amount that the live tasks of `service` hold. The old and the new task of a slot count once.
+    fn held(self, state: &State, service: &Service) -> u64 {
+        let is_placed =
+            |task: &&Task| task.is_live() && !task.node_id.is_empty() && !is_on_down_node(state, task);
+        let mut slots: BTreeMap<u32, u64> = BTreeMap::new();
+        for task in state.users_of::<Task>(service).filter(is_placed) {
+            let amount = service
+                .spec(task.spec_version)
+                .and_then(|spec| self.per_task(spec));
+            let largest = slots.entry(task.slot).or_default();
+            *largest = amount.unwrap_or(0).max(*largest);
+        }
+        slots.into_values().fold(0, u64::saturating_add)
+    }
+
+    /// Returns a violation if this resource has a limit, and `total` exceeds it.
+    pub(super) fn violation(
+        self,
+        limits: &StackLimits,
+        total: impl FnOnce() -> u64,
+    ) -> Option<LimitViolation> {
+        let (limit, total) = (self.limit(limits)?, total());
+        (total > limit).then(|| LimitViolation {
+            service: String::new(),
+            rule: self.rule(),
+            detail: format!(
+                "its services and their remaining tasks need {}, and the limit is {}",
+                self.format(total),
+                self.format(limit)
+            ),
+        })
+    }
+
+    fn format(self, amount: u64) -> String {
+        match self {
+            Self::Memory if amount.is_multiple_of(1 << 20) => format!("{} MiB", amount >> 20),
+            Self::Memory => format!("{amount} bytes"),
+            Self::Cpu => format!("{} CPUs", amount as f64 / 1_000.0),
+            Self::Replicas => format!("{amount} replicas"),
+        }
+    }
+}
+
+/// Returns the number of replicas of `spec`. A global service has one for each worker that meets its constraints, even
+/// if that worker is unavailable now.
+pub(super) fn replica_count(state: &State, spec: &ServiceSpec) -> u64 {
+    if !spec.global {
+        return spec.replicas.into();
+    }
+    let constraints = spec.constraints.iter();
+    let constraints: Vec<_> = constraints.flat_map(PlacementConstraint::try_from).collect();
+    let is_eligible = |node: &&Node| {
+        let is_met =
+            |constraint: &PlacementConstraint| constraint.is_satisfied_by(node, SecretExposure::NoSecrets);
+        node.role().runs_tasks() && constraints.iter().all(is_met)
+    };
+    state.nodes().filter(is_eligible).count() as u64
+}
