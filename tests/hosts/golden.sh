@@ -28,7 +28,7 @@ create() {
     stop a worker
     stop a tasks
     # Remove this host's boot ID and cgroup paths, so that the check sees a host that has rebooted.
-    sed -i -E 's|"boot_id":"[^"]*"|"boot_id":"golden"|; s|/sys/fs/cgroup/[^"]*/bulkhead-|/sys/fs/cgroup/golden/bulkhead-|g' \
+    sed -i -E 's|"boot_id":"[^"]*"|"boot_id":"golden"|; s#/sys/fs/cgroup/[^"]*/(bulkhead|proxy)-#/sys/fs/cgroup/golden/\1-#g' \
         "$work"/a/worker/launcher/{proxy,groups,tasks/*/record}
     tar -czp --numeric-owner --xattrs --xattrs-include='*' --warning=no-file-ignored \
         -f "$golden/data-directories.tar.gz" -C "$work/a" manager worker

@@ -68,7 +68,7 @@ fn groups_of(pid: i32) -> Vec<PathBuf> {
     let of_line = |line: &str| {
         let mut parts = line.splitn(3, ':').skip(1);
         let (hierarchy, path) = (parts.next()?.trim_start_matches("name="), parts.next()?);
-        let own = path.find("/bulkhead-")?;
+        let own = path.find("/bulkhead-").or_else(|| path.find("/proxy-"))?;
         let end = path[own + 1..].find('/').map_or(path.len(), |at| own + 1 + at);
         let candidate = |directory: &str| PathBuf::from(format!("/sys/fs/cgroup{directory}{}", &path[..end]));
         let candidates = match hierarchy {

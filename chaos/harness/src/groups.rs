@@ -16,13 +16,13 @@ use crate::system::send_signal;
 /// Returns the cgroups that a launcher created for its data directory.
 pub fn launcher_cgroups(data: &Path) -> Vec<PathBuf> {
     let hash = Sha256::digest(data.as_os_str().as_encoded_bytes());
-    let name = format!("bulkhead-{}", HEXLOWER.encode(&hash[..4]));
+    let names = ["bulkhead", "proxy"].map(|prefix| format!("{prefix}-{}", HEXLOWER.encode(&hash[..4])));
     let (mut found, mut directories) = (Vec::new(), vec![PathBuf::from("/sys/fs/cgroup")]);
     while let Some(directory) = directories.pop() {
         for child in directories_in(&directory) {
             if child
                 .file_name()
-                .is_some_and(|file_name| file_name == name.as_str())
+                .is_some_and(|file_name| names.iter().any(|name| file_name == name.as_str()))
             {
                 found.push(child)
             } else {

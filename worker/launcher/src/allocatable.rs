@@ -27,6 +27,10 @@ pub(crate) struct AllocatableArgs {
     /// Number of processes and threads that all tasks share [default: 75% of the host's limit]
     #[arg(long, value_name = "COUNT")]
     allocatable_pids: Option<NonZeroU64>,
+    /// Memory limit of the proxy, half of which its connections share [default: 10% of the host's memory, at least
+    /// 384m and at most 4g]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    proxy_memory: Option<NonZeroU64>,
     /// Number of workers on this host, between which the default allocatable amounts are divided
     #[arg(long, value_name = "COUNT", default_value = "1")]
     workers_on_host: NonZeroU32,
@@ -42,8 +46,7 @@ pub(crate) struct Capacity {
 impl AllocatableArgs {
     /// Returns the allocatable part of the host's `total` capacity.
     pub(crate) fn of(&self, total: Capacity) -> Capacity {
-        let withheld = (total.memory_bytes / 10).clamp(MIN_WITHHELD_MEMORY_BYTES, MAX_WITHHELD_MEMORY_BYTES);
-        let memory_bytes = total.memory_bytes - withheld.min(total.memory_bytes / 2);
+        let memory_bytes = total.memory_bytes - withheld_memory(total.memory_bytes);
         let pids = total.pids - total.pids / 4;
         let workers = u64::from(self.workers_on_host.get());
         Capacity {
@@ -51,6 +54,18 @@ impl AllocatableArgs {
             pids: self.allocatable_pids.map_or(pids / workers, u64::from),
         }
     }
+
+    /// Returns the proxy's memory limit in bytes. By default, it is the memory that tasks cannot use.
+    pub(crate) fn proxy_memory_of(&self, total: Capacity) -> u64 {
+        let share = total.memory_bytes / u64::from(self.workers_on_host.get());
+        self.proxy_memory.map_or(withheld_memory(share), u64::from)
+    }
+}
+
+/// Returns the part of `total_bytes` of memory that is reserved for the system.
+fn withheld_memory(total_bytes: u64) -> u64 {
+    let withheld = (total_bytes / 10).clamp(MIN_WITHHELD_MEMORY_BYTES, MAX_WITHHELD_MEMORY_BYTES);
+    withheld.min(total_bytes / 2)
 }
 
 impl Capacity {
@@ -125,6 +140,28 @@ mod tests {
             );
             let enforced = allocatable.with_margin();
             assert!(enforced.memory_bytes < total.memory_bytes && enforced.pids < total.pids);
+        }
+    }
+
+    #[test]
+    fn proxy_memory_limit_follows_the_memory_of_the_host() {
+        for (flags, total_mib, expected_mib) in [
+            ("", 512, 256),
+            ("", 10_000, 1_000),
+            ("", 100_000, 4_096),
+            ("--workers-on-host 2", 10_000, 500),
+            ("--proxy-memory 8g", 100_000, 8_192),
+        ] {
+            let line = CommandLine::parse_from(["launcher"].into_iter().chain(flags.split_whitespace()));
+            let total = Capacity {
+                memory_bytes: total_mib << 20,
+                pids: 32_768,
+            };
+            assert_eq!(
+                line.allocatable.proxy_memory_of(total) >> 20,
+                expected_mib,
+                "{flags}"
+            );
         }
     }
 

@@ -8,6 +8,7 @@ use crate::clock;
 use crate::error::{HostError, HostErrorContext};
 use crate::role::{self, HelperProcessSpawner};
 use crate::sandbox::capabilities;
+use crate::sandbox::cgroup::{CgroupSet, move_process};
 use crate::sandbox::process::PidfdProcess;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{LauncherMessage, Request, RequestEnvelope};
@@ -21,6 +22,7 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -131,6 +133,8 @@ pub(crate) struct ChildDaemon {
     /// The configuration for running the proxy so that it outlives the launcher. `None` for a child that exits with the
     /// launcher.
     pub detached: Option<DetachedProxy>,
+    /// The child's own cgroups. Empty if it stays in the launcher's.
+    pub cgroups: CgroupSet,
     /// Whether an earlier launcher started the running process. Its exit then causes no SIGCHLD.
     adopted: bool,
     /// The number of times that the child process has been started.
@@ -156,6 +160,7 @@ impl ChildDaemon {
             arguments,
             running: None,
             detached: None,
+            cgroups: CgroupSet::default(),
             adopted: false,
             runs: 0,
             restart_delay: RESTART_BACKOFF.0,
@@ -192,6 +197,9 @@ impl ChildDaemon {
                 None => role::start(&mut command),
             };
             let (connection, process) = started.with_context(|| format!("could not start the {kind}"))?;
+            let cgroups: Vec<_> = self.cgroups.directories().map(Path::to_owned).collect();
+            move_process(process.pid, &cgroups)
+                .with_context(|| format!("could not move the {kind} into its cgroup"))?;
             tracing::info!(%kind, pid = process.pid, "started");
             self.running = Some((process, now));
             self.connection = Some(connection);

@@ -4,7 +4,7 @@
 //! [`clean_up`] removes them and kills the directory's remaining tasks.
 
 use crate::DaemonError;
-use crate::child_daemon::detached_proxy;
+use crate::child_daemon::{ChildDaemon, detached_proxy};
 use crate::clock;
 use crate::data_directory::open_data;
 use crate::error::HostErrorContext;
@@ -22,10 +22,13 @@ use std::time::Duration;
 /// Maximum time killed processes may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Saves the paths of the tasks' cgroups in the state directory. Paths that were saved earlier are kept,
+/// Saves the paths of the cgroups of the tasks and the proxy in the state directory. Paths that were saved earlier are kept,
 /// because a launcher may be restarted in a different cgroup.
-pub(crate) fn record_cgroups(state: &Path, cgroups: &CgroupSet) -> io::Result<()> {
-    let now = cgroups.directories().map(Path::to_owned);
+pub(crate) fn record_cgroups(state: &Path, cgroups: [&CgroupSet; 2]) -> io::Result<()> {
+    let now = cgroups
+        .into_iter()
+        .flat_map(CgroupSet::directories)
+        .map(Path::to_owned);
     let before = recorded_cgroups(state)?
         .into_iter()
         .filter(|directory| directory.exists());
@@ -48,6 +51,14 @@ pub(crate) fn release_host_state(data: &Path, cgroups: &CgroupSet) {
         .and_then(|_| release_claims(Path::new(CLAIMS_DIR), data))
     {
         tracing::warn!(%error, "could not remove the empty task cgroups or release the reserved uid ranges");
+    }
+}
+
+/// Removes the proxy's cgroup when the launcher exits, unless a detached proxy keeps running in it.
+pub(crate) fn remove_proxy_cgroups(proxy: &ChildDaemon) {
+    let is_done = || Ok(proxy.cgroups.remove()? || proxy.detached.is_some());
+    if let Err(error) = wait_for(is_done) {
+        tracing::warn!(%error, "could not remove the proxy's cgroup");
     }
 }
 

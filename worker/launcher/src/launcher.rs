@@ -97,6 +97,7 @@ pub fn run(options: &LauncherArgs) -> Result<(), DaemonError> {
 
     let mut server = open_server(options, &data, id_map_mode)?;
     server.run(&signals)?;
+    cleanup::remove_proxy_cgroups(&server.children[ChildDaemonKind::Proxy as usize]);
     if server.tasks.is_empty() {
         cleanup::release_host_state(&data, &server.cgroups);
     }
@@ -109,6 +110,7 @@ fn configure_children(
     data: &Path,
     id_map_mode: IdMapMode,
     cgroups: &[PathBuf],
+    proxy_memory_bytes: u64,
 ) -> Result<[ChildDaemon; 3], DaemonError> {
     let worker = match &options.worker {
         Some(worker) => worker.clone(),
@@ -126,13 +128,18 @@ fn configure_children(
     arguments.extend(options.worker_arguments.iter().map(Into::into));
     let mut proxy_child = ChildDaemon::new(
         ChildDaemonKind::Proxy,
-        vec![proxy_uid.to_string().into(), proxy.clone().into()],
+        vec![
+            proxy_uid.to_string().into(),
+            proxy.clone().into(),
+            format!("--memory-limit={proxy_memory_bytes}").into(),
+        ],
     );
     proxy_child.detached = options.task_cgroup.is_some().then(|| DetachedProxy {
         state: data.join("launcher"),
         cgroups: cgroups.to_vec(),
         binary: proxy,
         uid: proxy_uid,
+        memory_bytes: proxy_memory_bytes,
         environment: environment().collect(),
     });
     Ok([
@@ -160,12 +167,16 @@ fn open_server(
         Some(_) => prepare_leaves(&hierarchies).context("could not prepare the cgroup of the tasks")?,
         None => Vec::new(),
     };
-    let cgroups = CgroupSet::prepare(&hierarchies, &group_name(data));
+    let cgroups = CgroupSet::prepare(&hierarchies, &group_name("bulkhead", data));
     let cgroups = cgroups.context("could not create cgroups")?;
-    cleanup::record_cgroups(&state, &cgroups).context("could not save the paths of the task cgroups")?;
-    let allocatable = options
-        .allocatable
-        .of(host_info::total_capacity(&hierarchies, id_map_mode));
+    let total = host_info::total_capacity(&hierarchies, id_map_mode);
+    let proxy_memory_bytes = options.allocatable.proxy_memory_of(total);
+    let proxy_cgroups =
+        CgroupSet::prepare_for_proxy(&hierarchies, &group_name("proxy", data), proxy_memory_bytes);
+    let proxy_cgroups = proxy_cgroups.context("could not limit the proxy's memory")?;
+    cleanup::record_cgroups(&state, [&cgroups, &proxy_cgroups])
+        .context("could not save the paths of the cgroups")?;
+    let allocatable = options.allocatable.of(total);
     cgroups
         .limit_total(allocatable.with_margin())
         .context("could not limit the memory and pids of all tasks")?;
@@ -175,7 +186,14 @@ fn open_server(
         }
         IdMapMode::Rootless => None,
     };
-    let children = configure_children(options, data, id_map_mode, &supervisor_cgroups)?;
+    let mut children = configure_children(
+        options,
+        data,
+        id_map_mode,
+        &supervisor_cgroups,
+        proxy_memory_bytes,
+    )?;
+    children[ChildDaemonKind::Proxy as usize].cgroups = proxy_cgroups;
     let mut server = LauncherServer {
         roles: HelperProcessSpawner::new()?,
         state: File::open(&state)?.into(),
@@ -224,8 +242,8 @@ fn claim_ids(data: &Path, records: &[TaskRecord]) -> io::Result<IdRangeAllocator
     IdRangeAllocator::open(Path::new(CLAIMS_DIR), data, &in_use, taken)
 }
 
-/// Returns the name of the parent cgroup for this data directory's tasks.
-fn group_name(data: &Path) -> String {
+/// Returns the name of a cgroup that belongs to this data directory.
+fn group_name(prefix: &str, data: &Path) -> String {
     let hash = Sha256::digest(data.as_os_str().as_encoded_bytes());
-    format!("bulkhead-{hash:.8x}")
+    format!("{prefix}-{hash:.8x}")
 }

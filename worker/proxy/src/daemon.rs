@@ -6,6 +6,7 @@
 
 mod mesh_loop;
 
+use crate::budget::ProxyBudget;
 use crate::forward_proxy::ForwardProxy;
 use crate::handover::{self, HandoverError};
 use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
@@ -14,6 +15,7 @@ use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
 use crate::mesh::ServiceMesh;
 use bulkhead_launcher_client::{LauncherClient, LauncherConnection, RuntimeError};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+use bulkhead_platform::hardening::descriptor_limit;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as From;
 use bulkhead_proto::wire::to_proxy::Message as To;
@@ -61,7 +63,12 @@ pub enum ProxyError {
 ///
 /// # Errors
 /// Fails if the launcher or the worker sends an unexpected message.
-pub async fn run(launcher: SeqpacketConnection, forward_proxy: ForwardProxy) -> Result<(), ProxyError> {
+pub async fn run(
+    launcher: SeqpacketConnection,
+    forward_proxy: ForwardProxy,
+    memory_limit_bytes: usize,
+) -> Result<(), ProxyError> {
+    let budget = ProxyBudget::new(descriptor_limit(), memory_limit_bytes);
     // Events are for the worker, so the proxy ignores them.
     let launcher = if launcher.is_listener() {
         LauncherConnection::reconnecting(launcher)?
@@ -70,11 +77,16 @@ pub async fn run(launcher: SeqpacketConnection, forward_proxy: ForwardProxy) -> 
     };
     tokio::select! {
         result = launcher.driver => Ok(result?),
-        result = run_proxy(launcher.runtime, forward_proxy) => result,
+        result = run_proxy(launcher.runtime, forward_proxy, budget.clone()) => result,
+        never = budget.close_stalled_connections() => match never {},
     }
 }
 
-async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> Result<(), ProxyError> {
+async fn run_proxy(
+    runtime: LauncherClient,
+    forward_proxy: ForwardProxy,
+    budget: ProxyBudget,
+) -> Result<(), ProxyError> {
     let mut link = IpcChannel::<FromProxy, ToProxy>::new(runtime.connect_peer().await?)?;
     let Some(To::Member(member)) = link.recv().await?.message else {
         return Err(ProxyError::UnexpectedMessage);
@@ -83,7 +95,7 @@ async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> Resu
     let node = NodeId::try_from(&member.node_id[..])?;
     let mesh_address = SocketAddr::new(member.publish_address.parse()?, member.mesh_port.try_into()?);
     let (worker, requests) = WorkerClient::new();
-    let mesh = ServiceMesh::new(runtime.clone(), cluster, worker, forward_proxy);
+    let mesh = ServiceMesh::new(runtime.clone(), cluster, worker, forward_proxy, budget.limiter);
     mesh.key_ring.send_replace(member.key_ring);
     let (configured, started) = (CancellationToken::new(), CancellationToken::new());
     let mut state = ProxyState {

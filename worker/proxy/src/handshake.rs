@@ -21,8 +21,6 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Maximum number of concurrent connections per task. A further SYN is ignored, and the task's kernel retransmits it.
-const MAX_CONNECTIONS: usize = 10_000;
 /// Maximum time for the TCP handshake on the task's loopback interface. This timeout expires only if the
 /// client has given up.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -185,7 +183,7 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
             let Some(to) = address::ipv4_destination(to) else {
                 continue;
             };
-            if connections.len() < MAX_CONNECTIONS && syn_id.is_none_or(|syn_id| known_syns.insert(syn_id)) {
+            if syn_id.is_none_or(|syn_id| known_syns.insert(syn_id)) {
                 let connection = listeners.connections.track_future(route(client, to));
                 connections.spawn(connection.map(move |()| syn_id));
             }

@@ -5,6 +5,7 @@
 //! task's network namespace, so the proxy never enters one.
 
 use crate::balancer::{Backend, LoadBalancer};
+use crate::budget;
 use crate::handover::ListenerHandle;
 use crate::handshake::PendingClient;
 use crate::host_socket::bind_addresses;
@@ -14,6 +15,7 @@ use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table;
 use crate::tunnel::ConnectionOrigin;
 use crate::udp::{FlowTable, SharedSocketClient, read_datagram};
+use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
@@ -26,10 +28,6 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-/// Maximum number of concurrent connections per port and address family. Further ones wait in the listen backlog and use no
-/// proxy memory.
-const MAX_CONNECTIONS: usize = 1024;
 
 /// The address on this host to which a published port is bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,6 +127,7 @@ impl IngressProxy {
                 Ok(registration)
             } else {
                 let (listener, registration) = self.mesh.listeners.bind_tcp(at)?;
+                budget::limit_unsent_data(&listener)?;
                 tokio::spawn(serve(listener, at, served, mesh, closed));
                 Ok(registration)
             }
@@ -228,26 +227,20 @@ async fn serve(
     closed: CancellationToken,
 ) {
     let mut connections = JoinSet::new();
-    let serve = |client, from: SocketAddr, permit| {
+    let serve = |client, from: SocketAddr, permit: Arc<ConnectionPermit>| {
         let (balancer, mesh) = (balancer.clone(), mesh.clone());
-        async move {
+        permit.clone().run_until_closed(async move {
             let from = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
             let _ = mesh
-                .proxy_tcp(PendingClient::Accepted(client), from, &balancer)
+                .proxy_tcp(PendingClient::Accepted(client), from, &balancer, &permit)
                 .await; // on failure the client's connection was reset
-            drop(permit);
-        }
+        })
     };
+    let port = HostPort::new(at.port(), false);
+    let account = |from: &SocketAddr| (budget::external_client(port, from.ip()), budget::CONNECTION);
     // Dropping the listener closes the port.
     let what = "a connection to a published port";
-    let accepting = accept_loop(
-        &mesh.listeners,
-        listener,
-        what,
-        MAX_CONNECTIONS,
-        &mut connections,
-        serve,
-    );
+    let accepting = accept_loop(&mesh, listener, what, account, &mut connections, serve);
     closed.run_until_cancelled(accepting).await;
     while connections.join_next().await.is_some() {}
 }
@@ -259,7 +252,7 @@ async fn serve_udp_port(
     balancer: Arc<Mutex<LoadBalancer>>,
     mesh: Arc<ServiceMesh>,
 ) {
-    let (socket, mut flows) = (Arc::new(socket), FlowTable::new());
+    let (socket, mut flows) = (Arc::new(socket), FlowTable::new(mesh.limiter.clone()));
     loop {
         consume_budget().await;
         if socket.readable().await.is_err() {
@@ -269,7 +262,8 @@ async fn serve_udp_port(
         let Ok((datagram, from)) = read_datagram(|buffer| socket.try_recv_from(buffer)) else {
             continue;
         };
-        flows.dispatch(from, datagram, |received_datagrams| {
+        let client = || budget::external_client(HostPort::new(at.port(), true), from.ip());
+        flows.dispatch(from, datagram, client, |received_datagrams| {
             let (socket, balancer, mesh) = (socket.clone(), balancer.clone(), mesh.clone());
             async move {
                 let send_reply = move |datagram: &[u8]| {

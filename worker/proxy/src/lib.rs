@@ -6,9 +6,11 @@
 //! A connection enters through `outbound` (from a local task) or `ingress` (from a published port). If its
 //! destination is on another node, it crosses a `tunnel`. It then reaches the destination task through `inbound`.
 //! `mesh` holds the state that these modules share, and `daemon` applies the worker's configuration to it.
+//! Every connection counts against the `budget`.
 
 mod address;
 mod balancer;
+mod budget;
 mod daemon;
 mod dns;
 mod forward_proxy;
@@ -22,6 +24,7 @@ mod ipc;
 mod mesh;
 mod outbound;
 mod peer_trust;
+mod queued_chunk;
 mod raw_socket;
 mod routing_table;
 mod stats;

@@ -16,6 +16,9 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-proxy", version)]
 struct ProxyArgs {
+    /// Memory limit of the proxy, from which it derives the budget for its connections
+    #[arg(long, value_name = "BYTES")]
+    memory_limit: usize,
     /// HTTP proxy for the egress connections of tasks, for example http://proxy.example.com:3128
     #[arg(long, env = "HTTPS_PROXY", hide_env_values = true, value_name = "URL")]
     https_proxy: Option<String>,
@@ -30,6 +33,10 @@ fn main() -> ExitCode {
     let arguments = ProxyArgs::parse();
     let forward_proxy = ForwardProxy::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
     startup::run(DaemonKind::Proxy, launcher, |launcher| {
-        Box::pin(bulkhead_proxy::run(launcher, forward_proxy))
+        Box::pin(bulkhead_proxy::run(
+            launcher,
+            forward_proxy,
+            arguments.memory_limit,
+        ))
     })
 }

@@ -20,6 +20,9 @@ use crate::routing_table::{RoutingTable, TargetReplicas, VirtualAddressTarget};
 use crate::stats::TrafficCounters;
 use crate::tunnel::InboundTunnels;
 use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
+use bulkhead_platform::net::limiter::{
+    Client, ConnectionLimiter, ConnectionPermit, Resources, is_per_connection_error,
+};
 use bulkhead_platform::sync::lock;
 use bulkhead_platform::sync::send_if_changed;
 use bulkhead_proto::ClusterId;
@@ -30,7 +33,7 @@ use socket_pool::SocketPool;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::net::Listener;
@@ -46,6 +49,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct ServiceMesh {
     pub(crate) runtime: LauncherClient,
     pub(crate) listeners: HostListeners,
+    /// The budget that all connections share.
+    pub(crate) limiter: ConnectionLimiter,
     pub(crate) sockets: SocketPool,
     pub(crate) identities: Arc<WorkloadIdentityStore>,
     /// The current routing table.
@@ -70,10 +75,12 @@ impl ServiceMesh {
         cluster: ClusterId,
         worker: WorkerClient,
         forward_proxy: ForwardProxy,
+        limiter: ConnectionLimiter,
     ) -> Arc<Self> {
         Arc::new(Self {
             runtime,
             listeners: HostListeners::default(),
+            limiter,
             sockets: SocketPool::default(),
             identities: Arc::new(WorkloadIdentityStore::new(cluster, worker.clone())),
             table: watch::Sender::default(),
@@ -143,25 +150,28 @@ impl ServiceMesh {
     }
 }
 
-/// Accepts and serves connections until the future is dropped. At most `max_connections` are served
-/// concurrently; further ones wait in the listen backlog and use no proxy memory. When a new proxy process
-/// replaces this one, the listener is dropped and the open connections continue.
+/// Accepts and serves connections until the future is dropped. `account` returns the client that a connection counts
+/// against, and its cost. When a new proxy process replaces this one, the listener is dropped and the open
+/// connections continue.
 pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'static>(
-    listeners: &HostListeners,
+    mesh: &ServiceMesh,
     mut listener: L,
     what: &'static str,
-    max_connections: usize,
+    account: impl Fn(&L::Addr) -> (Client, Resources),
     served: &mut JoinSet<()>,
-    serve: impl Fn(L::Io, L::Addr, OwnedSemaphorePermit) -> F,
+    serve: impl Fn(L::Io, L::Addr, Arc<ConnectionPermit>) -> F,
 ) {
-    let permits = Arc::new(Semaphore::new(max_connections));
+    let listeners = &mesh.listeners;
     let connections = &listeners.connections;
     let accepting = async move {
-        while let Ok(permit) = permits.clone().acquire_owned().await {
+        loop {
             while served.try_join_next().is_some() {}
             match listener.accept().await {
-                Ok((client, from)) => {
-                    drop(served.spawn(connections.track_future(serve(client, from, permit))))
+                Ok((stream, from)) => {
+                    let (client, cost) = account(&from);
+                    if let Some(permit) = mesh.limiter.admit(client, cost) {
+                        served.spawn(connections.track_future(serve(stream, from, permit)));
+                    }
                 }
                 Err(error) => pause_after_accept_error(what, &error).await,
             }
@@ -174,8 +184,10 @@ pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'st
     std::future::pending().await
 }
 
-/// Logs a failed `accept`, and waits before the next one.
+/// Logs a failed `accept`, and waits before the next one, unless the error affects only one connection.
 pub(crate) async fn pause_after_accept_error(what: &str, error: &std::io::Error) {
-    tracing::warn!(what, %error, "could not accept a connection");
-    sleep(ACCEPT_RETRY_DELAY).await;
+    if !is_per_connection_error(error) {
+        tracing::warn!(what, %error, "could not accept a connection");
+        sleep(ACCEPT_RETRY_DELAY).await;
+    }
 }

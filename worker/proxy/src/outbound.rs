@@ -11,6 +11,7 @@ mod workload_api;
 
 use crate::address::{self, DNS_SERVER};
 use crate::balancer::LoadBalancer;
+use crate::budget;
 use crate::handshake::{self, PendingClient};
 use crate::inbound::authorize::wait_for_table;
 use crate::inbound::connect::{self, ExternalClient};
@@ -21,6 +22,7 @@ use crate::stats::{ConnectError, ServiceGraphEdge};
 use crate::tunnel::ConnectionOrigin;
 use crate::udp::{self, FlowTable, SharedSocketClient};
 use bulkhead_launcher_client::register;
+use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
@@ -83,7 +85,7 @@ impl LocalTask {
         };
         let raw = Arc::new(RawSockets::new(v4, sockets.next())?);
         let listener = TcpListener::from_std(listener.into())?;
-        let connect = |client, to| self.clone().connect(client, to);
+        let connect = |client, to| self.clone().admit(client, to);
         tokio::select! {
             result = self.serve_datagrams(datagrams, raw.clone()) => result,
             result = workload_api::serve(api, self.clone()) => result,
@@ -91,8 +93,25 @@ impl LocalTask {
         }
     }
 
+    /// Counts a connection that the task opens against the task's share of the budget, and serves or refuses it.
+    async fn admit(self: Arc<Self>, client: PendingClient, to: SocketAddrV4) {
+        // Each kind has its own share, so that a task with many connections can still resolve names.
+        let traffic = if to == DNS { "DNS" } else { "connections" };
+        let account = budget::task_client(self.id, traffic);
+        let Some(permit) = self.mesh.limiter.admit(account, budget::CONNECTION) else {
+            return client.refuse();
+        };
+        let serving = permit.clone().run_until_closed(self.connect(client, to, &permit));
+        serving.await;
+    }
+
     /// Routes one connection that the task opens.
-    async fn connect(self: Arc<Self>, client: PendingClient, to: SocketAddrV4) {
+    async fn connect(
+        self: Arc<Self>,
+        client: PendingClient,
+        to: SocketAddrV4,
+        permit: &Arc<ConnectionPermit>,
+    ) {
         let mesh = &self.mesh;
         let table = mesh.table();
         let Some(routes) = table.local_tasks.get(&self.id) else {
@@ -103,15 +122,16 @@ impl LocalTask {
             return Box::pin(self.serve_dns_stream(client)).await;
         }
         if table.is_discovery_api(self.id, to) {
+            permit.change_cost(|cost| cost.bytes += budget::DISCOVERY_API_BYTES);
             return Box::pin(self.serve_discovery_api(client, to)).await;
         }
         let (edge, route) = self.route(&table, routes, to, false).await;
         let result = match route {
             Ok(Route::Replicas(from, replicas)) => {
-                let proxied = mesh.proxy_tcp(client, from, &replicas).await;
+                let proxied = mesh.proxy_tcp(client, from, &replicas, permit).await;
                 proxied.map_err(ConnectError::of_replica)
             }
-            Ok(Route::Egress(target)) => Box::pin(self.proxy_egress(client, target, &edge)).await,
+            Ok(Route::Egress(target)) => Box::pin(self.proxy_egress(client, target, &edge, permit)).await,
             Err(error) => {
                 client.refuse();
                 Err(error)
@@ -142,6 +162,7 @@ impl LocalTask {
         client: PendingClient,
         target: EgressTarget,
         edge: &ServiceGraphEdge,
+        permit: &Arc<ConnectionPermit>,
     ) -> Result<(), ConnectError> {
         let revoked = self.grant_revoked(target.route.clone());
         let mut server = match target.connect(&self.mesh.forward_proxy).await {
@@ -154,7 +175,7 @@ impl LocalTask {
         };
         if let Some(mut client) = client.accept().await {
             let _open = self.mesh.stats.record_allowed(edge.clone(), true);
-            connect::relay(&mut client, &mut server, revoked).await;
+            connect::relay(&mut client, &mut server, permit, revoked).await;
         }
         Ok(())
     }
@@ -233,7 +254,8 @@ impl LocalTask {
     /// Handles every datagram that the task sends. `socket` reports the original destination of each.
     async fn serve_datagrams(self: &Arc<Self>, socket: OwnedFd, raw: Arc<RawSockets>) -> io::Result<()> {
         let socket = register(socket)?;
-        let mut flows = FlowTable::new();
+        let mut flows = FlowTable::new(self.mesh.limiter.clone());
+        let client = || budget::task_client(self.id, "UDP").replaceable();
         let mut dns_queries = JoinSet::new();
         loop {
             let draining = &self.mesh.listeners.draining;
@@ -253,7 +275,7 @@ impl LocalTask {
             let send_reply = move |datagram: &[u8]| raw.send_udp(to, from, datagram);
             match address::ipv4_destination(to) {
                 Some(DNS) => self.serve_dns_datagram(&datagram, has_v6, &mut dns_queries, send_reply),
-                Some(target) => flows.dispatch((from, to), datagram, |received_datagrams| {
+                Some(target) => flows.dispatch((from, to), datagram, client, |received_datagrams| {
                     self.clone().route_flow(
                         SharedSocketClient {
                             incoming: received_datagrams,

@@ -6,41 +6,41 @@
 //! carries the client's address in a header.
 
 mod peer;
+mod stream;
 
 use crate::address;
+use crate::budget;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
-use crate::inbound::connect::{ClientKind, ExternalClient, StreamEndpoint};
+use crate::inbound::connect::{ClientKind, ExternalClient};
 use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table::RoutingTable;
-use crate::udp::DatagramEndpoint;
 use bulkhead_identity::x509::workload::{self, SpiffeIdPath, WorkloadIdentity};
+use bulkhead_platform::net::limiter::{ConnectionPermit, TrackedStream};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::port::HostPort;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::Either;
-use futures::{FutureExt as _, SinkExt, StreamExt, TryFutureExt as _};
+use futures::{FutureExt as _, TryFutureExt as _};
+use h2::RecvStream;
 use h2::client::SendRequest;
 use h2::server::SendResponse;
-use h2::{RecvStream, SendStream};
 use http::{Method, Request, Response, StatusCode};
 use peer::{OutboundTunnel, TunnelPeer};
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::str::FromStr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 pub(crate) use peer::InboundTunnels;
+pub(crate) use stream::{TunnelStream, frame_datagrams};
 
 /// The HTTP/2 flow control window of each stream in a node-to-node tunnel, in bytes. This node buffers up to
 /// that much data for an application that is not reading. A larger window would use more memory, but increase
@@ -49,15 +49,14 @@ const STREAM_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// The HTTP/2 flow control windows, per stream and per connection, of tunnels that forward external clients
 /// to other nodes. Unrelated clients share such a tunnel, so the connection window is large enough that
-/// stalled clients do not block the others.
-const INGRESS_WINDOWS: (u32, u32) = (64 << 10, (64 << 10) * 1_024);
+/// stalled clients do not block the others. Their data counts against the budget.
+const INGRESS_WINDOWS: (u32, u32) = (64 << 10, (64 << 10) * MAX_STREAMS);
 /// Maximum frame size in bytes. Larger frames make bulk transfers cheaper but delay other streams for longer.
 const MAX_FRAME_SIZE: u32 = 64 << 10;
+/// Maximum size of the headers of a stream in bytes.
+const MAX_HEADER_BYTES: u32 = 4 << 10;
 /// Maximum number of concurrent streams per pair of tasks.
 const MAX_STREAMS: u32 = 10_000;
-/// Maximum number of inbound tunnels, and of connections that have not authenticated yet.
-const MAX_INBOUND_TUNNELS: usize = 16_384;
-const MAX_PENDING_HANDSHAKES: usize = 256;
 /// A tunnel and its streams fail if the peer node does not respond for this long. Linux retransmits on a plain
 /// TCP connection for about as long.
 const PEER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -101,6 +100,25 @@ impl ConnectionOrigin {
     }
 }
 
+/// The handle with which this node opens streams in one of its tunnels.
+#[derive(Debug)]
+pub(crate) struct StreamOpener {
+    requests: SendRequest<Bytes>,
+    /// The tunnel's permit. It belongs to the connection, so that a closed tunnel in the pool uses no budget.
+    permit: Weak<ConnectionPermit>,
+}
+
+impl StreamOpener {
+    /// Waits until a stream can be opened. Fails if the tunnel is closed.
+    async fn ready(self) -> io::Result<Self> {
+        let requests = self.requests.ready().await.map_err(io::Error::other)?;
+        Ok(Self {
+            requests,
+            permit: self.permit,
+        })
+    }
+}
+
 impl ServiceMesh {
     /// Opens a TCP or UDP stream to a port of a task on another node, whose mesh listener is at `at`.
     pub(crate) async fn open_tunnel_stream(
@@ -133,13 +151,14 @@ impl ServiceMesh {
             request = request.header(DATAGRAMS_HEADER, "1");
         }
         let request = request.body(()).map_err(io::Error::other)?;
-        let sent = connection.send_request(request, false);
+        let permit = connection.permit.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+        let sent = connection.requests.send_request(request, false);
         *slot = Some((source_svid, connection));
         drop(slot);
         let (response, send) = sent.map_err(io::Error::other)?;
         let response = response.await.map_err(io::Error::other)?;
         match response.status() {
-            StatusCode::OK => Ok(TunnelStream::new(send, response.into_body())),
+            StatusCode::OK => Ok(TunnelStream::new(send, response.into_body(), permit)),
             StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
             StatusCode::SERVICE_UNAVAILABLE => Err(LAUNCHER_RESTARTING.into()),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
@@ -152,13 +171,24 @@ async fn connect(
     source_svid: &workload::SpiffeCredentials,
     task: TaskId,
     at: SocketAddr,
-) -> io::Result<SendRequest<Bytes>> {
+) -> io::Result<StreamOpener> {
+    let client = budget::tunnel_client(&source_svid.workload.path);
+    let permit = mesh
+        .limiter
+        .admit(client, budget::TUNNEL)
+        .ok_or(io::ErrorKind::QuotaExceeded)?;
     let (stream, tunnel) = OutboundTunnel::dial(&mesh.identities, source_svid, task, at).await?;
+    let stream = TrackedStream {
+        stream: Box::new(stream),
+        permit: permit.clone(),
+    };
     let (window, windows) = window_sizes(&source_svid.workload.path);
     let (send, mut connection) = h2::client::Builder::new()
         .initial_window_size(window)
         .initial_connection_window_size(windows)
         .max_frame_size(MAX_FRAME_SIZE)
+        .max_header_list_size(MAX_HEADER_BYTES)
+        .max_send_buffer_size(window as usize)
         .enable_push(false)
         .handshake(stream)
         .await
@@ -175,7 +205,13 @@ async fn connect(
             () = lost => tracing::debug!(task.id = %task, "closed the tunnel to a removed task on an unreachable node"),
         }
     });
-    send.ready().await.map_err(io::Error::other)
+    let permit = Arc::downgrade(&permit);
+    StreamOpener {
+        requests: send,
+        permit,
+    }
+    .ready()
+    .await
 }
 
 /// Waits until `task` is no longer an endpoint and its node does not respond.
@@ -213,31 +249,27 @@ fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
 
 /// Accepts tunnels from other nodes.
 pub(crate) async fn serve(listener: TcpListener, mesh: Arc<ServiceMesh>) {
-    let tunnel_limit = Arc::new(Semaphore::new(MAX_INBOUND_TUNNELS));
+    let account = |from: &SocketAddr| (budget::handshake_client(from.ip()), budget::TUNNEL);
     let what = "a tunnel from another node";
-    let serve = |stream: TcpStream, from: SocketAddr, handshake_permit: OwnedSemaphorePermit| {
+    let serve = |stream: TcpStream, from: SocketAddr, permit: Arc<ConnectionPermit>| {
         let ended = move |error| tracing::debug!(%from, %error, "inbound tunnel closed");
-        serve_tunnel(stream, mesh.clone(), handshake_permit, tunnel_limit.clone()).unwrap_or_else(ended)
+        serve_tunnel(stream, mesh.clone(), permit).unwrap_or_else(ended)
     };
-    accept_loop(
-        &mesh.listeners,
-        listener,
-        what,
-        MAX_PENDING_HANDSHAKES,
-        &mut JoinSet::new(),
-        serve,
-    )
-    .await;
+    accept_loop(&mesh, listener, what, account, &mut JoinSet::new(), serve).await;
 }
 
 /// Serves one inbound tunnel, which connects one source to one task on this node.
 async fn serve_tunnel(
     stream: TcpStream,
     mesh: Arc<ServiceMesh>,
-    handshake_permit: OwnedSemaphorePermit,
-    tunnel_limit: Arc<Semaphore>,
+    permit: Arc<ConnectionPermit>,
 ) -> io::Result<()> {
     set_keepalive(&stream)?;
+    // When the limiter closes the permit, the connection fails, which resets all of its streams.
+    let stream = TrackedStream {
+        stream: Box::new(stream),
+        permit: permit.clone(),
+    };
     let issuers = mesh.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
     let acceptor = TlsAcceptor::from(workload::server_config(&mesh.identities.tasks, &issuers));
     let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
@@ -257,6 +289,8 @@ async fn serve_tunnel(
         let task = destination;
         caller.path = SpiffeIdPath::Task { service, task };
     }
+    // If the limiter rejects the tunnel, the client tries another replica.
+    permit.transfer(&mesh.limiter, budget::tunnel_client(&caller.path));
     let caller = Arc::new(caller);
     let (window, windows) = window_sizes(&caller.path);
     let handshake = h2::server::Builder::new()
@@ -264,14 +298,12 @@ async fn serve_tunnel(
         .initial_connection_window_size(windows)
         .max_frame_size(MAX_FRAME_SIZE)
         .max_concurrent_streams(MAX_STREAMS)
-        .max_header_list_size(4 << 10)
+        .max_header_list_size(MAX_HEADER_BYTES)
+        .max_send_buffer_size(window as usize)
         .handshake(stream);
     let mut connection = timeout(HANDSHAKE_TIMEOUT, handshake)
         .await?
         .map_err(io::Error::other)?;
-    drop(handshake_permit);
-    // If the limit is reached, the client tries another replica.
-    let _permit = tunnel_limit.try_acquire().map_err(io::Error::other)?;
     let tunnel = mesh.inbound_tunnels.register(destination, peer);
     let mut revoked = std::pin::pin!(tunnel.peer.revoked());
     let mut streams = JoinSet::new();
@@ -295,7 +327,16 @@ async fn serve_tunnel(
                 Some(Err(error)) => break Err(io::Error::other(error)),
                 Some(Ok((request, mut respond))) => match tunnel.serve_renewal(&request) {
                     Some(response) => drop(respond.send_response(response, true)),
-                    None => drop(streams.spawn(serve_stream(request, respond, caller.clone(), destination, mesh.clone()))),
+                    None => {
+                        let client = budget::stream_client(&caller.path, destination, header(&request, CLIENT_HEADER));
+                        let Some(stream) = mesh.limiter.admit(client, budget::TUNNEL_STREAM) else {
+                            respond.send_reset(h2::Reason::REFUSED_STREAM);
+                            continue;
+                        };
+                        let permits = StreamPermits { stream: stream.clone(), tunnel: permit.clone() };
+                        let serving = serve_stream(request, respond, caller.clone(), destination, mesh.clone(), permits);
+                        streams.spawn(stream.run_until_closed(serving));
+                    }
                 },
             },
         }
@@ -306,6 +347,17 @@ async fn serve_tunnel(
     end
 }
 
+/// Parses a header of a CONNECT request.
+fn header<T: FromStr>(request: &Request<RecvStream>, name: &str) -> Option<T> {
+    request.headers().get(name)?.to_str().ok()?.parse().ok()
+}
+
+/// The permits of an inbound stream and of its tunnel.
+struct StreamPermits {
+    stream: Arc<ConnectionPermit>,
+    tunnel: Arc<ConnectionPermit>,
+}
+
 /// Serves one CONNECT stream to a task on this node.
 async fn serve_stream(
     request: Request<RecvStream>,
@@ -313,6 +365,7 @@ async fn serve_stream(
     caller: Arc<WorkloadIdentity>,
     destination: TaskId,
     mesh: Arc<ServiceMesh>,
+    permits: StreamPermits,
 ) {
     let inbound = open_inbound(&request, &caller, destination, &mesh).await;
     let mut response = Response::new(());
@@ -330,9 +383,9 @@ async fn serve_stream(
     let (Ok(send), Ok(inbound)) = (respond.send_response(response, inbound.is_err()), inbound) else {
         return; // the connection failed, or the client is gone
     };
-    let stream = TunnelStream::new(send, request.into_body());
+    let stream = TunnelStream::new(send, request.into_body(), permits.tunnel);
     match inbound {
-        Either::Left(inbound) => inbound.proxy(stream).await,
+        Either::Left(inbound) => inbound.proxy(stream, &permits.stream).await,
         Either::Right(inbound) => {
             let _ = inbound.relay(&mut frame_datagrams(stream)).await; // errors are not reported to the client
         }
@@ -355,17 +408,8 @@ async fn open_inbound(
     let (service, client) = match &caller.path {
         SpiffeIdPath::Task { task, service } => (Some(&**service), ClientKind::Task(address::of_task(*task))),
         SpiffeIdPath::Ingress(_) if task_routes.published.contains(&HostPort::new(port, udp)) => {
-            let header_value = |header| {
-                request
-                    .headers()
-                    .get(header)
-                    .and_then(|value| value.to_str().ok())
-            };
-            let visible_address =
-                header_value(CLIENT_HEADER).and_then(|value| address::of_client(value.parse().ok()?));
-            let port = header_value(ENTRY_PORT_HEADER)
-                .and_then(|value| value.parse().ok())
-                .unwrap_or(0);
+            let visible_address = header(request, CLIENT_HEADER).and_then(address::of_client);
+            let port = header(request, ENTRY_PORT_HEADER).unwrap_or(0);
             // A loopback address of another node is meaningless here.
             let visible_address = visible_address.filter(|ip| !ip.is_loopback());
             (
@@ -401,141 +445,5 @@ async fn open_inbound(
         biased;
         inbound = inbound => inbound?.map(Either::Left),
         () = restarting => Err(LAUNCHER_RESTARTING.into()),
-    }
-}
-
-/// A bidirectional byte stream over an HTTP/2 stream.
-#[derive(Debug)]
-pub(crate) struct TunnelStream {
-    send: SendStream<Bytes>,
-    receive: RecvStream,
-    /// Received bytes that `poll_read` has not consumed yet.
-    unread: Bytes,
-    /// The size in bytes of the last chunk received on this HTTP/2 stream. That much flow control capacity is
-    /// released once the chunk has been written to the application.
-    unreleased: usize,
-}
-
-impl TunnelStream {
-    fn new(send: SendStream<Bytes>, receive: RecvStream) -> Self {
-        Self {
-            send,
-            receive,
-            unread: Bytes::new(),
-            unreleased: 0,
-        }
-    }
-
-    /// Reads the next chunk of the stream into the buffer `unread`. At the end of the stream, the buffer
-    /// stays empty.
-    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.unread.is_empty() {
-            match ready!(self.receive.poll_data(cx)) {
-                None => break,
-                Some(part) => self.unread = part.map_err(io::Error::other)?,
-            }
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    fn release(&mut self, bytes: usize) -> io::Result<()> {
-        let released = self.receive.flow_control().release_capacity(bytes);
-        released.map_err(io::Error::other)
-    }
-
-    /// Waits for send capacity and returns how many of `bytes` may be sent (at least one).
-    fn poll_send_capacity(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<io::Result<usize>> {
-        self.send.reserve_capacity(bytes);
-        while self.send.capacity() == 0 {
-            let capacity = ready!(self.send.poll_capacity(cx));
-            capacity
-                .ok_or(io::ErrorKind::BrokenPipe)?
-                .map_err(io::Error::other)?;
-        }
-        Poll::Ready(Ok(self.send.capacity().min(bytes)))
-    }
-}
-
-impl AsyncRead for TunnelStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        ready!(self.poll_unread(cx))?;
-        let length = self.unread.len().min(buffer.remaining());
-        buffer.put_slice(&self.unread.split_to(length));
-        Poll::Ready(self.release(length))
-    }
-}
-
-impl AsyncWrite for TunnelStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if bytes.is_empty() {
-            return Poll::Ready(Ok(0));
-        }
-        let length = ready!(self.poll_send_capacity(cx, bytes.len()))?;
-        let part = Bytes::copy_from_slice(&bytes[..length]);
-        self.send.send_data(part, false).map_err(io::Error::other)?;
-        Poll::Ready(Ok(length))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let _ = self.send.send_data(Bytes::new(), true); // fails only if the stream is already closed
-        Poll::Ready(Ok(()))
-    }
-}
-
-/// Forwards chunks without copying them.
-impl StreamEndpoint for TunnelStream {
-    fn reset(&mut self) {
-        self.send.send_reset(h2::Reason::CONNECT_ERROR);
-    }
-
-    fn poll_read_chunk(
-        &mut self,
-        cx: &mut Context<'_>,
-        _: &mut BytesMut,
-        _: usize,
-    ) -> Poll<io::Result<Bytes>> {
-        let passed_on = std::mem::take(&mut self.unreleased);
-        self.release(passed_on)?;
-        ready!(self.poll_unread(cx))?;
-        let part = std::mem::take(&mut self.unread);
-        self.unreleased = part.len();
-        Poll::Ready(Ok(part))
-    }
-
-    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, part: &mut Bytes) -> Poll<io::Result<()>> {
-        while !part.is_empty() {
-            let length = ready!(self.poll_send_capacity(cx, part.len()))?;
-            let sent = self.send.send_data(part.split_to(length), false);
-            sent.map_err(io::Error::other)?;
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-/// A tunnel stream to another node that carries length-prefixed datagrams.
-pub(crate) type DatagramTunnel = Framed<TunnelStream, LengthDelimitedCodec>;
-
-/// Wraps a tunnel stream in datagram framing.
-pub(crate) fn frame_datagrams(stream: TunnelStream) -> DatagramTunnel {
-    let mut codec = LengthDelimitedCodec::builder();
-    codec.length_field_type::<u16>().new_framed(stream)
-}
-
-impl DatagramEndpoint for DatagramTunnel {
-    async fn recv_datagram(&mut self) -> io::Result<Bytes> {
-        let next = StreamExt::next(self).await;
-        next.ok_or(io::ErrorKind::UnexpectedEof)?.map(Into::into)
-    }
-
-    async fn send_datagram(&mut self, datagram: Bytes) -> io::Result<()> {
-        SinkExt::send(self, datagram).await
     }
 }

@@ -1,20 +1,21 @@
 //! UDP forwarding from and to tasks. The first datagram between two addresses starts a *flow*, which expires
 //! when both sides have been idle for a while. All datagrams of a flow go to the same replica.
 
+use crate::budget;
+use bulkhead_platform::net::limiter::{Client, ConnectionLimiter, ConnectionPermit, MemoryReservation};
 use bytes::Bytes;
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use nix::libc;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg};
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
-use std::ops::Bound;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UdpSocket;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
 use tokio::time::sleep;
@@ -23,13 +24,8 @@ use tokio::time::sleep;
 /// sooner, because DNS resolvers send each query from a new port.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const SINGLE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent UDP flows per task or published port. A new flow beyond that evicts an
-/// existing one.
-const MAX_FLOWS: usize = 1_024;
-/// Maximum number of queued datagrams per flow, and of queued bytes across all flows. Excess datagrams are
-/// dropped.
+/// Maximum number of queued datagrams per flow. Excess datagrams are dropped.
 const MAX_QUEUED_DATAGRAMS: usize = 64;
-const MAX_QUEUED_BYTES: usize = 8 << 20;
 /// Maximum UDP payload in bytes (over IPv6).
 const MAX_DATAGRAM_SIZE: usize = 65_527;
 
@@ -66,23 +62,35 @@ pub(crate) fn read_datagram<T>(
     Ok((Bytes::copy_from_slice(&buffer[..length]), metadata))
 }
 
-/// A queued datagram and the permit for its buffer space.
-type QueuedDatagram = (Bytes, OwnedSemaphorePermit);
+/// A queued datagram and the reservation for its memory.
+type QueuedDatagram = (Bytes, MemoryReservation);
+
+/// The receiving end of a flow's queue.
+pub(crate) struct FlowReceiver {
+    queue: mpsc::Receiver<QueuedDatagram>,
+    permit: Arc<ConnectionPermit>,
+}
 
 /// A UDP client that the proxy serves on a socket shared with other clients. This client's datagrams are
 /// passed to it through a channel.
 pub(crate) struct SharedSocketClient<A> {
-    pub(crate) incoming: mpsc::Receiver<QueuedDatagram>,
+    pub(crate) incoming: FlowReceiver,
     pub(crate) reply: A,
 }
 
 impl<A: Fn(&[u8]) + Send> DatagramEndpoint for SharedSocketClient<A> {
     async fn recv_datagram(&mut self) -> io::Result<Bytes> {
-        let (datagram, _permit) = self.incoming.recv().await.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (datagram, _reservation) = self
+            .incoming
+            .queue
+            .recv()
+            .await
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         Ok(datagram)
     }
 
     async fn send_datagram(&mut self, datagram: Bytes) -> io::Result<()> {
+        self.incoming.permit.establish();
         (self.reply)(&datagram);
         Ok(())
     }
@@ -119,62 +127,66 @@ pub(crate) async fn relay(
 
 /// The UDP flows of one socket, keyed by their addresses.
 pub(crate) struct FlowTable<K> {
-    open: BTreeMap<K, mpsc::Sender<QueuedDatagram>>,
+    open: BTreeMap<K, (mpsc::Sender<QueuedDatagram>, Weak<ConnectionPermit>)>,
     running: JoinSet<K>,
-    buffer_budget: Arc<Semaphore>,
+    limiter: ConnectionLimiter,
 }
 
 impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(limiter: ConnectionLimiter) -> Self {
         Self {
             open: BTreeMap::new(),
             running: JoinSet::new(),
-            buffer_budget: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+            limiter,
         }
     }
 
-    /// Delivers a datagram to its flow, starting the flow if there is none.
+    /// Delivers a datagram to its flow. If there is none, starts a flow that counts against `client`.
     pub(crate) fn dispatch<F>(
         &mut self,
         key: K,
         datagram: Bytes,
-        begin: impl FnOnce(mpsc::Receiver<QueuedDatagram>) -> F,
+        client: impl FnOnce() -> Client,
+        begin: impl FnOnce(FlowReceiver) -> F,
     ) where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
         while let Some(Ok(ended)) = self.running.try_join_next() {
             // A new flow may already have replaced it.
-            if self.open.get(&ended).is_some_and(mpsc::Sender::is_closed) {
+            if self
+                .open
+                .get(&ended)
+                .is_some_and(|(sender, _)| sender.is_closed())
+            {
                 self.open.remove(&ended);
             }
         }
-        let bytes = u32::try_from(datagram.len().max(1)).expect("a datagram is short");
-        let Ok(permit) = self.buffer_budget.clone().try_acquire_many_owned(bytes) else {
+        if let Some((sender, permit)) = self.open.get(&key)
+            && let Some(permit) = permit.upgrade().filter(|_| !sender.is_closed())
+        {
+            return enqueue(sender, datagram, &permit);
+        }
+        let Some(permit) = self.limiter.admit(client(), budget::UDP_FLOW) else {
             return;
         };
-        let waiting = match self.open.get(&key).map(|sender| sender.try_reserve()) {
-            Some(Ok(slot)) => return slot.send((datagram, permit)),
-            Some(Err(mpsc::error::TrySendError::Full(()))) => return,
-            Some(Err(mpsc::error::TrySendError::Closed(()))) | None => (datagram, permit),
-        };
-        if self.open.len() >= MAX_FLOWS && !self.open.contains_key(&key) {
-            // Evict the next flow in key order, which is arbitrary: a client that opens many flows must not
-            // lock others out.
-            let after = (Bound::Excluded(key), Bound::Unbounded);
-            let other = self.open.range(after).next().or_else(|| self.open.iter().next());
-            let other = other.map(|(key, _)| *key);
-            other.and_then(|other| self.open.remove(&other));
-        }
-        let (to, incoming) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
-        let _ = to.try_send(waiting); // the channel is empty
-        self.open.insert(key, to);
-        let exchange = begin(incoming).boxed();
-        self.running.spawn(async move {
-            if let Err(error) = exchange.await {
-                tracing::debug!(%error, "UDP flow closed");
-            }
-            key
+        let (sender, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
+        enqueue(&sender, datagram, &permit);
+        self.open.insert(key, (sender, Arc::downgrade(&permit)));
+        let flow = begin(FlowReceiver {
+            queue,
+            permit: permit.clone(),
         });
+        let flow = flow.unwrap_or_else(|error| tracing::debug!(%error, "UDP flow closed"));
+        self.running
+            .spawn(permit.run_until_closed(flow).map(move |()| key));
+    }
+}
+
+/// Adds a datagram to a flow's queue, or drops it if the queue is full.
+fn enqueue(queue: &mpsc::Sender<QueuedDatagram>, datagram: Bytes, permit: &Arc<ConnectionPermit>) {
+    if let Ok(slot) = queue.try_reserve() {
+        let reservation = permit.reserve_buffer(datagram.len());
+        slot.send((datagram, reservation));
     }
 }
 

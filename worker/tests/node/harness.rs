@@ -186,16 +186,20 @@ impl Drop for TestNode {
                 members
                     .lines()
                     .for_each(|pid| signal(pid.parse().unwrap(), Signal::KILL));
-                // A killed process leaves its cgroup asynchronously.
-                for _ in 0..100 {
-                    if fs::remove_dir(task.path()).is_ok() {
-                        break;
-                    }
-                    std::thread::sleep(Duration::from_millis(20));
-                }
+                remove_cgroup(&task.path());
             }
-            let _ = fs::remove_dir(&group);
+            remove_cgroup(&group);
         }
+    }
+}
+
+/// Removes a cgroup whose processes were killed. They leave it asynchronously.
+fn remove_cgroup(group: &Path) {
+    for _ in 0..100 {
+        if fs::remove_dir(group).is_ok() {
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
@@ -243,13 +247,13 @@ fn launch(data: &Path) -> Child {
 /// Returns the launcher's cgroups in all hierarchies.
 pub(crate) fn cgroups(data: &Path) -> Vec<PathBuf> {
     let digest = Digest::of(data.as_os_str().as_encoded_bytes()).hex();
-    let name = format!("bulkhead-{}", &digest[..8]);
+    let names = ["bulkhead", "proxy"].map(|prefix| format!("{prefix}-{}", &digest[..8]));
     let mut found = Vec::new();
     let mut pending = vec![PathBuf::from("/sys/fs/cgroup")];
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                if entry.file_name().to_str() == Some(&name) {
+                if names.iter().any(|name| entry.file_name() == name.as_str()) {
                     found.push(entry.path())
                 } else {
                     pending.push(entry.path())

@@ -170,3 +170,27 @@ async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
     wait_until(|| !proxies(&node).contains(&hung_proxy)).await;
     node.get("/health").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proxy_runs_in_its_own_cgroup_with_the_memory_limit_that_it_budgets_for() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let node = TestNode::start_with_task_cgroup();
+    let _running = Box::pin(start_web_task(&node, &mut manager)).await;
+    let proxy = proxies(&node)[0].to_string();
+    let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
+    let mut groups = cgroups(&node.data()).into_iter();
+    let group = groups.find(|group| read(group.join("cgroup.procs")).trim() == proxy);
+    let group = group.expect("the proxy is alone in a cgroup");
+    let limit = read(group.join("memory.max")) + &read(group.join("memory.limit_in_bytes"));
+    let arguments = read(format!("/proc/{proxy}/cmdline").into());
+    let (_, announced) = arguments
+        .trim_end_matches('\0')
+        .split_once("--memory-limit=")
+        .unwrap();
+    // The kernel rounds the limit down to whole pages.
+    let mebibytes = |text: &str| text.trim().parse::<u64>().unwrap() >> 20;
+    assert_eq!(mebibytes(&limit), mebibytes(announced));
+}

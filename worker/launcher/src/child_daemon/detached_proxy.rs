@@ -43,6 +43,8 @@ pub(crate) struct DetachedProxy {
     pub binary: PathBuf,
     /// The user that the proxy runs as.
     pub uid: u32,
+    /// The proxy's memory limit in bytes.
+    pub memory_bytes: u64,
     /// The proxy's environment variables.
     pub environment: Vec<(&'static str, OsString)>,
 }
@@ -114,7 +116,13 @@ impl DetachedProxy {
         });
         let hash = Sha256::digest(format!(
             "{:?}",
-            (binary, self.uid, &self.environment, &self.cgroups)
+            (
+                binary,
+                self.uid,
+                &self.environment,
+                &self.cgroups,
+                self.memory_bytes
+            )
         ));
         format!("{hash:x}")
     }

@@ -6,6 +6,7 @@
 
 mod discover;
 mod freezer;
+mod proxy;
 mod settings;
 mod shared;
 

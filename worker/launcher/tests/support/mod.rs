@@ -557,10 +557,15 @@ fn pid(number: u32) -> rustix::process::Pid {
 
 /// Returns the launcher's parent cgroup for tasks in each hierarchy.
 pub fn launcher_groups(data: &Path) -> Vec<PathBuf> {
+    find_groups("bulkhead", data)
+}
+
+/// Returns the cgroups of a data directory whose names start with `prefix`.
+fn find_groups(prefix: &str, data: &Path) -> Vec<PathBuf> {
     use std::os::unix::ffi::OsStrExt;
     let hash = Sha256::digest(data.as_os_str().as_bytes());
     let name = format!(
-        "bulkhead-{:02x}{:02x}{:02x}{:02x}",
+        "{prefix}-{:02x}{:02x}{:02x}{:02x}",
         hash[0], hash[1], hash[2], hash[3]
     );
     let mut found = Vec::new();
@@ -588,7 +593,11 @@ pub fn host_state_of(data: &Path) -> Vec<PathBuf> {
         .flatten();
     let its_own = |claim: &PathBuf| fs::read_to_string(claim).is_ok_and(|owner| Path::new(&owner) == data);
     let claims = claims.map(|entry| entry.path()).filter(its_own);
-    launcher_groups(data).into_iter().chain(claims).collect()
+    launcher_groups(data)
+        .into_iter()
+        .chain(find_groups("proxy", data))
+        .chain(claims)
+        .collect()
 }
 
 fn groups_of(data: &Path) -> Vec<PathBuf> {

@@ -1,5 +1,6 @@
 //! Opens connections to tasks on this node, and enforces the inbound policy of the task's service.
 
+use crate::budget;
 use crate::inbound::connect::{self, ClientKind, StreamEndpoint};
 use crate::inbound::http;
 use crate::mesh::ServiceMesh;
@@ -7,6 +8,7 @@ use crate::routing_table::RoutingTable;
 use crate::stats::{ServiceGraphEdge, TrafficCounters};
 use crate::udp;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
+use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::policy::{self, PortAccess};
@@ -109,7 +111,12 @@ impl TaskSocket for UdpSocket {
     const UDP: bool = true;
 
     async fn open(mesh: &ServiceMesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
-        connect::connect_udp(mesh.runtime.socket(task, true).await?, task, port, client)
+        connect::connect_udp(
+            mesh.sockets.request(&mesh.runtime, task, true).await?,
+            task,
+            port,
+            client,
+        )
     }
 }
 
@@ -191,33 +198,42 @@ impl InboundConnection<UdpSocket> {
 
 impl InboundConnection<TcpStream> {
     /// Proxies traffic between the client and the application, as far as the policy allows.
-    pub(crate) async fn proxy<C: StreamEndpoint>(self, client: C) {
+    pub(crate) async fn proxy<C: StreamEndpoint>(self, client: C, permit: &Arc<ConnectionPermit>) {
         let Some(site) = &self.tls else {
-            return self.proxy_plaintext(client).await;
+            return self.proxy_plaintext(client, permit).await;
         };
+        permit.change_cost(|cost| cost.bytes += budget::TLS_BYTES);
         let accepting = async {
             let handshake = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), client).await?;
             let config = site.config(handshake.client_hello().alpn().into_iter().flatten());
             handshake.into_stream(config).await
         };
         match timeout(HANDSHAKE_TIMEOUT, accepting).await {
-            Ok(Ok(client)) => self.proxy_plaintext(client).boxed().await,
+            Ok(Ok(client)) => self.proxy_plaintext(client, permit).boxed().await,
             Ok(Err(error)) => tracing::debug!(%error, "TLS handshake with a client failed"),
             Err(_elapsed) => tracing::debug!("TLS handshake with a client timed out"),
         }
     }
 
-    async fn proxy_plaintext<C: StreamEndpoint>(self, mut client: C) {
+    async fn proxy_plaintext<C: StreamEndpoint>(self, mut client: C, permit: &Arc<ConnectionPermit>) {
         let mut server = self.server;
         let authorizer = self.authorizer;
         match authorizer.access() {
             PortAccess::Denied => client.reset(),
             PortAccess::Any => {
                 let _open = authorizer.stats.record_allowed(authorizer.edge.clone(), true);
-                connect::relay(&mut client, &mut server, authorizer.connection_revoked()).await;
+                connect::relay(&mut client, &mut server, permit, authorizer.connection_revoked()).await;
             }
-            PortAccess::Audited => http::proxy_audited(client, server, authorizer).boxed().await,
-            PortAccess::Requests => http::proxy_enforced(client, server, authorizer).boxed().await,
+            PortAccess::Audited => {
+                http::proxy_audited(client, server, authorizer, permit.clone())
+                    .boxed()
+                    .await
+            }
+            PortAccess::Requests => {
+                http::proxy_enforced(client, server, authorizer, permit.clone())
+                    .boxed()
+                    .await
+            }
         }
     }
 }

@@ -2,8 +2,10 @@
 //! both directions.
 
 use crate::address;
+use crate::budget::BLOCKED_WRITE_BYTES;
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::DuplexIo;
+use bulkhead_platform::net::limiter::{ConnectionPermit, MemoryReservation};
 use bulkhead_proto::TaskId;
 use bytes::{Buf as _, Bytes, BytesMut};
 use rustix::net::{AddressFamily, sockopt};
@@ -12,6 +14,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
@@ -298,6 +301,8 @@ struct RelayDirection {
     /// The buffer size for the next read. It equals the size of the last chunk read, or is larger if that
     /// chunk filled the buffer.
     size: usize,
+    /// The memory that the direction occupies while its write is blocked.
+    blocked_write: Option<MemoryReservation>,
     read_closed: bool,
     write_closed: bool,
 }
@@ -308,9 +313,16 @@ impl RelayDirection {
         cx: &mut Context<'_>,
         from: &mut impl StreamEndpoint,
         to: &mut impl StreamEndpoint,
+        permit: &Arc<ConnectionPermit>,
     ) -> Poll<io::Result<()>> {
         while !self.write_closed {
-            ready!(to.poll_write_chunk(cx, &mut self.pending))?;
+            if to.poll_write_chunk(cx, &mut self.pending)?.is_pending() {
+                let bytes = self.size.min(*READ_SIZES.end()) + BLOCKED_WRITE_BYTES;
+                self.blocked_write
+                    .get_or_insert_with(|| permit.reserve_buffer(bytes));
+                return Poll::Pending;
+            }
+            self.blocked_write = None;
             self.pending = Bytes::new(); // even an empty chunk would prevent the buffer from being reused
             if self.read_closed {
                 ready!(Pin::new(&mut *to).poll_shutdown(cx))?;
@@ -331,29 +343,54 @@ impl RelayDirection {
     }
 }
 
+/// The two sides of a proxied connection. When the limiter closes the connection, the relay is dropped, and both sides
+/// are then reset.
+struct RelayEndpoints<'a, C: StreamEndpoint, S: StreamEndpoint> {
+    client: &'a mut C,
+    server: &'a mut S,
+    permit: &'a ConnectionPermit,
+    has_failed: bool,
+}
+
+impl<C: StreamEndpoint, S: StreamEndpoint> Drop for RelayEndpoints<'_, C, S> {
+    fn drop(&mut self) {
+        if self.has_failed || self.permit.is_closed() {
+            self.client.reset();
+            self.server.reset();
+        }
+    }
+}
+
 /// Copies data in both directions until both are closed or `revoked` completes. Half-closed connections are
 /// supported, and an error on one side resets both.
 pub(crate) async fn relay(
-    one: &mut impl StreamEndpoint,
-    other: &mut impl StreamEndpoint,
+    client: &mut impl StreamEndpoint,
+    server: &mut impl StreamEndpoint,
+    permit: &Arc<ConnectionPermit>,
     revoked: impl Future<Output = ()>,
 ) {
+    let mut ends = RelayEndpoints {
+        client,
+        server,
+        permit,
+        has_failed: false,
+    };
     let (mut there, mut back) = (RelayDirection::default(), RelayDirection::default());
     let both = poll_fn(|cx| {
-        let there = there.poll(cx, one, other)?;
-        let back = back.poll(cx, other, one)?;
-        ready!(there);
-        back.map(io::Result::Ok)
+        let sent = there.poll(cx, &mut *ends.client, &mut *ends.server, permit)?;
+        let received = back.poll(cx, &mut *ends.server, &mut *ends.client, permit)?;
+        if back.size > 0 {
+            permit.establish();
+        }
+        ready!(sent);
+        received.map(io::Result::Ok)
     });
     let result = tokio::select! {
         biased;
         () = revoked => Err(io::ErrorKind::PermissionDenied.into()),
         result = both => result,
     };
-    if result.is_err() {
-        one.reset();
-        other.reset();
-    }
+    ends.has_failed = result.is_err();
 }
 
 #[cfg(test)]

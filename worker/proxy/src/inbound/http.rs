@@ -4,10 +4,14 @@
 //! lifetime, so a request can never end up in another client's connection. A request is authorized as the
 //! application will interpret it, and ambiguous requests are rejected.
 
+mod meter;
+
+use crate::budget;
 use crate::inbound::authorize::InboundAuthorizer;
 use crate::stats::{self, ServiceGraphEdge};
 use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_platform::net::DuplexIo;
+use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::policy::{self, PortAccess};
 use bulkhead_proto::text;
@@ -23,6 +27,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use meter::{ConnectionMeter, Deadlines, MeteredBody, MeteredStream, Side};
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,18 +35,25 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use tokio::io::{AsyncReadExt as _, copy_bidirectional};
 use tokio::net::TcpStream;
-use tokio_util::sync::CancellationToken;
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum size of a request's headers in bytes, and maximum number of concurrent requests per HTTP/2
 /// connection.
 const MAX_HEADER_BYTES: u32 = 64 << 10;
 const MAX_STREAMS: u32 = 256;
+/// The HTTP/2 flow control window of each response. The application is on the same host, so a small window is fast.
+const RESPONSE_WINDOW: u32 = 256 << 10;
+/// Maximum size of each HTTP/2 stream's send buffer, and of the buffers of an HTTP/1 connection to the application.
+const STREAM_BUFFER_BYTES: usize = 64 << 10;
+const APPLICATION_BUFFER_BYTES: usize = 256 << 10;
 /// Number of bytes that are read to detect the protocol.
 const DETECT_BYTES: usize = 24;
 /// Start of the HTTP/2 preface, which no HTTP/1 request shares (RFC 9113, section 3.4).
 const HTTP2_PREFIX: &[u8] = b"PRI";
 
+type ProxyRequest = Request<MeteredBody<Incoming>>;
 type ProxyResponse = Response<UnsyncBoxBody<Bytes, io::Error>>;
 
 /// A failure to forward a request. The client sees what it would see on a direct connection to the
@@ -119,14 +131,36 @@ async fn detect_protocol<C: DuplexIo>(
 }
 
 /// Proxies a connection and authorizes each request, until the connection closes.
-pub(crate) async fn proxy_enforced(client: impl DuplexIo, server: TcpStream, authorizer: InboundAuthorizer) {
-    if let (client, FirstSender::Client(prefix)) = detect_protocol(client, &server, true).await {
-        serve(client, &prefix, server, authorizer).await; // otherwise both are closed: in HTTP the client sends first
+pub(crate) async fn proxy_enforced(
+    client: impl DuplexIo,
+    server: TcpStream,
+    authorizer: InboundAuthorizer,
+    permit: Arc<ConnectionPermit>,
+) {
+    let detected = timeout(meter::READ_TIMEOUT, detect_protocol(client, &server, true)).await;
+    if let Ok((client, FirstSender::Client(prefix))) = detected {
+        serve(client, &prefix, server, authorizer, permit).await; // otherwise both are closed: in HTTP the client sends first
     }
 }
 
-async fn serve(client: impl DuplexIo, prefix: &[u8], server: TcpStream, authorizer: InboundAuthorizer) {
-    let application = match UpstreamConnection::handshake(server, prefix.starts_with(HTTP2_PREFIX)).await {
+async fn serve(
+    client: impl DuplexIo,
+    prefix: &[u8],
+    server: TcpStream,
+    authorizer: InboundAuthorizer,
+    permit: Arc<ConnectionPermit>,
+) {
+    let is_http2 = prefix.starts_with(HTTP2_PREFIX);
+    let (bytes, deadlines) = if is_http2 {
+        (budget::HTTP2_BYTES, Deadlines::Write)
+    } else {
+        (budget::HTTP1_BYTES, Deadlines::WriteAndRequestHead)
+    };
+    permit.change_cost(|cost| cost.bytes += bytes);
+    let meter = ConnectionMeter::new(permit);
+    let client = MeteredStream::new(client, Side::Client, meter.clone(), deadlines);
+    let server = MeteredStream::new(server, Side::Application, meter.clone(), Deadlines::None);
+    let application = match UpstreamConnection::handshake(server, is_http2).await {
         Ok(application) => application,
         Err(error) => return tracing::debug!(%error, "HTTP handshake with the application failed"),
     };
@@ -136,9 +170,18 @@ async fn serve(client: impl DuplexIo, prefix: &[u8], server: TcpStream, authoriz
         upgraded: Mutex::default(),
     });
     let serving = proxy.clone();
-    let service = service_fn(move |request| {
-        let proxy = serving.clone();
-        async move { proxy.forward(request).await }
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (proxy, meter) = (serving.clone(), meter.clone());
+        let open = meter.begin_request(&request);
+        let request = request.map(|body| MeteredBody::new(body, Side::Client, open.clone()));
+        async move {
+            let response = proxy.forward(request).await?;
+            meter.permit.establish();
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                meter.record_upgrade();
+            }
+            Ok::<_, ForwardError>(response.map(|body| MeteredBody::new(body, Side::Application, open)))
+        }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
@@ -150,6 +193,8 @@ async fn serve(client: impl DuplexIo, prefix: &[u8], server: TcpStream, authoriz
         .http2()
         .auto_date_header(false)
         .max_header_list_size(MAX_HEADER_BYTES)
+        .initial_connection_window_size(meter::CONNECTION_WINDOW)
+        .max_send_buf_size(STREAM_BUFFER_BYTES)
         .max_concurrent_streams(MAX_STREAMS);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(client), service);
     let mut connection = pin!(connection);
@@ -173,13 +218,14 @@ async fn serve(client: impl DuplexIo, prefix: &[u8], server: TcpStream, authoriz
 /// Proxies a connection in audit mode: denies nothing, and counts requests if the protocol is HTTP.
 pub(crate) async fn proxy_audited(
     client: impl DuplexIo,
-    mut server: TcpStream,
+    server: TcpStream,
     authorizer: InboundAuthorizer,
+    permit: Arc<ConnectionPermit>,
 ) {
-    let (mut client, first) = detect_protocol(client, &server, false).await;
+    let (client, first) = detect_protocol(client, &server, false).await;
     let _open = match first {
         FirstSender::Client(prefix) if is_http(&prefix) => {
-            return serve(client, &prefix, server, authorizer).await;
+            return serve(client, &prefix, server, authorizer, permit).await;
         }
         FirstSender::Client(_) | FirstSender::Server => {
             let edge =
@@ -192,6 +238,10 @@ pub(crate) async fn proxy_audited(
         }
         FirstSender::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
     };
+    permit.establish();
+    let meter = ConnectionMeter::new(permit);
+    let mut client = MeteredStream::new(client, Side::Client, meter.clone(), Deadlines::None);
+    let mut server = MeteredStream::new(server, Side::Application, meter, Deadlines::None);
     tokio::select! {
         biased;
         () = authorizer.connection_revoked() => {} // the policy is now enforced, and this connection was not inspected
@@ -216,7 +266,7 @@ struct HttpProxy {
 }
 
 impl HttpProxy {
-    async fn forward(&self, mut request: Request<Incoming>) -> Result<ProxyResponse, ForwardError> {
+    async fn forward(&self, mut request: ProxyRequest) -> Result<ProxyResponse, ForwardError> {
         let method = request.method().as_str().to_owned();
         let wants_upgrade = filter_upgrade(request.headers_mut());
         let (resource, ambiguity) = match unambiguous_resource(&request) {
@@ -346,20 +396,32 @@ fn is_web_socket(headers: &HeaderMap) -> bool {
 struct UpstreamConnection {
     sender: UpstreamRequestSender,
     _driver: AbortOnDropHandle<()>,
+    /// Stops the async tasks of an HTTP/2 connection, which would otherwise wait for an application that does not read.
+    _http2_tasks: DropGuard,
     /// Canceled when the application closes the connection.
     closed: CancellationToken,
     /// Set while a request asks for an upgrade, in which case the connection stays open after the HTTP exchange.
     upgrading: Arc<AtomicBool>,
 }
 
+/// An executor whose async tasks end when its token is canceled.
+#[derive(Clone, Default)]
+struct CancellableExecutor(CancellationToken);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CancellableExecutor {
+    fn execute(&self, future: F) {
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(future));
+    }
+}
+
 enum UpstreamRequestSender {
     /// Sends requests one at a time, in order.
-    Http1(tokio::sync::Mutex<http1::SendRequest<Incoming>>),
-    Http2(http2::SendRequest<Incoming>),
+    Http1(tokio::sync::Mutex<http1::SendRequest<MeteredBody<Incoming>>>),
+    Http2(http2::SendRequest<MeteredBody<Incoming>>),
 }
 
 impl UpstreamConnection {
-    async fn handshake(stream: TcpStream, is_http2: bool) -> hyper::Result<Self> {
+    async fn handshake(stream: MeteredStream<TcpStream>, is_http2: bool) -> hyper::Result<Self> {
         let stream = TokioIo::new(stream);
         let ended = CancellationToken::new();
         let switches = Arc::<AtomicBool>::default();
@@ -372,20 +434,30 @@ impl UpstreamConnection {
                 over.cancel();
             }
         };
+        let executor = CancellableExecutor::default();
         // The spawned task drives the connection until this value is dropped.
         let (sender, driver) = if is_http2 {
-            let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+            let (sender, connection) = http2::Builder::new(executor.clone())
+                .initial_stream_window_size(RESPONSE_WINDOW)
+                .initial_connection_window_size(meter::CONNECTION_WINDOW)
+                .max_send_buf_size(STREAM_BUFFER_BYTES)
+                .handshake(stream)
+                .await?;
             let driver = tokio::spawn(async move { end(connection.await) });
             (UpstreamRequestSender::Http2(sender), driver)
         } else {
             let mut builder = http1::Builder::new();
-            let (sender, connection) = builder.preserve_header_case(true).handshake(stream).await?;
+            builder
+                .preserve_header_case(true)
+                .max_buf_size(APPLICATION_BUFFER_BYTES);
+            let (sender, connection) = builder.handshake(stream).await?;
             let driver = tokio::spawn(async move { end(connection.with_upgrades().await) });
             (UpstreamRequestSender::Http1(sender.into()), driver)
         };
         Ok(Self {
             sender,
             _driver: AbortOnDropHandle::new(driver),
+            _http2_tasks: executor.0.drop_guard(),
             closed: ended,
             upgrading: switches,
         })
@@ -393,7 +465,7 @@ impl UpstreamConnection {
 
     async fn send(
         &self,
-        mut request: Request<Incoming>,
+        mut request: ProxyRequest,
         wants_upgrade: bool,
     ) -> Result<Response<Incoming>, ForwardError> {
         match &self.sender {

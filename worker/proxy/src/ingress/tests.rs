@@ -17,6 +17,10 @@ const ANY: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Returns the ingress proxy of a node that runs tasks 1 and 2, both in this host's network namespace.
 fn proxy() -> IngressProxy {
+    proxy_with_budget(budget::testing::large_budget())
+}
+
+fn proxy_with_budget(budget: budget::ProxyBudget) -> IngressProxy {
     let launcher = LauncherConnection::in_process(|mut calls, _events| async move {
         while let Some(call) = calls.recv().await {
             let Request::Sockets { count, datagrams, .. } = call.request else {
@@ -47,6 +51,7 @@ fn proxy() -> IngressProxy {
         cluster,
         WorkerClient::new().0,
         ForwardProxy::default(),
+        budget.limiter,
     );
     calls.table.send_replace(table);
     IngressProxy::new(ANY, calls)
@@ -89,7 +94,9 @@ async fn replica(name: &'static str) -> (u16, Arc<Notify>) {
             notifier.notify_one();
             tokio::spawn(async move {
                 let mut request = String::new();
-                connection.read_to_string(&mut request).await.expect("request");
+                if connection.read_to_string(&mut request).await.is_err() {
+                    return; // the proxy has reset the connection
+                }
                 connection
                     .write_all(format!("{name}:{request}").as_bytes())
                     .await
@@ -308,3 +315,5 @@ fn ingress_backends_include_remote_tasks_and_avoid_stopping_and_suspect_ones() {
         "a stopping task is the last resort"
     );
 }
+
+mod floods;

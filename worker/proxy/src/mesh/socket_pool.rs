@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
+use tokio::sync::Semaphore;
 
 /// The minimum and maximum number of sockets to request from the launcher when a task's socket pool is
 /// refilled. The number doubles with each refill, because one launcher request takes as much work as proxying
@@ -16,6 +17,9 @@ use std::sync::{Arc, Mutex};
 const REFILL_SIZES: std::ops::RangeInclusive<u32> = 8..=MAX_SOCKETS;
 /// A task's pool of pre-created sockets is refilled when fewer sockets than this are left.
 const LOW_WATERMARK: usize = 4;
+/// Maximum number of concurrent requests for single sockets of one task. The launcher serves requests in order, so a
+/// flood of connections to one task would otherwise delay the connections to all others.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// Unconnected sockets by task. Clones share the pool.
 #[derive(Debug, Clone, Default)]
@@ -28,6 +32,7 @@ struct IdleSockets {
     refilling: bool,
     /// The number of sockets that the last refill of this pool requested.
     last_refill_size: u32,
+    requests: Option<Arc<Semaphore>>,
 }
 
 impl SocketPool {
@@ -60,7 +65,25 @@ impl SocketPool {
         };
         match ready {
             Some(socket) => Ok(socket),
-            None => runtime.socket(task, false).await,
+            None => self.request(runtime, task, false).await,
         }
+    }
+
+    /// Requests a single TCP or UDP socket from the launcher.
+    pub(crate) async fn request(
+        &self,
+        runtime: &LauncherClient,
+        task: TaskId,
+        is_udp: bool,
+    ) -> io::Result<OwnedFd> {
+        let new_limit = || Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+        let requests = lock(&self.0)
+            .entry(task)
+            .or_default()
+            .requests
+            .get_or_insert_with(new_limit)
+            .clone();
+        let _turn = requests.acquire().await.map_err(io::Error::other)?;
+        runtime.socket(task, is_udp).await
     }
 }

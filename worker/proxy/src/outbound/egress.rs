@@ -7,6 +7,7 @@
 
 use super::cluster_host::{ClusterHosts, EgressRoute, source_address, unspecified_address};
 use crate::address;
+use crate::budget;
 use crate::forward_proxy::ForwardProxy;
 use crate::routing_table::TaskRoutes;
 use crate::stats::ConnectError;
@@ -168,8 +169,9 @@ impl EgressTarget {
     }
 }
 
-/// Enables `TCP_NODELAY` and keepalive.
+/// Enables `TCP_NODELAY` and keepalive, and limits the unsent data.
 fn configure_stream(stream: TcpStream) -> TcpStream {
+    let _ = budget::limit_unsent_data(&stream); // a failure only allows a larger send buffer
     let _ = stream.set_nodelay(true); // a failure only affects latency
     let _ = rustix::net::sockopt::set_socket_keepalive(&stream, true); // a failure only delays the detection of a dead peer
     stream

@@ -8,6 +8,7 @@
 
 use super::LocalTask;
 use super::cluster_host::dns_servers;
+use crate::budget;
 use crate::dns::{DnsAnswer, DnsQuery, DnsTransport, MAX_QUERY_BYTES};
 use crate::handshake::PendingClient;
 use crate::routing_table::{RoutingTable, TaskRoutes};
@@ -228,6 +229,10 @@ impl LocalTask {
             .acquire()
             .await
             .map_err(io::Error::other)?;
+        // The query ends within `FORWARD_TIMEOUT`, so it need not stop when the limiter closes its permit.
+        let client = budget::task_client(self.id, "DNS");
+        let sockets = self.mesh.limiter.admit(client, budget::FORWARDED_DNS_QUERY);
+        let _sockets = sockets.ok_or(io::ErrorKind::QuotaExceeded)?;
         let table = self.mesh.table();
         let routes = table.task_routes(self.id)?;
         let servers = dns_servers(&table, routes)?;

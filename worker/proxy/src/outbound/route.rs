@@ -8,10 +8,11 @@ use crate::inbound::connect::{self, ClientKind};
 use crate::mesh::ServiceMesh;
 use crate::tunnel::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING, TunnelStream, frame_datagrams};
 use crate::udp;
+use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::port::HostPort;
 use std::io;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +44,7 @@ impl ServiceMesh {
         client: PendingClient,
         from: ConnectionOrigin,
         balancer: &Mutex<LoadBalancer>,
+        permit: &Arc<ConnectionPermit>,
     ) -> Result<(), io::ErrorKind> {
         let (_lease, connection) = match self.pick_replica::<TcpStream>(from, balancer).await {
             Ok(picked) => picked,
@@ -55,9 +57,10 @@ impl ServiceMesh {
             return Ok(());
         };
         match connection {
-            ReplicaConnection::Local(inbound) => inbound.proxy(client).await,
+            ReplicaConnection::Local(inbound) => inbound.proxy(client, permit).await,
             ReplicaConnection::Remote(mut server) => {
-                connect::relay(&mut client, &mut server, self.revoked(from)).await
+                permit.change_cost(|cost| cost.descriptors -= 1); // the tunnel has its own permit
+                connect::relay(&mut client, &mut server, permit, self.revoked(from)).await
             }
         }
         Ok(())

@@ -4,8 +4,10 @@
 //! The socket identifies the task, so clients need no credentials. The issued certificate names the service
 //! and is not accepted by any node's mesh port, so a leaked key grants only what other applications grant it.
 
+use crate::budget;
 use crate::mesh::accept_loop;
 use crate::outbound::LocalTask;
+use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_proto::limits::WORKLOAD_RENEWAL_INTERVAL;
 use bulkhead_proto::spiffe::spiffe_workload_api_server::{SpiffeWorkloadApi, SpiffeWorkloadApiServer};
 use bulkhead_proto::spiffe::{
@@ -19,8 +21,7 @@ use hyper_util::service::TowerToHyperService;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::net::{UnixListener, UnixStream, unix};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status};
@@ -28,11 +29,12 @@ use tonic::{Request, Response, Status};
 /// Metadata that every request must carry, to prevent request forgery through a browser or proxy (SPIFFE
 /// Workload Endpoint, section 6.2).
 const SECURITY_HEADER: (&str, &str) = ("workload.spiffe.io", "true");
-/// Maximum number of concurrent connections per task; each of its processes may keep one open. Further
-/// connections wait.
-const MAX_CONNECTIONS: usize = 1_024;
 /// Maximum number of concurrent streams per connection.
 const MAX_STREAMS: u32 = 16;
+/// Maximum size of a request's headers, and of its message. The API's messages are empty.
+const MAX_REQUEST_BYTES: u32 = 4 << 10;
+/// The HTTP/2 flow control window of a connection. This is the protocol's initial value.
+const CONNECTION_WINDOW: u32 = 65_535;
 
 struct WorkloadApiService(Arc<LocalTask>);
 
@@ -43,24 +45,29 @@ pub(crate) async fn serve(listener: Option<OwnedFd>, task: Arc<LocalTask>) -> io
     };
     let listener = UnixListener::from_std(listener.into())?;
     let what = "a Workload API connection";
-    let serve = |client, _, permit| serve_connection(client, task.clone(), permit);
-    accept_loop(
-        &task.mesh.listeners,
-        listener,
-        what,
-        MAX_CONNECTIONS,
-        &mut JoinSet::new(),
-        serve,
-    )
-    .await;
+    let serve = |client, _, permit: Arc<ConnectionPermit>| {
+        permit.run_until_closed(serve_connection(client, task.clone()))
+    };
+    let account = |_: &unix::SocketAddr| {
+        (
+            budget::task_client(task.id, "Workload API"),
+            budget::WORKLOAD_API_CONNECTION,
+        )
+    };
+    accept_loop(&task.mesh, listener, what, account, &mut JoinSet::new(), serve).await;
     Ok(())
 }
 
-async fn serve_connection(client: UnixStream, task: Arc<LocalTask>, _permit: OwnedSemaphorePermit) {
-    let api = SpiffeWorkloadApiServer::new(WorkloadApiService(task.clone()));
+async fn serve_connection(client: UnixStream, task: Arc<LocalTask>) {
+    let api = SpiffeWorkloadApiServer::new(WorkloadApiService(task.clone()))
+        .max_decoding_message_size(MAX_REQUEST_BYTES as usize);
     let service = TowerToHyperService::new(tonic::service::Routes::new(api));
     let mut builder = http2::Builder::new(TokioExecutor::new());
-    builder.max_concurrent_streams(MAX_STREAMS);
+    builder
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_header_list_size(MAX_REQUEST_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_send_buf_size(MAX_REQUEST_BYTES as usize);
     let served = builder.serve_connection(TokioIo::new(client), service).boxed();
     if let Err(error) = served.await {
         tracing::debug!(task.id = %task.id, %error, "Workload API connection failed");
@@ -195,7 +202,13 @@ mod tests {
             local_tasks,
             ..Default::default()
         });
-        let mesh = ServiceMesh::new(runtime, CLUSTER, worker, ForwardProxy::default());
+        let mesh = ServiceMesh::new(
+            runtime,
+            CLUSTER,
+            worker,
+            ForwardProxy::default(),
+            budget::testing::large_budget().limiter,
+        );
         mesh.table.send_replace(table);
         tokio::spawn(async move {
             let issuer = WorkloadCertIssuer::derive(CLUSTER, 1, &[7; 32]).expect("an issuer");

@@ -1,4 +1,6 @@
 use super::*;
+use crate::budget::ProxyBudget;
+use crate::budget::testing::{large_budget, permit};
 use crate::inbound::authorize::InboundConnection;
 use crate::routing_table::{RoutingTable, ServiceRoutes, TaskRoutes};
 use crate::stats::TrafficCounters;
@@ -41,6 +43,7 @@ struct HttpProxyFixture {
     client: DuplexStream,
     table: watch::Sender<Arc<RoutingTable>>,
     stats: TrafficCounters,
+    budget: ProxyBudget,
 }
 
 impl HttpProxyFixture {
@@ -60,16 +63,19 @@ impl HttpProxyFixture {
             port_resource: "tcp/80".into(),
             edge: ServiceGraphEdge::new("web", "api", 80),
         };
+        let budget = large_budget();
+        let permit = permit(&budget);
         tokio::spawn(async move {
             match authorizer.access() {
-                PortAccess::Audited => proxy_audited(ours, server, authorizer).await,
-                _ => proxy_enforced(ours, server, authorizer).await,
+                PortAccess::Audited => proxy_audited(ours, server, authorizer, permit).await,
+                _ => proxy_enforced(ours, server, authorizer, permit).await,
             }
         });
         Self {
             client,
             table,
             stats: seen,
+            budget,
         }
     }
 
@@ -410,7 +416,7 @@ async fn traffic_that_the_policy_fully_allows_is_not_inspected_as_http() {
         authorizer,
         tls: None,
     };
-    tokio::spawn(inbound.proxy(ours));
+    tokio::spawn(async move { inbound.proxy(ours, &permit(&large_budget())).await });
     client.write_all(b"\0not http").await.expect("the write succeeds");
     let mut received = [0; 9];
     application
@@ -447,3 +453,5 @@ async fn proxy_closes_connections_that_it_did_not_inspect_when_a_policy_leaves_a
         0
     );
 }
+
+mod limits;

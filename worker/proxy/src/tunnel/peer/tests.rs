@@ -1,4 +1,5 @@
 use super::*;
+use crate::budget::testing::large_budget;
 use crate::forward_proxy::ForwardProxy;
 use crate::ipc::WorkerClient;
 use crate::mesh::ServiceMesh;
@@ -37,7 +38,13 @@ async fn start_node(task: u8, epoch: watch::Receiver<u32>) -> Arc<ServiceMesh> {
             }));
         }
     });
-    let mesh = ServiceMesh::new(runtime, CLUSTER, worker, ForwardProxy::default());
+    let mesh = ServiceMesh::new(
+        runtime,
+        CLUSTER,
+        worker,
+        ForwardProxy::default(),
+        large_budget().limiter,
+    );
     let routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
     mesh.table.send_replace(Arc::new(RoutingTable {
         local_tasks: [(id(task), routes)].into(),
@@ -136,7 +143,7 @@ async fn client_closes_the_tunnel_to_a_revoked_server_and_opens_no_new_one() {
     let nodes = TwoNodes::start().await;
     let svid = nodes.svid();
     let connect = || Box::pin(tunnel::connect(&nodes.client, &svid, id(SERVER), nodes.at));
-    let sender = connect().await.expect("a tunnel");
+    let sender = connect().await.expect("a tunnel").requests;
     assert!(is_open(&sender).await);
     set_valid_tasks(&nodes.client, &[CLIENT]);
     assert!(!is_open(&sender).await);

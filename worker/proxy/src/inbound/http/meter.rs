@@ -1,0 +1,338 @@
+//! Counts the memory of an inspected HTTP connection against its permit, and enforces its deadlines.
+//!
+//! hyper does not reveal its buffers, so the proxy watches both sides of them. Data is *unread* from the time that it
+//! leaves a socket until a body returns it, and then *queued* until hyper has written it to the other socket.
+
+use crate::budget::BLOCKED_WRITE_BYTES;
+use crate::queued_chunk;
+use bulkhead_platform::net::limiter::{ConnectionPermit, MemoryReservation};
+use bulkhead_platform::sync::lock;
+use bytes::Bytes;
+use http::Request;
+use hyper::body::{Body, Frame, SizeHint};
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Semaphore;
+use tokio::time::{Sleep, sleep};
+use tokio_util::sync::PollSemaphore;
+
+/// Time within which a client must send its first bytes, and complete the head of an HTTP/1 request once it has begun.
+/// A connection may be idle between requests for any length of time.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time for which a client may accept none of the data that the proxy writes.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The HTTP/2 flow control window of a connection, which limits its unread data in each direction.
+pub(super) const CONNECTION_WINDOW: u32 = 1 << 20;
+/// Maximum queued data in each direction. Without this limit, every HTTP/2 stream would fill its own send buffer.
+const MAX_QUEUED_BYTES: usize = 512 << 10;
+/// The largest HTTP/2 frame that the proxy accepts.
+const MAX_FRAME_BYTES: u32 = 16 << 10;
+/// The unit in which unread data is counted. It is large, so that a bulk transfer rarely changes the reservation.
+const UNREAD_UNIT_BYTES: usize = 64 << 10;
+/// The memory of an open request, and of each of its headers apart from the name and the value.
+const REQUEST_BYTES: usize = 8 << 10;
+const HEADER_BYTES: usize = 128;
+/// Maximum number of open requests. Requests that an HTTP/2 client has reset no longer count as streams, but they stay
+/// open while they wait for a busy application.
+const MAX_OPEN_REQUESTS: usize = 4 * super::MAX_STREAMS as usize;
+
+/// The memory accounting of one client connection and its connection to the application.
+#[derive(Debug)]
+pub(super) struct ConnectionMeter {
+    pub(super) permit: Arc<ConnectionPermit>,
+    /// The data from the client and the data from the application.
+    directions: [DirectionMeter; 2],
+    begun_requests: AtomicUsize,
+    open_requests: AtomicUsize,
+}
+
+/// The side of the proxy that data comes from.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Side {
+    Client,
+    Application,
+}
+
+#[derive(Debug)]
+struct DirectionMeter {
+    unread: Mutex<UnreadData>,
+    queue: Arc<Semaphore>,
+}
+
+/// An upper bound of the unread data. It includes framing, which no body returns, so it starts again from zero whenever
+/// all bodies have been read.
+#[derive(Debug)]
+struct UnreadData {
+    bytes: usize,
+    /// The number of bodies that may have data to return.
+    unread_bodies: usize,
+    reservation: MemoryReservation,
+}
+
+impl ConnectionMeter {
+    pub(super) fn new(permit: Arc<ConnectionPermit>) -> Arc<Self> {
+        let direction = || DirectionMeter {
+            unread: Mutex::new(UnreadData {
+                bytes: 0,
+                unread_bodies: 0,
+                reservation: permit.reserve_buffer(0),
+            }),
+            queue: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+        };
+        Arc::new(Self {
+            directions: [direction(), direction()],
+            permit,
+            begun_requests: AtomicUsize::new(0),
+            open_requests: AtomicUsize::new(0),
+        })
+    }
+
+    /// Counts a request as open until the returned value and the request's metered bodies are dropped.
+    pub(super) fn begin_request<B>(self: &Arc<Self>, request: &Request<B>) -> Arc<OpenRequest> {
+        self.begun_requests.fetch_add(1, Ordering::Relaxed);
+        if self.open_requests.fetch_add(1, Ordering::Relaxed) >= MAX_OPEN_REQUESTS {
+            tracing::warn!("closed an HTTP/2 connection whose client resets too many requests");
+            self.permit.close();
+        }
+        let headers = request.headers().iter();
+        let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+        let target = request
+            .uri()
+            .path_and_query()
+            .map_or(0, |target| target.as_str().len());
+        let bytes = REQUEST_BYTES + target + headers.sum::<usize>();
+        Arc::new(OpenRequest {
+            meter: self.clone(),
+            _state: self.permit.reserve_state(bytes),
+        })
+    }
+
+    /// Records a protocol upgrade. Its request never ends, so the client's further data is not a request head.
+    pub(super) fn record_upgrade(&self) {
+        self.open_requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn update_unread(&self, side: Side, update: impl FnOnce(&mut UnreadData)) {
+        let mut unread = lock(&self.directions[side as usize].unread);
+        update(&mut unread);
+        unread.bytes = unread.bytes.min(CONNECTION_WINDOW as usize);
+        let bytes = if unread.unread_bodies > 0 { unread.bytes } else { 0 };
+        unread
+            .reservation
+            .resize(bytes / UNREAD_UNIT_BYTES * UNREAD_UNIT_BYTES);
+    }
+}
+
+/// A request whose bodies are not complete yet.
+#[derive(Debug)]
+pub(super) struct OpenRequest {
+    meter: Arc<ConnectionMeter>,
+    _state: MemoryReservation,
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        self.meter.open_requests.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A request or response body that waits while the connection has too much queued data.
+#[derive(Debug)]
+pub(super) struct MeteredBody<B> {
+    body: B,
+    side: Side,
+    request: Arc<OpenRequest>,
+    queue: PollSemaphore,
+    /// Whether the body may have data to return.
+    is_unread: bool,
+}
+
+impl<B> MeteredBody<B> {
+    /// Meters a body that comes from `side`.
+    pub(super) fn new(body: B, side: Side, request: Arc<OpenRequest>) -> Self {
+        let mut metered = Self {
+            body,
+            side,
+            queue: PollSemaphore::new(request.meter.directions[side as usize].queue.clone()),
+            request,
+            is_unread: false,
+        };
+        metered.record_read(0, true);
+        metered
+    }
+
+    fn record_read(&mut self, bytes: usize, is_unread: bool) {
+        let was_unread = std::mem::replace(&mut self.is_unread, is_unread);
+        self.request.meter.update_unread(self.side, |unread| {
+            unread.unread_bodies = unread.unread_bodies + usize::from(is_unread) - usize::from(was_unread);
+            unread.bytes = unread.bytes.saturating_sub(bytes);
+            if was_unread && unread.unread_bodies == 0 {
+                unread.bytes = 0;
+            }
+        });
+    }
+}
+
+impl<B> Drop for MeteredBody<B> {
+    fn drop(&mut self) {
+        self.record_read(0, false);
+    }
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Body for MeteredBody<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        let this = self.get_mut();
+        let Poll::Ready(room) = this.queue.poll_acquire_many(cx, MAX_FRAME_BYTES) else {
+            this.record_read(0, true);
+            return Poll::Pending;
+        };
+        let mut room = room.expect("the semaphore is never closed");
+        let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
+            this.record_read(0, false);
+            return Poll::Pending;
+        };
+        let queue = |chunk: Bytes| {
+            this.record_read(chunk.len(), true);
+            // An HTTP/1 chunk can be larger than a frame, but hyper limits the queue of an HTTP/1 connection itself.
+            let room = room.split(chunk.len().min(MAX_FRAME_BYTES as usize));
+            queued_chunk::reserve(chunk, &this.request.meter.permit, room)
+        };
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(queue))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// The deadlines that a [`MeteredStream`] enforces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Deadlines {
+    None,
+    Write,
+    /// The write deadline, and the read deadline for the head of each HTTP/1 request.
+    WriteAndRequestHead,
+}
+
+/// A timer that starts when it is first polled, so that an operation that never waits creates none.
+#[derive(Debug, Default)]
+struct LazyTimer(Option<Pin<Box<Sleep>>>);
+
+impl LazyTimer {
+    fn poll_timeout<T>(&mut self, cx: &mut Context<'_>, timeout: Duration) -> Poll<io::Result<T>> {
+        let timer = self.0.get_or_insert_with(|| Box::pin(sleep(timeout)));
+        ready!(timer.as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+/// The connection to the client or to the application.
+#[derive(Debug)]
+pub(super) struct MeteredStream<S> {
+    stream: S,
+    side: Side,
+    meter: Arc<ConnectionMeter>,
+    deadlines: Deadlines,
+    /// The request head that the client sent last, identified by the number of requests before it.
+    request_head: Option<(usize, LazyTimer)>,
+    blocked_write: Option<(MemoryReservation, LazyTimer)>,
+}
+
+impl<S> MeteredStream<S> {
+    /// Meters the connection to `side`.
+    pub(super) fn new(stream: S, side: Side, meter: Arc<ConnectionMeter>, deadlines: Deadlines) -> Self {
+        Self {
+            stream,
+            side,
+            meter,
+            deadlines,
+            request_head: None,
+            blocked_write: None,
+        }
+    }
+
+    fn check_write<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if result.is_ready() {
+            self.blocked_write = None;
+            return result;
+        }
+        let permit = &self.meter.permit;
+        let begin = || (permit.reserve_buffer(BLOCKED_WRITE_BYTES), LazyTimer::default());
+        let (_, timer) = self.blocked_write.get_or_insert_with(begin);
+        match self.deadlines {
+            Deadlines::None => Poll::Pending,
+            Deadlines::Write | Deadlines::WriteAndRequestHead => timer.poll_timeout(cx, WRITE_TIMEOUT),
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let begun = this.meter.begun_requests.load(Ordering::Relaxed);
+        this.request_head.take_if(|(before, _)| *before != begun);
+        let filled = buffer.filled().len();
+        if Pin::new(&mut this.stream).poll_read(cx, buffer)?.is_pending() {
+            return match &mut this.request_head {
+                Some((_, timer)) => timer.poll_timeout(cx, READ_TIMEOUT),
+                None => Poll::Pending,
+            };
+        }
+        let read = buffer.filled().len() - filled;
+        this.meter.update_unread(this.side, |unread| unread.bytes += read);
+        let is_between_requests = this.meter.open_requests.load(Ordering::Relaxed) == 0;
+        if this.deadlines == Deadlines::WriteAndRequestHead && is_between_requests {
+            this.request_head.get_or_insert((begun, LazyTimer::default()));
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.check_write(cx, result)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        self.check_write(cx, result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.stream).poll_flush(cx);
+        self.check_write(cx, result)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.check_write(cx, result)
+    }
+}

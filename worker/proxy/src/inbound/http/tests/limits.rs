@@ -1,0 +1,93 @@
+//! Tests of the deadlines and the memory accounting of inspected connections.
+
+use super::*;
+use futures::StreamExt as _;
+use http_body_util::StreamBody;
+use tokio::time::sleep;
+
+const REQUEST: &str = "GET /user HTTP/1.1\r\nhost: api\r\n\r\n";
+const RESPONSE: &str = "read GET /user None.";
+/// Longer than every deadline. The tests pause the clock.
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Starts a server whose responses never end.
+async fn spawn_download_server() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let service = service_fn(async |_: Request<Incoming>| {
+        let chunks = futures::stream::repeat(Bytes::from_static(&[0; 16 << 10]));
+        let frames = chunks.map(Frame::data).map(io::Result::Ok);
+        io::Result::Ok(Response::new(StreamBody::new(frames)))
+    });
+    tokio::spawn(async move {
+        let (stream, _) = listener.accept().await.expect("a connection");
+        let builder = auto::Builder::new(TokioExecutor::new());
+        drop(builder.serve_connection(TokioIo::new(stream), service).await);
+    });
+    address
+}
+
+/// Waits until all other async tasks are idle. The paused clock advances only then.
+async fn settle() {
+    for _ in 0..100 {
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_sends_nothing_or_an_incomplete_request_head_is_disconnected() {
+    for start in ["", "PR", "GET /user HTTP/1.1\r\nhost: "] {
+        let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, false).await;
+        fixture.send(start).await;
+        sleep(HOUR).await;
+        settle().await;
+        assert_eq!(fixture.budget.limiter.used().descriptors, 0, "{start}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_may_be_idle_between_requests_but_not_within_a_request_head() {
+    let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, false).await;
+    fixture.send(REQUEST).await;
+    fixture.read_until(RESPONSE).await;
+    sleep(HOUR).await;
+    fixture.send(REQUEST).await;
+    fixture.read_until(RESPONSE).await;
+    fixture.send("GET /us").await;
+    sleep(HOUR).await;
+    settle().await;
+    assert_eq!(fixture.budget.limiter.used().descriptors, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_does_not_read_its_response_is_disconnected() {
+    let mut fixture = HttpProxyFixture::new(spawn_download_server().await, false).await;
+    fixture.send(REQUEST).await;
+    settle().await;
+    assert!(fixture.budget.limiter.used().bytes > budget::BLOCKED_WRITE_BYTES);
+    sleep(HOUR).await;
+    settle().await;
+    assert_eq!(fixture.budget.limiter.used().bytes, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_http2_responses_are_counted_and_limited_per_connection() {
+    let fixture = HttpProxyFixture::new(spawn_download_server().await, false).await;
+    let (mut requests, connection) = h2::client::handshake(fixture.client).await.expect("a connection");
+    tokio::spawn(connection);
+    let mut responses = Vec::new();
+    for _ in 0..100 {
+        requests = requests.ready().await.expect("a free stream");
+        let request = Request::get("http://api/user").body(()).expect("a request");
+        responses.push(requests.send_request(request, true).expect("a stream"));
+    }
+    settle().await;
+    let used = fixture.budget.limiter.used().bytes;
+    // The connection and its requests account for 1 MiB, and the rest is buffered responses.
+    assert!((1_500_000..3_000_000).contains(&used), "{used}");
+
+    drop(responses);
+    settle().await;
+    let idle = budget::CONNECTION.bytes + budget::HTTP2_BYTES;
+    assert_eq!(fixture.budget.limiter.used().bytes, idle);
+}

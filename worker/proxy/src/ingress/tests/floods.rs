@@ -1,0 +1,66 @@
+//! Tests of published ports whose proxy has used up its budget.
+
+use super::*;
+use crate::budget::ProxyBudget;
+use tokio::net::TcpSocket;
+
+const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
+/// A descriptor limit that leaves room for 6 connections or 12 UDP flows.
+const DESCRIPTORS: usize = 16;
+
+async fn connect_from(source: Ipv4Addr, port: u16) -> TcpStream {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind((source, 0).into()).expect("a loopback address");
+    socket.connect((ANY, port).into()).await.expect("connect")
+}
+
+#[tokio::test]
+async fn flood_of_idle_connections_displaces_only_its_own_connections() {
+    let ((one, reached), port) = (replica("one").await, free_port().await);
+    let mut proxy = proxy_with_budget(ProxyBudget::new(DESCRIPTORS, 1 << 30));
+    proxy.publish(&[(tcp(port), vec![backend(1, one)])].into());
+    let mut idle = connect_from(Ipv4Addr::LOCALHOST, port).await;
+    reached.notified().await;
+    let mut flood = Vec::new();
+    for _ in 0..20 {
+        flood.push(connect_from(ATTACKER, port).await);
+        reached.notified().await;
+    }
+    assert_eq!(send_request(port, "new").await, "one:new");
+    let evicted = flood[0].read(&mut [0]).await.map_err(|error| error.kind());
+    assert_eq!(evicted, Err(io::ErrorKind::ConnectionReset));
+
+    idle.write_all(b"old").await.expect("request");
+    idle.shutdown().await.expect("half-close");
+    let mut response = String::new();
+    idle.read_to_string(&mut response).await.expect("a response");
+    assert_eq!(response, "one:old");
+}
+
+#[tokio::test]
+async fn flood_of_udp_flows_stays_within_the_budget_and_keeps_the_flow_of_another_address() {
+    let replica = UdpSocket::bind((ANY, 0)).await.expect("a port");
+    let replica_port = replica.local_addr().expect("an address").port();
+    let (mut proxy, port) = (
+        proxy_with_budget(ProxyBudget::new(DESCRIPTORS, 1 << 30)),
+        free_port().await,
+    );
+    let bind_address = BindAddress {
+        port: HostPort::new(port, true),
+        ip: Some(ANY),
+    };
+    proxy.publish(&[(bind_address, vec![backend(1, replica_port)])].into());
+    // Each flow has its own source port at the replica.
+    let flow_of = async |client: &UdpSocket| {
+        client.send_to(b"x", (ANY, port)).await.expect("sent");
+        replica.recv_from(&mut [0]).await.expect("a datagram").1
+    };
+    let client = UdpSocket::bind((ANY, 0)).await.expect("a port");
+    let flow = flow_of(&client).await;
+    assert_eq!(flow_of(&client).await, flow);
+    for _ in 0..40 {
+        flow_of(&UdpSocket::bind((ATTACKER, 0)).await.expect("a port")).await;
+    }
+    assert_eq!(flow_of(&client).await, flow);
+    assert_eq!(proxy.mesh.limiter.used().descriptors, 12);
+}

@@ -1,0 +1,30 @@
+//! Counts data that waits in the send queue of an HTTP library against a connection's permit.
+
+use bulkhead_platform::net::limiter::{ConnectionPermit, MemoryReservation};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// The memory of a queued chunk in addition to its data.
+const CHUNK_OVERHEAD_BYTES: usize = 256;
+
+struct QueuedChunk<G> {
+    data: Bytes,
+    _reservation: MemoryReservation,
+    _guard: G,
+}
+
+impl<G> AsRef<[u8]> for QueuedChunk<G> {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// Returns `data` without copying it. The result counts against `permit`, and keeps `guard`, until the library has
+/// written and dropped it.
+pub(crate) fn reserve(data: Bytes, permit: &Arc<ConnectionPermit>, guard: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(QueuedChunk {
+        _reservation: permit.reserve_buffer(data.len() + CHUNK_OVERHEAD_BYTES),
+        data,
+        _guard: guard,
+    })
+}
