@@ -22,6 +22,7 @@ pub(super) fn for_node<'a>(
             let mut entry = HostPortGrant {
                 service: spec.name.clone(),
                 port: grant.host_port,
+                expires_at: grant.expires_at,
                 ..Default::default()
             };
             if !grant.node_id.is_empty() {

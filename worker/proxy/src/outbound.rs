@@ -242,10 +242,10 @@ impl LocalTask {
     async fn grant_revoked(&self, route: EgressRoute) {
         match route {
             EgressRoute::Granted(grant) => {
-                wait_for_table(self.mesh.table.subscribe(), |table| {
+                let removed = wait_for_table(self.mesh.table.subscribe(), |table| {
                     !table.host_port_grants.contains(&grant)
-                })
-                .await
+                });
+                let _ = tokio::time::timeout(cluster_host::remaining_time(&grant), removed).await;
             }
             EgressRoute::External | EgressRoute::Published(_) => std::future::pending().await,
         }

@@ -3,12 +3,14 @@
 
 use crate::ingress::BindAddress;
 use crate::routing_table::{RoutingTable, TaskRoutes};
+use bulkhead_platform::environment::{Clock as _, SystemClock};
 use bulkhead_proto::dns;
 use bulkhead_proto::egress::is_blocked_address;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{DenialReason, HostPortGrant};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::time::Duration;
 
 /// An address that no host has (RFC 5737), and for which the kernel therefore chooses the default route.
 const UNASSIGNED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 0));
@@ -62,8 +64,10 @@ impl ClusterHosts<'_> {
                 || (is_own_host && grant.is_own_host);
             grant.service == self.service && grant.port == u32::from(port.port()) && is_granted_host
         };
-        let grant = self.table.host_port_grants.iter().find(allows);
-        grant
+        let grants = self.table.host_port_grants.iter().filter(allows);
+        grants
+            .max_by_key(|grant| remaining_time(grant))
+            .filter(|grant| !remaining_time(grant).is_zero())
             .cloned()
             .map(EgressRoute::Granted)
             .ok_or(DenialReason::ClusterHost)
@@ -75,6 +79,16 @@ impl ClusterHosts<'_> {
         let peer = nodes.find(|node| !is_blocked_address(*node));
         source_address(peer.unwrap_or(UNASSIGNED_ADDRESS))
     }
+}
+
+/// Returns the time until a grant expires. The proxy enforces the expiry itself, because the managers that delete
+/// the grant may be unreachable.
+pub(super) fn remaining_time(grant: &HostPortGrant) -> Duration {
+    if grant.expires_at == 0 {
+        return Duration::MAX;
+    }
+    let remaining_ms = grant.expires_at.saturating_sub(SystemClock::start().now_ms());
+    Duration::from_millis(remaining_ms.try_into().unwrap_or(0))
 }
 
 /// Returns the DNS servers in the spec of a task's service. Fails if one of them is a host of the cluster
@@ -135,6 +149,7 @@ mod tests {
             port,
             address: address.into(),
             is_own_host: address == OWN_NODE,
+            expires_at: 0,
         };
         let table = RoutingTable {
             nodes: [ip(OWN_NODE), ip(OTHER_NODE)].into(),
@@ -144,6 +159,10 @@ mod tests {
                 grant("web", 6379, OTHER_NODE),
                 grant("web", 3306, OWN_NODE),
                 grant("admin", 22, ""),
+                HostPortGrant {
+                    expires_at: 1,
+                    ..grant("web", 23, "")
+                },
             ],
             ..Default::default()
         };
@@ -174,6 +193,7 @@ mod tests {
             (OWN_SECOND_ADDRESS, 3306, "granted"),
             (OTHER_NODE, 3306, "denied"),
             (OTHER_NODE, 22, "denied"),
+            (OTHER_NODE, 23, "denied"), // the grant has expired
             (OWN_SECOND_ADDRESS, 22, "denied"),
             ("127.0.0.1", 5432, "blocked"),
             ("169.254.169.254", 5432, "blocked"),
