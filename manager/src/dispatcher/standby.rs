@@ -11,6 +11,7 @@ use crate::ca::admission::sanitize_text;
 use crate::ca::{manager_addresses, trust};
 use crate::context::ManagerContext;
 use crate::plan::AtomicChangeSet;
+use crate::workers::endpoints::node_ip;
 
 /// Responds to a heartbeat from a standby node, and records its version and the root CAs that it trusts.
 pub(super) fn handle_heartbeat(
@@ -32,6 +33,11 @@ pub(super) fn handle_heartbeat(
     let mut new = with_trust(context, cluster, node, caller, &request.trusts);
     if !request.binary_version.is_empty() {
         new.description.get_or_insert_default().binary_version = sanitize_text(&request.binary_version);
+    }
+    if let Some(source) = caller.ip().map(|ip| ip.to_canonical())
+        && node_ip(node) == Some(source)
+    {
+        new.verified_address = source.to_string();
     }
     // A manager that is still being demoted records its own trusted roots.
     if is_standby && new != *node {

@@ -5,6 +5,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use bulkhead_proto::egress::is_blocked_address;
 use bulkhead_proto::wire::{Node, NodeDescription, NodeStatus};
 use bulkhead_raft::state::State;
 
@@ -53,13 +54,12 @@ pub(crate) fn validate_address(
     Ok(Some(advertised))
 }
 
-/// Returns whether an address identifies the same single host for every node.
+/// Returns whether other nodes may be told to connect to this address. They connect to no address that their tasks
+/// may not reach either, such as that of a cloud's metadata service.
 fn is_routable(address: IpAddr) -> bool {
-    let is_link_scoped = match address {
-        IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    };
-    !(is_link_scoped || address.is_unspecified() || address.is_loopback() || address.is_multicast())
+    // Some hosts deliver an IPv4-compatible address (RFC 4291 §2.5.5.1) to the IPv4 address in it.
+    let embeds_ipv4 = matches!(address, IpAddr::V6(address) if address.to_ipv4().is_some());
+    !embeds_ipv4 && !is_blocked_address(address)
 }
 
 #[cfg(test)]
@@ -101,6 +101,10 @@ mod tests {
             ("127.0.0.2", 7_444, "10.9.9.9", None),
             ("0.0.0.0", 7_444, "10.9.9.9", None),
             ("169.254.169.254", 80, "10.9.9.9", None),
+            ("::ffff:169.254.169.254", 80, "10.9.9.9", None),
+            ("::10.0.0.2", 7_444, "10.9.9.9", None),
+            ("0.1.2.3", 7_444, "10.9.9.9", None),
+            ("100.100.100.200", 80, "10.9.9.9", None),
             ("fe80::1", 7_444, "10.9.9.9", None),
             ("224.0.0.1", 7_444, "10.9.9.9", None),
         ] {

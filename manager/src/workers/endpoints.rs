@@ -289,11 +289,10 @@ pub(crate) fn mesh_address(node: &Node) -> Option<SocketAddr> {
     Some((node_ip(node)?, u16::try_from(port).ok()?).into())
 }
 
+/// Returns the IP address at which a node is listed, in canonical form.
 pub(crate) fn node_ip(node: &Node) -> Option<IpAddr> {
-    match node.address.parse::<SocketAddr>() {
-        Ok(address) => Some(address.ip()),
-        Err(_) => node.address.parse().ok(),
-    }
+    let with_port = node.address.parse::<SocketAddr>().map(|address| address.ip());
+    Some(with_port.or_else(|_| node.address.parse()).ok()?.to_canonical())
 }
 
 /// Checks whether a service can connect to each service that it lists as an upstream. For each connection

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::mutants::{Bug, is_injected};
-use bulkhead_proto::wire::{LogUp, Task, TrafficStats};
+use bulkhead_proto::wire::{LogUp, Service, Task, TrafficStats};
 use bulkhead_proto::{NodeId, TaskId, limits};
 use bulkhead_raft::state::State;
 
@@ -62,6 +62,9 @@ pub(crate) fn validate_log(
 }
 
 /// Keeps only the traffic statistics that involve a service with tasks on this node, up to the limit.
+///
+/// Also clears the counters that only the node at the other end can know. `policy suggest` and the hints for denied
+/// traffic turn counters into rules, so a worker could otherwise propose rules for other nodes' services.
 pub(crate) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<TrafficStats>) {
     let tasks = queries::tasks_of(state, node).filter(|task| queries::spec_of(state, task).is_some());
     let specs = tasks.filter_map(|task| queries::newest_spec_of(state, task));
@@ -70,9 +73,59 @@ pub(crate) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<
         local_services.contains(&*stats.source) || local_services.contains(&*stats.destination)
     });
     traffic.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_NODE);
+    let is_foreign = |name: &str| !local_services.contains(name) && state.named::<Service>(name).is_some();
+    for stats in traffic {
+        if is_foreign(&stats.destination) {
+            (stats.allowed, stats.unlisted, stats.open) = (0, 0, 0);
+        }
+        let is_http_request = stats.request.contains(' ');
+        if is_foreign(&stats.source) && !is_http_request {
+            (stats.denied, stats.failed) = (0, 0);
+        }
+    }
 }
 
 /// Truncates a worker's message to the stored length.
 pub(crate) fn truncate_message(message: &str) -> String {
     message.chars().take(MAX_MESSAGE_CHARS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::TaskState;
+    use bulkhead_raft::state::create;
+
+    use super::*;
+    use crate::workers::endpoints::testing::{node, service, task};
+
+    #[test]
+    fn worker_cannot_report_what_a_service_on_another_node_has_allowed_or_was_denied() {
+        let state = crate::testing::state([
+            create(node(1)),
+            create(service(11, "web", &[], &[])),
+            create(service(12, "db", &[], &[])),
+            create(task(21, 11, 1, TaskState::Running)),
+        ]);
+        for (source, destination, request, expected) in [
+            ("web", "db", "DELETE /user/*", (0, 1)),
+            ("web", "example.org", "", (1, 1)),
+            ("db", "web", "GET /", (1, 1)),
+            ("db", "web", "", (1, 0)),
+        ] {
+            let mut traffic = vec![TrafficStats {
+                source: source.into(),
+                destination: destination.into(),
+                request: request.into(),
+                allowed: 1,
+                denied: 1,
+                ..Default::default()
+            }];
+            retain_own_traffic(&state, NodeId::from_bytes([1; 16]), &mut traffic);
+            assert_eq!(
+                (traffic[0].allowed, traffic[0].denied),
+                expected,
+                "{source} to {destination}"
+            );
+        }
+    }
 }

@@ -191,13 +191,17 @@ fn entries(state: &State, service: &Service, share: usize) -> impl Iterator<Item
     })
 }
 
-/// Returns the address of a node's host, which egress reaches only on published and granted ports. For a worker, this is the source address of its session:
-/// with its advertised address, a worker could block every task's connections to a host of its choice.
+/// Returns the address of a node's host, which egress reaches only on published and granted ports.
+///
+/// Only a manager's own word counts. A worker or standby must have connected from the address, or it could block
+/// every task's connections to a host of its choice.
 pub(crate) fn host_address(node: &Node) -> Option<IpAddr> {
-    match &node.session {
-        Some(session) => session.address.parse().ok(),
-        None => node_ip(node).filter(|_| !node.role().runs_tasks()),
-    }
+    let verified = match &node.session {
+        Some(session) => &session.address,
+        None if node.role().is_raft_member() => return node_ip(node),
+        None => &node.verified_address,
+    };
+    Some(verified.parse::<IpAddr>().ok()?.to_canonical())
 }
 
 fn is_published(spec: &ServiceSpec) -> bool {
@@ -283,6 +287,32 @@ mod tests {
         );
         tokio::time::advance(MIN_REBUILD_INTERVAL).await;
         assert_eq!(follow(&mut state, vec![]), one);
+    }
+
+    #[test]
+    fn host_address_is_canonical_and_is_never_the_unverified_claim_of_a_standby() {
+        let standby = |verified: &str| Node {
+            role: Role::Standby.into(),
+            address: "192.0.2.7:7443".into(),
+            verified_address: verified.into(),
+            ..node(1)
+        };
+        let worker = Node {
+            session: Some(WorkerSession {
+                address: "::ffff:192.0.2.7".into(),
+                ..Default::default()
+            }),
+            ..node(1)
+        };
+        let manager = Node {
+            role: Role::Manager.into(),
+            address: "[::ffff:192.0.2.7]:7443".into(),
+            ..node(1)
+        };
+        assert_eq!(host_address(&standby("")), None);
+        for node in [standby("192.0.2.7"), worker, manager] {
+            assert_eq!(host_address(&node), Some([192, 0, 2, 7].into()), "{node:?}");
+        }
     }
 
     #[test]

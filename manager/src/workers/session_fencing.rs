@@ -66,7 +66,7 @@ pub(crate) async fn is_still_sending(
 
 /// Formats a worker's source address for its node object.
 pub(crate) fn format_address(address: Option<IpAddr>) -> String {
-    address.map_or_else(String::new, |ip| ip.to_string())
+    address.map_or_else(String::new, |ip| ip.to_canonical().to_string())
 }
 
 #[cfg(test)]

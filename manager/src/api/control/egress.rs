@@ -59,7 +59,10 @@ pub(super) fn missing_grants(
         .iter()
         .filter(|rule| current.is_none_or(|old| !old.egress.contains(rule)));
     for rule in new_rules.filter_map(|rule| EgressDestination::try_from(rule).ok()) {
-        let node = node_at(state, &rule.host);
+        // A worker or standby chooses its own name, so it could take that of an external host to block deployments.
+        let is_verified =
+            |node: &&Node| node.role().is_raft_member() || !matches!(rule.host, EgressHost::Name(_));
+        let node = node_at(state, &rule.host).filter(is_verified);
         if node.is_none() && rule.host != EgressHost::Name(OWN_HOST.into()) {
             continue;
         }
@@ -266,7 +269,11 @@ mod tests {
 
     #[test]
     fn new_rule_for_a_cluster_host_is_rejected_unless_the_port_is_published_or_granted() {
-        let state = cluster();
+        let mut state = cluster();
+        commit(
+            &mut state,
+            vec![create(crate::workers::endpoints::testing::node(9))],
+        );
         let spec = |rule| ServiceSpec {
             name: "shop_app".into(),
             stack: "shop".into(),
@@ -279,6 +286,7 @@ mod tests {
             "host.docker.internal:5432",
             "192.0.2.2:80",
             "m2:8080",
+            "n9:22", // a name that a worker has chosen
             "192.0.2.0/24:22",
             "192.0.2.9:22",
         ] {
