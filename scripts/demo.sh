@@ -134,7 +134,7 @@ else
     here=$(sed -n 1p <<<"$nodes") there=$(sed -n 2p <<<"$nodes")
     run bulkhead service create --name db --allow-from api --constraint "node.id==$here" web:1
     run bulkhead service create --name api --upstream db --constraint "node.id==$there" web:1
-    echo '[ { "permission": { "method": "GET", "resource": "/call/db:80/.*" }, "allow": [ "page" ] } ]' >"$work/policy.json"
+    echo '[ { "permission": { "method": "GET", "resource": "/call/db:80/.*", "port": 80 }, "allow": [ "page" ] } ]' >"$work/policy.json"
     printf '\n$ cat policy.json\n'
     cat "$work/policy.json"
     printf '\n$ bulkhead policy set api policy.json\n'

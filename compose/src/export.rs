@@ -40,8 +40,9 @@ pub fn document(stack: &str, services: &[ServiceSpec], names: &NamesById) -> (Va
 fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static str> {
     let health = spec.health.clone().unwrap_or_default();
     let schedule = spec.schedule.clone().unwrap_or_default();
-    let has_calls =
-        !spec.upstreams.iter().all(|upstream| is_link(spec, upstream)) || !spec.allow_from.is_empty();
+    let prefix = format!("{}_", spec.stack);
+    let has_calls = !spec.upstreams.iter().all(|upstream| is_link(spec, upstream))
+        || !spec.allow_from.iter().all(|client| client.starts_with(&prefix));
     let has_tls = spec.secrets.iter().any(|secret| secret.tls_port != 0);
     let is_once = spec.restart.unwrap_or_default().once;
     let all = [
@@ -103,6 +104,10 @@ impl StackExporter<'_> {
         let links = spec.upstreams.iter().filter(|upstream| is_link(spec, upstream));
         service["links"] = links
             .map(|link| format!("{}:{}", self.short(&link.service), link.alias))
+            .collect();
+        let clients = spec.allow_from.iter();
+        service["x-allow-from"] = clients
+            .filter_map(|client| client.strip_prefix(&self.prefix))
             .collect();
         service["volumes"] = self.volumes(spec);
         service["configs"] = spec.configs.iter().map(|config| self.config(config)).collect();
@@ -259,6 +264,7 @@ services:
     secrets: [{source: key, target: other, uid: "5", mode: 0400}, key]
     configs: [{source: conf, target: /etc/conf}]
     x-egress: ["api.example.com:443"]
+    x-allow-from: ["db:80", job]
     x-cluster-api: true
     x-priority: -5
     x-pack: true

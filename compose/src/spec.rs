@@ -125,6 +125,10 @@ fn spec(
     for link in &mut spec.upstreams {
         link.service = member_name(stack, &link.service);
     }
+    for client in &mut spec.allow_from {
+        let (name, port) = client.split_at(bulkhead_proto::policy::client_name(client).len());
+        *client = member_name(stack, name) + port;
+    }
     networks(stack, application, service, &mut spec);
     if spec.host_network && !spec.ports.is_empty() {
         let note = "the service uses the host's network, where every port that it opens is exposed: \

@@ -4,6 +4,7 @@
 
 pub(crate) mod advertise;
 pub mod assignments;
+mod declared_ports;
 mod dns_names;
 pub mod endpoints;
 pub mod execs;

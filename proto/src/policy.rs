@@ -1,10 +1,11 @@
 //! Authorization of inbound traffic to a service, based on its allowed clients and its policy.
 //!
-//! A permission has a method, a resource and the services that it applies to. A request that no permission
+//! A permission has a method, a resource, a port and the services that it applies to. A request that no permission
 //! allows is denied. Proxies enforce policies, managers validate them and the CLI explains them with this
 //! code, so that all three agree.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU16;
 use std::sync::OnceLock;
 
 use regex::bytes::{Regex, RegexBuilder};
@@ -45,7 +46,8 @@ pub enum PortAccess {
 /// A service's allowed clients and permissions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InboundPolicy {
-    callers: BTreeSet<String>,
+    /// The ports of each allowed client. `None` stands for all ports.
+    callers: BTreeMap<String, BTreeSet<Option<u16>>>,
     permissions: Vec<HttpAccessRule>,
     audit: bool,
 }
@@ -54,6 +56,8 @@ pub struct InboundPolicy {
 struct HttpAccessRule {
     method: String,
     resource: String,
+    /// The port of an HTTP permission, as a [`port_resource`].
+    port: Option<String>,
     allow: BTreeSet<String>,
     /// The compiled regular expression of a permission, or `None` if the expression is malformed, in which
     /// case it matches nothing.
@@ -64,14 +68,22 @@ impl Eq for HttpAccessRule {}
 
 impl PartialEq for HttpAccessRule {
     fn eq(&self, other: &Self) -> bool {
-        (&self.method, &self.resource, &self.allow) == (&other.method, &other.resource, &other.allow)
+        (&self.method, &self.resource, &self.port, &self.allow)
+            == (&other.method, &other.resource, &other.port, &other.allow)
     }
 }
 
 impl HttpAccessRule {
-    fn allows(&self, caller: &str, method: &str, resource: &[u8]) -> bool {
-        let any = self.method == "*" && method != CONNECT;
-        (any || self.method == method) && self.allow.contains(caller) && {
+    fn is_http_on(&self, port: &str) -> bool {
+        self.method != CONNECT && self.port.as_deref() == Some(port)
+    }
+
+    fn allows(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> bool {
+        let applies = match method {
+            CONNECT => self.method == CONNECT,
+            method => self.is_http_on(port) && (self.method == "*" || self.method == method),
+        };
+        applies && self.allow.contains(caller) && {
             let compiled = self.compiled.get_or_init(|| compile(&self.resource).ok());
             compiled.as_ref().is_some_and(|regex| regex.is_match(resource))
         }
@@ -91,19 +103,32 @@ impl InboundPolicy {
                 method,
                 resource,
                 allow,
+                port,
             } = permission;
+            let port = u16::try_from(*port).ok().filter(|port| *port != 0);
             HttpAccessRule {
                 method: method.clone(),
                 resource: resource.clone(),
+                port: port.map(|port| port_resource(port, false)),
                 allow: allow.iter().cloned().collect(),
                 compiled: OnceLock::new(),
             }
         });
+        let mut ports_by_caller: BTreeMap<String, BTreeSet<_>> = BTreeMap::new();
+        for (name, port) in callers.iter().filter_map(|entry| parse_client(entry).ok()) {
+            ports_by_caller.entry(name.to_owned()).or_default().insert(port);
+        }
         Self {
-            callers: callers.iter().cloned().collect(),
+            callers: ports_by_caller,
             permissions: permissions.collect(),
             audit,
         }
+    }
+
+    /// Returns the inbound policy of the service `upstream`, as far as it concerns the service `client`.
+    pub fn between(client: &ServiceSpec, upstream: &ServiceSpec) -> Self {
+        let member = share_network(client, upstream).then_some(&*client.name);
+        Self::new(&allowed_clients(upstream, member), upstream.policy.as_ref())
     }
 
     /// Returns whether any service may connect.
@@ -117,25 +142,58 @@ impl InboundPolicy {
 
     /// Returns the access of the service `caller` to a port, given as a [`port_resource`].
     pub fn access(&self, caller: &str, port: &str) -> PortAccess {
-        self.evaluate(caller, port, self.callers.contains(caller))
+        match self.enforced_access(caller, port) {
+            PortAccess::Denied if !self.is_listed(caller, None) => PortAccess::Denied,
+            _ if self.audit => PortAccess::Audited,
+            access => access,
+        }
     }
 
     /// Returns what clients outside the cluster may send to a published port. Their access is unrestricted,
     /// unless the policy has a permission for external clients.
     pub fn external_access(&self, port: &str) -> PortAccess {
-        self.evaluate(EXTERNAL_CLIENT, port, true)
+        self.access(EXTERNAL_CLIENT, port)
     }
 
-    fn evaluate(&self, caller: &str, port: &str, may_call: bool) -> PortAccess {
-        let mut named = self.permissions_for(caller);
-        match (self.has_permissions_for(caller), may_call) {
-            (false, false) => PortAccess::Denied,
-            _ if self.audit => PortAccess::Audited,
-            (false, true) => PortAccess::Any,
-            (true, _) if self.find_permission(caller, CONNECT, port.as_bytes()).is_some() => PortAccess::Any,
-            (true, _) if named.any(|permission| permission.method != CONNECT) => PortAccess::Requests,
-            (true, _) => PortAccess::Denied,
+    /// Returns the access of a client to a port if the policy were not in audit mode.
+    fn enforced_access(&self, caller: &str, port: &str) -> PortAccess {
+        let is_listed_with_port = port_number(port).is_some_and(|port| self.is_listed(caller, Some(port)));
+        let is_unrestricted = self.is_listed(caller, None) && !self.has_permissions_for(caller);
+        if self.matching(caller, port, CONNECT, port.as_bytes()).is_some() {
+            PortAccess::Any
+        } else if self
+            .permissions_for(caller)
+            .any(|permission| permission.is_http_on(port))
+        {
+            PortAccess::Requests
+        } else if is_listed_with_port || is_unrestricted {
+            PortAccess::Any
+        } else {
+            PortAccess::Denied
         }
+    }
+
+    /// Returns whether the allowed clients include `caller` with this port, or without a port if it is `None`.
+    /// External clients count as listed without a port.
+    fn is_listed(&self, caller: &str, port: Option<u16>) -> bool {
+        let is_listed = self
+            .callers
+            .get(caller)
+            .is_some_and(|ports| ports.contains(&port));
+        is_listed || (caller == EXTERNAL_CLIENT && port.is_none())
+    }
+
+    /// Returns the ports with which the allowed clients list `caller`, unless it may use all ports.
+    pub fn listed_ports(&self, caller: &str) -> Vec<u16> {
+        if self.is_listed(caller, None) && !self.has_permissions_for(caller) {
+            return Vec::new();
+        }
+        self.callers
+            .get(caller)
+            .into_iter()
+            .flatten()
+            .filter_map(|port| *port)
+            .collect()
     }
 
     fn permissions_for<'a>(&'a self, caller: &'a str) -> impl Iterator<Item = &'a HttpAccessRule> {
@@ -153,16 +211,16 @@ impl InboundPolicy {
     /// Returns whether an allowed client could send this request to a [`port_resource`] if the policy were
     /// not in audit mode.
     pub fn would_allow(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> bool {
-        let by = |method, resource| self.find_permission(caller, method, resource).is_some();
-        !self.has_permissions_for(caller) || by(method, resource) || by(CONNECT, port.as_bytes())
+        self.enforced_access(caller, port) == PortAccess::Any
+            || self.find_permission(caller, port, method, resource).is_some()
     }
 
     /// Returns the index of the permission that allows the request. Some servers ignore path parameters after
     /// `;`, so the path must also be allowed without them.
-    pub fn find_permission(&self, caller: &str, method: &str, resource: &[u8]) -> Option<usize> {
+    pub fn find_permission(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> Option<usize> {
         let plain = without_parameters(resource);
-        let by = self.matching(caller, method, resource)?;
-        (plain == resource || self.matching(caller, method, &plain).is_some()).then_some(by)
+        let by = self.matching(caller, port, method, resource)?;
+        (plain == resource || self.matching(caller, port, method, &plain).is_some()).then_some(by)
     }
 
     /// Returns the resources of the client's `CONNECT` permissions: the ports on which all its traffic is
@@ -173,10 +231,10 @@ impl InboundPolicy {
         all.map(|permission| &*permission.resource).collect()
     }
 
-    fn matching(&self, caller: &str, method: &str, resource: &[u8]) -> Option<usize> {
+    fn matching(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> Option<usize> {
         self.permissions
             .iter()
-            .position(|permission| permission.allows(caller, method, resource))
+            .position(|permission| permission.allows(caller, port, method, resource))
     }
 }
 
@@ -185,13 +243,60 @@ pub fn port_resource(port: u16, udp: bool) -> String {
     format!("{}/{port}", if udp { "udp" } else { "tcp" })
 }
 
+/// Returns the number of the port that a [`port_resource`] names.
+pub fn port_number(resource: &str) -> Option<u16> {
+    resource.split_once('/')?.1.parse().ok()
+}
+
+/// Splits an allowed client, such as `web` or `web:5432`, into the service's name and the port.
+///
+/// # Errors
+/// Fails if the entry has an invalid port.
+pub fn parse_client(entry: &str) -> Result<(&str, Option<u16>), String> {
+    let Some((name, port)) = entry.split_once(':') else {
+        return Ok((entry, None));
+    };
+    match port.parse::<NonZeroU16>() {
+        // Each entry has one spelling, so that it can be removed by its text.
+        Ok(number) if number.to_string() == port => Ok((name, Some(number.get()))),
+        Ok(_) | Err(_) => Err(format!("'{}' is not a port", crate::text::quoted(port))),
+    }
+}
+
+/// Returns the service's name in an allowed client, such as `web` in `web:5432`.
+pub fn client_name(entry: &str) -> &str {
+    entry.split_once(':').map_or(entry, |(name, _)| name)
+}
+
+/// Returns the allowed clients of a service, including the `members` of its networks. A member may use all ports,
+/// unless the service lists it with ports.
+pub fn allowed_clients<'a>(spec: &ServiceSpec, members: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+    let is_unlisted = |name: &&str| spec.allow_from.iter().all(|entry| client_name(entry) != *name);
+    let members = members.into_iter().filter(is_unlisted).map(str::to_owned);
+    spec.allow_from.iter().cloned().chain(members).collect()
+}
+
+/// Returns whether two services share a network.
+pub fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let is_shared = |ours: &wire::NetworkMember| {
+        other
+            .networks
+            .iter()
+            .any(|theirs| theirs.network_id == ours.network_id)
+    };
+    one.networks.iter().any(is_shared)
+}
+
 /// Returns the names of all services that may connect to a service, possibly with duplicates.
 pub fn callers(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     let permissions = spec.policy.iter().flat_map(|policy| &policy.permissions);
     let named = permissions
         .flat_map(|permission| &permission.allow)
         .filter(|name| *name != EXTERNAL_CLIENT);
-    spec.allow_from.iter().chain(named).map(String::as_str)
+    spec.allow_from
+        .iter()
+        .chain(named)
+        .map(|entry| client_name(entry))
 }
 
 /// The reason why a permission in a service's traffic policy is invalid.
@@ -215,6 +320,12 @@ pub enum PermissionError {
     /// The resource of a `CONNECT` permission is not a port.
     #[error("'{0}' is not a valid port for CONNECT")]
     Port(String),
+    /// An HTTP permission has no port, or a number that is not a port.
+    #[error("an HTTP permission needs a port from 1 to 65535")]
+    MissingPort,
+    /// A `CONNECT` permission has a port in addition to its resource.
+    #[error("a CONNECT permission names its port in the resource")]
+    ExtraPort,
 }
 
 impl PermissionError {
@@ -232,6 +343,10 @@ impl PermissionError {
             }
             Self::Query(_) => "leave out '?' and what follows: requests are allowed with any query",
             Self::Port(_) => "with the method CONNECT write tcp/PORT or udp/PORT, like tcp/5432",
+            Self::MissingPort => {
+                r#"add the port on which the application serves the path, like "port": 8080"#
+            }
+            Self::ExtraPort => r#"remove "port""#,
         }
     }
 }
@@ -250,6 +365,19 @@ pub fn check_method(method: &str) -> Result<(), PermissionError> {
         Ok(())
     } else {
         Err(PermissionError::Method(method.to_owned()))
+    }
+}
+
+/// Validates the port of a permission, which is 0 if it has none.
+///
+/// # Errors
+/// Fails unless the permission has either a port or the method `CONNECT`.
+pub fn check_port(method: &str, port: u32) -> Result<(), PermissionError> {
+    match (method, port) {
+        (CONNECT, 0) => Ok(()),
+        (CONNECT, _) => Err(PermissionError::ExtraPort),
+        (_, 1..=65_535) => Ok(()),
+        _ => Err(PermissionError::MissingPort),
     }
 }
 
@@ -451,181 +579,4 @@ pub fn pattern(shape: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns an example traffic policy, taken from the talk that inspired this project. Two permissions are
-    /// added: one for a whole port, and one for clients outside the cluster.
-    fn example_policy(callers: &[&str], audit: bool) -> InboundPolicy {
-        let permission = |method: &str, resource: &str, allow: &[&str]| wire::Permission {
-            method: method.into(),
-            resource: resource.into(),
-            allow: allow.iter().map(|name| (*name).into()).collect(),
-        };
-        let policy = AccessPolicy {
-            permissions: vec![
-                permission("GET", "/user", &["web", "fulfillment", "payments"]),
-                permission("POST", "/user", &["signup", "web"]),
-                permission("DELETE", "/user/.*", &["web"]),
-                permission(CONNECT, "tcp/5432", &["backup"]),
-                permission("*", "/public/.*", &[EXTERNAL_CLIENT]),
-            ],
-            audit,
-        };
-        let callers: Vec<String> = callers.iter().map(|name| (*name).into()).collect();
-        InboundPolicy::new(&callers, Some(&policy))
-    }
-
-    #[test]
-    fn access_policy_denies_a_request_that_no_permission_matches() {
-        let say = example_policy(&[], false);
-        for (caller, method, path, by) in [
-            ("web", "GET", "/user", Some(0)),
-            ("web", "GET", "/user/7", None),
-            ("web", "get", "/user", None),
-            ("signup", "GET", "/user", None),
-            ("web", "DELETE", "/user/7", Some(2)),
-            ("payments", "DELETE", "/user/7", None),
-            ("web", "DELETE", "/x/user/7", None),
-            (EXTERNAL_CLIENT, "PUT", "/public/a", Some(4)),
-            (EXTERNAL_CLIENT, CONNECT, "/public/a", None),
-            ("web", "DELETE", "/user/7;x=1", Some(2)),
-            ("web", "DELETE", "/user;/7", None),
-            ("web", "GET", "/user;x", None),
-        ] {
-            assert_eq!(
-                say.find_permission(caller, method, path.as_bytes()),
-                by,
-                "{caller} {method} {path}"
-            );
-        }
-    }
-
-    #[test]
-    fn client_named_in_a_policy_is_limited_to_its_permissions() {
-        let decided = example_policy(&["web", "old"], false);
-        for (caller, place, access) in [
-            ("web", "tcp/80", PortAccess::Requests),
-            ("old", "tcp/80", PortAccess::Any),
-            ("backup", "tcp/5432", PortAccess::Any),
-            ("backup", "udp/5432", PortAccess::Denied),
-            ("unknown", "tcp/80", PortAccess::Denied),
-            (EXTERNAL_CLIENT, "tcp/80", PortAccess::Requests),
-        ] {
-            assert_eq!(
-                decided.evaluate(caller, place, decided.callers.contains(caller)),
-                access,
-                "{caller} {place}"
-            );
-        }
-        let watched = example_policy(&["old"], true);
-        assert_eq!(watched.access("old", "tcp/80"), PortAccess::Audited);
-        assert_eq!(watched.access("unknown", "tcp/80"), PortAccess::Denied);
-        assert_eq!(
-            InboundPolicy::default().external_access("tcp/80"),
-            PortAccess::Any,
-            "a published port is open to all clients"
-        );
-        assert_eq!(watched.external_access("tcp/80"), PortAccess::Audited);
-        for (caller, would) in [
-            ("old", true),
-            ("web", false),
-            ("backup", false),
-            (EXTERNAL_CLIENT, false),
-        ] {
-            assert_eq!(
-                watched.would_allow(caller, "tcp/80", "PUT", b"/x"),
-                would,
-                "{caller}"
-            );
-        }
-        assert!(watched.would_allow("backup", "tcp/5432", "PUT", b"/x"));
-    }
-
-    #[test]
-    fn policy_path_regex_must_match_the_whole_path_and_cannot_break_out_of_its_anchors() {
-        assert!(check("GET", "/user|/group").is_ok());
-        let either = compile("/user|/group").expect("an expression");
-        assert!(either.is_match(b"/group") && !either.is_match(b"/user/7") && !either.is_match(b"/x/group"));
-        for bad in ["/a)|(/b", "/a(", "/(?x)#", "/((a{100}){100}){100}"] {
-            assert!(
-                matches!(check("GET", bad), Err(PermissionError::Resource(..))),
-                "{bad}"
-            );
-        }
-        assert!(matches!(check("get", "/"), Err(PermissionError::Method(_))));
-        assert!(matches!(check("GET", "user"), Err(PermissionError::Relative(_))));
-        assert!(matches!(check("GET", "/user/*"), Err(PermissionError::Star(_))));
-        assert!(matches!(
-            check("GET", "/user?page=.*"),
-            Err(PermissionError::Query(_))
-        ));
-        for good in ["^/user/.*$", "/users?", "/[^/*]+", "(?:/a|/b)"] {
-            assert_eq!(check("GET", good), Ok(()), "{good}");
-        }
-        assert!(matches!(check(CONNECT, "/user"), Err(PermissionError::Port(_))));
-        assert!(check(CONNECT, "tcp/5432").is_ok());
-    }
-
-    #[test]
-    fn ambiguous_http_request_path_is_rejected() {
-        for (path, means) in [
-            ("/user", Ok("/user")),
-            ("/user/", Ok("/user/")),
-            ("/us%65r/a%20b", Ok("/user/a b")),
-            ("*", Ok("*")),
-            ("", Err(PathError::Relative)),
-            ("http://a/user", Err(PathError::Relative)),
-            ("/public/%2e%2e/user", Err(PathError::Dots)),
-            ("/public/..;x/user", Err(PathError::Dots)),
-            ("/public%2fuser", Err(PathError::Ambiguous)),
-            ("/public/%252e", Err(PathError::Ambiguous)),
-            ("/public\\..\\user", Err(PathError::Ambiguous)),
-            ("/user%00", Err(PathError::Ambiguous)),
-            ("//user", Err(PathError::Empty)),
-            ("/user%4", Err(PathError::Escape)),
-            ("/user%+7", Err(PathError::Escape)),
-        ] {
-            assert_eq!(
-                resource(path),
-                means.map(|expected: &str| expected.as_bytes().to_vec()),
-                "{path}"
-            );
-        }
-    }
-
-    #[test]
-    fn ids_in_an_http_path_are_replaced_by_placeholders_to_form_a_route() {
-        for (resource, like) in [
-            ("/user/7", "/user/*"),
-            (
-                "/user/2f1c9d44-0000-4000-8000-1234567890ab/photo.png",
-                "/user/*/photo.png",
-            ),
-            ("/v1/face", "/v1/face"),
-            ("/", "/"),
-        ] {
-            let like_this = route_template(resource.as_bytes());
-            assert_eq!(like_this, like);
-            let pattern = compile(&pattern(&like_this)).expect("an expression");
-            assert!(pattern.is_match(resource.as_bytes()), "{resource}");
-        }
-        assert!(
-            !compile(&pattern("/photo.png"))
-                .expect("an expression")
-                .is_match(b"/photoXpng")
-        );
-    }
-
-    #[test]
-    fn http_method_and_url_overrides_are_detected_in_any_spelling() {
-        assert!(
-            has_method_override("a=1&_method=DELETE")
-                && has_method_override("%5fMethod=PUT")
-                && has_method_override("%zz")
-        );
-        assert!(!has_method_override("method=a&b=_method") && !has_method_override(""));
-        assert!(is_override_header("X-HTTP-Method-Override") && is_override_header("x_original_url"));
-        assert!(!is_override_header("x-request-id"));
-    }
-}
+mod tests;

@@ -344,7 +344,7 @@ pub(super) async fn rogue_worker_with_task(
     let rogue = joined.context("a worker with a valid join token was rejected")?;
     let session = RogueWorkerSession::open(fixture.address(), &rogue.identity, schedulable_node()).await;
     let mut session = session.context("the rogue worker's session was rejected")?;
-    let options = format!("-d --name {} --workload-api", rogue.name);
+    let options = format!("-d --name {} --workload-api --upstream vault", rogue.name);
     let created = fixture.create_service(NodeId::try_from(&*rogue.id)?, &options);
     let assigned = session.wait_for(|message| match message {
         Down::Assignments(assignments) => assignments.put.into_iter().find_map(|assignment| assignment.task),

@@ -78,7 +78,11 @@ fn format_upstream(upstream: &UpstreamCheck) -> String {
     let destination = format_service_port(&upstream.service, upstream.port);
     let all = upstream.permissions.iter();
     let all: Vec<_> = all
-        .map(|permission| format!("{} {}", permission.method, permission.resource))
+        .map(|permission| match permission.port {
+            0 => format!("{} {}", permission.method, permission.resource),
+            port => format!("{} {} on port {port}", permission.method, permission.resource),
+        })
+        .chain(upstream.ports.iter().map(|port| format!("port {port}")))
         .collect();
     let only = if all.is_empty() {
         String::new()
@@ -131,6 +135,7 @@ fn json(response: &ExplainResponse) -> Value {
         "upstreams": response.upstreams.iter().map(|check| json!({
             "service": check.service, "port": check.port, "ready_tasks": check.ready_tasks, "denial_reason": check.denial_reason, "fix": check.fix,
             "permissions": policy_file::json(&check.permissions),
+            "allowed_ports": check.ports,
         })).collect::<Vec<_>>(),
         "egress": response.egress.iter().map(egress_text).collect::<Vec<_>>(),
         "pending": response.pending.iter().filter_map(|item| Some(item.of::<Task>()?.json(item))).collect::<Vec<_>>(),

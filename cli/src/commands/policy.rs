@@ -1,7 +1,7 @@
 //! `policy`: controls which requests clients may send to a service.
 //!
-//! A policy file is a JSON list of permissions: `[{"permission": {"method": "GET", "resource": "/user"},
-//! "allow": ["web"]}]`.
+//! A policy file is a JSON list of permissions: `[{"permission": {"method": "GET", "resource": "/user",
+//! "port": 80}, "allow": ["web"]}]`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,24 +17,29 @@ use crate::args::input;
 use crate::commands::{service, traffic};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::view::policy_file::PolicyFileEntry;
+use crate::view::policy_file::{PolicyFileEntry, RequestPattern};
+
+/// The port of an HTTP permission that names none, if its service publishes no port.
+const HTTP_PORT: u16 = 80;
 
 /// Subcommands of `policy`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
     /// Set which requests clients may send to a service, without restarting its tasks
     ///
-    /// FILE is JSON: [{"permission": {"method": "GET", "resource": "/user/.*"}, "allow": ["web"]}]. The
-    /// resource is a regular expression that must match the whole path. A service listed in a permission may
-    /// connect, and may send only the requests that its permissions allow. '@outside' matches clients of a
-    /// published port. The method CONNECT with a resource like tcp/5432 allows all traffic on that port.
+    /// FILE is JSON: [{"permission": {"method": "GET", "resource": "/user/.*", "port": 80}, "allow": ["web"]}].
+    /// The resource is a regular expression that must match the whole path, and the port is the one on which the
+    /// application listens. Without a port, a permission gets the service's only published port, or 80 if it has
+    /// none. A service listed in a permission may connect, and may send only the requests that its permissions
+    /// allow. '@outside' matches clients of a published port. The method CONNECT with a resource like tcp/5432
+    /// allows all traffic on that port.
     Set {
         /// Name or ID
         service: String,
         /// File with the permissions, '-' for stdin [default: keep the current permissions]
         file: Option<String>,
         /// Deny no request, and count those that would be denied; see 'bulkhead traffic --denied'. Meanwhile,
-        /// every service listed in --allow-from or in a permission may send any request
+        /// every client may send any request to the ports that --allow-from or its permissions name
         #[arg(long)]
         audit: bool,
     },
@@ -90,7 +95,7 @@ pub(crate) struct PolicyRequestArgs {
     method: String,
     /// Request path, like /user/7
     path: String,
-    /// The service's port; it matters if a CONNECT permission allows everything on one port
+    /// The port on which the application listens [default: that of a permission that allows the request, or 80]
     #[arg(long)]
     port: Option<u16>,
 }
@@ -107,6 +112,12 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
             let change = |spec: &mut ServiceSpec| set(spec, permissions.clone(), audit);
             let spec = Box::pin(service::apply(&mut app.connect()?, &service, change)).await?;
             app.print(&format!("{}\n", spec.name))?;
+            if permissions.iter().flatten().any(lacks_port) {
+                let port = default_port(&spec)?;
+                app.info(&format!(
+                    "permissions without a \"port\" apply only to port {port} of the service's tasks"
+                ));
+            }
             app.info(
                 &match (audit, spec.policy.unwrap_or_default().permissions.len()) {
                     (true, _) => "audit mode: no request is denied".to_owned(),
@@ -167,7 +178,10 @@ fn remove(spec: &mut ServiceSpec) -> Result<(), CliError> {
 
 fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool) -> Result<(), CliError> {
     let known = spec.policy.take().map(|policy| policy.permissions);
-    let permissions = permissions.or(known).unwrap_or_default();
+    let mut permissions = permissions.or(known).unwrap_or_default();
+    for permission in permissions.iter_mut().filter(|permission| lacks_port(permission)) {
+        permission.port = default_port(spec)?;
+    }
     if permissions.is_empty() && !audit {
         let subject = format!("service {}", spec.name);
         let why = "the service has no permissions, and no file with permissions was given";
@@ -176,6 +190,24 @@ fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool
     }
     spec.policy = Some(AccessPolicy { permissions, audit });
     Ok(())
+}
+
+fn lacks_port(permission: &Permission) -> bool {
+    permission.method != policy::CONNECT && permission.port == 0
+}
+
+/// Returns the port for the HTTP permissions that name none. The port is stored with the permission, so publishing
+/// another port later does not change what the policy allows.
+fn default_port(spec: &ServiceSpec) -> Result<u32, CliError> {
+    let published = spec.ports.iter().filter(|port| !port.udp);
+    let targets: BTreeSet<u32> = published.map(|port| port.target).collect();
+    if targets.len() > 1 {
+        let subject = format!("service {}", spec.name);
+        let why = "a permission has no port, and the service publishes several";
+        let help = policy::PermissionError::MissingPort.hint();
+        return Err(CliError::new(Code::BadField, subject, why, help));
+    }
+    Ok(targets.first().copied().unwrap_or(HTTP_PORT.into()))
 }
 
 fn read(file: &str) -> Result<Vec<Permission>, CliError> {
@@ -195,11 +227,18 @@ fn read(file: &str) -> Result<Vec<Permission>, CliError> {
 /// Parses permissions, and reports all validation errors together.
 fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
     let bad = |reason: String, help: &str| CliError::new(Code::BadField, subject, reason, help);
-    let syntax_hint = r#"write [{"permission": {"method": "GET", "resource": "/user"}, "allow": ["web"]}]"#;
+    let syntax_hint =
+        r#"write [{"permission": {"method": "GET", "resource": "/user", "port": 80}, "allow": ["web"]}]"#;
     let entries: Vec<PolicyFileEntry> =
         serde_json::from_str(text).map_err(|error| bad(error.to_string(), syntax_hint))?;
     let errors = entries.iter().zip(1..).filter_map(|(entry, number)| {
-        let error = policy::check(&entry.permission.method, &entry.permission.resource).err()?;
+        let RequestPattern {
+            method,
+            resource,
+            port,
+        } = &entry.permission;
+        let port = port.map_or(Ok(()), |port| policy::check_port(method, port.get().into()));
+        let error = policy::check(method, resource).and(port).err()?;
         Some((format!("permission {number}: {error}"), error.hint()))
     });
     let (reasons, hints): (Vec<_>, Vec<_>) = errors.unzip();
@@ -209,6 +248,7 @@ fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
     let permission = |entry: PolicyFileEntry| Permission {
         method: entry.permission.method,
         resource: entry.permission.resource,
+        port: entry.permission.port.map_or(0, |port| port.get().into()),
         allow: entry.allow,
     };
     Ok(entries.into_iter().map(permission).collect())
@@ -238,21 +278,24 @@ async fn evaluate_in_cluster(
     request: &PolicyRequestArgs,
 ) -> Result<PolicyDecision, CliError> {
     let spec = fetch_spec(app, service).await?;
-    let inbound = InboundPolicy::new(&spec.allow_from, spec.policy.as_ref());
+    let permissions = spec.policy.as_ref().map_or(&[][..], |policy| &policy.permissions);
     if caller == policy::EXTERNAL_CLIENT {
-        return Ok(verdict(&inbound, caller, request));
+        let inbound = InboundPolicy::new(&[], spec.policy.as_ref());
+        let port = port_of(request, &inbound, permissions, caller);
+        return Ok(verdict(&inbound, caller, port, request));
     }
-    let caller = fetch_spec(app, caller).await?;
-    Ok(match verdict(&inbound, &caller.name, request) {
-        (Exit::Done, _)
-            if !caller
-                .upstreams
-                .iter()
-                .any(|upstream| upstream.service == spec.name) =>
-        {
-            let caller = &caller.name;
-            let name = &spec.name;
-            let why = format!("'{name}' would allow it, but '{caller}' has no --upstream {name}");
+    let client = fetch_spec(app, caller).await?;
+    let (caller, name) = (&client.name, &spec.name);
+    let inbound = InboundPolicy::between(&client, &spec);
+    let port = port_of(request, &inbound, permissions, caller);
+    // Without --port, the question is whether the request is allowed on any port.
+    let is_open_question = request.port.is_none() && !inbound.has_permissions_for(caller);
+    let is_declared = client.upstreams.iter().any(|upstream| {
+        upstream.service == *name && (is_open_question || [0, port.into()].contains(&upstream.port))
+    });
+    Ok(match verdict(&inbound, caller, port, request) {
+        (Exit::Done, _) if !is_declared && !policy::share_network(&client, &spec) => {
+            let why = format!("'{name}' would allow it, but '{caller}' has no --upstream {name}:{port}");
             (Exit::Denied, format!("denied: {why}"))
         }
         judged => judged,
@@ -260,7 +303,14 @@ async fn evaluate_in_cluster(
 }
 
 /// Evaluates a request against the permissions alone, ignoring the service's other settings.
-fn evaluate_file(permissions: Vec<Permission>, caller: &str, request: &PolicyRequestArgs) -> PolicyDecision {
+fn evaluate_file(
+    mut permissions: Vec<Permission>,
+    caller: &str,
+    request: &PolicyRequestArgs,
+) -> PolicyDecision {
+    for permission in permissions.iter_mut().filter(|permission| lacks_port(permission)) {
+        permission.port = HTTP_PORT.into();
+    }
     let policy = AccessPolicy {
         permissions,
         audit: false,
@@ -271,20 +321,50 @@ fn evaluate_file(permissions: Vec<Permission>, caller: &str, request: &PolicyReq
             "the client may send any request if the service lists it in --allow-from, and none otherwise";
         return (Exit::Denied, format!("no permission names '{caller}': {why}"));
     }
-    verdict(&inbound, caller, request)
+    let port = port_of(request, &inbound, &policy.permissions, caller);
+    verdict(&inbound, caller, port, request)
+}
+
+/// Returns the port on which to evaluate a request. Without `--port`, that is a port on which it is allowed, if
+/// there is one.
+fn port_of(
+    request: &PolicyRequestArgs,
+    inbound: &InboundPolicy,
+    permissions: &[Permission],
+    caller: &str,
+) -> u16 {
+    let path = policy::resource(request.path.split('?').next().unwrap_or_default()).unwrap_or_default();
+    let is_allowed = |port: &u16| {
+        inbound.would_allow(
+            caller,
+            &policy::port_resource(*port, false),
+            &request.method,
+            &path,
+        )
+    };
+    let named = permissions
+        .iter()
+        .filter_map(|permission| u16::try_from(permission.port).ok());
+    let mut candidates = named
+        .filter(|port| *port != 0)
+        .chain(inbound.listed_ports(caller));
+    let given = request
+        .port
+        .or_else(|| policy::port_number(&request.path).filter(|_| request.method == policy::CONNECT));
+    given.or_else(|| candidates.find(is_allowed)).unwrap_or(HTTP_PORT)
 }
 
 /// The result of checking a request against a policy: the exit code for "allowed" or "denied", and an
 /// explanation.
 type PolicyDecision = (Exit, String);
 
-fn verdict(inbound: &InboundPolicy, caller: &str, request: &PolicyRequestArgs) -> PolicyDecision {
-    let PolicyRequestArgs { method, path, port } = request;
+fn verdict(inbound: &InboundPolicy, caller: &str, port: u16, request: &PolicyRequestArgs) -> PolicyDecision {
+    let (method, path) = (&request.method, &request.path);
     let whole = method == policy::CONNECT;
     let port_resource = if whole {
         path.clone()
     } else {
-        policy::port_resource(port.unwrap_or(0), false)
+        policy::port_resource(port, false)
     };
     let access = match caller {
         policy::EXTERNAL_CLIENT => inbound.external_access(&port_resource),
@@ -294,11 +374,11 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &PolicyRequestArgs) -
     let denied = |why: String| (Exit::Denied, format!("denied{why}"));
     if !inbound.has_permissions_for(caller) {
         return match access {
-            PortAccess::Denied => denied(format!(": '{caller}' may not connect to it")),
+            PortAccess::Denied => denied(format!(": '{caller}' may not connect to port {port}")),
             _ if caller == policy::EXTERNAL_CLIENT => {
                 allowed(": no permission restricts clients of a published port".into())
             }
-            _ => allowed(": its --allow-from permits any request from this service".into()),
+            _ => allowed(format!(": '{caller}' may send anything on {port_resource}")),
         };
     }
     let resource = if whole {
@@ -309,7 +389,7 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &PolicyRequestArgs) -
     let by = resource
         .as_ref()
         .ok()
-        .and_then(|path| inbound.find_permission(caller, method, path));
+        .and_then(|path| inbound.find_permission(caller, &port_resource, method, path));
     let ports = inbound.connect_resources(caller).join(", ");
     match (access, by, resource) {
         (PortAccess::Audited, Some(by), _) => {
@@ -318,13 +398,15 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &PolicyRequestArgs) -
         (PortAccess::Audited, None, _) => {
             allowed(" while the policy is in audit mode; no permission matches".into())
         }
-        (_, Some(by), _) => allowed(format!(" by permission {}", by + 1)),
+        (_, Some(by), _) => allowed(format!(" by permission {} on {port_resource}", by + 1)),
         (PortAccess::Any, None, _) => allowed(format!(": '{caller}' may send anything on {port_resource}")),
         (_, None, Err(error)) => denied(format!(": the request cannot be evaluated, {error}")),
-        (..) if !whole && port.is_none() && !ports.is_empty() => denied(format!(
+        (..) if !whole && request.port.is_none() && !ports.is_empty() => denied(format!(
             ", except on {ports}, where '{caller}' may send anything; use --port to check one"
         )),
-        (..) => denied(format!(": no permission allows '{caller}' to {method} {path}")),
+        (..) => denied(format!(
+            ": no permission allows '{caller}' to {method} {path} on {port_resource}"
+        )),
     }
 }
 
@@ -396,7 +478,7 @@ async fn suggest(app: &mut CliInvocation<'_>, service: String) -> Result<(), Cli
 /// Suggests policy permissions based on the requests that a service has accepted. Each distinct kind of
 /// request gives one permission, which lists all clients that sent such a request.
 fn suggest_permissions(service: &str, seen: &[TrafficStats]) -> Vec<Permission> {
-    let mut callers: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
+    let mut callers: BTreeMap<(String, String, u32), BTreeSet<String>> = BTreeMap::new();
     let seen = || {
         seen.iter()
             .filter(|stats| stats.destination == service && stats.allowed > 0)
@@ -409,10 +491,16 @@ fn suggest_permissions(service: &str, seen: &[TrafficStats]) -> Vec<Permission> 
             "" => policy::EXTERNAL_CLIENT,
             caller => caller,
         };
-        let allowed = callers.entry((resource, method)).or_default();
+        let port = if method == policy::CONNECT {
+            0
+        } else {
+            traffic.port
+        };
+        let allowed = callers.entry((resource, method, port)).or_default();
         allowed.insert(caller.to_owned());
     }
-    let permission = |((resource, method), allow): (_, BTreeSet<String>)| Permission {
+    let permission = |((resource, method, port), allow): (_, BTreeSet<String>)| Permission {
+        port,
         method,
         resource,
         allow: allow.into_iter().collect(),
@@ -447,157 +535,4 @@ fn is_opaque_on_http_port<'a>(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The policy from a slide of the talk "Orchestrating Least Privilege", with its original line breaks.
-    const SLIDE: &str = r#"[ { "permission":
-    { "method": "GET", "resource": "/user" },
-    "allow": [ "web", "fulfillment", "payments" ] },
-  { "permission":
-    { "method": "POST", "resource": "/user" },
-    "allow": [ "signup", "web" ] },
-  { "permission":
-    { "method": "DELETE", "resource": "/user/.*" },
-    "allow": [ "web" ]
-  } ]"#;
-
-    fn evaluate(inbound: &InboundPolicy, line: &str) -> (Exit, String) {
-        let [caller, method, path] = line.split(' ').collect::<Vec<_>>()[..] else {
-            panic!("three words");
-        };
-        let [method, path] = [method, path].map(str::to_owned);
-        let port = None;
-        verdict(inbound, caller, &PolicyRequestArgs { method, path, port })
-    }
-
-    #[test]
-    fn access_policy_survives_a_round_trip_and_allows_or_denies_requests() {
-        let permissions = parse("policy.json", SLIDE).expect("permissions");
-        assert_eq!(
-            parse("again", &format_policy_file(&permissions)).expect("permissions"),
-            permissions
-        );
-        let policy = AccessPolicy {
-            permissions,
-            audit: false,
-        };
-        let inbound = InboundPolicy::new(&["old".into()], Some(&policy));
-        for (line, exit, why) in [
-            ("web GET /user?page=2", Exit::Done, "allowed by permission 1"),
-            ("web DELETE /user/7", Exit::Done, "allowed by permission 3"),
-            (
-                "payments DELETE /user/7",
-                Exit::Denied,
-                "denied: no permission allows 'payments' to DELETE /user/7",
-            ),
-            (
-                "unknown GET /user",
-                Exit::Denied,
-                "denied: 'unknown' may not connect to it",
-            ),
-            (
-                "old PUT /x",
-                Exit::Done,
-                "allowed: its --allow-from permits any request from this service",
-            ),
-            (
-                "@outside PUT /x",
-                Exit::Done,
-                "allowed: no permission restricts clients of a published port",
-            ),
-            (
-                "web GET /a/../user",
-                Exit::Denied,
-                "denied: the request cannot be evaluated, the path has a '.' or '..' segment",
-            ),
-        ] {
-            assert_eq!(evaluate(&inbound, line), (exit, why.to_owned()), "{line}");
-        }
-    }
-
-    #[test]
-    fn policy_permission_for_http_connect_applies_only_to_the_port_it_names() {
-        let text = SLIDE.replacen(
-            "} ]",
-            r#"}, {"permission": {"method": "CONNECT", "resource": "tcp/5432"}, "allow": ["web"]}]"#,
-            1,
-        );
-        let permissions = parse("policy.json", &text).expect("permissions");
-        let request = |port| PolicyRequestArgs {
-            method: "PUT".into(),
-            path: "/x".into(),
-            port,
-        };
-        for (caller, port, exit, why) in [
-            ("web", None, Exit::Denied, "denied, except on tcp/5432"),
-            (
-                "web",
-                Some(5432),
-                Exit::Done,
-                "allowed: 'web' may send anything on tcp/5432",
-            ),
-            (
-                "web",
-                Some(80),
-                Exit::Denied,
-                "denied: no permission allows 'web' to PUT /x",
-            ),
-            (
-                "billing",
-                None,
-                Exit::Denied,
-                "no permission names 'billing': the client may send any request if",
-            ),
-        ] {
-            let (actual, because) = evaluate_file(permissions.clone(), caller, &request(port));
-            assert!(
-                actual == exit && because.starts_with(why),
-                "{caller} {port:?}: {because}"
-            );
-        }
-    }
-
-    #[test]
-    fn all_errors_in_a_policy_file_are_reported_together() {
-        let text = SLIDE.replace("GET", "get").replace("/user/.*", "/user/(");
-        let error = parse("policy.json", &text)
-            .expect_err("the policy has two errors")
-            .to_string();
-        assert!(
-            error.contains("permission 1: 'get'") && error.contains("permission 3:"),
-            "{error}"
-        );
-        let error = parse("policy.json", r#"[{"allow": []}]"#)
-            .expect_err("the policy is invalid")
-            .to_string();
-        assert!(error.contains("missing field `permission` at line 1"), "{error}");
-    }
-
-    #[test]
-    fn suggested_policy_allows_only_observed_traffic() {
-        let seen = |caller: &str, request: &str, passed| TrafficStats {
-            source: caller.into(),
-            destination: "api".into(),
-            request: request.into(),
-            allowed: passed,
-            ..Default::default()
-        };
-        let calls = [
-            seen("web", "GET /user/*", 9),
-            seen("", "GET /user/*", 2),
-            seen("web", "DELETE /user/*", 0),
-            seen("backup", "CONNECT tcp/5432", 1),
-            seen("web", "CONNECT tcp/0", 1), // not HTTP, on the port of its requests
-            seen("dns", "UDP", 1),
-            seen("old", "", 1),
-        ];
-        let want = r#"[
-  {"permission":{"method":"GET","resource":"/user/[^/]+"},"allow":["@outside","web"]},
-  {"permission":{"method":"CONNECT","resource":"tcp/5432"},"allow":["backup"]},
-  {"permission":{"method":"CONNECT","resource":"udp/0"},"allow":["dns"]}
-]
-"#;
-        assert_eq!(format_policy_file(&suggest_permissions("api", &calls)), want);
-    }
-}
+mod tests;

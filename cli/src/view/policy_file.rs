@@ -1,5 +1,7 @@
 //! The JSON format of a policy file, which is a list of permissions.
 
+use std::num::NonZeroU16;
+
 use bulkhead_proto::wire::Permission;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -16,7 +18,11 @@ impl PolicyFileEntry {
     pub(crate) fn of(permission: &Permission) -> Self {
         let (method, resource) = (permission.method.clone(), permission.resource.clone());
         Self {
-            permission: RequestPattern { method, resource },
+            permission: RequestPattern {
+                method,
+                resource,
+                port: u16::try_from(permission.port).ok().and_then(NonZeroU16::new),
+            },
             allow: permission.allow.clone(),
         }
     }
@@ -28,6 +34,8 @@ impl PolicyFileEntry {
 pub(crate) struct RequestPattern {
     pub(crate) method: String,
     pub(crate) resource: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) port: Option<NonZeroU16>,
 }
 
 /// Returns permissions as JSON, in the format of a policy file.

@@ -47,6 +47,24 @@ pub(super) fn links(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut 
     reader.show("links", shown);
 }
 
+/// Reads a service's `x-allow-from`: a list of `SERVICE` or `SERVICE:PORT`.
+pub(super) fn allow_from(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    let mut shown = Vec::new();
+    for (location, entry) in reader.texts(node) {
+        match bulkhead_proto::policy::parse_client(&entry) {
+            Ok((service, _)) => {
+                reader.refer(FindingKind::UndefinedService, service, &location);
+                to.spec.allow_from.push(entry.clone());
+            }
+            Err(why) => {
+                reader.deploy_error(format!("x-allow-from: {why}; write SERVICE:PORT, like web:5432"))
+            }
+        }
+        shown.push(entry);
+    }
+    reader.show("allow_from", shown);
+}
+
 /// Reads a service's `extra_hosts`: a list of `NAME:ADDRESS` or `NAME=ADDRESS`, or a map from names to one or
 /// more addresses.
 pub(super) fn extra_hosts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
@@ -153,6 +171,14 @@ mod tests {
         let application = read_document(&format!("services:\n{services}"));
         assert_eq!(application.errors, []);
         build_specs("shop", &application)
+    }
+
+    #[test]
+    fn allowed_client_gets_the_name_of_its_stack_and_keeps_its_port() {
+        let stack = specs("  app: {image: 'a:1'}\n  db: {image: 'a:1', x-allow-from: ['app:5432']}");
+        assert_eq!(stack.services[1].allow_from, ["shop_app:5432"]);
+        let stack = specs("  db: {image: 'a:1', x-allow-from: ['db:sql']}");
+        assert_eq!(stack.errors.len(), 1);
     }
 
     #[test]

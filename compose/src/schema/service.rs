@@ -146,6 +146,8 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     })
     .note("the only external destinations that it may connect to, like api.example.com:443 or any")
     .export(|object| object.spec.egress.iter().map(value::egress_text).collect()),
+    SchemaKey::custom("x-allow-from", names::allow_from)
+        .note("limits other services in its networks to some of its ports, like web:5432"),
     SchemaKey::<ServiceBuilder>::field(
         "x-schedule",
         Text(|object| &mut object.spec.schedule.get_or_insert_default().cron),

@@ -462,10 +462,21 @@ impl FieldValidator {
 
     /// Checks the service's upstreams and allowed clients. Those services need not exist yet.
     fn check_upstreams(&mut self, spec: &ServiceSpec) {
-        let called: Vec<_> = spec.upstreams.iter().map(|upstream| &upstream.service).collect();
+        let called: Vec<_> = spec.upstreams.iter().map(|upstream| &*upstream.service).collect();
+        for (field, entry) in with_field_paths("allow_from", &spec.allow_from) {
+            if let Err(problem) = policy::parse_client(entry) {
+                self.add(&field, problem, "write SERVICE or SERVICE:PORT, like web:5432");
+            }
+        }
         for (field, names) in [
             ("upstreams", called),
-            ("allow_from", spec.allow_from.iter().collect()),
+            (
+                "allow_from",
+                spec.allow_from
+                    .iter()
+                    .map(|entry| policy::client_name(entry))
+                    .collect(),
+            ),
         ] {
             for (field, name) in self.checked_entries(field, &names, MAX_LIST_ENTRIES) {
                 self.check_name(&field, name);
@@ -520,7 +531,8 @@ impl FieldValidator {
         for (field, permission) in
             self.checked_entries("policy.permissions", permissions, limits::MAX_PERMISSIONS)
         {
-            if let Err(error) = policy::check(&permission.method, &permission.resource) {
+            let checked = policy::check(&permission.method, &permission.resource);
+            if let Err(error) = checked.and(policy::check_port(&permission.method, permission.port)) {
                 self.add(&field, error.to_string(), error.hint());
             }
             let allow = format!("{field}.allow");

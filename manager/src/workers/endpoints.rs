@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use bulkhead_identity::x509::workload::SpiffeIdPath;
+use bulkhead_proto::policy::{InboundPolicy, PortAccess};
 use bulkhead_proto::wire::{
     AccessPolicy, Kind, NetworkMember, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task,
     TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
@@ -16,7 +17,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{ObjectDifference, ObjectKey, State, StateObject as _, current_spec};
 
-use super::{dns_names, host_ports, ownership};
+use super::{declared_ports, dns_names, host_ports, ownership};
 use crate::queries;
 
 /// Maximum number of tasks to scan for a service's endpoints. Larger than the endpoint limit, because most
@@ -48,9 +49,9 @@ pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
         };
         if has_inbound_rules(local) {
             let entry = services.entry(&local.name).or_insert_with(|| empty_entry(local));
-            let members = network_members(state, local).map(|(_, spec)| &spec.name);
-            let members = members.filter(|name| !local.allow_from.contains(name));
-            entry.allow_from = local.allow_from.iter().chain(members).cloned().collect();
+            let members = network_members(state, local).map(|(_, spec)| &*spec.name);
+            entry.allow_from = policy::allowed_clients(local, members);
+            entry.declared_ports = declared_ports::of_clients(state, local);
             entry.policy.clone_from(&local.policy);
         }
         let declared = spec
@@ -199,7 +200,7 @@ fn has_inbound_rules(spec: &ServiceSpec) -> bool {
 
 /// Returns whether `upstream` accepts connections from `client`.
 pub(crate) fn may_connect(client: &ServiceSpec, upstream: &ServiceSpec) -> bool {
-    policy::callers(upstream).any(|name| name == client.name) || share_network(client, upstream)
+    policy::callers(upstream).any(|name| name == client.name) || policy::share_network(client, upstream)
 }
 
 /// Returns the services on the networks of `spec`, without duplicates. They include the service itself.
@@ -215,17 +216,6 @@ fn network_members<'a>(
     members.into_values()
 }
 
-/// Returns whether two services share a network.
-pub(crate) fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    let mut networks = one.networks.iter();
-    networks.any(|ours| {
-        other
-            .networks
-            .iter()
-            .any(|theirs| theirs.network_id == ours.network_id)
-    })
-}
-
 fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
     ServiceEndpoints {
         name: spec.name.clone(),
@@ -236,6 +226,7 @@ fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
         aliases: Vec::new(),
         stack: spec.stack.clone(),
         slots: Vec::new(),
+        declared_ports: Vec::new(),
     }
 }
 
@@ -311,7 +302,26 @@ pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> 
         let enforced = upstream.policy.iter().filter(|policy| !policy.audit);
         let permissions = enforced.flat_map(|policy| &policy.permissions);
         let granted = permissions.filter(|permission| permission.allow.contains(&spec.name));
-        verdict.permissions = granted.cloned().collect();
+        let on_port = granted.filter(|permission| port == 0 || [0, port].contains(&permission.port));
+        verdict.permissions = on_port.cloned().collect();
+        let inbound = InboundPolicy::between(spec, upstream);
+        verdict.ports = inbound
+            .listed_ports(&spec.name)
+            .into_iter()
+            .map(u32::from)
+            .collect();
+        let is_denied = |number: u16| {
+            let access = |udp| inbound.access(&spec.name, &policy::port_resource(number, udp));
+            [false, true].map(access) == [PortAccess::Denied; 2]
+        };
+        if port != 0 && u16::try_from(port).is_ok_and(is_denied) {
+            verdict.denial_reason = "it does not allow connections from this service to this port".into();
+            verdict.fix = format!(
+                "bulkhead service update {name} --allow-from-add {}:{port}",
+                spec.name
+            );
+            return verdict;
+        }
         if !may_connect(spec, upstream) {
             verdict.denial_reason = "it does not allow connections from this service".into();
             verdict.fix = format!("bulkhead service update {name} --allow-from-add {}", spec.name);

@@ -212,7 +212,11 @@ fn each_http_request_between_services_is_checked_against_the_destinations_policy
     }
     assert_eq!(cluster.run("policy why far api DELETE /user/7").code, 8);
     assert_eq!(cluster.run("policy why near api DELETE /user/7").code, 0);
-    assert!(cluster.ok("service explain far").contains("to GET /health only"));
+    assert!(
+        cluster
+            .ok("service explain far")
+            .contains("to GET /health on port 80 only")
+    );
 
     // Denials appear in the traffic statistics, including connections that never left the task.
     assert_eq!(send_request(8080, "GET", "203.0.113.5:443"), "connection refused");
@@ -246,7 +250,7 @@ fn each_http_request_between_services_is_checked_against_the_destinations_policy
     let suggested = cluster.ok("policy suggest api");
     assert!(
         suggested.contains(
-            r#"{"permission":{"method":"DELETE","resource":"/user/[^/]+"},"allow":["far","near"]}"#
+            r#"{"permission":{"method":"DELETE","resource":"/user/[^/]+","port":80},"allow":["far","near"]}"#
         ),
         "{suggested}"
     );

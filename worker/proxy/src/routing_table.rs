@@ -30,6 +30,8 @@ pub const DISCOVERY_API: (&str, u16) = ("cluster.internal", 2375);
 pub struct ServiceRoutes {
     /// The service's inbound policy. Set only if it has tasks on this node.
     pub inbound_policy: InboundPolicy,
+    /// The only ports that these clients have declared as upstreams. Set only if the service has tasks on this node.
+    pub(crate) declared_ports: BTreeMap<String, Vec<u32>>,
     /// The names of the services that have tasks on this node and may connect to this service.
     pub allowed_sources: BTreeSet<String>,
     /// The service's ready and starting tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
@@ -87,10 +89,15 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
             aliases,
             stack,
             slots,
+            declared_ports,
         } = service;
         let starting = tasks.iter().filter(|endpoint| endpoint.starting);
         let routes = ServiceRoutes {
             inbound_policy: InboundPolicy::new(allow_from, policy.as_ref()),
+            declared_ports: declared_ports
+                .iter()
+                .map(|entry| (entry.client.clone(), entry.ports.clone()))
+                .collect(),
             allowed_sources: local_sources.iter().cloned().collect(),
             tasks: parse_endpoints(tasks).map(|(task, at, _)| (task, at)).collect(),
             suspects: parse_endpoints(tasks)
@@ -533,11 +540,17 @@ impl RoutingTable {
     /// Returns the access that a service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`], has to a port of a local task. The port is
     /// formatted by [`bulkhead_proto::policy::port_resource`].
     pub(crate) fn access(&self, source: &str, destination: TaskId, port_resource: &str) -> PortAccess {
-        if !self.local_tasks.contains_key(&destination) {
+        let Some(routes) = self.local_tasks.get(&destination) else {
             return PortAccess::Denied;
-        }
+        };
         if is_injected(Bug::SkipsInboundPolicy) {
             return PortAccess::Any;
+        }
+        let service = self.services.get(&routes.service);
+        if let Some(declared) = service.and_then(|service| service.declared_ports.get(source))
+            && policy::port_number(port_resource).is_none_or(|port| !declared.contains(&port.into()))
+        {
+            return PortAccess::Denied;
         }
         match (source, self.inbound_policy(destination)) {
             (policy::EXTERNAL_CLIENT, inbound) => {

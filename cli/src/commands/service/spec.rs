@@ -66,9 +66,9 @@ pub(crate) struct CreateServiceArgs {
     /// (with a DNS alias). That service must list this one in --allow-from
     #[arg(long = "upstream", value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',', value_parser = value::upstream)]
     upstreams: Vec<Upstream>,
-    /// Allow connections from these services. This does not restrict published ports, which are open to any
+    /// Allow connections from these services: 'web' (to any port) or 'web:5432' (to one port). This does not restrict published ports, which are open to any
     /// client that can reach a worker
-    #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = field::member_name)]
+    #[arg(long, value_name = "SERVICE[:PORT]", value_delimiter = ',', value_parser = value::allowed_client)]
     allow_from: Vec<String>,
     /// Expose the SPIFFE Workload API at $SPIFFE_ENDPOINT_SOCKET, so that the application can do its own mTLS
     #[arg(long)]
@@ -219,11 +219,11 @@ pub(crate) struct SpecChangeArgs {
     #[arg(long, value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',')]
     upstream_rm: Vec<String>,
     /// Allow connections from a service, without restarting the tasks
-    #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = field::member_name)]
+    #[arg(long, value_name = "SERVICE[:PORT]", value_delimiter = ',', value_parser = value::allowed_client)]
     allow_from_add: Vec<String>,
-    /// Remove a service from --allow-from, and close its connections. If the policy has a permission for that
+    /// Remove a service, or one of its ports, from --allow-from, and close its connections. If the policy has a permission for that
     /// service, it can still send the requests that the permission allows
-    #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
+    #[arg(long, value_name = "SERVICE[:PORT]", value_delimiter = ',')]
     allow_from_rm: Vec<String>,
     /// Expose the SPIFFE Workload API; see --workload-api of 'service create'
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -402,7 +402,8 @@ impl SpecChangeArgs {
             .map_err(|name| missing("--upstream-rm", format!("has no upstream '{name}'")))?;
         let destination = |upstream: &Upstream| (upstream.service.clone(), upstream.port);
         replace(&mut spec.upstreams, &self.upstream_add, destination);
-        remove(&mut spec.allow_from, &self.allow_from_rm, String::eq).map_err(|name| {
+        let is_named = |entry: &String, text: &String| entry == text || policy::client_name(entry) == text;
+        remove(&mut spec.allow_from, &self.allow_from_rm, is_named).map_err(|name| {
             missing(
                 "--allow-from-rm",
                 format!("does not have '{name}' in --allow-from"),

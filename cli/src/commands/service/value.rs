@@ -149,6 +149,15 @@ pub(super) fn upstream(text: &str) -> Result<Upstream, String> {
     Ok(upstream)
 }
 
+/// Parses an allowed client: `SERVICE` or `SERVICE:PORT`.
+pub(super) fn allowed_client(text: &str) -> Result<String, String> {
+    let parsed = bulkhead_proto::policy::parse_client(text);
+    let (service, _) =
+        parsed.map_err(|why| format!("{why}; expected SERVICE or SERVICE:PORT, like web:5432"))?;
+    member_name(service)?;
+    Ok(text.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -21,7 +21,7 @@ use crate::auth::authz::Principal;
 use crate::auth::visibility::public_node;
 use crate::queries;
 use crate::workers::assignments::may_still_run;
-use crate::workers::endpoints::{may_connect, share_network};
+use crate::workers::endpoints::may_connect;
 
 /// Returns a copy of a service spec with only the fields that tasks may read through the discovery API.
 fn public_spec(state: &State, spec: &ServiceSpec) -> ServiceSpec {
@@ -100,7 +100,7 @@ impl StackTaskFilter {
                 .any(|upstream| upstream.service == spec.name)
         };
         spec.stack == client.stack
-            || share_network(client, spec)
+            || bulkhead_proto::policy::share_network(client, spec)
             || (is_upstream() && may_connect(client, spec))
     }
 

@@ -223,3 +223,12 @@ fn task_accepts_connections_only_from_the_services_and_external_clients_that_it_
             && !table.accepts_inbound(&table.local_tasks[&task(1)])
     );
 }
+
+#[test]
+fn destination_denies_a_port_that_its_allowed_client_has_not_declared() {
+    let mut table = table();
+    let api = table.services.get_mut("api").expect("a service");
+    api.declared_ports.insert("web".into(), vec![8_080]);
+    assert_eq!(table.access("web", task(2), "tcp/8080"), PortAccess::Any);
+    assert_eq!(table.access("web", task(2), "tcp/22"), PortAccess::Denied);
+}

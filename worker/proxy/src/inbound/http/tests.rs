@@ -22,6 +22,7 @@ fn table(audit: bool) -> RoutingTable {
         method: method.into(),
         resource: resource.into(),
         allow: vec!["web".into()],
+        port: 80,
     };
     let permissions = vec![permission("GET", "/user"), permission("*", "/public/.*")];
     let api_routes = ServiceRoutes {

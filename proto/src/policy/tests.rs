@@ -1,0 +1,228 @@
+use super::*;
+
+/// Returns an example traffic policy, taken from the talk that inspired this project. Two permissions are
+/// added: one for a whole port, and one for clients outside the cluster.
+fn example_policy(callers: &[&str], audit: bool) -> InboundPolicy {
+    let permission = |method: &str, resource: &str, allow: &[&str]| wire::Permission {
+        method: method.into(),
+        resource: resource.into(),
+        port: if method == CONNECT { 0 } else { 80 },
+        allow: allow.iter().map(|name| (*name).into()).collect(),
+    };
+    let policy = AccessPolicy {
+        permissions: vec![
+            permission("GET", "/user", &["web", "fulfillment", "payments"]),
+            permission("POST", "/user", &["signup", "web"]),
+            permission("DELETE", "/user/.*", &["web"]),
+            permission(CONNECT, "tcp/5432", &["backup"]),
+            permission("*", "/public/.*", &[EXTERNAL_CLIENT]),
+        ],
+        audit,
+    };
+    let callers: Vec<String> = callers.iter().map(|name| (*name).into()).collect();
+    InboundPolicy::new(&callers, Some(&policy))
+}
+
+#[test]
+fn access_policy_denies_a_request_that_no_permission_matches() {
+    let say = example_policy(&[], false);
+    for (caller, method, path, by) in [
+        ("web", "GET", "/user", Some(0)),
+        ("web", "GET", "/user/7", None),
+        ("web", "get", "/user", None),
+        ("signup", "GET", "/user", None),
+        ("web", "DELETE", "/user/7", Some(2)),
+        ("payments", "DELETE", "/user/7", None),
+        ("web", "DELETE", "/x/user/7", None),
+        (EXTERNAL_CLIENT, "PUT", "/public/a", Some(4)),
+        (EXTERNAL_CLIENT, CONNECT, "/public/a", None),
+        ("web", "DELETE", "/user/7;x=1", Some(2)),
+        ("web", "DELETE", "/user;/7", None),
+        ("web", "GET", "/user;x", None),
+    ] {
+        assert_eq!(
+            say.find_permission(caller, "tcp/80", method, path.as_bytes()),
+            by,
+            "{caller} {method} {path}"
+        );
+    }
+}
+
+#[test]
+fn client_named_in_a_policy_is_limited_to_its_permissions() {
+    let decided = example_policy(&["web", "old"], false);
+    for (caller, place, access) in [
+        ("web", "tcp/80", PortAccess::Requests),
+        ("old", "tcp/80", PortAccess::Any),
+        ("backup", "tcp/5432", PortAccess::Any),
+        ("backup", "udp/5432", PortAccess::Denied),
+        ("unknown", "tcp/80", PortAccess::Denied),
+        (EXTERNAL_CLIENT, "tcp/80", PortAccess::Requests),
+    ] {
+        assert_eq!(decided.access(caller, place), access, "{caller} {place}");
+    }
+    let watched = example_policy(&["old"], true);
+    assert_eq!(watched.access("old", "tcp/80"), PortAccess::Audited);
+    assert_eq!(watched.access("unknown", "tcp/80"), PortAccess::Denied);
+    assert_eq!(
+        InboundPolicy::default().external_access("tcp/80"),
+        PortAccess::Any,
+        "a published port is open to all clients"
+    );
+    assert_eq!(watched.external_access("tcp/80"), PortAccess::Audited);
+    for (caller, would) in [
+        ("old", true),
+        ("web", false),
+        ("backup", false),
+        (EXTERNAL_CLIENT, false),
+    ] {
+        assert_eq!(
+            watched.would_allow(caller, "tcp/80", "PUT", b"/x"),
+            would,
+            "{caller}"
+        );
+    }
+    assert!(watched.would_allow("backup", "tcp/5432", "PUT", b"/x"));
+}
+
+#[test]
+fn http_permission_opens_only_its_own_tcp_port_even_in_audit_mode() {
+    for audit in [false, true] {
+        let policy = example_policy(&[], audit);
+        assert_ne!(policy.access("web", "tcp/80"), PortAccess::Denied);
+        for port in ["tcp/6379", "tcp/8", "tcp/800", "udp/80"] {
+            assert_eq!(policy.access("web", port), PortAccess::Denied, "{port}");
+            assert!(!policy.would_allow("web", port, "GET", b"/user"), "{port}");
+        }
+    }
+}
+
+#[test]
+fn http_permission_without_a_port_is_invalid_and_allows_nothing() {
+    assert_eq!(check_port("GET", 0), Err(PermissionError::MissingPort));
+    assert_eq!(check_port("GET", 65_616), Err(PermissionError::MissingPort));
+    assert_eq!(check_port(CONNECT, 80), Err(PermissionError::ExtraPort));
+    let permissions = vec![wire::Permission {
+        method: "*".into(),
+        resource: "/.*".into(),
+        allow: vec!["web".into()],
+        port: 0,
+    }];
+    let policy = InboundPolicy::new(
+        &["web".into()],
+        Some(&AccessPolicy {
+            permissions,
+            audit: false,
+        }),
+    );
+    for port in ["tcp/0", "tcp/80"] {
+        assert_eq!(policy.access("web", port), PortAccess::Denied, "{port}");
+    }
+}
+
+#[test]
+fn allowed_client_with_a_port_reaches_only_that_port() {
+    let policy = example_policy(&["app:5432", "web:6379", "web:80", "bad:0"], false);
+    for (caller, port, access) in [
+        ("app", "tcp/5432", PortAccess::Any),
+        ("app", "udp/5432", PortAccess::Any),
+        ("app", "tcp/22", PortAccess::Denied),
+        ("web", "tcp/6379", PortAccess::Any),
+        ("web", "tcp/80", PortAccess::Requests), // its permissions on that port take precedence
+        ("bad", "tcp/22", PortAccess::Denied),
+    ] {
+        assert_eq!(policy.access(caller, port), access, "{caller} {port}");
+    }
+    let spec = ServiceSpec {
+        allow_from: vec!["app:5432".into()],
+        ..Default::default()
+    };
+    assert_eq!(allowed_clients(&spec, ["app", "other"]), ["app:5432", "other"]);
+}
+
+#[test]
+fn policy_path_regex_must_match_the_whole_path_and_cannot_break_out_of_its_anchors() {
+    assert!(check("GET", "/user|/group").is_ok());
+    let either = compile("/user|/group").expect("an expression");
+    assert!(either.is_match(b"/group") && !either.is_match(b"/user/7") && !either.is_match(b"/x/group"));
+    for bad in ["/a)|(/b", "/a(", "/(?x)#", "/((a{100}){100}){100}"] {
+        assert!(
+            matches!(check("GET", bad), Err(PermissionError::Resource(..))),
+            "{bad}"
+        );
+    }
+    assert!(matches!(check("get", "/"), Err(PermissionError::Method(_))));
+    assert!(matches!(check("GET", "user"), Err(PermissionError::Relative(_))));
+    assert!(matches!(check("GET", "/user/*"), Err(PermissionError::Star(_))));
+    assert!(matches!(
+        check("GET", "/user?page=.*"),
+        Err(PermissionError::Query(_))
+    ));
+    for good in ["^/user/.*$", "/users?", "/[^/*]+", "(?:/a|/b)"] {
+        assert_eq!(check("GET", good), Ok(()), "{good}");
+    }
+    assert!(matches!(check(CONNECT, "/user"), Err(PermissionError::Port(_))));
+    assert!(check(CONNECT, "tcp/5432").is_ok());
+}
+
+#[test]
+fn ambiguous_http_request_path_is_rejected() {
+    for (path, means) in [
+        ("/user", Ok("/user")),
+        ("/user/", Ok("/user/")),
+        ("/us%65r/a%20b", Ok("/user/a b")),
+        ("*", Ok("*")),
+        ("", Err(PathError::Relative)),
+        ("http://a/user", Err(PathError::Relative)),
+        ("/public/%2e%2e/user", Err(PathError::Dots)),
+        ("/public/..;x/user", Err(PathError::Dots)),
+        ("/public%2fuser", Err(PathError::Ambiguous)),
+        ("/public/%252e", Err(PathError::Ambiguous)),
+        ("/public\\..\\user", Err(PathError::Ambiguous)),
+        ("/user%00", Err(PathError::Ambiguous)),
+        ("//user", Err(PathError::Empty)),
+        ("/user%4", Err(PathError::Escape)),
+        ("/user%+7", Err(PathError::Escape)),
+    ] {
+        assert_eq!(
+            resource(path),
+            means.map(|expected: &str| expected.as_bytes().to_vec()),
+            "{path}"
+        );
+    }
+}
+
+#[test]
+fn ids_in_an_http_path_are_replaced_by_placeholders_to_form_a_route() {
+    for (resource, like) in [
+        ("/user/7", "/user/*"),
+        (
+            "/user/2f1c9d44-0000-4000-8000-1234567890ab/photo.png",
+            "/user/*/photo.png",
+        ),
+        ("/v1/face", "/v1/face"),
+        ("/", "/"),
+    ] {
+        let like_this = route_template(resource.as_bytes());
+        assert_eq!(like_this, like);
+        let pattern = compile(&pattern(&like_this)).expect("an expression");
+        assert!(pattern.is_match(resource.as_bytes()), "{resource}");
+    }
+    assert!(
+        !compile(&pattern("/photo.png"))
+            .expect("an expression")
+            .is_match(b"/photoXpng")
+    );
+}
+
+#[test]
+fn http_method_and_url_overrides_are_detected_in_any_spelling() {
+    assert!(
+        has_method_override("a=1&_method=DELETE")
+            && has_method_override("%5fMethod=PUT")
+            && has_method_override("%zz")
+    );
+    assert!(!has_method_override("method=a&b=_method") && !has_method_override(""));
+    assert!(is_override_header("X-HTTP-Method-Override") && is_override_header("x_original_url"));
+    assert!(!is_override_header("x-request-id"));
+}
