@@ -1,4 +1,3 @@
-
 use super::*;
 
 /// The policy from a slide of the talk "Orchestrating Least Privilege", with its original line breaks.

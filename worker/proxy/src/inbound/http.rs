@@ -17,8 +17,8 @@ use bulkhead_proto::policy::{self, PortAccess};
 use bulkhead_proto::text;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::header::{CONNECTION, HOST, UPGRADE};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
+use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -339,8 +339,14 @@ fn error_response(status: StatusCode, reason: &str) -> ProxyResponse {
 
 /// Returns the normalized path of a request, or the reason why applications could interpret the request
 /// differently.
-fn unambiguous_resource<B>(request: &Request<B>) -> Result<Vec<u8>, String> {
+fn unambiguous_resource<B: Body>(request: &Request<B>) -> Result<Vec<u8>, String> {
     let (uri, headers) = (request.uri(), request.headers());
+    if request.method() == Method::CONNECT {
+        return Err("a CONNECT request would open a tunnel that cannot be inspected".into());
+    }
+    if request.version() != Version::HTTP_2 {
+        check_framing(request)?;
+    }
     if request.version() != Version::HTTP_2 && uri.authority().is_some() {
         return Err("the request target is an absolute URL; send only the path".into());
     }
@@ -361,6 +367,29 @@ fn unambiguous_resource<B>(request: &Request<B>) -> Result<Vec<u8>, String> {
         );
     }
     policy::resource(uri.path()).map_err(|error| format!("the request path cannot be authorized: {error}"))
+}
+
+/// Rejects an HTTP/1 request whose body an application could read as another request (RFC 9112, section 11.2).
+fn check_framing<B: Body>(request: &Request<B>) -> Result<(), String> {
+    let headers = request.headers();
+    let encodings: Vec<_> = headers.get_all(TRANSFER_ENCODING).iter().collect();
+    let has_one_length = match encodings[..] {
+        [] => true,
+        [only] => only.as_bytes().eq_ignore_ascii_case(b"chunked") && !headers.contains_key(CONTENT_LENGTH),
+        _ => false,
+    };
+    // Some servers treat `_` as `-`.
+    if !has_one_length || headers.contains_key("transfer_encoding") || headers.contains_key("content_length")
+    {
+        return Err("the request needs either 'content-length' or 'transfer-encoding: chunked'".into());
+    }
+    // Many servers do not read the body of these requests.
+    let takes_no_body =
+        [Method::GET, Method::HEAD, Method::OPTIONS, Method::TRACE].contains(request.method());
+    if (takes_no_body || headers.contains_key(UPGRADE)) && !request.body().is_end_stream() {
+        return Err("a GET, HEAD, OPTIONS, TRACE or upgrade request must not have a body; use POST".into());
+    }
+    Ok(())
 }
 
 /// Removes the `Upgrade` header of a request unless it asks for WebSocket. Returns whether the request still

@@ -206,6 +206,12 @@ async fn ambiguous_http_request_is_rejected() {
         ("GET //user", ""),
         ("GET http://api/user", ""),
         ("CONNECT api:80", ""),
+        ("CONNECT /public/a", ""),
+        ("GET /user", "content-length: 9\r\n"),
+        ("HEAD /public/a", "transfer-encoding: chunked\r\n"),
+        ("POST /public/a", "transfer-encoding: gzip, chunked\r\n"),
+        ("POST /public/a", "transfer_encoding: chunked\r\n"),
+        ("POST /public/a", "upgrade: websocket\r\ncontent-length: 9\r\n"),
         ("GET /user", "host: other\r\n"),
         ("POST /public/a", "X-HTTP-Method-Override: DELETE\r\n"),
         ("GET /user", "X_Original_URL: /admin\r\n"),
@@ -240,6 +246,25 @@ async fn ambiguous_http_request_is_rejected() {
     )
     .await;
     assert!(!received.contains("read DELETE"), "{received}");
+}
+
+#[tokio::test]
+async fn request_that_is_pipelined_after_an_allowed_request_or_a_declined_upgrade_is_authorized() {
+    for headers in ["", "connection: upgrade\r\nupgrade: websocket\r\n"] {
+        let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, false).await;
+        let second = "DELETE /user/7 HTTP/1.1\r\nhost: api\r\nconnection: close\r\n\r\n";
+        fixture
+            .send(&format!(
+                "GET /user HTTP/1.1\r\nhost: api\r\n{headers}\r\n{second}"
+            ))
+            .await;
+        let mut received = String::new();
+        let _ = fixture.client.read_to_string(&mut received).await;
+        assert!(
+            received.contains("read GET /user") && !received.contains("read DELETE"),
+            "{received}"
+        );
+    }
 }
 
 #[tokio::test]
