@@ -31,6 +31,8 @@ mod nodes;
 mod object;
 mod operators;
 mod pending_joins;
+#[cfg(test)]
+mod permission_tests;
 mod pull;
 mod rebalance;
 mod references;
@@ -467,8 +469,8 @@ impl Service for ControlService {
     ) -> ControlResult<wire::RebalanceServicesResponse> {
         let (caller, request) = split(request)?;
         let id = request_id(&request.request_id)?;
-        let (state, now_ms) = (self.view(&caller), self.now());
-        let (plan, moves) = run_blocking(move || rebalance::plan(&state, &request, now_ms)).await?;
+        let (state, access, now_ms) = (self.view(&caller), caller.access.clone(), self.now());
+        let (plan, moves) = run_blocking(move || rebalance::plan(&state, &access, &request, now_ms)).await?;
         let index = self.commit(&caller, id, Kind::Task, plan).await?;
         let index = index.ok_or_else(|| conflict_error("a task"))?;
         Ok(Response::new(wire::RebalanceServicesResponse { index, moves }))

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{self, RebalanceServicesRequest, Service, Task};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -19,12 +20,17 @@ const MAX_MOVES: usize = 64;
 /// its update parallelism allows. The client repeats the request once the replacement tasks are running.
 pub(super) fn plan(
     state: &State,
+    access: &UserAccess,
     request: &RebalanceServicesRequest,
     now_ms: i64,
 ) -> Result<(PlannedTransaction, Vec<wire::Move>), Status> {
     let services: Vec<&Service> = match &*request.service {
-        "" => state.services().collect(),
-        name => vec![find::<Service>(state, name)?],
+        "" => state.services().filter(|service| access.allows(Permission::Deploy, stack_of(service))).collect(),
+        name => {
+            let service = find::<Service>(state, name)?;
+            access.require(Permission::Deploy, stack_of(service))?;
+            vec![service]
+        }
     };
     let cache = SchedulerCache::of(state.unrestricted().clone());
     let moves = rebalance::plan(&cache, services.into_iter(), now_ms);
@@ -57,4 +63,8 @@ pub(super) fn plan(
         });
     }
     Ok((plan, shown))
+}
+
+fn stack_of(service: &Service) -> &str {
+    current_spec(service).map_or("", |spec| &spec.stack)
 }

@@ -38,7 +38,7 @@ fn remove_request(kind: Kind, selector: &str, request: u8) -> RemoveRequest {
     }
 }
 
-async fn push(client: &mut ControlClient<Channel>, content: &[u8]) -> Digest {
+async fn push(client: &mut ControlClient<Channel>, content: &[u8]) -> Result<Digest, Status> {
     let digest = Digest::of(content);
     let header = push_blob_request::Message::Header(BlobHeader {
         digest: digest.as_bytes().to_vec(),
@@ -49,19 +49,18 @@ async fn push(client: &mut ControlClient<Channel>, content: &[u8]) -> Digest {
         message: Some(message),
     });
     let pushed = client.push_blob(futures::stream::iter(parts)).await;
-    pushed.expect("stored");
-    digest
+    pushed.map(|_| digest)
 }
 
 /// Pushes the blobs of a small image and returns the request that creates the image.
-async fn push_image(client: &mut ControlClient<Channel>, name: &str) -> CreateImageRequest {
-    let layer = push(client, b"a layer").await;
+pub(super) async fn try_push_image(client: &mut ControlClient<Channel>, name: &str) -> Result<CreateImageRequest, Status> {
+    let layer = push(client, b"a layer").await?;
     let config = serde_json::json!({
         "architecture": HOST_ARCHITECTURE, "os": "linux", "config": { "Entrypoint": ["/web"] },
         "rootfs": { "type": "layers", "diff_ids": [layer.to_string()] },
     });
     let config = config.to_string();
-    let named = push(client, config.as_bytes()).await;
+    let named = push(client, config.as_bytes()).await?;
     let config = ContentDescriptor::new(media_type::CONFIG, named, config.len() as u64);
     let layer = ContentDescriptor::for_content(media_type::LAYER, b"a layer");
     // Older OCI tools omit the media type.
@@ -70,14 +69,18 @@ async fn push_image(client: &mut ControlClient<Channel>, name: &str) -> CreateIm
         ..OciManifest::new(config, vec![layer])
     };
     let manifest = manifest.to_json();
-    CreateImageRequest {
+    Ok(CreateImageRequest {
         request_id: vec![1; 16],
         image_id: vec![2; 16],
         name: name.into(),
-        manifest_digest: push(client, manifest.as_bytes()).await.as_bytes().to_vec(),
+        manifest_digest: push(client, manifest.as_bytes()).await?.as_bytes().to_vec(),
         manifest_size: manifest.len() as u64,
         ..Default::default()
-    }
+    })
+}
+
+async fn push_image(client: &mut ControlClient<Channel>, name: &str) -> CreateImageRequest {
+    try_push_image(client, name).await.expect("stored")
 }
 
 fn secret() -> CreateSecretRequest {
