@@ -139,8 +139,36 @@ mod tests {
     };
 
     use super::super::list::list;
-    use super::super::testing::{assert_error, image, node, service, state, task};
+    use super::super::testing::{assert_error, image, node, service, state, task, viewer_of};
     use super::*;
+
+    #[test]
+    fn upstream_of_another_stack_is_reported_as_missing_unless_it_allows_the_client() {
+        let state = state([
+            service(1, "billing_closed", 1, |spec| spec.stack = "billing".into()),
+            service(2, "billing_open", 1, |spec| {
+                spec.stack = "billing".into();
+                spec.allow_from = vec!["shop_web".into()];
+            }),
+        ]);
+        let upstream = |name: &str| bulkhead_proto::wire::Upstream {
+            service: name.into(),
+            ..Default::default()
+        };
+        let client = ServiceSpec {
+            name: "shop_web".into(),
+            upstreams: ["billing_closed", "billing_missing", "billing_open"].map(upstream).into(),
+            ..Default::default()
+        };
+        let reasons = |stack| {
+            let checks = check_upstreams(&viewer_of(stack, &state), &client).into_iter();
+            checks.map(|check| (check.denial_reason, check.fix)).collect::<Vec<_>>()
+        };
+        let (of_stack, of_cluster) = (reasons("shop"), reasons(""));
+        assert_eq!(of_stack[0], of_stack[1]);
+        assert_ne!(of_cluster[0], of_cluster[1]);
+        assert_eq!(of_stack[2], of_cluster[2]);
+    }
 
     fn fixture() -> State {
         let mut worker = node(4, "here", Role::Worker);

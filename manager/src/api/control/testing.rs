@@ -1,7 +1,8 @@
 //! Test fixtures for the control API.
 
+use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::{
-    Image, Node, Object, Role, Secret, Service, ServiceSpec, ServiceVersion, Task, Transaction, Volume,
+    RoleBinding, UserRole,    Image, Node, Object, Role, Secret, Service, ServiceSpec, ServiceVersion, Task, Transaction, Volume,
     change, object::Object as Any,
 };
 use bulkhead_proto::{CODE_KEY, Code, HINT_KEY};
@@ -92,6 +93,12 @@ pub(super) fn state(objects: impl IntoIterator<Item = Object>) -> State {
         apply_plan(&mut state, &[0xEE; 16], plan);
     }
     state
+}
+
+/// Returns what a viewer of `stack` sees of `state`. The empty name stands for a viewer of the cluster.
+pub(super) fn viewer_of(stack: &str, state: &State) -> State {
+    let access = UserAccess::new("viewer", &[RoleBinding::new(UserRole::Viewer, stack)]);
+    crate::auth::visibility::view(state.clone(), &access)
 }
 
 /// Commits `plan` under the given request id. Panics if it is rejected.

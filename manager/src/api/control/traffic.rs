@@ -145,7 +145,31 @@ fn add(all: &mut TrafficTotals, stats: TrafficStats, only: Option<&str>) {
 
 #[cfg(test)]
 mod tests {
+    use super::super::testing::{service, state, viewer_of};
     use super::*;
+
+    #[test]
+    fn viewer_of_a_stack_sees_only_the_traffic_from_and_to_its_services() {
+        let state = state([
+            service(1, "shop_web", 1, |spec| spec.stack = "shop".into()),
+            service(2, "billing_db", 1, |spec| spec.stack = "billing".into()),
+        ]);
+        for (source, destination, is_visible) in [
+            ("shop_web", "example.com", true),
+            ("billing_db", "shop_web", true),
+            ("billing_db", "example.com", false),
+            ("", "billing_db", false),
+            ("billing_removed", "example.com", false),
+        ] {
+            let stats = TrafficStats {
+                source: source.into(),
+                destination: destination.into(),
+                ..Default::default()
+            };
+            assert_eq!(is_readable(&viewer_of("shop", &state), &stats), is_visible, "{stats:?}");
+            assert!(is_readable(&viewer_of("", &state), &stats), "{stats:?}");
+        }
+    }
 
     #[test]
     fn traffic_counters_of_several_workers_are_summed() {

@@ -23,6 +23,19 @@ fn stopping(task: wire::Task) -> wire::Task {
 }
 
 #[test]
+fn preempted_task_does_not_name_a_service_of_another_stack() {
+    let mut urgent = with_priority(9, 300, 5);
+    urgent.versions[0].spec.as_mut().expect("a spec").stack = "billing".into();
+    let mut cluster = ClusterFixture {
+        nodes: vec![node(1, 300)],
+        services: vec![with_priority(7, 300, 0), urgent],
+        tasks: vec![assigned_task(7, 1, 1), pending(9, 1)],
+    };
+    cluster.run_pass();
+    assert_eq!(cluster.tasks[0].eviction_reason, "preempted by a service of another stack (priority 5)");
+}
+
+#[test]
 fn task_that_preempts_a_preempting_task_waits_until_all_preempted_tasks_have_stopped() {
     // A task of service 8 is waiting for its victim from service 7, and is now preempted itself.
     let waits = wire::Task {
