@@ -8,7 +8,7 @@ use super::AttackResult;
 use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
-use super::{cli_responses, demoted_manager, host, impostor, operators, unauthenticated, workers};
+use super::{call_floods, cli_responses, demoted_manager, host, impostor, operators, unauthenticated, workers};
 
 /// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
 /// attack sees the state that the previous one left.
@@ -198,6 +198,22 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: Coded(Code::Busy),
         slow: false,
         run: |fixture| workers::flood_of_announcements(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "certificate-flood",
+        attack: "floods a manager with requests for task certificates",
+        capabilities: JOIN_TOKEN,
+        expected: Coded(Code::Busy),
+        slow: false,
+        run: |fixture| call_floods::flood_of_certificates(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "rpc-flood",
+        attack: "floods a manager with calls of a method whose handler has no limit",
+        capabilities: JOIN_TOKEN,
+        expected: Coded(Code::Busy),
+        slow: false,
+        run: |fixture| call_floods::flood_of_calls(fixture).boxed_local(),
     },
     AttackCase {
         name: "leader-clock-skew",

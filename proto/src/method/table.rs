@@ -154,9 +154,11 @@ impl Method {
             M::AuthenticationLogin | M::AuthenticationRenewCredential
             | M::AuthenticationGetRootHistory => anyone(B::LOGIN),
 
-            M::DispatcherSession | M::DispatcherAnnounceRestart => only(&[Worker], B::NODE),
+            M::DispatcherSession => only(&[Worker], B::NODE),
             M::DispatcherFetchBlob | M::DispatcherCertifyTasks
             | M::DispatcherPushLogs | M::DispatcherServeExec => only(&[Worker], B::BULK),
+            // The handler also charges each announcement to the worker's limit on writes to the Raft log.
+            M::DispatcherAnnounceRestart => only(&[Worker], B::BULK),
             M::DispatcherDeregister => only(&[Worker, Standby], B::NODE),
             M::DispatcherStandbyHeartbeat => only(&[Standby], B::NODE),
             M::DispatcherRenew => only(&[Worker, Manager, Standby], B::NODE),
