@@ -55,7 +55,9 @@ pub(super) async fn flood_of_calls(fixture: &mut AttackFixture) -> AttackResult 
         let mut client = client.clone();
         async move { client.status(DiscoveryRequest::default()).await }
     };
-    let mut responses = stream::iter(0..CALLS).map(call).buffer_unordered(CONCURRENT_CALLS);
+    let mut responses = stream::iter(0..CALLS)
+        .map(call)
+        .buffer_unordered(CONCURRENT_CALLS);
     while let Some(response) = responses.next().await {
         // The handler denies each call that reaches it, because the worker has no task.
         match response.map_err(AttackRejection::from) {
@@ -63,5 +65,7 @@ pub(super) async fn flood_of_calls(fixture: &mut AttackFixture) -> AttackResult 
             Err(rejection) => return Ok(AttackOutcome::Blocked(rejection)),
         }
     }
-    Ok(AttackOutcome::Succeeded(format!("a manager handled {CALLS} calls")))
+    Ok(AttackOutcome::Succeeded(format!(
+        "a manager handled {CALLS} calls"
+    )))
 }

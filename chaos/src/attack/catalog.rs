@@ -8,7 +8,9 @@ use super::AttackResult;
 use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
-use super::{call_floods, cli_responses, demoted_manager, host, impostor, operators, unauthenticated, workers};
+use super::{
+    call_floods, cli_responses, demoted_manager, host, impostor, operators, unauthenticated, workers,
+};
 
 /// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
 /// attack sees the state that the previous one left.

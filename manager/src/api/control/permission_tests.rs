@@ -49,7 +49,9 @@ fn table_allows(required: RequiredPermission, bindings: &[RoleBinding], stack: O
         RequiredPermission::None => true,
         RequiredPermission::InStack(permission) => has(permission, stack),
         RequiredPermission::InCluster(permission) => has(permission, Some("")),
-        RequiredPermission::ReadOrMetrics => has(Permission::Read, stack) || has(Permission::Metrics, Some("")),
+        RequiredPermission::ReadOrMetrics => {
+            has(Permission::Read, stack) || has(Permission::Metrics, Some(""))
+        }
     }
 }
 
@@ -59,7 +61,11 @@ async fn check_call(cluster: &TwoStacks, channel: &Channel, call: Call, is_allow
     let reply = call.send(channel).await;
     let is_rejected = matches!(reply.code(), Some(Code::Denied | Code::NotFound));
     let is_unchanged = cluster.manager.replica.state().objects_digest() == before;
-    let is_expected = if is_allowed { !is_rejected } else { is_rejected && is_unchanged };
+    let is_expected = if is_allowed {
+        !is_rejected
+    } else {
+        is_rejected && is_unchanged
+    };
     (!is_expected).then(|| format!("{:?}, allowed: {is_allowed}, got {:?}", call.method, reply.error))
 }
 
@@ -75,10 +81,11 @@ async fn every_rpc_called_as_every_role_inside_and_outside_its_scope_matches_the
         let channel = cluster.user(&format!("user-{number}"), bindings.clone()).await;
         for &method in Method::ALL.iter().filter(needs_certificate) {
             for stack in [OWN_STACK, OTHER_STACK] {
-                let (call, is_about_stack) = match requests::about_stack(&cluster, &channel, method, stack).await {
-                    Some(call) => (call, true),
-                    None => (Call::new(method, &()), false),
-                };
+                let (call, is_about_stack) =
+                    match requests::about_stack(&cluster, &channel, method, stack).await {
+                        Some(call) => (call, true),
+                        None => (Call::new(method, &()), false),
+                    };
                 let is_allowed = method.callers().contains(CallerClass::User)
                     && table_allows(method.permission(), &bindings, is_about_stack.then_some(stack));
                 let difference = check_call(&cluster, &channel, call, is_allowed).await;
@@ -106,9 +113,15 @@ async fn generic_rpcs_called_as_every_role_match_the_table_for_every_object_kind
                 ..Default::default()
             };
             for (call, required) in [
-                (Call::new(Method::ControlListObjects, &ListRequest::of(kind)), kind.read_permission()),
+                (
+                    Call::new(Method::ControlListObjects, &ListRequest::of(kind)),
+                    kind.read_permission(),
+                ),
                 (Call::new(Method::ControlWatch, &watch), kind.read_permission()),
-                (Call::new(Method::ControlRemoveObject, &remove), kind.write_permission()),
+                (
+                    Call::new(Method::ControlRemoveObject, &remove),
+                    kind.write_permission(),
+                ),
             ] {
                 let is_denied = call.send(&channel).await.code() == Some(Code::Denied);
                 let is_allowed = table_allows(required, &bindings, None);
@@ -122,13 +135,21 @@ async fn generic_rpcs_called_as_every_role_match_the_table_for_every_object_kind
 async fn object_of_another_stack_gives_the_same_error_as_a_missing_object() {
     let cluster = TwoStacks::start().await;
     let channel = cluster.deployer().await;
-    for kind in [Kind::Service, Kind::Secret, Kind::Config, Kind::Volume, Kind::Network] {
+    for kind in [
+        Kind::Service,
+        Kind::Secret,
+        Kind::Config,
+        Kind::Volume,
+        Kind::Network,
+    ] {
         let error = async |selector: &str| {
             let request = ListRequest {
                 selector: selector.into(),
                 ..ListRequest::of(kind)
             };
-            let reply = Call::new(Method::ControlListObjects, &request).send(&channel).await;
+            let reply = Call::new(Method::ControlListObjects, &request)
+                .send(&channel)
+                .await;
             assert_eq!(reply.code(), Some(Code::NotFound), "{kind:?} {selector}");
             reply.text().replace(selector, "")
         };
@@ -157,12 +178,17 @@ async fn denials_by_the_layer_and_by_a_handler_are_recorded_in_the_audit_log() {
     let cluster = TwoStacks::start().await;
     let channel = cluster.deployer().await;
     let deploy = requests::about_stack(&cluster, &channel, Method::ControlDeployStack, OTHER_STACK).await;
-    for call in [Call::new(Method::ControlListAudit, &()), deploy.expect("a request")] {
+    for call in [
+        Call::new(Method::ControlListAudit, &()),
+        deploy.expect("a request"),
+    ] {
         assert_eq!(call.send(&channel).await.code(), Some(Code::Denied));
         wait_until(|| {
             let state = cluster.manager.replica.state();
             let mut records = state.audit().records();
-            records.any(|record| record.action() == AuditAction::Deny && record.detail.contains(call.method.path()))
+            records.any(|record| {
+                record.action() == AuditAction::Deny && record.detail.contains(call.method.path())
+            })
         })
         .await;
     }
@@ -184,6 +210,9 @@ async fn user_with_too_many_open_streams_is_rejected_while_another_user_is_serve
     }
     let channel = cluster.manager.channel(&flooder);
     assert_eq!(watch.send(&channel).await.code(), Some(Code::Busy));
-    assert_eq!(watch.send(&cluster.user("other", viewer()).await).await.code(), None);
+    assert_eq!(
+        watch.send(&cluster.user("other", viewer()).await).await.code(),
+        None
+    );
     drop(open);
 }

@@ -25,7 +25,10 @@ pub(super) fn plan(
     now_ms: i64,
 ) -> Result<(PlannedTransaction, Vec<wire::Move>), Status> {
     let services: Vec<&Service> = match &*request.service {
-        "" => state.services().filter(|service| access.allows(Permission::Deploy, stack_of(service))).collect(),
+        "" => state
+            .services()
+            .filter(|service| access.allows(Permission::Deploy, stack_of(service)))
+            .collect(),
         name => {
             let service = find::<Service>(state, name)?;
             access.require(Permission::Deploy, stack_of(service))?;

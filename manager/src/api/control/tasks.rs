@@ -157,12 +157,16 @@ mod tests {
         };
         let client = ServiceSpec {
             name: "shop_web".into(),
-            upstreams: ["billing_closed", "billing_missing", "billing_open"].map(upstream).into(),
+            upstreams: ["billing_closed", "billing_missing", "billing_open"]
+                .map(upstream)
+                .into(),
             ..Default::default()
         };
         let reasons = |stack| {
             let checks = check_upstreams(&viewer_of(stack, &state), &client).into_iter();
-            checks.map(|check| (check.denial_reason, check.fix)).collect::<Vec<_>>()
+            checks
+                .map(|check| (check.denial_reason, check.fix))
+                .collect::<Vec<_>>()
         };
         let (of_stack, of_cluster) = (reasons("shop"), reasons(""));
         assert_eq!(of_stack[0], of_stack[1]);

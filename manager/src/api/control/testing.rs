@@ -2,8 +2,8 @@
 
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::{
-    RoleBinding, UserRole,    Image, Node, Object, Role, Secret, Service, ServiceSpec, ServiceVersion, Task, Transaction, Volume,
-    change, object::Object as Any,
+    Image, Node, Object, Role, RoleBinding, Secret, Service, ServiceSpec, ServiceVersion, Task, Transaction,
+    UserRole, Volume, change, object::Object as Any,
 };
 use bulkhead_proto::{CODE_KEY, Code, HINT_KEY};
 use bulkhead_raft::state::{FEATURE_VERSION, State};

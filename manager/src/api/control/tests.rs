@@ -53,7 +53,10 @@ async fn push(client: &mut ControlClient<Channel>, content: &[u8]) -> Result<Dig
 }
 
 /// Pushes the blobs of a small image and returns the request that creates the image.
-pub(super) async fn try_push_image(client: &mut ControlClient<Channel>, name: &str) -> Result<CreateImageRequest, Status> {
+pub(super) async fn try_push_image(
+    client: &mut ControlClient<Channel>,
+    name: &str,
+) -> Result<CreateImageRequest, Status> {
     let layer = push(client, b"a layer").await?;
     let config = serde_json::json!({
         "architecture": HOST_ARCHITECTURE, "os": "linux", "config": { "Entrypoint": ["/web"] },

@@ -166,7 +166,11 @@ mod tests {
                 destination: destination.into(),
                 ..Default::default()
             };
-            assert_eq!(is_readable(&viewer_of("shop", &state), &stats), is_visible, "{stats:?}");
+            assert_eq!(
+                is_readable(&viewer_of("shop", &state), &stats),
+                is_visible,
+                "{stats:?}"
+            );
             assert!(is_readable(&viewer_of("", &state), &stats), "{stats:?}");
         }
     }

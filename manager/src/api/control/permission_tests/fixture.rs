@@ -60,7 +60,10 @@ impl TwoStacks {
     pub(super) async fn start() -> Self {
         let manager = TestManager::start().await;
         let worker = manager.add_node(Role::Worker, "worker-1").await.subject().node;
-        let mut cluster = Self { manager, ready_index: 0 };
+        let mut cluster = Self {
+            manager,
+            ready_index: 0,
+        };
         cluster.commit_as_canary(shared_objects()).await;
         for (number, (stack, name, port)) in GROUPS.into_iter().enumerate() {
             let changes = group(object_id(number), stack, name, port, worker.as_bytes());
@@ -72,12 +75,20 @@ impl TwoStacks {
         }
         // Deleted objects stay in the history of events.
         let id = object_id(ID_COUNT - 1);
-        let changes = group(id.clone(), OTHER_STACK, "billing_old-canary", 8_004, worker.as_bytes());
+        let changes = group(
+            id.clone(),
+            OTHER_STACK,
+            "billing_old-canary",
+            8_004,
+            worker.as_bytes(),
+        );
         cluster.commit_as_canary(changes).await;
         let state = cluster.manager.replica.state();
         let task = state.by_id::<Task>(&id).expect("created");
         let service = state.by_id::<Service>(&id).expect("created");
-        cluster.commit_as_canary(vec![delete(task), delete(service)]).await;
+        cluster
+            .commit_as_canary(vec![delete(task), delete(service)])
+            .await;
         cluster.ready_index = cluster.manager.replica.index();
         cluster
     }
@@ -88,7 +99,11 @@ impl TwoStacks {
             changes,
             ..Default::default()
         };
-        let outcome = self.manager.proposer.propose_for_client(CANARY, request, step).await;
+        let outcome = self
+            .manager
+            .proposer
+            .propose_for_client(CANARY, request, step)
+            .await;
         assert_eq!(outcome.expect("the manager is the leader").rejection, None);
     }
 
@@ -99,7 +114,8 @@ impl TwoStacks {
 
     /// Returns the channel of a new deployer of [`OWN_STACK`].
     pub(super) async fn deployer(&self) -> Channel {
-        self.user("ci", vec![RoleBinding::new(UserRole::Deployer, OWN_STACK)]).await
+        self.user("ci", vec![RoleBinding::new(UserRole::Deployer, OWN_STACK)])
+            .await
     }
 }
 
@@ -164,8 +180,12 @@ fn group(id: Vec<u8>, stack: &str, name: &str, port: u32, node: &[u8]) -> Vec<Ch
     let mut changes = vec![
         owned!(Secret {}),
         owned!(Network {}),
-        owned!(Config { value: private.into() }),
-        owned!(Volume { node_id: node.to_vec() }),
+        owned!(Config {
+            value: private.into()
+        }),
+        owned!(Volume {
+            node_id: node.to_vec()
+        }),
         create(Grant {
             id: id.clone(),
             stack: stack.into(),

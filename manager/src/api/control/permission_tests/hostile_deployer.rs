@@ -22,8 +22,22 @@ use crate::auth::ownership::owner_stack;
 const CALLS_PER_CASE: usize = 400;
 /// Names of the attacker's stack, and names that exist in the other stack or resemble those that do.
 const OWN_NAMES: &[&str] = &["shop_db", "shop_web", "shop_new"];
-const HOSTILE_NAMES: &[&str] = &["billing_db", "billing_shared", "billing_new", "billing_db-", "billing", "db", "db-"];
-const IMAGE_NAMES: &[&str] = &[PUBLIC_IMAGE, "shop_db:1", "billing_db:1", "billing//billing_db:1", "app:1"];
+const HOSTILE_NAMES: &[&str] = &[
+    "billing_db",
+    "billing_shared",
+    "billing_new",
+    "billing_db-",
+    "billing",
+    "db",
+    "db-",
+];
+const IMAGE_NAMES: &[&str] = &[
+    PUBLIC_IMAGE,
+    "shop_db:1",
+    "billing_db:1",
+    "billing//billing_db:1",
+    "app:1",
+];
 
 /// A generator of requests. Most of their arguments are valid, so that a hostile one is not hidden by an unrelated error.
 struct Attacker {
@@ -54,20 +68,36 @@ impl Attacker {
     }
 
     fn new_id(&mut self) -> Vec<u8> {
-        if self.is_hostile() { self.existing_id() } else { self.request_id() }
+        if self.is_hostile() {
+            self.existing_id()
+        } else {
+            self.request_id()
+        }
     }
 
     fn optional_id(&mut self) -> Vec<u8> {
-        if self.is_hostile() { self.existing_id() } else { Vec::new() }
+        if self.is_hostile() {
+            self.existing_id()
+        } else {
+            Vec::new()
+        }
     }
 
     fn name(&mut self) -> String {
-        let names = if self.is_hostile() { HOSTILE_NAMES } else { OWN_NAMES };
+        let names = if self.is_hostile() {
+            HOSTILE_NAMES
+        } else {
+            OWN_NAMES
+        };
         self.pick(names).into()
     }
 
     fn stack(&mut self) -> String {
-        let stacks: &[&str] = if self.is_hostile() { &[OTHER_STACK, ""] } else { &[OWN_STACK] };
+        let stacks: &[&str] = if self.is_hostile() {
+            &[OTHER_STACK, ""]
+        } else {
+            &[OWN_STACK]
+        };
         self.pick(stacks).into()
     }
 
@@ -82,7 +112,11 @@ impl Attacker {
     }
 
     fn optional_selector(&mut self) -> String {
-        if self.flag() { self.selector() } else { String::new() }
+        if self.flag() {
+            self.selector()
+        } else {
+            String::new()
+        }
     }
 
     fn kind(&mut self) -> Kind {
@@ -91,20 +125,44 @@ impl Attacker {
 
     /// Returns a spec with up to two references to other objects.
     fn spec(&mut self, name: String) -> ServiceSpec {
-        let mut spec = message!(ServiceSpec { name: name, stack: self.stack(), image_name: PUBLIC_IMAGE, replicas: 1_u32 });
+        let mut spec = message!(ServiceSpec {
+            name: name,
+            stack: self.stack(),
+            image_name: PUBLIC_IMAGE,
+            replicas: 1_u32
+        });
         for _ in 0..self.rng.random_range(0..3) {
             match self.rng.random_range(0..10) {
                 0 => (spec.image_name, spec.image_id) = (self.pick(IMAGE_NAMES).into(), self.optional_id()),
                 1 => spec.files_id = self.existing_id(),
-                2 => spec.secrets.push(message!(SecretReference { name: self.selector(), secret_id: self.optional_id() })),
-                3 => spec.configs.push(message!(ConfigReference {
-                    name: self.selector(), config_id: self.optional_id(), path: "/config"
+                2 => spec.secrets.push(message!(SecretReference {
+                    name: self.selector(),
+                    secret_id: self.optional_id()
                 })),
-                4 => spec.volumes.push(message!(VolumeMount { source: self.name(), path: "/data" })),
-                5 => spec.networks.push(message!(NetworkMember { name: self.selector(), aliases: [self.name()] })),
-                6 => spec.ports.push(message!(PublishedPort { host: self.rng.random_range(8_000..8_006_u32), target: 80_u32 })),
-                7 => spec.upstreams.push(message!(Upstream { service: self.name(), port: 80_u32 })),
-                8 => spec.depends_on.push(message!(Dependency { service: self.name() })),
+                3 => spec.configs.push(message!(ConfigReference {
+                    name: self.selector(),
+                    config_id: self.optional_id(),
+                    path: "/config"
+                })),
+                4 => spec.volumes.push(message!(VolumeMount {
+                    source: self.name(),
+                    path: "/data"
+                })),
+                5 => spec.networks.push(message!(NetworkMember {
+                    name: self.selector(),
+                    aliases: [self.name()]
+                })),
+                6 => spec.ports.push(message!(PublishedPort {
+                    host: self.rng.random_range(8_000..8_006_u32),
+                    target: 80_u32
+                })),
+                7 => spec.upstreams.push(message!(Upstream {
+                    service: self.name(),
+                    port: 80_u32
+                })),
+                8 => spec
+                    .depends_on
+                    .push(message!(Dependency { service: self.name() })),
                 _ => spec.allow_from.push(self.name()),
             }
         }
@@ -113,74 +171,180 @@ impl Attacker {
 
     fn read(&mut self) -> Call {
         match self.rng.random_range(0..10) {
-            0 | 1 => Call::new(Method::ControlListObjects, &message!(ListRequest {
-                kind: self.kind(), selector: self.optional_selector(), all: true
-            })),
-            2 => Call::new(Method::ControlListObjects, &message!(ListRequest {
-                kind: Kind::Task, service: self.optional_selector(), node: self.pick(&["", "worker-1"])
-            })),
-            3 => Call::new(Method::ControlExplain, &message!(ExplainRequest { service: self.selector() })),
-            4 => Call::new(Method::ControlExplain, &message!(ExplainRequest { task: self.selector() })),
-            5 => Call::new(Method::ControlGetExposure, &message!(GetExposureRequest {
-                secret: self.optional_selector(), node: self.pick(&["", "worker-1"])
-            })),
-            6 => Call::new(Method::ControlGetTrafficStats, &message!(GetTrafficStatsRequest { service: self.optional_selector() })),
-            7 => Call::new(Method::ControlLogs, &message!(LogsRequest {
-                service: self.optional_selector(), task: self.optional_selector(), stack: self.pick(&["", "", OTHER_STACK])
-            })),
+            0 | 1 => Call::new(
+                Method::ControlListObjects,
+                &message!(ListRequest {
+                    kind: self.kind(),
+                    selector: self.optional_selector(),
+                    all: true
+                }),
+            ),
+            2 => Call::new(
+                Method::ControlListObjects,
+                &message!(ListRequest {
+                    kind: Kind::Task,
+                    service: self.optional_selector(),
+                    node: self.pick(&["", "worker-1"])
+                }),
+            ),
+            3 => Call::new(
+                Method::ControlExplain,
+                &message!(ExplainRequest {
+                    service: self.selector()
+                }),
+            ),
+            4 => Call::new(
+                Method::ControlExplain,
+                &message!(ExplainRequest {
+                    task: self.selector()
+                }),
+            ),
+            5 => Call::new(
+                Method::ControlGetExposure,
+                &message!(GetExposureRequest {
+                    secret: self.optional_selector(),
+                    node: self.pick(&["", "worker-1"])
+                }),
+            ),
+            6 => Call::new(
+                Method::ControlGetTrafficStats,
+                &message!(GetTrafficStatsRequest {
+                    service: self.optional_selector()
+                }),
+            ),
+            7 => Call::new(
+                Method::ControlLogs,
+                &message!(LogsRequest {
+                    service: self.optional_selector(),
+                    task: self.optional_selector(),
+                    stack: self.pick(&["", "", OTHER_STACK])
+                }),
+            ),
             8 => requests::exec(self.selector(), self.optional_selector()),
-            _ => Call::new(self.pick(&[Method::ControlGetClusterStatus, Method::ControlGetCurrentUser]), &()),
+            _ => Call::new(
+                self.pick(&[Method::ControlGetClusterStatus, Method::ControlGetCurrentUser]),
+                &(),
+            ),
         }
     }
 
     fn write(&mut self, state: &State) -> Call {
         let request_id = self.request_id();
         match self.rng.random_range(0..14) {
-            0 => Call::new(Method::ControlCreateSecret, &message!(CreateSecretRequest {
-                request_id: request_id, secret_id: self.new_id(), name: self.name(), stack: self.stack(), value: "x", replace: self.flag()
-            })),
-            1 => Call::new(Method::ControlCreateConfig, &message!(CreateConfigRequest {
-                request_id: request_id, config_id: self.new_id(), name: self.name(), stack: self.stack(), value: "x", replace: self.flag()
-            })),
-            2 => Call::new(Method::ControlCreateVolume, &message!(CreateVolumeRequest {
-                request_id: request_id, volume_id: self.new_id(), name: self.name(), stack: self.stack(), replaces: self.optional_id()
-            })),
-            3 => Call::new(Method::ControlReplaceVolume, &message!(ReplaceVolumeRequest {
-                request_id: request_id, replacement_id: self.existing_id()
-            })),
+            0 => Call::new(
+                Method::ControlCreateSecret,
+                &message!(CreateSecretRequest {
+                    request_id: request_id,
+                    secret_id: self.new_id(),
+                    name: self.name(),
+                    stack: self.stack(),
+                    value: "x",
+                    replace: self.flag()
+                }),
+            ),
+            1 => Call::new(
+                Method::ControlCreateConfig,
+                &message!(CreateConfigRequest {
+                    request_id: request_id,
+                    config_id: self.new_id(),
+                    name: self.name(),
+                    stack: self.stack(),
+                    value: "x",
+                    replace: self.flag()
+                }),
+            ),
+            2 => Call::new(
+                Method::ControlCreateVolume,
+                &message!(CreateVolumeRequest {
+                    request_id: request_id,
+                    volume_id: self.new_id(),
+                    name: self.name(),
+                    stack: self.stack(),
+                    replaces: self.optional_id()
+                }),
+            ),
+            3 => Call::new(
+                Method::ControlReplaceVolume,
+                &message!(ReplaceVolumeRequest {
+                    request_id: request_id,
+                    replacement_id: self.existing_id()
+                }),
+            ),
             4 => {
-                let network = message!(Network { id: self.new_id(), name: self.name(), stack: self.stack() });
-                Call::new(Method::ControlCreateObject, &message!(CreateRequest { request_id: request_id, object: network.into_object() }))
+                let network = message!(Network {
+                    id: self.new_id(),
+                    name: self.name(),
+                    stack: self.stack()
+                });
+                Call::new(
+                    Method::ControlCreateObject,
+                    &message!(CreateRequest {
+                        request_id: request_id,
+                        object: network.into_object()
+                    }),
+                )
             }
-            5 | 6 => Call::new(Method::ControlRemoveObject, &message!(RemoveRequest {
-                request_id: request_id, kind: self.kind(), selector: self.selector(), force: self.flag()
-            })),
-            7 => Call::new(Method::ControlShareObject, &message!(ShareObjectRequest {
-                request_id: request_id, kind: self.kind(), selector: self.selector(), stack_add: [self.stack()], stack_rm: [self.stack()]
-            })),
-            8 => Call::new(Method::ControlCreateImage, &wire::CreateImageRequest {
-                request_id,
-                image_id: self.new_id(),
-                name: self.pick(IMAGE_NAMES).into(),
-                stack: self.stack(),
-                stage: self.flag(),
-                ..self.image.clone()
-            }),
-            9 => Call::new(Method::ControlRebalanceServices, &message!(RebalanceServicesRequest {
-                request_id: request_id, service: self.optional_selector(), dry_run: self.flag()
-            })),
+            5 | 6 => Call::new(
+                Method::ControlRemoveObject,
+                &message!(RemoveRequest {
+                    request_id: request_id,
+                    kind: self.kind(),
+                    selector: self.selector(),
+                    force: self.flag()
+                }),
+            ),
+            7 => Call::new(
+                Method::ControlShareObject,
+                &message!(ShareObjectRequest {
+                    request_id: request_id,
+                    kind: self.kind(),
+                    selector: self.selector(),
+                    stack_add: [self.stack()],
+                    stack_rm: [self.stack()]
+                }),
+            ),
+            8 => Call::new(
+                Method::ControlCreateImage,
+                &wire::CreateImageRequest {
+                    request_id,
+                    image_id: self.new_id(),
+                    name: self.pick(IMAGE_NAMES).into(),
+                    stack: self.stack(),
+                    stage: self.flag(),
+                    ..self.image.clone()
+                },
+            ),
+            9 => Call::new(
+                Method::ControlRebalanceServices,
+                &message!(RebalanceServicesRequest {
+                    request_id: request_id,
+                    service: self.optional_selector(),
+                    dry_run: self.flag()
+                }),
+            ),
             10 => {
                 let name = self.name();
-                Call::new(Method::ControlCreateService, &message!(CreateServiceRequest {
-                    request_id: request_id, service_id: self.new_id(), spec: self.spec(name)
-                }))
+                Call::new(
+                    Method::ControlCreateService,
+                    &message!(CreateServiceRequest {
+                        request_id: request_id,
+                        service_id: self.new_id(),
+                        spec: self.spec(name)
+                    }),
+                )
             }
             11 => {
                 let name = self.name();
                 let version = state.named::<Service>(&name).map_or(0, Service::version);
-                Call::new(Method::ControlUpdateService, &message!(UpdateServiceRequest {
-                    request_id: request_id, selector: name.clone(), spec: self.spec(name), version: version
-                }))
+                Call::new(
+                    Method::ControlUpdateService,
+                    &message!(UpdateServiceRequest {
+                        request_id: request_id,
+                        selector: name.clone(),
+                        spec: self.spec(name),
+                        version: version
+                    }),
+                )
             }
             _ => self.deploy(request_id),
         }
@@ -190,11 +354,21 @@ impl Attacker {
         let name = self.name();
         let spec = self.spec(name);
         let mut request = message!(DeployStackRequest {
-            request_id: request_id, stack: spec.stack.clone(), services: [spec], prune: self.is_hostile(), dry_run: self.flag()
+            request_id: request_id,
+            stack: spec.stack.clone(),
+            services: [spec],
+            prune: self.is_hostile(),
+            dry_run: self.flag()
         });
         match self.rng.random_range(0..5) {
-            0 => request.secrets.push(message!(StackValue { name: self.name(), value: self.request_id() })),
-            1 => request.configs.push(message!(StackValue { name: self.name(), value: self.request_id() })),
+            0 => request.secrets.push(message!(StackValue {
+                name: self.name(),
+                value: self.request_id()
+            })),
+            1 => request.configs.push(message!(StackValue {
+                name: self.name(),
+                value: self.request_id()
+            })),
             2 => request.staged_image_ids.push(self.existing_id()),
             _ => {}
         }
@@ -223,7 +397,11 @@ async fn check_events(cluster: &TwoStacks, channel: Channel) {
     let mut watch = watch.expect("a deployer may watch").into_inner();
     let mut count = 0;
     while reached < last {
-        let response = watch.message().await.expect("no error").expect("a watch does not end");
+        let response = watch
+            .message()
+            .await
+            .expect("no error")
+            .expect("a watch does not end");
         reached = response.index;
         count += response.events.len();
         for event in response.events {
@@ -231,7 +409,10 @@ async fn check_events(cluster: &TwoStacks, channel: Channel) {
             assert!(!text.contains(CANARY), "{event:?}");
             if let Some(event::Change::Deleted(deleted)) = &event.change {
                 // The attacker may have reused the id, but not before the fixture was complete.
-                assert!(deleted.id != object_id(ID_COUNT - 1) || event.index > cluster.ready_index, "{event:?}");
+                assert!(
+                    deleted.id != object_id(ID_COUNT - 1) || event.index > cluster.ready_index,
+                    "{event:?}"
+                );
             }
         }
     }
@@ -251,10 +432,20 @@ async fn attack(seed: u64) {
     let mut commits = 0;
     for _ in 0..CALLS_PER_CASE {
         let before = replica.state();
-        let call = if attacker.flag() { attacker.read() } else { attacker.write(&before) };
+        let call = if attacker.flag() {
+            attacker.read()
+        } else {
+            attacker.write(&before)
+        };
         let text = call.send(&channel).await.text();
-        assert!(!text.contains(CANARY), "{call:?} revealed another stack: {text:?}");
-        assert!(foreign_objects(&replica.state()) == foreign, "{call:?} changed another stack");
+        assert!(
+            !text.contains(CANARY),
+            "{call:?} revealed another stack: {text:?}"
+        );
+        assert!(
+            foreign_objects(&replica.state()) == foreign,
+            "{call:?} changed another stack"
+        );
         commits += usize::from(replica.state().objects_digest() != before.objects_digest());
     }
     assert!(commits > 0, "some requests are valid");

@@ -13,7 +13,12 @@ use super::fixture::{Call, PUBLIC_IMAGE, TwoStacks, new_id};
 
 /// Returns a call that only a missing permission can make fail with "denied" or "not found". Returns `None` for a method whose
 /// requests are not about one stack.
-pub(super) async fn about_stack(cluster: &TwoStacks, channel: &Channel, method: Method, stack: &str) -> Option<Call> {
+pub(super) async fn about_stack(
+    cluster: &TwoStacks,
+    channel: &Channel,
+    method: Method,
+    stack: &str,
+) -> Option<Call> {
     let new_name = format!("{stack}_new-{:.12}", id_text(&new_id()));
     macro_rules! call {
         ($request:ident { $($field:ident: $value:expr),* }) => {
@@ -30,44 +35,95 @@ pub(super) async fn about_stack(cluster: &TwoStacks, channel: &Channel, method: 
         ..Default::default()
     };
     Some(match method {
-        Method::ControlListObjects => call!(ListRequest { kind: Kind::Service, selector: existing }),
+        Method::ControlListObjects => call!(ListRequest {
+            kind: Kind::Service,
+            selector: existing
+        }),
         Method::ControlExplain => call!(ExplainRequest { service: existing }),
         Method::ControlGetExposure => call!(GetExposureRequest { secret: existing }),
         Method::ControlGetTrafficStats => call!(GetTrafficStatsRequest { service: existing }),
         Method::ControlLogs => call!(LogsRequest { service: existing }),
         Method::ControlExec => exec(existing, String::new()),
-        Method::ControlRebalanceServices => call!(RebalanceServicesRequest { request_id: new_id(), service: existing }),
+        Method::ControlRebalanceServices => call!(RebalanceServicesRequest {
+            request_id: new_id(),
+            service: existing
+        }),
         Method::ControlCreateObject => {
-            let network = Network { id: new_id(), name: new_name, stack: stack.into(), ..Default::default() };
-            call!(CreateRequest { request_id: new_id(), object: network.into_object() })
+            let network = Network {
+                id: new_id(),
+                name: new_name,
+                stack: stack.into(),
+                ..Default::default()
+            };
+            call!(CreateRequest {
+                request_id: new_id(),
+                object: network.into_object()
+            })
         }
         Method::ControlRemoveObject => {
-            let unused = Config { id: new_id(), name: new_name.clone(), stack: stack.into(), ..Default::default() };
+            let unused = Config {
+                id: new_id(),
+                name: new_name.clone(),
+                stack: stack.into(),
+                ..Default::default()
+            };
             cluster.manager.commit(vec![create(unused)]).await;
-            call!(RemoveRequest { request_id: new_id(), kind: Kind::Config, selector: new_name })
+            call!(RemoveRequest {
+                request_id: new_id(),
+                kind: Kind::Config,
+                selector: new_name
+            })
         }
         Method::ControlShareObject => call!(ShareObjectRequest {
-            request_id: new_id(), kind: Kind::Config, selector: existing, stack_add: ["third".to_owned()]
+            request_id: new_id(),
+            kind: Kind::Config,
+            selector: existing,
+            stack_add: ["third".to_owned()]
         }),
         Method::ControlCreateSecret => call!(CreateSecretRequest {
-            request_id: new_id(), secret_id: new_id(), name: new_name, value: "value", stack: stack
+            request_id: new_id(),
+            secret_id: new_id(),
+            name: new_name,
+            value: "value",
+            stack: stack
         }),
         Method::ControlCreateConfig => call!(CreateConfigRequest {
-            request_id: new_id(), config_id: new_id(), name: new_name, value: "value", stack: stack
+            request_id: new_id(),
+            config_id: new_id(),
+            name: new_name,
+            value: "value",
+            stack: stack
         }),
         Method::ControlCreateVolume => call!(CreateVolumeRequest {
-            request_id: new_id(), volume_id: new_id(), name: new_name, stack: stack
+            request_id: new_id(),
+            volume_id: new_id(),
+            name: new_name,
+            stack: stack
         }),
-        Method::ControlReplaceVolume => call!(ReplaceVolumeRequest { request_id: new_id(), replacement_id: service.id() }),
+        Method::ControlReplaceVolume => call!(ReplaceVolumeRequest {
+            request_id: new_id(),
+            replacement_id: service.id()
+        }),
         Method::ControlCreateService => call!(CreateServiceRequest {
-            request_id: new_id(), service_id: new_id(), spec: new_spec
+            request_id: new_id(),
+            service_id: new_id(),
+            spec: new_spec
         }),
         Method::ControlUpdateService => {
             let mut spec = current_spec(service).expect("a spec").clone();
             spec.replicas += 1;
-            call!(UpdateServiceRequest { request_id: new_id(), selector: existing, spec: spec, version: service.version() })
+            call!(UpdateServiceRequest {
+                request_id: new_id(),
+                selector: existing,
+                spec: spec,
+                version: service.version()
+            })
         }
-        Method::ControlDeployStack => call!(DeployStackRequest { request_id: new_id(), stack: stack, services: [new_spec] }),
+        Method::ControlDeployStack => call!(DeployStackRequest {
+            request_id: new_id(),
+            stack: stack,
+            services: [new_spec]
+        }),
         Method::ControlCreateImage => {
             // A user who may not push the blobs is denied before the request is read.
             let pushed = try_push_image(&mut ControlClient::new(channel.clone()), "app:1").await;
@@ -80,7 +136,10 @@ pub(super) async fn about_stack(cluster: &TwoStacks, channel: &Channel, method: 
             Call::new(method, &request)
         }
         Method::ControlPullImage => call!(PullImageRequest {
-            request_id: new_id(), image_id: new_id(), reference: "127.0.0.1:1/app:1", stack: stack
+            request_id: new_id(),
+            image_id: new_id(),
+            reference: "127.0.0.1:1/app:1",
+            stack: stack
         }),
         // A blob belongs to no stack, and a watch covers all stacks that the user may read.
         Method::ControlPushBlob | Method::ControlWatch => return None,
@@ -99,6 +158,10 @@ pub(super) fn exec(task: String, volume: String) -> Call {
         command: vec!["true".into()],
         ..Default::default()
     });
-    let message = Some(exec_input::Message::Start(wire::ExecStart { task, command, volume }));
+    let message = Some(exec_input::Message::Start(wire::ExecStart {
+        task,
+        command,
+        volume,
+    }));
     Call::new(Method::ControlExec, &wire::ExecInput { message })
 }

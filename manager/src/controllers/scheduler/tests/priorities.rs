@@ -32,7 +32,10 @@ fn preempted_task_does_not_name_a_service_of_another_stack() {
         tasks: vec![assigned_task(7, 1, 1), pending(9, 1)],
     };
     cluster.run_pass();
-    assert_eq!(cluster.tasks[0].eviction_reason, "preempted by a service of another stack (priority 5)");
+    assert_eq!(
+        cluster.tasks[0].eviction_reason,
+        "preempted by a service of another stack (priority 5)"
+    );
 }
 
 #[test]
