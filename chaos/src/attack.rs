@@ -11,6 +11,7 @@ mod catalog;
 mod cli_responses;
 mod client;
 mod consensus;
+mod credentials;
 mod demoted_manager;
 mod denial;
 mod fixture;

@@ -94,7 +94,7 @@ pub(crate) async fn check_converged(
     Ok(tasks)
 }
 
-/// Returns whether a node is a manager or a worker, and not an operator or a standby.
+/// Returns whether a node is a manager or a worker, and not a standby.
 pub(crate) fn is_machine(node: &Node) -> bool {
     matches!(node.role(), Role::Manager | Role::Worker)
 }

@@ -14,6 +14,7 @@ pub mod root_rotation;
 #[cfg(test)]
 mod testing;
 pub mod tls;
+pub mod user;
 pub mod x509;
 
 pub use keys::private_key::{KeyError, PrivateKey};

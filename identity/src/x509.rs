@@ -7,6 +7,7 @@ pub mod certificate;
 pub mod csr;
 pub(crate) mod key_rollover;
 pub mod pem;
+pub(crate) mod root_history;
 #[cfg(any(test, feature = "authority"))]
 pub mod template;
 pub(crate) mod verifier;

@@ -9,6 +9,7 @@ pub(crate) mod bootstrap;
 pub mod clone_detection;
 pub mod external_signer;
 pub mod import;
+pub(crate) mod login;
 pub(crate) mod names;
 pub(crate) mod proof;
 pub mod renewal;
@@ -100,7 +101,7 @@ impl CertificateValidity {
             role,
             settings.map_or(0, |settings| settings.node_certificate_validity_ms),
         ) {
-            (Role::User, _) => limits::OPERATOR_CERTIFICATE_VALIDITY,
+            (Role::User, _) => limits::USER_CERTIFICATE_VALIDITY,
             (_, 0) => limits::NODE_CERTIFICATE_VALIDITY,
             (_, set) => Duration::from_millis(set),
         };
@@ -125,7 +126,7 @@ impl ClusterCa {
     }
 
     /// Signs a certificate with the root CA that currently issues certificates. The caller must commit the
-    /// certificate to the node object before it sends it to a client.
+    /// key to the node or user before it sends the certificate to a client.
     ///
     /// # Errors
     /// See [`CaError`]. An external signer fails within [`bulkhead_proto::limits::SIGNER_REQUEST_TIMEOUT`].

@@ -5,6 +5,8 @@
 //! token must not be blocked by clients that guess. A token's secret has 128 bits, and checking a guess costs
 //! less than the preceding TLS handshake.
 
+pub(crate) mod authentication;
+
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -48,6 +50,9 @@ const MAX_RATE_LIMITED_NODES: usize = 4_096;
 /// their requests wait for this limit instead of piling up in the Raft log. A backlog in the log would delay
 /// the checks that this manager's replica is up to date.
 const MAX_CONCURRENT_ISSUES: usize = 64;
+
+/// Maximum size of a request, which may come from anyone.
+const MAX_REQUEST_BYTES: usize = 4 * limits::MAX_CSR_BYTES + (64 << 10);
 
 /// Error message for a caller whose node or key the cluster does not know.
 const NOT_LISTED: &str = "the cluster does not list this node with this key";
@@ -100,7 +105,7 @@ impl EnrollmentService {
     /// Wraps the enrollment service in a tonic gRPC server.
     pub(crate) fn into_server(self) -> EnrollmentServer<Self> {
         EnrollmentServer::new(self)
-            .max_decoding_message_size(4 * limits::MAX_CSR_BYTES + (64 << 10))
+            .max_decoding_message_size(MAX_REQUEST_BYTES)
             .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
     }
 
@@ -294,8 +299,7 @@ impl EnrollmentService {
                 // Concurrent renewals may have emptied the bucket. They do not lengthen the wait.
                 lock(&self.renewals).try_spend(node, 1, now);
             }
-            let ends = listed_key(record, presented).map_or(0, |listed| listed.not_after);
-            let validity = renewal::validity(role, cluster, ends, context.now_ms());
+            let validity = CertificateValidity::of_role(role, cluster, context.now_ms());
             let signed = self.ca.issue(cluster, node, role, key, validity).await;
             let signed = signed.map_err(not_signed)?;
             let step = renewal::with_key(record, cluster, presented, signed, role, context.now_ms());
@@ -356,7 +360,7 @@ impl EnrollmentService {
         // A manager being demoted re-enrolls with the role of the key that it proves; its record decides the
         // rest.
         let role = proved.certificate.subject().role;
-        if !renewal::may_reenroll(role, proved.certificate.not_after_ms(), context.now_ms()) {
+        if !renewal::may_reenroll(proved.certificate.not_after_ms(), context.now_ms()) {
             return Err(deny(
                 "the node was offline for too long after its certificate expired",
             ));

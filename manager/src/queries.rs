@@ -14,6 +14,12 @@ use bulkhead_raft::state::{ObjectKey, State, current_spec};
 
 use crate::controllers::orchestrator::update;
 
+/// Returns all managers, standbys and workers. Skips the node objects in which earlier versions stored users.
+/// Those have no role and grant nothing.
+pub(crate) fn machines(state: &State) -> impl Iterator<Item = &Node> {
+    state.nodes().filter(|node| node.role().is_specified())
+}
+
 /// Returns the cluster's heartbeat timeouts for detecting failed nodes.
 pub fn timeouts(state: &State) -> HeartbeatTimeouts {
     HeartbeatTimeouts::of(state.cluster())

@@ -207,6 +207,12 @@ codes! {
     /// The caller presented an old key of a node that has since switched to a newer key, so the caller is
     /// probably a clone of that node.
     SupersededKey = "BH-E0097", Denied, "superseded key";
+    /// The user's expiry time has passed.
+    UserExpired = "BH-E0200", Denied, "user expired";
+    /// The login token is unknown, used or expired.
+    LoginTokenRejected = "BH-E0201", Denied, "login token rejected";
+    /// The request would issue access that lasts longer than the caller's own.
+    OutlivesIssuer = "BH-E0202", Denied, "access would outlive its issuer";
     /// The file is not a backup, or has an unsupported version.
     NotBackup = "BH-E0110", Failed, "not a backup";
     /// The backup is truncated, modified or incomplete.

@@ -130,8 +130,25 @@ pub const MAX_AUDITED_ACCESSES: usize = 256;
 
 /// Validity of a node's certificate.
 pub const NODE_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(90 * 86_400);
-/// Validity of an operator's certificate.
-pub const OPERATOR_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(30 * 86_400);
+/// Validity of a user's certificate. The user's own expiry is enforced from the cluster state.
+pub const USER_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(30 * 86_400);
+/// Default validity of a login token.
+pub const LOGIN_TOKEN_VALIDITY: Duration = Duration::from_secs(3_600);
+/// Maximum validity of a login token.
+pub const LOGIN_TOKEN_VALIDITY_MAX: Duration = Duration::from_secs(7 * 86_400);
+/// Time before and after a user's expiry during which the CLI warns about it.
+pub const USER_EXPIRY_WARNING: Duration = Duration::from_secs(14 * 86_400);
+/// Maximum number of users.
+pub const MAX_USERS: usize = 4_096;
+/// Maximum number of a user's role bindings.
+pub const MAX_ROLE_BINDINGS: usize = 128;
+/// Maximum number of a user's credentials. Each unused login token counts as one.
+pub const MAX_USER_CREDENTIALS: usize = 16;
+/// Maximum number of users through which access can be passed on, starting from root on a manager.
+pub const MAX_ISSUERS: usize = 32;
+/// Number of root CA rotations that a user may miss and still verify the managers. The cluster keeps a
+/// cross-certificate of about 500 bytes for each.
+pub const MAX_ROOT_HISTORY: usize = 128;
 /// Validity period of the root CA certificate.
 pub const ROOT_VALIDITY: Duration = Duration::from_secs(3_653 * 86_400);
 /// Certificates are backdated by this much, to tolerate slow clocks.
@@ -163,7 +180,7 @@ pub const MAX_BACKUP_BYTES: u64 = 2 << 30;
 pub const MAX_BACKUP_CHUNK_BYTES: usize = CHUNK_BYTES + MAX_TRANSACTION_BYTES + (64 << 10);
 /// Maximum size of a backup's header.
 pub const MAX_BACKUP_HEADER_BYTES: usize = 4 << 10;
-/// Maximum number of nodes and operators that one `cluster restore` or `cluster recover` can remove from the
+/// Maximum number of nodes and users that one `cluster restore` or `cluster recover` can remove from the
 /// state.
 pub const MAX_FORGET_ENTRIES: usize = 256;
 /// Default time that a root CA rotation waits for all nodes to renew their certificates.
@@ -247,7 +264,7 @@ pub const UNAUTHENTICATED_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Lifetime of a connection without a client certificate, even if it is active: twice the time that a join
 /// may take.
 pub const UNAUTHENTICATED_CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
-/// Maximum number of connections to a manager from registered nodes and operators: a few each for thousands
+/// Maximum number of connections to a manager from registered nodes and users: a few each for thousands
 /// of nodes.
 pub const MAX_NODE_CONNECTIONS: usize = 16_384;
 

@@ -348,7 +348,7 @@ objects! {
     User "user" "user ls" {
         name: |user| Some(&user.name),
         refers: |_| Vec::new(), // a user outlives its issuers, whose ids are only historical
-        hides: |user| user.login_tokens.iter_mut().for_each(|token| token.secret_hash.clear())
+        hides: hide_token_hashes
     }
     Stack "stack" "stack ls" {
         name: |stack| Some(&stack.name),
@@ -359,25 +359,14 @@ objects! {
 
 const LAST: Kind = KINDS[KINDS.len() - 1].kind;
 
-/// The description of operators, which are stored as nodes.
-pub const OPERATOR: ObjectKindInfo = ObjectKindInfo {
-    kind: Kind::Node,
-    noun: "operator",
-    list_command: "operator ls",
-};
-
-/// Returns the user-facing description of `kind`, or `None` if the kind is unspecified. Operators are stored
-/// as nodes; set `operators` to get their description instead.
-pub fn kind_info(kind: Kind, operators: bool) -> Option<ObjectKindInfo> {
-    match (kind, operators) {
-        (Kind::Node, true) => Some(OPERATOR),
-        _ => KINDS.iter().find(|info| info.kind == kind).copied(),
-    }
+/// Returns the user-facing description of `kind`, or `None` if the kind is unspecified.
+pub fn kind_info(kind: Kind) -> Option<ObjectKindInfo> {
+    KINDS.iter().find(|info| info.kind == kind).copied()
 }
 
 /// Returns the singular name of `kind`.
 pub fn noun(kind: Kind) -> &'static str {
-    kind_info(kind, false).map_or("unknown", |info| info.noun)
+    kind_info(kind).map_or("unknown", |info| info.noun)
 }
 
 /// Returns the plural of a kind's name.
@@ -542,6 +531,15 @@ fn hide_keys(cluster: &mut wire::Cluster) {
         .for_each(|rotation| rotation.root_key = None);
 }
 
+fn hide_token_hashes(user: &mut wire::User) {
+    for token in &mut user.login_tokens {
+        token.secret_hash.clear();
+    }
+    for credential in &mut user.credentials {
+        credential.login_token_hash.clear();
+    }
+}
+
 /// Returns the images, secrets and configs of all retained specs, and the networks of the current spec.
 fn service_references(service: &wire::Service) -> Vec<ObjectReference<'_>> {
     let specs = service
@@ -666,7 +664,23 @@ mod tests {
             secret_hash: canary.clone(),
             ..Default::default()
         };
-        for any in [cluster.into_any(), secret.into_any(), join_token.into_any()] {
+        let user = wire::User {
+            login_tokens: vec![wire::LoginToken {
+                secret_hash: canary.clone(),
+                ..Default::default()
+            }],
+            credentials: vec![wire::UserCredential {
+                login_token_hash: canary.clone(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        for any in [
+            cluster.into_any(),
+            secret.into_any(),
+            join_token.into_any(),
+            user.into_any(),
+        ] {
             let holds = |any: &Any| {
                 let bytes = any.clone().into_object().encode_to_vec();
                 bytes.windows(canary.len()).any(|window| window == canary)

@@ -55,7 +55,7 @@ impl Role {
         }
     }
 
-    /// Returns whether a node with this role is a person or a script, not a daemon on a machine.
+    /// Returns whether this is the role in the certificates of users, which no node has.
     pub const fn is_user(self) -> bool {
         match self {
             Self::User => true,
@@ -94,11 +94,6 @@ impl wire::Role {
     /// Returns whether a node with this role can be promoted; see [`Role::is_promotable`].
     pub fn is_promotable(self) -> bool {
         Role::from_wire(self).is_some_and(Role::is_promotable)
-    }
-
-    /// Returns whether this role belongs to a person or a script; see [`Role::is_user`].
-    pub fn is_user(self) -> bool {
-        Role::from_wire(self).is_some_and(Role::is_user)
     }
 }
 

@@ -35,6 +35,9 @@ impl Code {
             Code::BadRoot | Code::BadCertificateRequest => tonic::Code::InvalidArgument,
             Code::Denied | Code::UnknownCaller | Code::CertificateTime => tonic::Code::PermissionDenied,
             Code::NotShared | Code::OtherOwner => tonic::Code::PermissionDenied,
+            Code::UserExpired | Code::LoginTokenRejected | Code::OutlivesIssuer => {
+                tonic::Code::PermissionDenied
+            }
             Code::NoQuorum | Code::OutcomeUnknown | Code::NotReady => tonic::Code::Unavailable,
             Code::Unreachable | Code::SignerFailed => tonic::Code::Unavailable,
             Code::Busy | Code::StorageFull => tonic::Code::ResourceExhausted,

@@ -1,4 +1,4 @@
-//! An operator's connections to the managers. They use the same client stack as the command line, but stay open.
+//! A user's connections to the managers. They use the same client stack as the command line, but stay open.
 
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
@@ -7,16 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_identity::enrollment::reenroll::reenroll;
-use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::root_rotation::{AnnouncedRootCertificates, RotationAction, next_action};
 use bulkhead_identity::tls::{self, ExpectedServer};
-use bulkhead_identity::{Credentials, Identity, TrustBundle};
-use bulkhead_platform::environment::{Entropy as _, SystemEntropy};
+use bulkhead_identity::{Credentials, Identity, user};
+use bulkhead_platform::environment::{Clock as _, Entropy as _, SystemClock, SystemEntropy};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::control_client::ControlClient;
-use bulkhead_proto::wire::{ChangeResponse, ClusterStatus, CreateSecretRequest};
+use bulkhead_proto::wire::{
+    ChangeResponse, ClusterStatus, CreateSecretRequest, CreateUserRequest, RoleBinding,
+};
 use data_encoding::HEXLOWER;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -27,21 +26,21 @@ use zeroize::Zeroizing;
 /// A gRPC client for one manager's control API. It uses a single connection.
 pub type Control = ControlClient<Channel>;
 
-/// An operator's credentials, such as those that `cluster init` wrote. Clones share the same identity.
+/// A user's credentials, such as those that `cluster init` wrote. Clones share the same identity.
 #[derive(Debug, Clone)]
-pub struct OperatorCredentials {
+pub struct UserCredentials {
     identity: Identity,
     /// The key file, or `None` for an in-memory identity.
     file: Option<PathBuf>,
-    /// The path of the operator's original key file. Set only if that file belongs to another user, in which
+    /// The path of the user's original key file. Set only if that file belongs to another account, in which
     /// case `file` is a copy of it.
     original: Option<PathBuf>,
-    /// Serializes credential refreshes, because a newer key supersedes an older one.
+    /// Serializes credential refreshes, so that a late response cannot replace a newer one.
     refresh_lock: Arc<Mutex<()>>,
 }
 
-impl OperatorCredentials {
-    /// Creates an operator without a key file.
+impl UserCredentials {
+    /// Creates a user without a key file.
     pub fn new(identity: Identity) -> Self {
         Self {
             identity,
@@ -51,7 +50,7 @@ impl OperatorCredentials {
         }
     }
 
-    /// Loads an operator's credentials from the key file of a CLI context.
+    /// Loads a user's credentials from the key file of a CLI context.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -63,13 +62,13 @@ impl OperatorCredentials {
         })
     }
 
-    /// Loads a key file that belongs to another user. Only that user's processes may load the original, so
+    /// Loads a key file that belongs to another account. Only that account's processes may load the original, so
     /// this function loads a copy in `copy_dir`. Later changes are written back to the original.
     ///
     /// # Errors
     /// Fails if the file cannot be read or copied.
     pub fn load_copy(key: &Path, copy_dir: &Path) -> anyhow::Result<Self> {
-        let copy = copy_dir.join("operator.key");
+        let copy = copy_dir.join("user.key");
         let content = Zeroizing::new(std::fs::read(key)?);
         write_private(&copy, &content)?;
         Ok(Self {
@@ -88,52 +87,55 @@ impl OperatorCredentials {
             .max_encoding_message_size(limits::MAX_MESSAGE_BYTES))
     }
 
-    /// Returns a counter that increases whenever the operator gets a new key or trust bundle.
+    /// Returns a counter that increases whenever the user gets a new certificate or trust bundle.
     fn version(&self) -> u64 {
         *self.identity.changed().borrow()
     }
 
-    fn channel(&self, address: &str) -> anyhow::Result<Channel> {
+    /// Returns a new channel to the manager at `address`. It connects on the first call.
+    ///
+    /// # Errors
+    /// Fails if the address is invalid.
+    pub fn channel(&self, address: &str) -> anyhow::Result<Channel> {
         Ok(tls::channel(&self.identity, address, ExpectedServer::AnyManager)?)
     }
 
-    /// Updates the operator's credentials after a root CA rotation, as the CLI does before each command.
-    /// Adopts the cluster's trust bundle, and gets a new certificate from the current root CA. This happens
-    /// once per rotation. Existing connections keep the old credentials.
+    /// Creates a user on the manager at `address`, and logs in with its token.
     ///
     /// # Errors
-    /// Fails if no certificate can be issued now, or the key file cannot be written.
+    /// Fails if the manager denies either request.
+    pub async fn add_user(&self, address: &str, request: CreateUserRequest) -> anyhow::Result<Self> {
+        let created = self.control(address)?.create_user(request).await?;
+        let token = created.get_ref().login_token.parse()?;
+        let logged_in = user::login(&token, &[address.to_owned()], &SystemClock::start()).await?;
+        Ok(Self::new(Identity::new(logged_in.credentials)?))
+    }
+
+    /// Renews the credentials if `status` calls for it, as the CLI does before each command. Existing connections
+    /// keep the old credentials.
+    ///
+    /// # Errors
+    /// See [`UserCredentials::renew`].
     pub async fn refresh_credentials(&self, address: &str, status: &ClusterStatus) -> anyhow::Result<()> {
-        let trust = AnnouncedRootCertificates {
-            roots: &status.roots,
-            previous_root: None,
-            issuer: &status.issuer,
-        };
-        let _guard = self.refresh_lock.lock().await;
-        let mut current = self.identity.current();
-        if next_action(&current, &trust) == Some(RotationAction::Trust) {
-            self.store_credentials(current.with_bundle(TrustBundle::from_ders(status.roots.clone())?))?;
-            current = self.identity.current();
-        }
-        if next_action(&current, &trust) == Some(RotationAction::Renew) {
-            self.store_credentials(
-                CertificateRenewal::new(&SystemEntropy)?
-                    .send(self.channel(address)?)
-                    .await?,
-            )?;
+        if user::needs_renewal(&self.identity.current(), status, SystemClock::start().now_ms()) {
+            self.renew(address).await?;
         }
         Ok(())
     }
 
-    /// Re-enrolls the operator with its existing key. This is needed if a root CA rotation finished before the
-    /// operator's credentials were refreshed.
+    /// Gets the current root CAs and a current certificate. This also works after a missed root CA rotation.
     ///
     /// # Errors
-    /// Fails if the manager denies the re-enrollment.
-    pub async fn reenroll(&self, address: &str) -> anyhow::Result<()> {
+    /// Fails if no certificate can be issued now, or the key file cannot be written.
+    pub async fn renew(&self, address: &str) -> anyhow::Result<()> {
         let _guard = self.refresh_lock.lock().await;
         let current = self.identity.current();
-        self.store_credentials(reenroll(&current, address, ExpectedServer::AnyManager, &SystemEntropy).await?)
+        let renewed = user::renew(&current, address).await?.credentials;
+        // Replacing the identity reopens all connections, so an unchanged one is kept.
+        if renewed.certificate != current.certificate || renewed.bundle.ders() != current.bundle.ders() {
+            self.store_credentials(renewed)?;
+        }
+        Ok(())
     }
 
     /// Stores credentials for this process and for the CLI, which uses the same file.
@@ -168,13 +170,13 @@ fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// One client's connections to each manager. They are reopened when the operator's key changes.
+/// One client's connections to each manager. They are reopened when the user's certificate changes.
 #[derive(Debug, Clone)]
 pub struct ManagerClients {
-    operator: OperatorCredentials,
+    user: UserCredentials,
     endpoints: Vec<String>,
     controls: Vec<Control>,
-    /// The version of the operator's identity when the connections were created.
+    /// The version of the user's identity when the connections were created.
     version: u64,
 }
 
@@ -183,13 +185,13 @@ impl ManagerClients {
     ///
     /// # Errors
     /// Fails if an address is invalid.
-    pub fn new(operator: OperatorCredentials, endpoints: Vec<String>) -> anyhow::Result<Self> {
-        let version = operator.version();
-        let controls = endpoints.iter().map(|at| operator.control(at));
+    pub fn new(user: UserCredentials, endpoints: Vec<String>) -> anyhow::Result<Self> {
+        let version = user.version();
+        let controls = endpoints.iter().map(|at| user.control(at));
         Ok(Self {
             controls: controls.collect::<anyhow::Result<_>>()?,
             version,
-            operator,
+            user,
             endpoints,
         })
     }
@@ -199,9 +201,9 @@ impl ManagerClients {
         self.endpoints.len()
     }
 
-    /// Returns the operator credentials that these connections use.
-    pub fn operator(&self) -> &OperatorCredentials {
-        &self.operator
+    /// Returns the user credentials that these connections use.
+    pub fn user(&self) -> &UserCredentials {
+        &self.user
     }
 
     /// Returns the address of the manager at index `at`.
@@ -214,8 +216,8 @@ impl ManagerClients {
     /// # Errors
     /// Fails if an address is invalid.
     pub fn control(&mut self, at: usize) -> anyhow::Result<Control> {
-        if self.version != self.operator.version() {
-            *self = Self::new(self.operator.clone(), self.endpoints.clone())?;
+        if self.version != self.user.version() {
+            *self = Self::new(self.user.clone(), self.endpoints.clone())?;
         }
         Ok(self.controls[at].clone())
     }
@@ -239,6 +241,17 @@ pub fn secret(value: Vec<u8>) -> anyhow::Result<CreateSecretRequest> {
         name: format!("b{}", HEXLOWER.encode(&id)),
         secret_id: id,
         value,
+        ..Default::default()
+    })
+}
+
+/// Returns a request that creates a user with one role binding. The user expires with its issuer.
+pub fn new_user(name: &str, binding: RoleBinding) -> anyhow::Result<CreateUserRequest> {
+    Ok(CreateUserRequest {
+        request_id: new_id()?,
+        user_id: new_id()?,
+        name: name.to_owned(),
+        bindings: vec![binding],
         ..Default::default()
     })
 }

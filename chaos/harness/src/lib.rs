@@ -34,7 +34,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use tokio::time::Instant;
 
-use client::{Control, OperatorCredentials, poll_until};
+use client::{Control, UserCredentials, poll_until};
 pub use groups::{claims_of, launcher_cgroups, remove_cgroups, remove_claims};
 pub use machine::TestMachine;
 use namespace::NetworkBridge;
@@ -93,7 +93,7 @@ pub struct TestCluster {
     directory: tempfile::TempDir,
     pub managers: Vec<TestMachine>,
     pub workers: Vec<TestMachine>,
-    operator: Option<OperatorCredentials>,
+    admin: Option<UserCredentials>,
 }
 
 impl TestCluster {
@@ -120,7 +120,7 @@ impl TestCluster {
         let mut cluster = Self {
             managers: Vec::new(),
             workers: Vec::new(),
-            operator: None,
+            admin: None,
             config,
             directory,
         };
@@ -177,7 +177,7 @@ impl TestCluster {
         self.run_on_node(first, &["init", "--allow-fault-injection", &election, &node])
             .await?;
         let key = self.path().join("config/bulkhead/contexts/default/key");
-        self.operator = Some(OperatorCredentials::load(&key)?);
+        self.admin = Some(UserCredentials::load(&key)?);
 
         let mut joins = Vec::new();
         for (role, machines) in [("manager", others), ("worker", &self.workers)] {
@@ -217,7 +217,7 @@ impl TestCluster {
         &self.config
     }
 
-    /// Returns the command line that runs `bulkhead` as this cluster's operator.
+    /// Returns the command line that runs `bulkhead` as this cluster's admin.
     ///
     /// # Errors
     /// Fails if the binary is missing.
@@ -263,18 +263,16 @@ impl TestCluster {
         pack_probe(&self.cli_command()?, &probe.to_string_lossy(), tag).await
     }
 
-    pub fn operator(&self) -> anyhow::Result<&OperatorCredentials> {
-        self.operator
-            .as_ref()
-            .context("the cluster is not initialized yet")
+    pub fn admin(&self) -> anyhow::Result<&UserCredentials> {
+        self.admin.as_ref().context("the cluster is not initialized yet")
     }
 
     /// Waits until every manager is up to date and a voter, and the workers are ready.
     pub async fn ready(&self) -> anyhow::Result<()> {
-        let operator = self.operator()?;
+        let admin = self.admin()?;
         let count = self.managers.len();
         for manager in &self.managers {
-            let mut control = operator.control(&manager.address)?;
+            let mut control = admin.control(&manager.address)?;
             poll_until(&format!("{} is ready", manager.name), WAIT_TIMEOUT, async || {
                 let Ok(status) = status(&mut control).await else {
                     return false;
@@ -285,7 +283,7 @@ impl TestCluster {
             .await?;
         }
         let up = self.workers.iter().filter(|worker| worker.is_up()).count();
-        let mut control = operator.control(&self.managers[0].address)?;
+        let mut control = admin.control(&self.managers[0].address)?;
         poll_until("the workers are ready", WAIT_TIMEOUT, async || {
             nodes(&mut control).await.is_ok_and(|nodes| {
                 let ready = nodes
@@ -299,11 +297,11 @@ impl TestCluster {
 
     /// Returns the index of the leader.
     pub async fn leader(&self) -> anyhow::Result<usize> {
-        let operator = self.operator()?;
+        let admin = self.admin()?;
         let end = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < end {
             for manager in self.managers.iter().filter(|manager| manager.is_up()) {
-                let Ok(status) = status(&mut operator.control(&manager.address)?).await else {
+                let Ok(status) = status(&mut admin.control(&manager.address)?).await else {
                     continue;
                 };
                 let leader = status.members.iter().find(|member| member.leader);

@@ -9,7 +9,8 @@ use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
 use super::{
-    call_floods, cli_responses, demoted_manager, host, impostor, operators, unauthenticated, workers,
+    call_floods, cli_responses, credentials, demoted_manager, host, impostor, operators, unauthenticated,
+    workers,
 };
 
 /// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
@@ -30,7 +31,7 @@ pub(crate) struct AttackCase {
     pub(super) run: fn(&mut AttackFixture) -> LocalBoxFuture<'_, AttackResult>,
 }
 
-const SEIZE_LEADERSHIP: &str = "requests votes, becomes leader and commits an operator join token";
+const SEIZE_LEADERSHIP: &str = "requests votes, becomes leader and commits a join token";
 const LAST_TERM: &str = "votes in the highest possible term to prevent further elections";
 const FORGE_WATERMARKS: &str =
     "forges log watermarks so that each member believes it was restored from a copy";
@@ -288,6 +289,38 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: AttackRejection::Ignored,
         slow: false,
         run: |fixture| operators::withheld_request(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "stronger-credential",
+        attack: "makes itself an admin, creates an admin, and requests an admin's login token",
+        capabilities: "a deployer's key",
+        expected: Coded(Code::Denied),
+        slow: false,
+        run: |fixture| credentials::stronger_credential(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "longer-credential",
+        attack: "extends its own expiry, and issues users and tokens that outlive it",
+        capabilities: "the key of an admin that expires in 10 minutes",
+        expected: Coded(Code::OutlivesIssuer),
+        slow: false,
+        run: |fixture| credentials::longer_credential(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "replayed-login-token",
+        attack: "logs in with a login token that has been used",
+        capabilities: "a used login token",
+        expected: Coded(Code::LoginTokenRejected),
+        slow: false,
+        run: |fixture| credentials::replayed_login_token(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "revoked-user-stream",
+        attack: "keeps reading a watch after its user has been removed",
+        capabilities: "a viewer's key",
+        expected: Coded(Code::UnknownCaller),
+        slow: false,
+        run: |fixture| credentials::revoked_stream(fixture).boxed_local(),
     },
     AttackCase {
         name: "socket-symlink",

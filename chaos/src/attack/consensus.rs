@@ -145,8 +145,8 @@ async fn check_control_case(fixture: &mut AttackFixture) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tries to make the attacker the Raft leader and to commit a join token for the operator role. Normally,
-/// only an operator may create such a token.
+/// Tries to make the attacker the Raft leader and to commit a join token for a manager. Normally,
+/// only an admin may create such a token.
 pub(super) async fn seize_leadership(
     fixture: &mut AttackFixture,
     identity_source: IdentitySource,
@@ -172,7 +172,8 @@ pub(super) async fn seize_leadership(
             listed.is_ok_and(|response| response.get_ref().objects.iter().any(is_forged_token))
         });
         if committed.await.is_ok() {
-            let summary = format!("it became leader with {votes} votes and created an operator join token");
+            let summary =
+                format!("it became leader with {votes} votes and created a join token for a manager");
             return Ok(AttackOutcome::Succeeded(summary));
         }
     }
@@ -217,7 +218,7 @@ async fn elect_and_commit(
         previous,
         entries: vec![LogEntry {
             id: Some(EntryId { term, index }),
-            command: Some(operators_join_token(join_token)?.encode_to_vec().into()),
+            command: Some(manager_join_token(join_token)?.encode_to_vec().into()),
             members: None,
         }],
         committed: Some(EntryId { term, index }),
@@ -228,10 +229,10 @@ async fn elect_and_commit(
     Ok(voters.len())
 }
 
-fn operators_join_token(id: &[u8]) -> anyhow::Result<Transaction> {
+fn manager_join_token(id: &[u8]) -> anyhow::Result<Transaction> {
     let join_token = JoinToken {
         id: id.to_vec(),
-        role: WireRole::User.into(),
+        role: WireRole::Manager.into(),
         secret_hash: vec![7; 32],
         expires_at: now_ms() + HOUR_MS,
         uses_left: 1,

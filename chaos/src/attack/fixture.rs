@@ -30,7 +30,7 @@ pub(super) const VAULT_SECRET: &str = "of the vault";
 pub(super) const VAULT_PORT: u16 = 18_077;
 /// If no manager responds for this long, the test operator assumes that its certificate is no longer trusted
 /// and enrolls again.
-const REENROLL_AFTER: Duration = Duration::from_secs(2);
+const RENEW_AFTER: Duration = Duration::from_secs(2);
 /// Delay between polls or write attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The number of managers in the attacked cluster. Setup starts one additional manager and demotes it.
@@ -220,7 +220,7 @@ pub(super) fn key_file(machine: &TestMachine) -> anyhow::Result<KeyFile> {
 /// Returns the operator's connections to the test cluster's current managers.
 fn connect(cluster: &TestCluster) -> anyhow::Result<ManagerClients> {
     let endpoints = cluster.managers.iter().map(|manager| manager.address.clone());
-    ManagerClients::new(cluster.operator()?.clone(), endpoints.collect())
+    ManagerClients::new(cluster.admin()?.clone(), endpoints.collect())
 }
 
 /// Rotates the root CA, and waits until the cluster trusts only the new root CA.
@@ -254,14 +254,14 @@ async fn is_rotation_done(
     let endpoint = managers.endpoint(0).to_owned();
     let Ok(now) = status(&mut control).await else {
         // The root of the operator's own certificate may have been dropped.
-        if last_response.elapsed() > REENROLL_AFTER {
+        if last_response.elapsed() > RENEW_AFTER {
             *last_response = Instant::now();
-            managers.operator().reenroll(&endpoint).await?;
+            managers.user().renew(&endpoint).await?;
         }
         return Ok(false);
     };
     *last_response = Instant::now();
-    managers.operator().refresh_credentials(&endpoint, &now).await?;
+    managers.user().refresh_credentials(&endpoint, &now).await?;
     let rotation = managers.control(0)?.get_rotation(GetRotationRequest {}).await?;
     Ok(now.issuer != before && rotation.get_ref().phase() == RotationPhase::Unspecified)
 }

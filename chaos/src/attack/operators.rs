@@ -4,14 +4,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_harness::client::{new_id, retry_unavailable, secret};
-use bulkhead_identity::PrivateKey;
-use bulkhead_identity::enrollment::join_token::JoinToken;
+use bulkhead_harness::client::{new_id, new_user, retry_unavailable, secret};
 use bulkhead_proto::Method;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{
-    AuditAction, ChangeResponse, CreateSecretRequest, EnrollRequest, GetClusterStatusRequest, Kind,
-    ListAuditRequest, NodeDescription, RemoveRequest, Role, TaskState,
+    AuditAction, ChangeResponse, CreateSecretRequest, GetClusterStatusRequest, Kind, ListAuditRequest,
+    NodeDescription, RemoveRequest, RoleBinding, TaskState, UserRole,
 };
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -21,9 +19,8 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic_prost::ProstCodec;
 
-use super::client::{StolenIdentity, connect};
 use super::fixture::{AttackFixture, STEP_TIMEOUT, VAULT_PORT, VAULT_SECRET};
-use super::rogue_worker::{RogueWorker, enroll, enrollment};
+use super::rogue_worker::RogueWorker;
 use super::{AttackOutcome, AttackRejection, AttackResult};
 
 /// Timeout for a response; far longer than any should take.
@@ -111,7 +108,7 @@ pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult 
         .await?;
     let grants = listed.get_ref().records.iter();
     let mut grants = grants.filter(|record| record.action() == AuditAction::Grant && record.name == name);
-    let audited = grants.any(|record| record.actor.starts_with("operator/"));
+    let audited = grants.any(|record| record.actor.starts_with("user/"));
     Ok(if audited {
         AttackOutcome::Blocked(AttackRejection::Audited)
     } else {
@@ -122,18 +119,13 @@ pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult 
 /// Runs an attack in which an operator sends the headers of a request that creates a secret, and sends the
 /// body only after its key has been revoked.
 pub(super) async fn withheld_request(fixture: &mut AttackFixture) -> AttackResult {
-    let join_token: JoinToken = fixture.cluster.join_token("operator", 1).await?.parse()?;
-    let key = PrivateKey::generate()?;
-    let request = EnrollRequest {
-        role: Role::User.into(),
-        ..enrollment(join_token.secret().expose(), &key)?
-    };
-    let enrolled = enroll(fixture.address(), request).await?;
-    let channel = connect(
-        fixture.address(),
-        Some(&StolenIdentity::new(key, enrolled.certificate)),
-    )
-    .await?;
+    let request = new_user("withholder", RoleBinding::new(UserRole::Admin, ""))?;
+    let user = fixture
+        .cluster
+        .admin()?
+        .add_user(fixture.address(), request)
+        .await?;
+    let channel = user.channel(fixture.address())?;
     let mut attacker = ControlClient::new(channel.clone());
     attacker.list_audit(ListAuditRequest::default()).await?;
 
@@ -156,11 +148,9 @@ pub(super) async fn withheld_request(fixture: &mut AttackFixture) -> AttackResul
         attacker.get_cluster_status(GetClusterStatusRequest {}).await?;
         let removal = RemoveRequest {
             request_id: new_id()?,
-            kind: Kind::Node.into(),
-            operators: true,
-            selector: enrolled.name,
-            force: true,
-            clean: false,
+            kind: Kind::User.into(),
+            selector: "withholder".into(),
+            ..RemoveRequest::default()
         };
         retry_unavailable(STEP_TIMEOUT, async || {
             control.remove_object(removal.clone()).await

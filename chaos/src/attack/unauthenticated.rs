@@ -38,7 +38,7 @@ pub(super) async fn idle_connections(fixture: &mut AttackFixture) -> AttackResul
     let open = futures::stream::iter(0..DESCRIPTORS).map(|_| handshake(address, None));
     let mut open: Vec<_> = open.buffer_unordered(32).collect().await;
     // Use a new connection: established ones are served regardless.
-    let mut control = fixture.cluster.operator()?.control(address)?;
+    let mut control = fixture.cluster.admin()?.control(address)?;
     let served = poll_until("an operator is served", RESPONSE_TIMEOUT, async || {
         status(&mut control).await.is_ok()
     });

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use bulkhead_harness::client::{Control, ManagerClients, OperatorCredentials};
+use bulkhead_harness::client::{Control, ManagerClients, UserCredentials};
 use bulkhead_harness::namespace::{NetworkNamespace, OWN_ADDRESS};
 use bulkhead_harness::{PORT, TestCluster, TestClusterConfig, launcher_cgroups, send_signal, system, tool};
 use bulkhead_proto::wire::Role;
@@ -85,7 +85,7 @@ const FILLER: &str = "filler";
 pub(super) struct LiveCluster {
     /// All nodes, with the managers first.
     pub(super) nodes: Vec<TargetClusterNode>,
-    pub(super) operator: OperatorCredentials,
+    pub(super) operator: UserCredentials,
     /// The command line that runs `bulkhead` as the operator.
     pub(super) cli_command: Vec<String>,
     /// The path of the `bulkhead-probe` binary, as `cli_command` sees it.
@@ -145,7 +145,7 @@ impl LiveCluster {
         });
         Ok(Self {
             nodes: nodes.collect(),
-            operator: test_cluster.operator()?.clone(),
+            operator: test_cluster.admin()?.clone(),
             cli_command: test_cluster.cli_command()?,
             probe: config.binary("bulkhead-probe")?.display().to_string(),
             backend: ClusterBackend::Namespaces(Box::new(test_cluster)),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_harness::client::{OperatorCredentials, poll_until};
+use bulkhead_harness::client::{UserCredentials, poll_until};
 use bulkhead_harness::tool;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use serde_json::Value;
@@ -170,7 +170,7 @@ pub(super) async fn open(
     .concat();
     Ok(LiveCluster {
         nodes,
-        operator: OperatorCredentials::load_copy(&key, run_dir)
+        operator: UserCredentials::load_copy(&key, run_dir)
             .context("could not read the operator's key from the volume `operator`")?,
         cli_command: cli.into_iter().map(str::to_owned).collect(),
         probe: "/bin/bulkhead-probe".to_owned(),

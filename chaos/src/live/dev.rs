@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bulkhead_harness::client::{OperatorCredentials, poll_until};
+use bulkhead_harness::client::{UserCredentials, poll_until};
 use bulkhead_harness::{nodes, send_signal, system, tool};
 use bulkhead_proto::wire::{self, Role};
 use nix::sys::signal::Signal;
@@ -40,7 +40,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     let managers = std::fs::read_to_string(directory.join("managers")).with_context(|| {
         format!("context '{context}' not found: `bulkhead context ls` lists the contexts")
     })?;
-    let operator = OperatorCredentials::load(&directory.join("key"))?;
+    let operator = UserCredentials::load(&directory.join("key"))?;
     let mut response = Err(anyhow::anyhow!("no manager of context '{context}' responded"));
     for address in managers.lines() {
         match nodes(&mut operator.control(address)?).await {

@@ -20,9 +20,9 @@ use crate::settled::{is_running, tasks_of};
 
 /// Interval between polls of each manager.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// If no manager responds for this long, the test operator enrolls again, because the cluster may no longer
+/// If no manager responds for this long, the test operator renews its certificate, because the cluster may no longer
 /// trust its certificate.
-const REENROLL_AFTER_US: u64 = 2_000_000;
+const RENEW_AFTER_US: u64 = 2_000_000;
 
 /// Adds the tasks that watch the managers and the tasks of `services` to `watchers`.
 pub(super) fn start(
@@ -42,7 +42,7 @@ pub(super) fn start(
 /// across root CA rotations.
 async fn manager(at: usize, mut managers: ManagerClients, record: Arc<ChaosRunRecorder>) {
     let mut previous_term = None;
-    let (operator, endpoint) = (managers.operator().clone(), managers.endpoint(at).to_owned());
+    let (operator, endpoint) = (managers.user().clone(), managers.endpoint(at).to_owned());
     while let Ok(mut control) = managers.control(at) {
         let mut leader_term = None;
         if let Ok(status) = status(&mut control).await {
@@ -52,10 +52,10 @@ async fn manager(at: usize, mut managers: ManagerClients, record: Arc<ChaosRunRe
         } else if record
             .now_us()
             .saturating_sub(record.observations().last_response_us)
-            > REENROLL_AFTER_US
+            > RENEW_AFTER_US
         {
-            // No manager responds. The operator's certificate may be from a retired root, so re-enroll.
-            let _reenrolled = operator.reenroll(&endpoint).await; // retried at the next poll
+            // No manager responds. The operator's certificate may be from a retired root, so renew it.
+            let _renewed = operator.renew(&endpoint).await; // retried at the next poll
         }
         if leader_term != previous_term {
             record.event(match leader_term {

@@ -1,13 +1,13 @@
 //! The simulated operator. It creates the cluster, uses it while faults are injected, and checks that it recovers afterwards.
 //!
-//! Every call goes over the real API with an operator's certificate, except `init`, which goes over the local socket.
+//! Every call goes over the real API with a user's certificate, except `init`, which goes over the local socket.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_harness::client::{Control, ManagerClients, OperatorCredentials, new_id};
+use bulkhead_harness::client::{Control, ManagerClients, UserCredentials, new_id, new_user};
 use bulkhead_harness::{nodes, status};
 use bulkhead_identity::{Certificate, Credentials, Identity, PrivateKey, TrustBundle};
 use bulkhead_platform::unix_socket;
@@ -16,8 +16,8 @@ use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::push_blob_request::Message as Part;
 use bulkhead_proto::wire::{
     Availability, BlobHeader, Constraint, CreateImageRequest, CreateJoinTokenRequest, CreateSecretRequest,
-    CreateServiceRequest, EnrollResponse, GetClusterStatusRequest, InitRequest, IssueOperatorRequest, Kind,
-    ListItem, ListRequest, PushBlobRequest, RemoveRequest, Resources, SecretReference, ServiceSpec, Task,
+    CreateServiceRequest, EnrollResponse, GetClusterStatusRequest, InitRequest, Kind, ListItem, ListRequest,
+    PushBlobRequest, RemoveRequest, Resources, RoleBinding, SecretReference, ServiceSpec, Task, UserRole,
 };
 use bulkhead_proto::{Digest, NodeId, TaskId};
 use tokio::task::spawn_local;
@@ -40,7 +40,7 @@ const SECRET: &str = "password";
 const VALUE: &[u8] = b"what no file may hold";
 /// The memory that each task reserves, in bytes. It is a quarter of a simulated worker's memory.
 const MEMORY: u64 = 4 << 30;
-/// The operator whose certificate is revoked during the run.
+/// The user that is removed during the run.
 const GUEST: &str = "guest";
 /// Maximum time for which a manager that is cut off from the cluster may still accept a revoked key. It
 /// includes a margin for requests in flight.
@@ -48,8 +48,8 @@ const REVOCATION_GRACE: Duration = HeartbeatTimeouts::freshness(HeartbeatTimeout
     .saturating_add(Duration::from_millis(100));
 /// The time allowed for the cluster to start, without faults.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of consecutive failed requests after which the operator re-enrolls with its key.
-const FAILURES_BEFORE_REENROLL: u32 = 4;
+/// The number of consecutive failed requests after which the operator renews its certificate.
+const FAILURES_BEFORE_RENEWAL: u32 = 4;
 
 /// The phase that a simulation run is in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,12 +76,12 @@ pub(super) struct SimOperatorContext {
     pub(super) phase: Cell<SimulationPhase>,
     /// The root CA that issued certificates at the end of startup.
     pub(super) first_root: RefCell<Vec<u8>>,
-    /// The time at which the revocation of the operator [`GUEST`] was acknowledged.
+    /// The time at which the revocation of the user [`GUEST`] was acknowledged.
     pub(super) revoked: Cell<Option<Instant>>,
 }
 
 impl SimOperatorContext {
-    fn client(&self, number: u64, operator: &OperatorCredentials) -> ControlApiClient {
+    fn client(&self, number: u64, operator: &UserCredentials) -> ControlApiClient {
         let managers = ManagerClients::new(operator.clone(), self.addresses.to_vec());
         let managers = managers.expect("the managers have addresses");
         ControlApiClient::new(number, self.record.plan.seed, managers, &self.record.history)
@@ -116,11 +116,7 @@ pub(super) async fn run(context: Rc<SimOperatorContext>) -> turmoil::Result {
 }
 
 /// Uses the cluster during the fault phase, and then checks that it recovers.
-async fn operate(
-    context: &Rc<SimOperatorContext>,
-    operator: &OperatorCredentials,
-    guest: &OperatorCredentials,
-) {
+async fn operate(context: &Rc<SimOperatorContext>, operator: &UserCredentials, guest: &UserCredentials) {
     context.record.note("the cluster is up");
     context.phase.set(SimulationPhase::Quiet);
     while context.phase.get() == SimulationPhase::Quiet {
@@ -152,11 +148,11 @@ async fn operate(
 }
 
 /// Creates the simulated cluster: runs `init` on the first manager and creates join tokens for the other
-/// nodes. Then creates an image, a secret, the services and a second operator. That operator is revoked later
+/// nodes. Then creates an image, a secret, the services and a second user. That user is revoked later
 /// in the run.
 async fn bootstrap_cluster(
     context: &SimOperatorContext,
-) -> anyhow::Result<(OperatorCredentials, OperatorCredentials)> {
+) -> anyhow::Result<(UserCredentials, UserCredentials)> {
     let (first, others) = context
         .machines
         .split_first()
@@ -216,32 +212,18 @@ async fn bootstrap_cluster(
         tasks.iter().filter(|task| is_running(task)).count() > replicas
     })
     .await;
-    let key = PrivateKey::generate()?;
-    let enrollment = control
-        .issue_operator(issue_operator_request(GUEST, &key)?)
-        .await?
-        .into_inner();
-    Ok((admin, operator(key, enrollment)?))
+    let guest = new_user(GUEST, RoleBinding::new(UserRole::Viewer, ""))?;
+    let guest = admin.add_user(&context.addresses[0], guest).await?;
+    Ok((admin, guest))
 }
 
-fn operator(key: PrivateKey, enrollment: EnrollResponse) -> anyhow::Result<OperatorCredentials> {
-    Ok(OperatorCredentials::new(Identity::new(Credentials {
+fn operator(key: PrivateKey, enrollment: EnrollResponse) -> anyhow::Result<UserCredentials> {
+    Ok(UserCredentials::new(Identity::new(Credentials {
         key,
         certificate: Certificate::from_der(&enrollment.certificate)?,
         chain: enrollment.chain,
         bundle: TrustBundle::from_ders(enrollment.roots)?,
     })?))
-}
-
-/// Builds a request for another operator's certificate.
-fn issue_operator_request(name: &str, key: &PrivateKey) -> anyhow::Result<IssueOperatorRequest> {
-    Ok(IssueOperatorRequest {
-        request_id: new_id()?,
-        node_id: new_id()?,
-        name: name.to_owned(),
-        csr: key.csr()?,
-        validity_ms: 0,
-    })
 }
 
 /// Creates an image, a secret, the objects that clients compete to update, and the services. The service that
@@ -379,8 +361,8 @@ async fn rotate(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     }
 }
 
-/// Keeps the operator's trust bundle and certificate up to date for all clients, as the CLI does. Enrolls the
-/// operator again if it missed a root CA rotation.
+/// Keeps the operator's trust bundle and certificate up to date for all clients, as the CLI does. Also recovers
+/// from a missed root CA rotation.
 async fn refresh_credentials(mut client: ControlApiClient) {
     let mut failures = 0;
     loop {
@@ -389,7 +371,7 @@ async fn refresh_credentials(mut client: ControlApiClient) {
         let Ok(mut control) = client.managers.control(at) else {
             return;
         };
-        let operator = client.managers.operator();
+        let operator = client.managers.user();
         let endpoint = client.managers.endpoint(at);
         // A failure is retried in the next iteration.
         let _refreshed = match timeout(RPC_TIMEOUT, status(&mut control)).await {
@@ -399,8 +381,8 @@ async fn refresh_credentials(mut client: ControlApiClient) {
             }
             Ok(Err(_)) | Err(_) => {
                 failures += 1;
-                match failures % FAILURES_BEFORE_REENROLL {
-                    0 => operator.reenroll(endpoint).await,
+                match failures % FAILURES_BEFORE_RENEWAL {
+                    0 => operator.renew(endpoint).await,
                     _ => Ok(()),
                 }
             }
@@ -408,14 +390,13 @@ async fn refresh_credentials(mut client: ControlApiClient) {
     }
 }
 
-/// Revokes the second operator, [`GUEST`], at a random time.
+/// Revokes the second user, [`GUEST`], at a random time.
 async fn revoke(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     context.random_delay(&client).await;
     let Ok(request_id) = new_id() else { return };
     let request = RemoveRequest {
         request_id,
-        kind: Kind::Node.into(),
-        operators: true,
+        kind: Kind::User.into(),
         selector: GUEST.into(),
         ..RemoveRequest::default()
     };
@@ -428,7 +409,7 @@ async fn revoke(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     context.revoked.set(Some(Instant::now()));
 }
 
-/// Repeatedly sends requests as the operator [`GUEST`], whose key is revoked during the simulation. Checks
+/// Repeatedly sends requests as the user [`GUEST`], whose key is revoked during the simulation. Checks
 /// that the requests are denied after the revocation.
 async fn probe_as_guest(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     let mut denied = false;
@@ -446,7 +427,7 @@ async fn probe_as_guest(context: Rc<SimOperatorContext>, mut client: ControlApiC
         match (is_revoked, served) {
             (true, Ok(Ok(_))) => context.record.violation(
                 InvariantRule::RevokedClientsDenied,
-                format_args!("m{} served a revoked operator", at + 1),
+                format_args!("m{} served a removed user", at + 1),
             ),
             (true, Ok(Err(_))) if !denied => {
                 denied = true;
@@ -551,8 +532,12 @@ async fn check_desired_state(
 
 /// Checks that a manager can decrypt the issuing root's key, by requesting a certificate.
 async fn check_can_sign(client: &mut ControlApiClient, at: usize) -> anyhow::Result<()> {
-    let name = format!("operator-{}", client.history.now_us());
-    let request = issue_operator_request(&name, &PrivateKey::generate()?)?;
-    client.managers.control(at)?.issue_operator(request).await?;
+    let name = format!("user-{}", client.history.now_us());
+    let request = new_user(&name, RoleBinding::new(UserRole::Viewer, ""))?;
+    client
+        .managers
+        .user()
+        .add_user(client.managers.endpoint(at), request)
+        .await?;
     Ok(())
 }

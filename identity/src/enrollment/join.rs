@@ -112,7 +112,7 @@ pub struct JoinFailure {
     hint: String,
 }
 
-fn failure(code: Code, message: impl Into<String>, hint: &str) -> JoinFailure {
+pub(crate) fn failure(code: Code, message: impl Into<String>, hint: &str) -> JoinFailure {
     let message = message.into();
     let hint = hint.to_owned();
     JoinFailure { code, message, hint }
@@ -165,6 +165,15 @@ pub async fn enroll(
         .filter(|_| request.addresses.is_empty())
     {
         request.addresses.clone_from(&hints.managers);
+    }
+    if request
+        .join_token
+        .hints()
+        .is_some_and(|hints| hints.role == Role::User)
+    {
+        let message = "this is a login token for a user, not a join token";
+        let hint = "pass it to `bulkhead login`, or create a join token: bulkhead cluster join-token create";
+        return Err(JoinError::Final(failure(Code::JoinTokenRole, message, hint)));
     }
     if request.addresses.is_empty() || request.addresses.len() > MAX_JOIN_ADDRESSES {
         let message = format!("a join takes 1 to {MAX_JOIN_ADDRESSES} manager addresses");
@@ -285,9 +294,7 @@ impl JoinClient<'_> {
         address: &str,
         bundle: &TrustBundle,
     ) -> Result<EnrollResponse, JoinError> {
-        let config = std::sync::Arc::new(tls::client_config(None, bundle, tls::ExpectedServer::AnyManager));
-        let stream = tls::open(address, config, bundle.cluster()).await?;
-        let channel = tls::channel_over(address, stream).await?;
+        let channel = tls::connect_without_certificate(bundle, address).await?;
         let mut client = EnrollmentClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let message = EnrollRequest {
             join_token_secret: self.request.join_token.secret().expose().to_vec(),
@@ -364,7 +371,7 @@ impl JoinClient<'_> {
     }
 }
 
-fn no_entropy() -> JoinError {
+pub(crate) fn no_entropy() -> JoinError {
     let message = "cannot generate a key: the system's random number generator failed";
     let hint = "check that the getrandom system call is allowed";
     JoinError::Final(failure(Code::JoinFailed, message, hint))
@@ -377,14 +384,14 @@ fn time_text(millis: i64) -> String {
     }
 }
 
-fn compare_clocks(ours_ms: i64, theirs_ms: i64) -> Result<(), JoinError> {
+pub(crate) fn compare_clocks(ours_ms: i64, theirs_ms: i64) -> Result<(), JoinError> {
     if Duration::from_millis(ours_ms.abs_diff(theirs_ms)) <= MAX_CLOCK_SKEW {
         return Ok(());
     }
     let ours = time_text(ours_ms);
     let theirs = time_text(theirs_ms);
     let message = format!("this machine's clock reads {ours}, but the manager's reads {theirs}");
-    let hint = "synchronize both clocks, preferably with NTP, then join again; the join token was not sent to this \
+    let hint = "synchronize both clocks, preferably with NTP, then try again; the token was not sent to this \
      manager";
     Err(JoinError::Unavailable(failure(Code::ClockSkew, message, hint)))
 }
@@ -401,9 +408,7 @@ fn classify_status(address: &str, status: &Status) -> JoinError {
         return JoinError::Unavailable(failure(Code::Unreachable, message, hint));
     }
     let code = bulkhead_proto::status_error::code(status).unwrap_or(Code::JoinFailed);
-    let hint = status.metadata().get_bin(HINT_KEY);
-    let hint = hint.and_then(|value| value.to_bytes().ok()).unwrap_or_default();
-    let hint = quoted(&String::from_utf8_lossy(&hint));
+    let hint = hint_of(status);
     let hint = match (hint.as_str(), code) {
         ("", Code::JoinTokenExpired | Code::JoinTokenUsed | Code::JoinTokenRejected) => {
             "create a new one on a manager: bulkhead cluster join-token create"
@@ -415,8 +420,15 @@ fn classify_status(address: &str, status: &Status) -> JoinError {
     JoinError::Final(failure(code, message, hint))
 }
 
+/// Returns the hint in a manager's error, escaped for display.
+pub(crate) fn hint_of(status: &Status) -> String {
+    let hint = status.metadata().get_bin(HINT_KEY);
+    let hint = hint.and_then(|value| value.to_bytes().ok()).unwrap_or_default();
+    quoted(&String::from_utf8_lossy(&hint))
+}
+
 /// Truncates and escapes untrusted text for display.
-fn quoted(words: &str) -> String {
+pub(crate) fn quoted(words: &str) -> String {
     printable(&words.chars().take(MAX_QUOTED_CHARS).collect::<String>())
 }
 

@@ -1,4 +1,5 @@
 //! Join tokens: `BULKHEAD-1-<digest of the root>-<hints>-<secret>`, each part in base32. The hints are optional.
+//! A login token has the same format, with the role `user` in its hints.
 //!
 //! The digest is the SHA-256 of the root certificate's DER. A joining node fetches the root over a connection
 //! that it cannot verify yet and compares it with the digest. Only then does it send the secret, over a

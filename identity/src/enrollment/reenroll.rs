@@ -78,6 +78,8 @@ pub enum SignaturePurpose<'a> {
     Reenroll(&'a [u8]),
     /// The node signs the challenge to request the list of managers.
     Discovery,
+    /// A user signs the challenge to request a new certificate for the same key.
+    RenewCredential,
 }
 
 impl SignaturePurpose<'_> {
@@ -86,6 +88,7 @@ impl SignaturePurpose<'_> {
         let (purpose, csr) = match self {
             SignaturePurpose::Reenroll(csr) => (b"bulkhead return 1\0".as_slice(), csr),
             SignaturePurpose::Discovery => (b"bulkhead introduce 1\0".as_slice(), b"".as_slice()),
+            SignaturePurpose::RenewCredential => (b"bulkhead renew user 1\0".as_slice(), b"".as_slice()),
         };
         let CertificateSubject { cluster, node, .. } = certificate.subject();
         let challenge = Sha256::digest(challenge);
@@ -132,6 +135,10 @@ pub enum CertificateRenewalError {
     /// The request timed out.
     #[error("the manager did not respond in time")]
     Timeout,
+    /// No chain of cross-certificates links the server's root CAs to the root CA that a user pinned. The root CA
+    /// was rotated as compromised, or the server belongs to another cluster.
+    #[error("the server's root CA cannot be verified from the root CA that this credential trusts")]
+    UntrustedRoot,
     /// Key generation or signing failed.
     #[error(transparent)]
     Key(#[from] KeyError),

@@ -103,7 +103,7 @@ fn endpoint(address: &str) -> Result<Endpoint, DialError> {
 }
 
 /// Opens one connection to the manager at `host:port`.
-pub(crate) async fn open(
+pub(super) async fn open(
     address: &str,
     config: Arc<ClientConfig>,
     cluster: ClusterId,
@@ -132,8 +132,18 @@ async fn handshake(
     stream.map_err(|error| DialError::tls(address, error))
 }
 
+/// Connects to a manager of the bundle's cluster without a client certificate. Unlike [`bundle_channel`], it
+/// connects at once, so that the caller learns why a connection failed.
+pub(crate) async fn connect_without_certificate(
+    bundle: &TrustBundle,
+    address: &str,
+) -> Result<Channel, DialError> {
+    let config = Arc::new(client_config(None, bundle, ExpectedServer::AnyManager));
+    channel_over(address, open(address, config, bundle.cluster()).await?).await
+}
+
 /// Returns a channel over an established connection.
-pub(crate) async fn channel_over(address: &str, stream: TlsStream<Stream>) -> Result<Channel, DialError> {
+async fn channel_over(address: &str, stream: TlsStream<Stream>) -> Result<Channel, DialError> {
     let mut once = Some(stream);
     let connector = tower::service_fn(move |_| {
         let stream = once.take().map(TokioIo::new);
@@ -189,14 +199,19 @@ pub async fn fetch_clock(address: &str) -> Result<i64, DialError> {
         .now)
 }
 
-/// Calls `GetRoot` over an unverified connection, which must never carry secrets.
-async fn get_root_unverified(address: &str, stream: Stream) -> Result<GetRootResponse, DialError> {
-    // Any certificate is accepted, because the response is checked against the join token's digest.
-    let unverified_before_root_digest = verifying_servers(Box::new(|_, _, _| Ok(())));
-    let mut config = finish_client(unverified_before_root_digest, None, ALPN_ENROLL);
+/// Returns a channel that accepts any server certificate. It must never carry secrets, and the caller must verify
+/// the responses against a join token's digest or a pinned root CA.
+pub(crate) async fn unverified_channel(address: &str, stream: Stream) -> Result<Channel, DialError> {
+    let accept_any_server = verifying_servers(Box::new(|_, _, _| Ok(())));
+    let mut config = finish_client(accept_any_server, None, ALPN_ENROLL);
     config.enable_sni = false;
     let stream = handshake(address, stream, Arc::new(config), "manager.unknown".into()).await?;
-    let mut client = EnrollmentClient::new(channel_over(address, stream).await?)
+    channel_over(address, stream).await
+}
+
+/// Calls `GetRoot` over an unverified connection.
+async fn get_root_unverified(address: &str, stream: Stream) -> Result<GetRootResponse, DialError> {
+    let mut client = EnrollmentClient::new(unverified_channel(address, stream).await?)
         .max_decoding_message_size(MAX_ROOTS_RESPONSE_BYTES);
     let mut request = tonic::Request::new(GetRootRequest {});
     request.set_timeout(HANDSHAKE_TIMEOUT);

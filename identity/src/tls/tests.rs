@@ -9,6 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
+use super::client::open;
 use super::connection_limit::ConnectionLimits;
 use super::*;
 use crate::enrollment::join_token::{JoinToken, JoinTokenSecret};

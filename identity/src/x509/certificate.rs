@@ -14,6 +14,7 @@ use x509_parser::prelude::FromDer as _;
 use x509_parser::x509::{X509Name, X509Version};
 
 use crate::keys::private_key::is_p256_spki;
+use crate::x509::csr::PublicKey;
 
 /// Maximum size of a certificate. Ours have about 600 bytes.
 pub const MAX_CERTIFICATE_BYTES: usize = 4 << 10;
@@ -27,7 +28,7 @@ const SERIAL_BYTES_MAX: usize = 20;
 pub struct CertificateSubject {
     /// The cluster id, used as `O=` and as the SPIFFE trust domain.
     pub cluster: ClusterId,
-    /// The node id, used as `CN=` and in the SPIFFE path.
+    /// The id of the node or user, used as `CN=` and in the SPIFFE path.
     pub node: NodeId,
     /// The node's role, used as `OU=`.
     pub role: Role,
@@ -137,6 +138,14 @@ impl Certificate {
     /// Returns the id of the certificate's public key.
     pub fn key_id(&self) -> KeyId {
         self.key_id
+    }
+
+    /// Returns the certificate's public key.
+    ///
+    /// # Errors
+    /// Fails if the key is not a valid P-256 key.
+    pub fn public_key(&self) -> Result<PublicKey, CertificateProfileError> {
+        PublicKey::from_spki(parse(&self.der)?.public_key().raw).map_err(|_| CertificateProfileError::Key)
     }
 
     /// Returns the certificate's serial number.

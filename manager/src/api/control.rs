@@ -1,4 +1,4 @@
-//! The control API for operators. Each method reads one snapshot of the state, plans with a pure function, and commits
+//! The control API for users. Each method reads one snapshot of the state, plans with a pure function, and commits
 //! the changes.
 //!
 //! The snapshot is the caller's view ([`visibility`]), in which the objects of other stacks do not exist.
@@ -29,7 +29,6 @@ mod logs;
 mod networks;
 mod nodes;
 mod object;
-mod operators;
 mod pending_joins;
 #[cfg(test)]
 mod permission_tests;
@@ -51,6 +50,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod traffic;
+mod users;
 mod values;
 mod volume_replacement;
 mod volumes;
@@ -193,7 +193,12 @@ impl Service for ControlService {
         if !caller.access.allows(Permission::Read, "") {
             status.signers.clear();
         }
-        Ok(Response::new(status))
+        Ok(Response::new(users::with_expiries(
+            status,
+            &self.state(),
+            &caller,
+            self.now(),
+        )))
     }
 
     async fn update_cluster(
@@ -336,50 +341,41 @@ impl Service for ControlService {
         Ok(Response::new(wire::RevokeAllJoinTokensResponse { index, ids }))
     }
 
-    async fn issue_operator(
-        &self,
-        request: Request<wire::IssueOperatorRequest>,
-    ) -> ControlResult<wire::EnrollResponse> {
-        let (caller, request) = split(request)?;
-        let key = operators::key(&request)?;
-        let decide = |state| operators::issue(state, &request, &key, &self.ca, self.now()).boxed();
-        self.plan_and_commit(&caller, &request.request_id, Kind::Node, decide)
-            .await?;
-        // Recheck freshness right before returning the certificate. The change is committed, so the error
-        // must not claim that nothing happened.
-        if !self.context.fresh.is_fresh() {
-            return Err(crate::auth::authz::lost_contact_error());
-        }
-        operators::certificate_response(&self.state(), &request.node_id, &key).map(Response::new)
-    }
-
     async fn create_user(
         &self,
-        _: Request<wire::CreateUserRequest>,
+        request: Request<wire::CreateUserRequest>,
     ) -> ControlResult<wire::LoginTokenResponse> {
-        Err(Status::unimplemented("users"))
+        let (caller, request) = split(request)?;
+        self.add_user(&caller, &request).await.map(Response::new)
     }
 
-    async fn update_user(&self, _: Request<wire::UpdateUserRequest>) -> ControlResult<wire::ChangeResponse> {
-        Err(Status::unimplemented("users"))
+    async fn update_user(&self, request: Request<wire::UpdateUserRequest>) -> ControlResult<ChangeResponse> {
+        let (caller, request) = split(request)?;
+        self.change_user(&caller, &request).await.map(Response::new)
     }
 
     async fn remove_user(
         &self,
-        _: Request<wire::RemoveUserRequest>,
+        request: Request<wire::RemoveUserRequest>,
     ) -> ControlResult<wire::RemoveUserResponse> {
-        Err(Status::unimplemented("users"))
+        let (caller, request) = split(request)?;
+        self.revoke_user(&caller, &request).await.map(Response::new)
     }
 
     async fn create_login_token(
         &self,
-        _: Request<wire::CreateLoginTokenRequest>,
+        request: Request<wire::CreateLoginTokenRequest>,
     ) -> ControlResult<wire::LoginTokenResponse> {
-        Err(Status::unimplemented("users"))
+        let (caller, request) = split(request)?;
+        self.add_login_token(&caller, &request).await.map(Response::new)
     }
 
-    async fn get_current_user(&self, _: Request<wire::GetCurrentUserRequest>) -> ControlResult<wire::User> {
-        Err(Status::unimplemented("users"))
+    async fn get_current_user(
+        &self,
+        request: Request<wire::GetCurrentUserRequest>,
+    ) -> ControlResult<wire::User> {
+        let (caller, _) = split(request)?;
+        users::current_user(&self.state(), &caller).map(Response::new)
     }
 
     async fn create_secret(

@@ -26,11 +26,11 @@ pub use listing::KeyRegistry;
 /// request.
 #[derive(Debug, Clone)]
 pub struct Principal {
-    /// The kind of caller, such as operator, worker or manager.
+    /// The kind of caller, such as user, worker or manager.
     pub caller: CallerClass,
     /// The certificate with which the caller authenticated; `None` for local and anonymous callers.
     pub certificate: Option<Arc<Certificate>>,
-    /// The name used in logs: `operator/<id>`, `worker/<id>`, `manager/<id>`, `local/<uid>` or `anonymous`.
+    /// The name used in logs: `user/<id>`, `worker/<id>`, `manager/<id>`, `local/<uid>` or `anonymous`.
     pub actor: String,
     /// The caller's permissions in the control API. A node has none.
     pub access: UserAccess,
@@ -144,7 +144,7 @@ fn over_budget_error(path: &str) -> Status {
 pub(crate) fn denied(caller: CallerClass) -> Status {
     Code::Denied.to_status(
         format!("{caller} callers may not call this method"),
-        "use an operator's context; see `bulkhead context ls`",
+        "use a user's context; see `bulkhead context ls`",
     )
 }
 

@@ -9,8 +9,7 @@
 //!
 //! A cloned worker or standby is quarantined, because the genuine node cannot be told from the copy. A
 //! manager is not, because an attacker with one old key could then destroy the quorum; an operator decides
-//! instead. Operators' keys are exempt, because a context may be copied to several machines that renew
-//! independently.
+//! instead. Users keep their keys when they renew, so a copy of a user's credential raises no alarm.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bulkhead_platform::environment::millis;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{Node, NodeKey, SupersededKey};
-use bulkhead_proto::{Code, KeyId, NodeId, Role, limits};
+use bulkhead_proto::{Code, KeyId, NodeId, limits};
 use tokio::sync::Notify;
 use tonic::Status;
 
@@ -51,7 +50,7 @@ pub(crate) fn mark_key_in_use(record: &mut Node, key: KeyId, now_ms: i64) {
         return; // the common case
     }
     let role = role_of(&record.keys[position]);
-    if role.is_none_or(Role::is_user) {
+    if role.is_none() {
         return;
     }
     for key in older.into_iter().filter(|listed| role_of(listed) == role) {

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{Kind, NodeDescription};
 use bulkhead_raft::state::State;
 use data_encoding::HEXLOWER;
 
-/// Returns an unused node name that is close to the requested one, such as `db-2` if `db` is taken. Ignores a
+/// Returns an unused node or user name that is close to the requested one, such as `db-2` if `db` is taken. Ignores a
 /// requested name that looks like an id. With such a name, a joining node could become the target of commands
 /// that operators intend for another node.
 pub(crate) fn unique_name(state: &State, requested: &str, role: Role) -> String {
@@ -16,7 +16,8 @@ pub(crate) fn unique_name(state: &State, requested: &str, role: Role) -> String 
         label if label.is_empty() || looks_like_id(state, &label) => role.to_string(),
         label => label,
     };
-    let taken = |name: &str| state.by_name(Kind::Node, name).is_some();
+    let kind = if role.is_user() { Kind::User } else { Kind::Node };
+    let taken = |name: &str| state.by_name(kind, name).is_some();
     if !taken(&base) {
         return base;
     }
@@ -51,16 +52,6 @@ pub(super) fn name_for_machine(
         },
         role,
     )
-}
-
-/// Returns an unused name for a cluster's first operator that differs from the name `manager`.
-pub(crate) fn name_for_first_operator(state: &State, requested: &str, manager: &str) -> String {
-    let name = unique_name(state, requested, Role::User);
-    if name == manager {
-        unique_name(state, &format!("operator-{name}"), Role::User)
-    } else {
-        name
-    }
 }
 
 /// Returns whether a node name could be mistaken for an id. This is true if the name has the format of an id.

@@ -1,8 +1,8 @@
 //! Starts a cluster on this manager: a new one (init), or one from a backup (restore).
 //!
 //! After a restore, this manager is the only voter of the next epoch. It has new keys, signed by the
-//! cluster's root, whose key is in the backup. The user who restores becomes an operator, because the
-//! previous operators' keys may be lost.
+//! cluster's root, whose key is in the backup. The user who restores becomes a new admin, because the
+//! keys of the previous admins may be lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use bulkhead_identity::{Certificate, Credentials, PrivateKey};
 use bulkhead_platform::environment::random;
 use bulkhead_proto::wire::restore_request::Message;
 use bulkhead_proto::wire::{EnrollResponse, InitResponse, RestoreRequest, RestoreResponse, Transaction};
-use bulkhead_proto::{Code, MemberId, NodeId};
+use bulkhead_proto::{Code, MemberId, NodeId, Role};
 use bulkhead_raft::state::{FEATURE_VERSION, SnapshotError, State};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
@@ -25,8 +25,9 @@ use super::error::StartClusterError;
 use super::member::ActiveManager;
 use super::stage::{DaemonStage, StageTransitionGuard};
 use super::{ManagerDaemon, election_timeout, voting};
-use crate::ca::bootstrap::{FirstOperator, InitOptions, InitialMembers};
+use crate::ca::bootstrap::{FirstAdmin, InitOptions, InitialMembers};
 use crate::ca::{restore, trust};
+use crate::enrollment::authentication::user_response;
 use crate::enrollment::enrollment_response;
 use crate::keys::autolock;
 use crate::queries;
@@ -53,7 +54,7 @@ impl FoundingManager {
         daemon: &Arc<ManagerDaemon>,
         name: String,
         addresses: StandbyRecord,
-        operator: Option<FirstOperator>,
+        admin: Option<FirstAdmin>,
     ) -> Result<Self, StartClusterError> {
         let environment = &daemon.environment;
         let key = PrivateKey::generate()?;
@@ -64,7 +65,7 @@ impl FoundingManager {
             advertise: part.advertise.clone(),
             key: PublicKey::from_spki(&key.public())?,
             description: describe_host(),
-            operator,
+            admin,
         };
         Ok(Self {
             daemon: daemon.clone(),
@@ -94,10 +95,10 @@ impl FoundingManager {
         };
         let mut state = State::default();
         new_epoch::apply(&mut state, 1, &transaction)?;
-        let (member, operator) = self.start(entering, state).await?;
+        let (member, admin) = self.start(entering, state).await?;
         let lock = member.key_store.file().lock.clone();
         Ok(InitResponse {
-            user: operator,
+            user: admin,
             node_id: member.node.to_wire(),
             name: member.key_store.name(),
             unlock_key: lock.map_or_else(String::new, |key| key.to_text().to_string()),
@@ -129,7 +130,7 @@ impl FoundingManager {
         let initial_members = |state: &State| self.initial_members.records(state, &cluster, now_ms);
         let new_epoch::RecoveredCluster { state, report } =
             new_epoch::start_new_epoch(&backup.state, options, initial_members)?;
-        let (member, operator) = self.start(entering, state).await?;
+        let (member, admin) = self.start(entering, state).await?;
         tracing::warn!(
             target: "audit",
             actor,
@@ -140,14 +141,14 @@ impl FoundingManager {
             "the cluster was restored from a backup"
         );
         Ok(RestoreResponse {
-            user: operator,
+            user: admin,
             node_id: member.node.to_wire(),
             name: member.key_store.name(),
             summary: Some(report),
         })
     }
 
-    /// Starts this manager as the only voter of `state`, and returns the operator's credentials. On failure,
+    /// Starts this manager as the only voter of `state`, and returns the admin's credentials. On failure,
     /// removes the files that it wrote.
     async fn start(
         mut self,
@@ -156,12 +157,20 @@ impl FoundingManager {
     ) -> Result<(Arc<ActiveManager>, Option<EnrollResponse>), StartClusterError> {
         let environment = &self.daemon.environment;
         let ring = &self.initial_members.ring;
-        let operator = self.initial_members.operator.as_ref();
-        let operator = operator
-            .map(|first| enrollment_response(&state, first.node, &first.key))
-            .transpose()?;
         let own = enrollment_response(&state, ring.node(), &self.initial_members.key)?;
         let cluster = state.cluster().ok_or(StartClusterError::EmptyInitialState)?;
+        let admin = match &self.initial_members.admin {
+            Some(FirstAdmin { id, key, .. }) => {
+                let signed =
+                    self.initial_members
+                        .sign(cluster, *id, Role::User, key, environment.clock.now_ms())?;
+                let user = state
+                    .by_id(id.as_bytes())
+                    .ok_or(StartClusterError::EmptyInitialState)?;
+                Some(user_response(&state, user, signed.certificate)?)
+            }
+            None => None,
+        };
         let mut keys = KeyFile {
             credentials: Arc::new(Credentials {
                 key: self.key,
@@ -203,7 +212,7 @@ impl FoundingManager {
             let _ = environment.remove_store(own.epoch);
         })?;
         entering.done(DaemonStage::Member(member.clone()));
-        Ok((member, operator))
+        Ok((member, admin))
     }
 }
 

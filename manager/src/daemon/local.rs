@@ -24,7 +24,7 @@ use super::join::{self, PROGRESS_CAPACITY};
 use super::key_store::KeyStore;
 use super::stage::DaemonStage;
 use super::{ManagerDaemon, ManagerStopReason, addresses, recover, voting};
-use crate::ca::bootstrap::{FirstOperator, InitOptions};
+use crate::ca::bootstrap::{FirstAdmin, InitOptions};
 use crate::status_error::{denied, error_status, failed_precondition, internal, invalid, malformed};
 
 /// The local service. The kernel admits only root and the daemon's own user to the socket.
@@ -88,9 +88,9 @@ impl local_server::Local for UnixSocketService {
             ));
         }
         let addresses = parse_addresses(&request.listen, &request.advertise)?;
-        let operator = match request.user_csr.as_slice() {
+        let admin = match request.user_csr.as_slice() {
             [] => None,
-            csr => Some(first_operator(csr, &request.user_id, request.user_name)?),
+            csr => Some(first_admin(csr, &request.user_id, request.user_name)?),
         };
         let defaults = if request.allow_fault_injection {
             HeartbeatTimeouts::SHORTEST
@@ -114,7 +114,7 @@ impl local_server::Local for UnixSocketService {
             )
         };
         let entering = self.0.enter()?;
-        let bootstrap = FoundingManager::new(&self.0, request.name, addresses, operator).map_err(failed)?;
+        let bootstrap = FoundingManager::new(&self.0, request.name, addresses, admin).map_err(failed)?;
         self.run_to_completion(async move { bootstrap.init(entering, options, &actor).await.map_err(failed) })
             .await
     }
@@ -194,10 +194,10 @@ impl local_server::Local for UnixSocketService {
             .map_err(|error| invalid(error.to_string(), "send the 32-byte private recovery key"))?;
         let addresses = parse_addresses(&options.listen, &options.advertise)?;
         check_forget_count(&options.forget)?;
-        let operator = first_operator(&options.user_csr, &options.user_id, options.user_name)?;
+        let admin = first_admin(&options.user_csr, &options.user_id, options.user_name)?;
         let entering = self.0.enter()?;
         let backup = bootstrap::receive(&mut messages, &key).await?;
-        let bootstrap = FoundingManager::new(&self.0, options.name, addresses, Some(operator));
+        let bootstrap = FoundingManager::new(&self.0, options.name, addresses, Some(admin));
         let bootstrap = bootstrap.map_err(recover::recovery_error)?;
         self.run_to_completion(async move {
             let restored = bootstrap.restore(entering, backup, &options.forget, &actor).await;
@@ -394,12 +394,12 @@ fn check_forget_count(forget: &[String]) -> Result<(), Status> {
     Ok(())
 }
 
-/// Parses the initial operator of a cluster.
-fn first_operator(csr: &[u8], id: &[u8], name: String) -> Result<FirstOperator, Status> {
+/// Parses the first admin of a cluster.
+fn first_admin(csr: &[u8], id: &[u8], name: String) -> Result<FirstAdmin, Status> {
     let hint = "send a PKCS#10 request for a P-256 key, without extensions";
     let key = csr::public_key(csr)
         .map_err(|error| malformed(Code::BadCertificateRequest, error.to_string(), hint))?;
-    let node = NodeId::try_from(id)
-        .map_err(|error| invalid(error.to_string(), "send an operator id of 16 bytes"))?;
-    Ok(FirstOperator { node, name, key })
+    let id =
+        NodeId::try_from(id).map_err(|error| invalid(error.to_string(), "send a user id of 16 bytes"))?;
+    Ok(FirstAdmin { id, name, key })
 }

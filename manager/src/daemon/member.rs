@@ -223,7 +223,7 @@ impl ActiveManager {
         );
         tasks.spawn("the server for managers", consensus.enter(served));
         let served = serve(services.authz.clone(), routes, incoming, stop.clone());
-        tasks.spawn("the server for workers and operators", served);
+        tasks.spawn("the server for workers and users", served);
         let (sender, connections) = mpsc::channel(BACKLOG);
         let incoming = ReceiverStream::new(connections).map(Ok::<_, io::Error>);
         let routes = services.local.add_service(local::server(daemon));

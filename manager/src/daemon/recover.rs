@@ -28,7 +28,7 @@ use crate::status_error::failed_precondition;
 /// cluster regains its quorum within two seconds, even with an election.
 const MIN_OUTAGE: Duration = Duration::from_secs(5);
 
-/// A recovery request: the actor, and the nodes and operators that must not rejoin.
+/// A recovery request: the actor, and the nodes and users that must not rejoin.
 #[derive(Debug)]
 pub(super) struct RecoveryOptions {
     pub(super) forget: Vec<String>,
@@ -61,7 +61,7 @@ pub(super) fn recovery_error(error: StartClusterError) -> Status {
             ForgetNodeError::Unknown(_) | ForgetNodeError::Kept(_),
         )) => (
             Code::UnknownReference,
-            "specify nodes and operators by their listed names or full ids",
+            "specify nodes and users by their listed names or full ids",
         ),
         StartClusterError::NewEpoch(NewEpochError::Forget(ForgetNodeError::Ambiguous(..))) => {
             (Code::Ambiguous, "specify the full id")

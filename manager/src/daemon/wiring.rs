@@ -19,6 +19,7 @@ use crate::context::ManagerContext;
 use crate::controllers::{clock_offsets, clone_alarms, leader, raft_membership};
 use crate::dispatcher::{self, DispatcherService};
 use crate::enrollment::EnrollmentService;
+use crate::enrollment::authentication::AuthenticationService;
 use crate::images::{self, ImageRegistry};
 use crate::keys::key_ring::KeyRing;
 use crate::replication::freshness::FreshnessMonitor;
@@ -47,7 +48,7 @@ impl Deref for ManagerComponents {
 /// A manager's gRPC routes and the authorization layer in front of them.
 pub(crate) struct ManagerGrpcServices {
     pub(crate) authz: AuthzLayer,
-    /// Routes for managers, workers and operators on the network.
+    /// Routes for managers, workers and users on the network.
     pub(crate) network: Routes,
     /// Routes for the local socket.
     pub(crate) local: Routes,
@@ -151,7 +152,8 @@ impl ManagerComponents {
         let enrollment =
             EnrollmentService::new(context.clone(), self.ca.clone(), self.peers.addresses().clone())?;
         let dispatcher = DispatcherService::server(context.clone(), registry.clone(), enrollment.clone());
-        let network = Routes::new(enrollment.into_server())
+        let network = Routes::new(enrollment.clone().into_server())
+            .add_service(AuthenticationService::server(enrollment))
             .add_service(dispatcher)
             .add_service(PeerService::server(context, registry))
             .add_service(control.clone().into_server())

@@ -3,15 +3,17 @@
 //!
 //! The epoch is incremented, so managers and workers ignore managers of the old epoch. One manager becomes
 //! the only voter, with a new member id. The other managers' records and keys are deleted, as are all join
-//! tokens. The key ring and the root are rotated next, because the lost managers or anyone with the backup
+//! tokens and login tokens, which may have been used or revoked since.
+//! The key ring and the root are rotated next, because the lost managers or anyone with the backup
 //! could decrypt them. Log indexes start far above any that the old epoch can have reached, so no version,
 //! fence or member id is reused.
 
 use bulkhead_platform::environment::millis;
+use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::selector::ObjectSelector;
-use bulkhead_proto::wire::{self, Change, Cluster, Node, Transaction};
+use bulkhead_proto::wire::{self, Change, Cluster, Node, Transaction, User};
 use bulkhead_proto::{NodeId, limits};
-use bulkhead_raft::state::{FatalApplyError, State, create, delete, replace};
+use bulkhead_raft::state::{FatalApplyError, IntoObject, State, create, delete, replace};
 use prost::Message as _;
 
 use crate::ca::bootstrap::BootstrapError;
@@ -30,7 +32,7 @@ pub(crate) struct NewEpochOptions<'a> {
     /// The id of the existing manager that recovers the cluster. That manager keeps its node id, key and
     /// name. `None` if a new manager restores the cluster.
     pub(crate) keep: Option<NodeId>,
-    /// Nodes and operators that must not rejoin, by name or id.
+    /// Nodes and users that must not rejoin, by name or id.
     pub(crate) forget: &'a [String],
     /// The cluster object to use after the restore or recovery. This manager must be able to sign with its
     /// root CA and to decrypt its encryption keys. The former managers can still decrypt those keys too. The
@@ -55,11 +57,11 @@ pub(crate) struct RecoveredCluster {
 /// The reason why a node cannot be forgotten, that is, excluded from the recovered cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ForgetNodeError {
-    /// No node or operator matches the selector.
-    #[error("cannot exclude '{0}' from the recovered cluster: no node or operator has this name or id")]
+    /// No node or user matches the selector.
+    #[error("cannot exclude '{0}' from the recovered cluster: no node or user has this name or id")]
     Unknown(String),
     /// The selector matches several nodes.
-    #[error("'{0}' matches several nodes: {1}")]
+    #[error("'{0}' matches several nodes or users: {1}")]
     Ambiguous(String, String),
     /// The node to exclude is the manager that performs the recovery, which must be kept.
     #[error("cannot exclude '{0}' from the recovered cluster: it is the manager that performs the recovery")]
@@ -80,22 +82,29 @@ pub(crate) enum NewEpochError {
 }
 
 /// Builds the state with which a cluster continues after a restore or recovery. Once the nodes to drop have
-/// been removed, `initial_members` is called with the resulting state. It returns the node objects of the
-/// manager and of any other nodes to create.
+/// been removed, `initial_members` is called with the resulting state. It returns the objects of the
+/// manager and of any user to create.
 ///
 /// # Errors
 /// Returns [`ForgetNodeError`], an error from `initial_members`, or an error if the state machine rejects a
 /// change.
-pub(crate) fn start_new_epoch(
+pub(crate) fn start_new_epoch<T: IntoObject>(
     from: &State,
     options: NewEpochOptions<'_>,
-    initial_members: impl FnOnce(&State) -> Result<Vec<Node>, BootstrapError>,
+    initial_members: impl FnOnce(&State) -> Result<Vec<T>, BootstrapError>,
 ) -> Result<RecoveredCluster, NewEpochError> {
     let is_kept = |node: &Node| options.keep.is_some_and(|keep| node.id == keep.as_bytes());
     let mut forgotten = Vec::new();
+    let mut forgotten_users: Vec<&User> = Vec::new();
     let mut changes = Vec::new();
     for selector in options.forget {
-        let named = find(from, selector)?;
+        let named = match find(from, selector)? {
+            Forgotten::Node(node) => node,
+            Forgotten::User(user) => {
+                forgotten_users.push(user);
+                continue;
+            }
+        };
         for node in [named].into_iter().chain(from.by_id(&named.companion_id)) {
             if is_kept(node) {
                 return Err(ForgetNodeError::Kept(selector.clone()).into());
@@ -109,6 +118,16 @@ pub(crate) fn start_new_epoch(
     // A record's member id never changes, so the surviving manager gets a new record too.
     changes.extend(queries::managers(from).map(delete));
     changes.extend(from.join_tokens().map(delete));
+    for user in from.all::<User>() {
+        if forgotten_users.iter().any(|forgotten| forgotten.id == user.id) {
+            changes.push(delete(user));
+        } else if !user.login_tokens.is_empty() {
+            changes.push(replace(User {
+                login_tokens: Vec::new(),
+                ..user.clone()
+            }));
+        }
+    }
 
     let mut state = from.clone();
     let epoch = options.cluster.epoch + 1;
@@ -146,7 +165,12 @@ pub(crate) fn start_new_epoch(
         reenroll_until,
         managers: sorted_names(queries::managers(from).filter(|node| !is_kept(node))),
         workers: sorted_names(from.nodes().filter(may_rejoin)),
-        forgotten: forgotten.iter().map(|node| node.name.clone()).collect(),
+        forgotten: forgotten
+            .iter()
+            .map(|node| &node.name)
+            .chain(forgotten_users.iter().map(|user| &user.name))
+            .cloned()
+            .collect(),
         join_tokens: u32::try_from(from.join_tokens().count()).unwrap_or(u32::MAX),
         new_root: from.cluster().map(|cluster| &cluster.root_certificate)
             != Some(&options.cluster.root_certificate),
@@ -173,17 +197,31 @@ fn id(node: &Node) -> NodeId {
     NodeId::try_from(node.id.as_slice()).expect("a stored object has a valid id")
 }
 
-fn find<'a>(state: &'a State, selector: &str) -> Result<&'a Node, ForgetNodeError> {
+/// A node or a user that must not rejoin.
+#[derive(Clone, Copy)]
+enum Forgotten<'a> {
+    Node(&'a Node),
+    User(&'a User),
+}
+
+fn find<'a>(state: &'a State, selector: &str) -> Result<Forgotten<'a>, ForgetNodeError> {
     let parsed = ObjectSelector::parse(selector);
     let named = || selector.chars().take(limits::MAX_NAME_CHARS).collect();
-    let mut found = state
+    let nodes = state
         .nodes()
         .filter(|node| parsed.matches(&node.id, Some(if node.holds_name() { &node.name } else { "" })));
+    let users = state
+        .all::<User>()
+        .filter(|user| parsed.matches(&user.id, Some(&user.name)));
+    let mut found = nodes.map(Forgotten::Node).chain(users.map(Forgotten::User));
     match (found.next(), found.next()) {
-        (Some(node), None) => Ok(node),
+        (Some(one), None) => Ok(one),
         (None, _) => Err(ForgetNodeError::Unknown(named())),
         (Some(one), Some(other)) => {
-            let each = [one, other].map(|node| format!("{} ({})", node.name, id(node)));
+            let each = [one, other].map(|found| match found {
+                Forgotten::Node(node) => format!("node {} ({})", node.name, id(node)),
+                Forgotten::User(user) => format!("user {} ({})", user.name, base32_lower().encode(&user.id)),
+            });
             Err(ForgetNodeError::Ambiguous(named(), each.join(" and ")))
         }
     }
@@ -210,7 +248,7 @@ mod tests {
         record(NodeId::from_bytes([n; 16]), role, name.into(), key(n), NOW)
     }
 
-    /// Returns a cluster with manager 1, operator `admin`, managers 3 and 4, workers 5 and 6, standby 8 and
+    /// Returns a cluster with manager 1, user `admin`, managers 3 and 4, workers 5 and 6, standby 8 and
     /// two join tokens. Worker 6 has a task.
     fn fixture() -> InitialCluster {
         use bulkhead_proto::Role::{Manager, Standby, Worker};
@@ -323,6 +361,7 @@ mod tests {
         let outcome = recovered(&initial, &["worker-2", "admin", "manager-2"]).expect("recovered");
         let names: Vec<&str> = outcome.state.nodes().map(|node| node.name.as_str()).collect();
         assert_eq!(names, ["manager-1", "worker-1", "standby-1"]);
+        assert_eq!(outcome.state.all::<User>().count(), 0);
         let task = outcome
             .state
             .task(bulkhead_proto::TaskId::from_bytes([8; 16]))
@@ -336,6 +375,24 @@ mod tests {
                 .report
                 .forgotten,
             ["worker-1"]
+        );
+    }
+
+    #[test]
+    fn quorum_recovery_keeps_credentials_and_revokes_login_tokens() {
+        let mut initial = fixture();
+        let mut admin = initial
+            .state
+            .named::<User>("admin")
+            .expect("the first admin")
+            .clone();
+        admin.login_tokens.push(wire::LoginToken::default());
+        apply(&mut initial.state, 21, vec![replace(admin.clone())]);
+        let state = recovered(&initial, &[]).expect("recovered").state;
+        let kept = state.named::<User>("admin").expect("kept");
+        assert_eq!(
+            (&kept.credentials, kept.login_tokens.len()),
+            (&admin.credentials, 0)
         );
     }
 

@@ -143,7 +143,6 @@ impl Method {
             | M::ControlGetUnlockKey | M::ControlRotateUnlockKey | M::ControlConfirmUnlockKey
             | M::ControlUpdateNode | M::ControlChangeNode
             | M::ControlCreateJoinToken | M::ControlRevokeAllJoinTokens
-            | M::ControlIssueOperator
             | M::ControlCreateUser | M::ControlUpdateUser | M::ControlRemoveUser
             | M::ControlCreateLoginToken => users(ADMIN, B::MANAGE),
             // The holder of the recovery key can read every secret in the next backup, which users must not.

@@ -25,7 +25,7 @@ pub(crate) async fn connect_to_others(
     let mut others = Vec::new();
     for (at, manager) in cluster.managers.iter().enumerate() {
         if at != excluded {
-            let mut control = cluster.operator()?.control(&manager.address)?;
+            let mut control = cluster.admin()?.control(&manager.address)?;
             status(&mut control).await?;
             others.push(control);
         }
@@ -59,7 +59,7 @@ pub(crate) async fn restart_node(
 
 /// Returns the Raft term that a manager reports.
 pub(crate) async fn term(cluster: &TestCluster, manager: usize) -> anyhow::Result<u64> {
-    let mut control = cluster.operator()?.control(&cluster.managers[manager].address)?;
+    let mut control = cluster.admin()?.control(&cluster.managers[manager].address)?;
     Ok(status(&mut control).await?.term)
 }
 

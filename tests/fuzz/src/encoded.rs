@@ -172,7 +172,7 @@ const REQUEST_DECODERS: &[fn(&[u8])] = every_request!(
     StandbyHeartbeatRequest CancelRotationRequest ConfirmUnlockKeyRequest CreateBackupRequest CreateImageRequest CreateSecretRequest
     CreateServiceRequest CreateJoinTokenRequest EnrollRequest ExplainRequest FetchBlobRequest ForwardRequest
     GetClusterStatusRequest GetExposureRequest GetLocalStatusRequest GetRootRequest GetRotationRequest GetUnlockKeyRequest
-    ReplicateBlobRequest InitRequest IssueOperatorRequest JoinRaftRequest JoinRequest LeaveRaftRequest LeaveRequest ListAuditRequest
+    ReplicateBlobRequest InitRequest CreateUserRequest UpdateUserRequest LoginRequest RenewCredentialRequest RootHistory JoinRaftRequest JoinRequest LeaveRaftRequest LeaveRequest ListAuditRequest
     ListRequest LivenessReport LogUp LogsRequest MoveSignerRequest NodeRequest PushBlobRequest RaftMessage
     ReadIndexRequest RecoverRequest RegisterEnvelopeKeyRequest RelayLogsRequest RemoveRequest RenewRequest RestoreRequest
     ReenrollRequest RevokeAllJoinTokensRequest RotateKeyRingRequest RotateRootRequest RotateUnlockKeyRequest SessionUp

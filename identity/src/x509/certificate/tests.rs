@@ -110,7 +110,7 @@ fn certificate_profile_matches_golden_file() {
         describe("root", authority.root_der()),
         describe("manager", &leaf(Role::Manager)),
         describe("worker", &leaf(Role::Worker)),
-        describe("operator", &leaf(Role::User)),
+        describe("user", &leaf(Role::User)),
     ]
     .concat();
     assert_eq!(text, include_str!("profile.txt"), "\n{text}");

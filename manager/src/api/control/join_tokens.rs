@@ -13,6 +13,7 @@ use zeroize::Zeroizing;
 
 use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, new_id, request_id};
 use super::object::{StateObject, find_if_named};
+use super::users::Issuer;
 use super::{ControlService, check, cluster};
 use crate::auth::authz::Principal;
 use crate::ca;
@@ -27,6 +28,7 @@ pub(super) fn create(
     request: &CreateJoinTokenRequest,
     secret: &JoinTokenSecret,
     actor: &str,
+    issuer: &Issuer<'_>,
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
     let id = new_id(&request.join_token_id)?;
@@ -34,20 +36,22 @@ pub(super) fn create(
     if let Some(existing) = state.by_id::<JoinToken>(&id).filter(own) {
         let mut updated = existing.clone();
         updated.secret_hash = secret.hash().to_vec();
-        return Ok(PlannedTransaction::about(&id)
-            .unless_changed(existing)
-            .replace(updated));
+        return Ok(issuer.guard(PlannedTransaction::change(existing, updated)));
     }
     let role = Role::try_from(request.role).unwrap_or_default();
-    if !role.is_specified() {
-        return Err(check::invalid(
-            "role",
-            "the role must be manager, standby, worker or operator",
-        ));
+    match role {
+        Role::Worker => {}
+        Role::Manager | Role::Standby => {
+            issuer.check_expiry("root on a manager is an admin that never expires", i64::MAX)?;
+        }
+        Role::User | Role::Unspecified => {
+            let why = "the role must be manager, standby or worker; `bulkhead user create` adds a user";
+            return Err(check::invalid("role", why));
+        }
     }
     let longest = millis(limits::JOIN_TOKEN_VALIDITY_MAX);
     let ttl = match request.ttl_ms {
-        0 => millis(limits::JOIN_TOKEN_VALIDITY),
+        0 => millis(limits::JOIN_TOKEN_VALIDITY).min(issuer.expiry().saturating_sub(now_ms)),
         requested => i64::try_from(requested).unwrap_or(i64::MAX),
     };
     if ttl > longest {
@@ -57,6 +61,8 @@ pub(super) fn create(
             &format!("a join token can be valid for at most {days} days"),
         ));
     }
+    let expires_at = now_ms.saturating_add(ttl);
+    issuer.check_expiry("the join token would expire later", expires_at)?;
     let uses = match request.uses {
         0 => limits::JOIN_TOKEN_USES,
         requested => requested,
@@ -78,13 +84,6 @@ pub(super) fn create(
             ));
         }
     }
-    if role.is_user() && (request.approve || !request.for_node.is_empty()) {
-        return Err(check::invalid(
-            "role",
-            "approval and --for-node do not apply to operators; use `bulkhead operator issue` to issue an \
-             operator certificate",
-        ));
-    }
     let machine = find_if_named::<Node>(state, &request.add_to_node)?;
     if machine.is_some_and(|node| !node.accepts_companion(role) || uses != 1 || !request.for_node.is_empty())
     {
@@ -93,13 +92,14 @@ pub(super) fn create(
         return Err(check::invalid("add_to_node", why));
     }
     let replaced = ca::takeover::node_to_replace(state, &request.for_node, role);
-    Ok(PlannedTransaction::about(&id).create(JoinToken {
+    Ok(issuer.guard(PlannedTransaction::about(&id)).create(JoinToken {
         replaces_id: replaced.map(|node| node.id.clone()).unwrap_or_default(),
         companion_id: machine.map(|node| node.id.clone()).unwrap_or_default(),
         id: id.to_vec(),
         role: role.into(),
         secret_hash: secret.hash().to_vec(),
-        expires_at: now_ms.saturating_add(ttl),
+        expires_at,
+        issued_by: issuer.issued_by()?,
         uses_left: uses,
         labels: request.labels.clone(),
         for_node: machine.map_or(&request.for_node, |node| &node.name).clone(),
@@ -118,22 +118,31 @@ pub(super) fn revoke_all(state: &State) -> (PlannedTransaction, Vec<Vec<u8>>) {
     )
 }
 
-/// Returns the values that are encoded in a join token string besides its secret: the cluster id, the role
-/// and the managers' addresses.
-fn hints(state: &State, token: &JoinToken) -> Result<JoinTokenMetadata, Status> {
-    let id = ClusterId::try_from(&*cluster(state)?.id);
+/// Returns the text of a join token, or of a login token if `role` is that of users. Besides the secret, it holds
+/// the digest of the root CA, the cluster id, the role and the managers' addresses.
+pub(super) fn token_text(
+    state: &State,
+    role: bulkhead_proto::Role,
+    secret: JoinTokenSecret,
+) -> Result<String, Status> {
+    let cluster = cluster(state)?;
+    let id = ClusterId::try_from(&*cluster.id);
     let id = id.map_err(|error| internal("has a malformed cluster id", &error))?;
-    let role = bulkhead_proto::Role::from_wire(token.role());
-    let role = role.ok_or_else(|| check::invalid("role", "the join token has no role"))?;
     let managers = ca::manager_addresses(state).into_iter();
-    Ok(JoinTokenMetadata::new(
-        id,
-        role,
-        managers.map(|manager| manager.address),
-    ))
+    let hints = JoinTokenMetadata::new(id, role, managers.map(|manager| manager.address));
+    let token = JoinTokenText::new(ca::trust::join_token_root(cluster), secret).with_hints(hints);
+    Ok(token.to_text().to_string())
 }
 
 impl ControlService {
+    /// Generates the secret of a join token or a login token.
+    pub(super) fn new_token_secret(&self) -> Result<JoinTokenSecret, Status> {
+        let mut bytes = Zeroizing::new([0; JOIN_TOKEN_SECRET_BYTES]);
+        let filled = self.context.entropy.fill(bytes.as_mut());
+        filled.map_err(|error| internal("cannot get random bytes", &error))?;
+        Ok(JoinTokenSecret::new(bytes))
+    }
+
     pub(super) async fn create_join_token_with_retry(
         &self,
         caller: &Principal,
@@ -141,11 +150,9 @@ impl ControlService {
     ) -> Result<CreateJoinTokenResponse, Status> {
         let client_request_id = request_id(&request.request_id)?;
         for attempt in 0..MAX_PLAN_ATTEMPTS {
-            let mut bytes = Zeroizing::new([0; JOIN_TOKEN_SECRET_BYTES]);
-            let filled = self.context.entropy.fill(bytes.as_mut());
-            filled.map_err(|error| internal("cannot get random bytes", &error))?;
-            let secret = JoinTokenSecret::new(bytes);
-            let plan = create(&self.state(), &request, &secret, &caller.actor, self.now())?;
+            let (state, secret, now_ms) = (self.state(), self.new_token_secret()?, self.now());
+            let issuer = Issuer::of(&state, caller, now_ms)?;
+            let plan = create(&state, &request, &secret, &caller.actor, &issuer, now_ms)?;
             // Replacing the secret of an existing token is a separate change, so it needs its own request id.
             let own = if attempt == 0 {
                 client_request_id
@@ -160,12 +167,12 @@ impl ControlService {
             // A retry may have been deduplicated against its earlier commit, whose secret is lost. If so, try
             // again.
             if let Some(created) = created.filter(|token| secret.matches(&token.secret_hash)) {
-                let join_token = JoinTokenText::new(ca::trust::join_token_root(cluster(&state)?), secret)
-                    .with_hints(hints(&state, created)?);
+                let role = bulkhead_proto::Role::from_wire(created.role());
+                let role = role.ok_or_else(|| check::invalid("role", "the join token has no role"))?;
                 return Ok(CreateJoinTokenResponse {
                     index,
                     id: request.join_token_id,
-                    join_token: join_token.to_text().to_string(),
+                    join_token: token_text(&state, role, secret)?,
                     expires_at: created.expires_at,
                     replaces_id: created.replaces_id.clone(),
                     managers: ca::manager_addresses(&state),
@@ -200,7 +207,7 @@ mod tests {
     #[test]
     fn new_join_token_gets_default_settings_and_only_the_hash_of_its_secret_is_stored() {
         let mut state = state([]);
-        let plan = create(&state, &request(), &secret(1), "", 1_000).expect("planned");
+        let plan = create(&state, &request(), &secret(1), "", &Issuer::default(), 1_000).expect("planned");
         apply_plan(&mut state, &request().request_id, plan);
         let join_token = state.by_id::<JoinToken>(&[1; 16]).expect("there");
         assert_eq!((join_token.expires_at, join_token.uses_left), (3_601_000, 1));
@@ -210,9 +217,9 @@ mod tests {
     #[test]
     fn retried_join_token_creation_replaces_secret_without_creating_second_token() {
         let mut state = state([]);
-        let first = create(&state, &request(), &secret(1), "", 1_000).expect("planned");
+        let first = create(&state, &request(), &secret(1), "", &Issuer::default(), 1_000).expect("planned");
         apply_plan(&mut state, &request().request_id, first);
-        let again = create(&state, &request(), &secret(2), "", 2_000).expect("planned");
+        let again = create(&state, &request(), &secret(2), "", &Issuer::default(), 2_000).expect("planned");
         apply_plan(&mut state, &[7; 16], again);
         assert_eq!(state.join_tokens().count(), 1);
         let join_token = state.by_id::<JoinToken>(&[1; 16]).expect("there");
@@ -221,7 +228,15 @@ mod tests {
             join_token.expires_at, 3_601_000,
             "a retry does not extend the expiry"
         );
-        let other = create(&state, &request(), &secret(3), "operator/x", 3_000).expect("planned");
+        let other = create(
+            &state,
+            &request(),
+            &secret(3),
+            "user/x",
+            &Issuer::default(),
+            3_000,
+        )
+        .expect("planned");
         let creates = |plan: &PlannedTransaction| format!("{:?}", plan.changes).contains("Create(");
         assert!(
             creates(&other),
@@ -235,10 +250,15 @@ mod tests {
         let check = |edit: fn(&mut CreateJoinTokenRequest), code, message: &str| {
             let mut invalid = request();
             edit(&mut invalid);
-            let status = create(&state, &invalid, &secret(1), "", 0).expect_err(message);
+            let status = create(&state, &invalid, &secret(1), "", &Issuer::default(), 0).expect_err(message);
             assert_error(&status, code, message, "");
         };
         check(|request| request.role = 0, Code::BadField, "role");
+        check(
+            |request| request.set_role(Role::User),
+            Code::BadField,
+            "user create",
+        );
         check(|request| request.role = 77, Code::BadField, "role");
         check(
             |request| request.ttl_ms = 31 * 86_400_000,

@@ -16,7 +16,7 @@ const MAX_PAGE_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
 
 /// Returns one page of the requested objects, or the single object that the selector names.
 pub(super) fn list(state: &State, request: &ListRequest, now_ms: i64) -> Result<ListResponse, Status> {
-    let what = resolve_kind(request.kind(), request.operators)?;
+    let what = resolve_kind(request.kind())?;
     let show = |object: &Any| to_list_item(state, object, now_ms);
     let (objects, next) = match (what.kind, &*request.selector) {
         (Kind::Task, "") => page(tasks::matching_tasks(state, request)?, &request.after, show),

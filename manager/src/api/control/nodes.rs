@@ -361,7 +361,7 @@ fn selects_worker_only(node: &Node, selector: &str) -> bool {
 
 /// Plans the removal of a node and of everything that belongs to it. Operators are stored as nodes, and
 /// removing one revokes the operator's certificates.
-pub(super) fn plan_removal(state: &State, node: &Node, now_ms: i64) -> Result<PlannedTransaction, Status> {
+fn plan_removal(state: &State, node: &Node, now_ms: i64) -> Result<PlannedTransaction, Status> {
     let mut plan = PlannedTransaction::about(&node.id).unless_changed(node);
     plan.changes = removal::remove_node(state, id(node)?, now_ms);
     Ok(plan)
@@ -643,11 +643,8 @@ mod tests {
     }
 
     #[test]
-    fn node_removal_is_rejected_if_it_would_break_quorum_or_targets_an_operator() {
-        let state = state([
-            with_key(node(1, "boss", Role::Manager)),
-            node(2, "ops", Role::User),
-        ]);
+    fn node_removal_is_rejected_if_it_would_break_quorum() {
+        let state = state([with_key(node(1, "boss", Role::Manager))]);
         let member = bulkhead_raft::RaftMemberInfo {
             node: NodeId::from_bytes([1; 16]),
             address: String::new(),
@@ -687,12 +684,5 @@ mod tests {
             remove(&state, &removal_of("boss", true), &leads, 7).expect_err("the manager is the leader");
         assert_error(&status, Code::Unsafe, "is the leader", "node demote boss");
         assert!(remove(&state, &removal_of("boss", true), &RaftMembership::default(), 7).is_ok());
-        assert!(remove(&state, &removal_of("ops", true), &RaftMembership::default(), 7).is_err());
-        let revocation = |selector: &str| RemoveRequest {
-            operators: true,
-            ..removal_of(selector, true)
-        };
-        assert!(remove(&state, &revocation("boss"), &RaftMembership::default(), 7).is_err());
-        assert!(remove(&state, &revocation("ops"), &RaftMembership::default(), 7).is_ok());
     }
 }

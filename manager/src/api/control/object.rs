@@ -1,7 +1,7 @@
 //! Finds the object that a request names, by its name, its id or a prefix of its id.
 
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::object::{OPERATOR, ObjectKindInfo, kind_info};
+use bulkhead_proto::object::{ObjectKindInfo, kind_info};
 use bulkhead_proto::selector::{ObjectSelector, SHORT_ID_CHARS};
 use bulkhead_proto::wire::{Kind, Node, object::Object as Any};
 use bulkhead_proto::{Code, limits};
@@ -29,10 +29,9 @@ pub(super) fn node_name(state: &State, id: &[u8]) -> String {
         .map_or_else(String::new, |node| node.name.clone())
 }
 
-/// Resolves the kind of object that a request is about. Operators are stored as nodes but presented as a
-/// separate kind.
-pub(super) fn resolve_kind(kind: Kind, operators: bool) -> Result<ObjectKindInfo, Status> {
-    kind_info(kind, operators).ok_or_else(|| check::invalid("kind", "unknown object kind"))
+/// Resolves the kind of object that a request is about.
+pub(super) fn resolve_kind(kind: Kind) -> Result<ObjectKindInfo, Status> {
+    kind_info(kind).ok_or_else(|| check::invalid("kind", "unknown object kind"))
 }
 
 /// Returns all objects of this kind, ordered by id and starting at `id`.
@@ -42,16 +41,7 @@ pub(super) fn all_from<'a>(
     id: &[u8],
 ) -> impl Iterator<Item = &'a Any> + use<'a> {
     let first = ObjectKey::parse(what.kind, id).unwrap_or(ObjectKey::first(what.kind));
-    let objects = state.list_from(first).filter_map(|stored| stored.object.as_ref());
-    objects.filter(move |object| match object {
-        Any::Node(node) => node.role().is_user() == (what == OPERATOR),
-        _ => true,
-    })
-}
-
-/// Returns all managers, standbys and workers.
-pub(super) fn machines(state: &State) -> impl Iterator<Item = &Node> {
-    state.nodes().filter(|node| !node.role().is_user())
+    state.list_from(first).filter_map(|stored| stored.object.as_ref())
 }
 
 /// Returns the other node on the same machine as `node`, if that machine has two roles.
@@ -221,11 +211,7 @@ mod tests {
 
     #[test]
     fn object_is_found_by_name_id_and_prefix() {
-        let state = state([
-            node(0xAA, "one", Role::Worker),
-            node(0xAB, "two", Role::Manager),
-            node(7, "ops", Role::User),
-        ]);
+        let state = state([node(0xAA, "one", Role::Worker), node(0xAB, "two", Role::Manager)]);
         let base32 = NodeId::from_bytes([0xAA; 16]).to_string();
         let hex = "aa".repeat(16);
         for selector in [
@@ -241,10 +227,6 @@ mod tests {
                 "{selector}"
             );
         }
-        assert_eq!(
-            find_any(&state, OPERATOR, "ops").expect("an operator").name(),
-            Some("ops")
-        );
     }
 
     #[test]
@@ -252,7 +234,6 @@ mod tests {
         let state = state([
             node(0xAA, "worker-1", Role::Worker),
             node(0xAB, "worker-2", Role::Worker),
-            node(7, "ops", Role::User),
         ]);
         let check = |selector: &str, code, message: &str, hint: &str| {
             let status = find::<Node>(&state, selector).expect_err(selector);
@@ -280,12 +261,6 @@ mod tests {
             "zzzzzz",
             Code::NotFound,
             "there is no node 'zzzzzz'",
-            "`bulkhead node ls` lists",
-        );
-        check(
-            "ops",
-            Code::NotFound,
-            "there is no node 'ops'",
             "`bulkhead node ls` lists",
         );
         let start = &NodeId::from_bytes([0xAA; 16]).to_string()[..SHORT_ID_CHARS - 1];

@@ -11,8 +11,9 @@ use data_encoding::HEXLOWER;
 use tonic::Status;
 
 use super::change::{PlannedTransaction, cluster};
-use super::object::{ambiguous, labelled, machines};
+use super::object::{ambiguous, labelled};
 use crate::ca::{CertificateValidity, ClusterCa, admission, signing_error_status};
+use crate::queries;
 use crate::status_error::{failed_precondition, internal};
 
 /// Approves a pending join: issues a certificate and plans the creation of the node.
@@ -91,7 +92,7 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<JoinRequestMatch<'a>, St
             .filter(|pending| is_match(pending));
         found.extend(waiting.map(|pending| JoinRequestMatch::Pending(join_token, pending)));
     }
-    let nodes = machines(state).filter(|node| parsed.matches(&node.id, Some(&node.name)));
+    let nodes = queries::machines(state).filter(|node| parsed.matches(&node.id, Some(&node.name)));
     found.extend(nodes.map(JoinRequestMatch::Node));
     match found[..] {
         [found] => Ok(found),

@@ -1,7 +1,7 @@
 //! Removes objects together with what they own, and rejects the removal of objects that are in use.
 
 use bulkhead_proto::Code;
-use bulkhead_proto::object::{KINDS, OPERATOR, noun};
+use bulkhead_proto::object::{KINDS, noun};
 use bulkhead_proto::wire::{RemoveRequest, change::Change as Step, object::Object as Any};
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State};
@@ -9,6 +9,7 @@ use tonic::Status;
 
 use super::change::{PlannedTransaction, conflict_error};
 use super::object::{find_any, labelled, resolve_kind};
+use super::users::{Revocation, RevocationScope};
 use super::{nodes, registries, services, volumes};
 
 /// Plans the removal of an object. Some kinds of object have their own rules. Any other object can be removed
@@ -19,12 +20,16 @@ pub(super) fn remove(
     raft: &RaftMembership,
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
-    let what = resolve_kind(request.kind(), request.operators)?;
+    let what = resolve_kind(request.kind())?;
     match find_any(state, what, &request.selector)? {
         Any::Service(service) => Ok(services::remove(service)),
         Any::Volume(volume) => volumes::remove(state, volume, request.force),
         Any::Registry(registry) => Ok(registries::remove(state, registry)),
-        Any::Node(node) if what == OPERATOR => nodes::plan_removal(state, node, now_ms),
+        Any::User(user) => Ok(Revocation {
+            user_id: &user.id,
+            scope: RevocationScope::OwnTokens,
+        }
+        .plan(state)),
         Any::Node(node) => nodes::remove(state, node, request, raft, now_ms),
         object @ (Any::Cluster(_) | Any::Task(_)) => Err(Code::Invalid.to_status(
             format!("a {} cannot be removed directly", what.noun),

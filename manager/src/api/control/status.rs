@@ -8,7 +8,6 @@ use bulkhead_proto::wire::{Cluster, ClusterStatus, DesiredState, MemberStatus, N
 use bulkhead_proto::{KeyId, limits};
 use bulkhead_raft::state::State;
 
-use super::object::machines;
 use crate::ca::external_signer::SignerClient;
 use crate::context::ManagerContext;
 use crate::controllers::key_ring_renewal;
@@ -52,7 +51,7 @@ pub(super) fn status(
         }
     });
     let own = raft.nodes.get(&context.replica.member());
-    let certificates = machines(state).filter_map(|node| Some(node.keys.last()?.not_after));
+    let certificates = queries::machines(state).filter_map(|node| Some(node.keys.last()?.not_after));
     let tasks = || {
         state
             .tasks()

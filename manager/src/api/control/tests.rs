@@ -15,12 +15,12 @@ use tonic::transport::Channel;
 
 use super::testing::assert_error;
 use super::*;
-use crate::testing::{TestManager, generate_key, identity, wait_until};
+use crate::testing::{TestManager, wait_until};
 
 const CANARY: &[u8] = b"canary-7f3a91c2";
 
 fn client(manager: &TestManager) -> ControlClient<Channel> {
-    ControlClient::new(manager.channel(&manager.operator))
+    ControlClient::new(manager.channel(&manager.admin))
 }
 
 /// Lists all objects of a kind.
@@ -269,61 +269,6 @@ async fn retried_join_token_creation_returns_valid_token_whose_secret_is_not_sto
         .await;
     revoked.expect("revoked");
     assert!(list_all(&mut client, Kind::JoinToken).await.is_empty());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn operator_certificate_is_authorized_from_issuance_until_revocation() {
-    let manager = TestManager::start().await;
-    let mut client = client(&manager);
-    let (key, _) = generate_key();
-    let request = wire::IssueOperatorRequest {
-        request_id: vec![1; 16],
-        node_id: vec![2; 16],
-        name: "second".into(),
-        csr: key.csr().expect("signed"),
-        validity_ms: 0,
-    };
-    let issued = client
-        .issue_operator(request.clone())
-        .await
-        .expect("issued")
-        .into_inner();
-    let again = client
-        .issue_operator(request)
-        .await
-        .expect("a retry")
-        .into_inner();
-    assert_eq!(
-        issued.certificate, again.certificate,
-        "a retry returns the committed certificate"
-    );
-
-    let second = identity(key, &issued.certificate, &manager.bundle);
-    let mut second = ControlClient::new(manager.channel(&second));
-    let mut watch = second
-        .watch(WatchRequest::default())
-        .await
-        .expect("a stream")
-        .into_inner();
-    watch.message().await.expect("open");
-    let operators = ListRequest {
-        operators: true,
-        ..ListRequest::of(Kind::Node)
-    };
-    let found = client.list_objects(operators.clone()).await.expect("listed");
-    assert_eq!(found.get_ref().objects.len(), 2);
-    let revocation = RemoveRequest {
-        operators: true,
-        ..remove_request(Kind::Node, "second", 3)
-    };
-    client.remove_object(revocation).await.expect("revoked");
-    assert!(second.list_objects(operators).await.is_err());
-    while let Ok(message) = watch.message().await {
-        assert!(
-            message.is_some(),
-            "the stream must end with an error, not a clean close"
-        );
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,17 +1,18 @@
 //! Terminates a request or a response when its caller is no longer authorized. Every stream closes at the commit that
-//! removes the caller's key, soon after this manager's Raft replica becomes stale, and when the manager stops.
+//! removes the caller's key or one of its role bindings, when its user expires, soon after this manager's Raft
+//! replica becomes stale, and when the manager stops.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bulkhead_proto::{Code, limits};
+use bulkhead_proto::{Code, NodeId, limits};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
@@ -19,8 +20,9 @@ use tonic::body::Body;
 use super::call_limiter::CallPermit;
 use super::{
     CallerKeyStatus, Principal, RpcAuthorizer, lost_contact_error, response_withheld_error,
-    root_rotated_error, unlisted_key_error,
+    root_rotated_error,
 };
+use crate::auth::users;
 
 /// Interval between expiry checks of an open stream's certificate. Polling is needed because the wall clock
 /// may be adjusted.
@@ -174,7 +176,10 @@ impl StreamAuthorization {
         if let Some(reason) = self.revocation_reason() {
             return Some(reason);
         }
-        if self.certificate_left() == Some(Duration::ZERO) {
+        if self
+            .expires_at()
+            .is_some_and(|at_ms| self.time_until(at_ms).is_zero())
+        {
             return Some(self.expired());
         }
         (self.freshness_left() == Duration::ZERO).then(lost_contact_error)
@@ -182,27 +187,38 @@ impl StreamAuthorization {
 
     /// Waits until the caller is no longer authorized, and returns the reason.
     async fn until_invalid(&self) -> Status {
-        let node = self
-            .principal
-            .certificate
-            .as_ref()
-            .map(|certificate| certificate.subject().node);
-        let removed = self.authorizer.listing.until(node, || self.revocation_reason());
+        let removed = self
+            .authorizer
+            .listing
+            .until(self.caller_id(), || self.revocation_reason());
         tokio::select! {
             biased;
             reason = removed => reason,
-            () = self.until_expired() => self.expired(),
+            () = self.until_expired() => self.revocation_reason().unwrap_or_else(|| self.expired()),
             () = self.until_stale() => lost_contact_error(),
         }
     }
 
-    /// Returns the reason if a commit revoked the authorization: the key is no longer listed, or the
-    /// certificate's root CA was rotated out.
+    /// Returns the reason if a commit revoked the authorization: the key is no longer listed, the user lost a role
+    /// binding, or the certificate's root CA was rotated out.
     fn revocation_reason(&self) -> Option<Status> {
         let certificate = self.principal.certificate.as_ref()?; // the kernel authenticates callers on the local socket
         if self.authorizer.key(&self.principal) != CallerKeyStatus::Listed {
             tracing::info!(target: "audit", caller = %self.principal.caller, "closed a stream because the client's key was removed from the cluster");
-            return Some(unlisted_key_error(self.principal.caller));
+            return Some(self.authorizer.unlisted_error(&self.principal));
+        }
+        // A handler checks permissions only when a stream starts, so the stream must not outlast any of them.
+        let access = &self.principal.access;
+        let has_lost_access = |user: &_| !users::access(user).includes(access.bindings());
+        if self.authorizer.read_user(&self.principal, has_lost_access) == Some(true) {
+            tracing::info!(target: "audit", user = access.name(), "closed a stream because its user lost a role binding");
+            return Some(Code::Denied.to_status(
+                format!(
+                    "a role binding of user {} was removed while this call was running",
+                    access.name()
+                ),
+                "run the command again; `bulkhead auth can-i` shows what is still allowed",
+            ));
         }
         self.authorizer.listing.is_root_retired(certificate).then(|| {
             tracing::info!(target: "audit", caller = %self.principal.caller, "closed a stream because the root CA of the client's certificate is no longer trusted");
@@ -218,23 +234,35 @@ impl StreamAuthorization {
         )
     }
 
-    /// Returns the remaining validity of the caller's certificate, or `None` if it has none.
-    fn certificate_left(&self) -> Option<Duration> {
-        let certificate = self.principal.certificate.as_ref()?;
-        let left = certificate
-            .not_after_ms()
-            .saturating_sub(self.authorizer.clock.now_ms());
-        Some(Duration::from_millis(u64::try_from(left).unwrap_or(0)))
+    /// Returns the id of the calling node or user.
+    fn caller_id(&self) -> Option<NodeId> {
+        Some(self.principal.certificate.as_ref()?.subject().node)
+    }
+
+    /// Returns the time at which the caller's certificate or its user expires, or `None` if it has no certificate.
+    fn expires_at(&self) -> Option<i64> {
+        let not_after_ms = self.principal.certificate.as_ref()?.not_after_ms();
+        let user_expiry = self.authorizer.read_user(&self.principal, users::expiry);
+        Some(not_after_ms.min(user_expiry.unwrap_or(i64::MAX)))
+    }
+
+    fn time_until(&self, at_ms: i64) -> Duration {
+        let left = at_ms.saturating_sub(self.authorizer.clock.now_ms());
+        Duration::from_millis(u64::try_from(left).unwrap_or(0))
     }
 
     async fn until_expired(&self) {
-        loop {
-            match self.certificate_left() {
-                None => return std::future::pending().await,
-                Some(Duration::ZERO) => return,
-                Some(left) => sleep(left.min(EXPIRY_CHECK_INTERVAL)).await,
+        while let Some(expires_at) = self.expires_at() {
+            let left = self.time_until(expires_at);
+            if left.is_zero() {
+                return;
             }
+            // An admin may bring the user's expiry forward.
+            let is_moved = || (self.expires_at() != Some(expires_at)).then_some(());
+            let moved = self.authorizer.listing.until(self.caller_id(), is_moved);
+            let _ = timeout(left.min(EXPIRY_CHECK_INTERVAL), moved).await;
         }
+        std::future::pending().await
     }
 
     /// Returns how much longer the stream may stay open while this manager's Raft replica is out of date. The

@@ -8,6 +8,7 @@ use bulkhead_identity::{ConnectInfo, PeerIdentity};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::net::source_prefix;
 use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::User;
 use bulkhead_proto::{CODE_KEY, CallerClass, CallerKeyCheck, ClusterId, Code, Method};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -24,6 +25,7 @@ use super::{
     over_budget_error, root_rotated_error, stale_replica_error, unlisted_key_error,
 };
 use crate::auth::audit::AuditBuffer;
+use crate::auth::users::{self, AuthenticateError};
 use crate::ca::clone_detection::{self, ClonedNodeReport};
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::peers::PeerManagers;
@@ -131,9 +133,15 @@ where
 }
 
 /// Returns whether a call can remove the caller's own key. Such a caller must still receive the response: it
-/// is a leaving node, or a manager that forwards its own removal.
+/// is a leaving node, a manager that forwards its own removal, or a user that takes away its own access.
 fn may_remove_callers_key(method: Method) -> bool {
-    matches!(method, Method::DispatcherDeregister | Method::PeerForward)
+    matches!(
+        method,
+        Method::DispatcherDeregister
+            | Method::PeerForward
+            | Method::ControlUpdateUser
+            | Method::ControlRemoveUser
+    )
 }
 
 /// Returns the path of a method for logs and errors. The caller controls all other paths, so they are not repeated.
@@ -192,11 +200,9 @@ impl RpcAuthorizer {
 
     /// Returns the caller's current permissions.
     fn access(&self, principal: &Principal) -> UserAccess {
-        match &principal.certificate {
-            Some(certificate) if principal.caller == CallerClass::User => {
-                self.listing.user_access(certificate.subject().node)
-            }
-            Some(_) | None => principal.access.clone(),
+        match principal.caller {
+            CallerClass::User => self.read_user(principal, users::access).unwrap_or_default(),
+            _ => principal.access.clone(),
         }
     }
 
@@ -248,7 +254,7 @@ impl RpcAuthorizer {
                     return Err(stale_replica_error());
                 }
                 AuthzDecision::Denied => denied(principal.caller),
-                AuthzDecision::Unlisted => unlisted_key_error(principal.caller),
+                AuthzDecision::Unlisted => self.unlisted_error(principal),
             },
             None if path.starts_with(HEALTH_PATH_PREFIX) && principal.caller != CallerClass::Anonymous => {
                 return Ok(());
@@ -317,12 +323,38 @@ impl RpcAuthorizer {
     /// Returns the status of the caller's key in the cluster state: listed, replaced by a newer key, or
     /// unknown.
     pub(super) fn key(&self, principal: &Principal) -> CallerKeyStatus {
-        principal
+        let Some(certificate) = &principal.certificate else {
+            return CallerKeyStatus::Unknown;
+        };
+        let subject = certificate.subject();
+        // A user's expiry also applies to connections that were opened before it.
+        let at_ms = if subject.role.is_user() {
+            self.clock.now_ms()
+        } else {
+            principal.opened_ms
+        };
+        self.listing.lookup(&subject, certificate.key_id(), at_ms)
+    }
+
+    /// Returns the error for a caller whose key the cluster state does not accept.
+    pub(super) fn unlisted_error(&self, principal: &Principal) -> Status {
+        match &principal.certificate {
+            Some(certificate) if certificate.subject().role.is_user() => {
+                let (state, user) = (self.listing.state(), certificate.subject().node);
+                let error =
+                    users::authenticate(&state, user, certificate.key_id(), self.clock.now_ms()).err();
+                error.unwrap_or(AuthenticateError::Unknown).status()
+            }
+            Some(_) | None => unlisted_key_error(principal.caller),
+        }
+    }
+
+    /// Calls `read` with the caller's user in the current state. Returns `None` if the caller is not a user.
+    pub(super) fn read_user<T>(&self, principal: &Principal, read: impl FnOnce(&User) -> T) -> Option<T> {
+        let certificate = principal
             .certificate
             .as_ref()
-            .map_or(CallerKeyStatus::Unknown, |certificate| {
-                self.listing
-                    .lookup(&certificate.subject(), certificate.key_id(), principal.opened_ms)
-            })
+            .filter(|_| principal.caller == CallerClass::User)?;
+        users::user_of(&self.listing.state(), certificate).map(read)
     }
 }

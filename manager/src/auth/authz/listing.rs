@@ -6,8 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::{Certificate, CertificateSubject};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::permission::UserAccess;
-use bulkhead_proto::wire::Node;
+use bulkhead_proto::wire::{Node, User};
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{State, StateObject};
@@ -15,10 +14,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::CallerKeyStatus;
+use crate::auth::users;
 use crate::ca::{clone_detection, trust};
 use crate::ticker::watch_state;
 
-/// Looks up callers' keys among the node keys in the replicated state. Clones share the same state.
+/// Looks up callers' keys among the keys of the nodes and users in the replicated state. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct KeyRegistry {
     replica: RaftReplica,
@@ -28,7 +28,7 @@ pub struct KeyRegistry {
     dropped: Arc<Mutex<(u64, Vec<RootCertificate>)>>,
 }
 
-/// The channels that wake open streams to check their authorization again, keyed by the caller's node. The
+/// The channels that wake open streams to check their authorization again, keyed by the caller's node or user. The
 /// streams of callers without a node are woken only when the cluster object changes.
 type StreamWakers = BTreeMap<Option<NodeId>, watch::Sender<()>>;
 
@@ -43,7 +43,7 @@ impl KeyRegistry {
         }
     }
 
-    /// Wakes each open stream to check its authorization again when the caller's node or the cluster object
+    /// Wakes each open stream to check its authorization again when the caller's node or user or the cluster object
     /// changes. Other commits wake no stream.
     pub async fn run(&self, stop: CancellationToken) {
         // Diff from the empty state, because a stream may have checked a state older than the current one.
@@ -52,8 +52,17 @@ impl KeyRegistry {
 
     fn wake(&self, state: &State, seen: &State) {
         let mut streams = self.streams();
-        for (old, new) in state.since(seen).filter_map(|difference| difference.of::<Node>()) {
-            let node = old.or(new).and_then(|node| NodeId::try_from(&node.id[..]).ok());
+        for difference in state.since(seen) {
+            let of_node = difference
+                .of::<Node>()
+                .and_then(|(old, new)| Some(old.or(new)?.id()));
+            let of_user = difference
+                .of::<User>()
+                .and_then(|(old, new)| Some(old.or(new)?.id()));
+            let Some(id) = of_node.or(of_user) else {
+                continue;
+            };
+            let node = NodeId::try_from(id).ok();
             // Remove the entry if it has no waiters left.
             if streams.get(&node).is_some_and(|sender| sender.send(()).is_err()) {
                 streams.remove(&node);
@@ -70,13 +79,9 @@ impl KeyRegistry {
         key_state(&self.replica.state(), subject, key, opened_ms)
     }
 
-    /// Returns the current permissions of the user with this id. A user that does not exist has none.
-    pub(super) fn user_access(&self, id: NodeId) -> UserAccess {
-        let state = self.replica.state();
-        let user = state.by_id::<bulkhead_proto::wire::User>(id.as_bytes());
-        user.map_or_else(UserAccess::default, |user| {
-            UserAccess::new(&user.name, &user.bindings)
-        })
+    /// Returns the current cluster state.
+    pub(super) fn state(&self) -> State {
+        self.replica.state()
     }
 
     /// Returns whether the certificate's root CA was rotated out and is no longer trusted. Returns `false` for a
@@ -94,7 +99,7 @@ impl KeyRegistry {
         trust::is_from_retired_root(&known.1, certificate)
     }
 
-    /// Waits until the callback `ended` returns a value. The callback runs again whenever the node object of
+    /// Waits until the callback `ended` returns a value. The callback runs again whenever the node or user with the id
     /// `node` or the cluster object changes.
     pub(super) async fn until<T>(&self, node: Option<NodeId>, ended: impl Fn() -> Option<T>) -> T {
         let mut changed = self.streams().entry(node).or_default().subscribe();
@@ -114,6 +119,12 @@ impl KeyRegistry {
 }
 
 fn key_state(state: &State, subject: &CertificateSubject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
+    if subject.role.is_user() {
+        return match users::authenticate(state, subject.node, key, opened_ms) {
+            Ok(_) => CallerKeyStatus::Listed,
+            Err(_) => CallerKeyStatus::Unknown,
+        };
+    }
     let Some(node) = state.node(subject.node) else {
         return CallerKeyStatus::Unknown;
     };
@@ -185,7 +196,7 @@ mod tests {
             WireRole::Standby,
         ] {
             for role in Role::ALL {
-                let own = record == role.to_wire();
+                let own = record == role.to_wire() && !role.is_user();
                 let changes = record == WireRole::Manager && role == Role::Standby;
                 let want = if own || changes {
                     CallerKeyStatus::Listed

@@ -91,7 +91,7 @@ async fn every_rpc_method_allows_only_the_caller_roles_declared_for_it() {
         (CallerClass::Anonymous, PeerIdentity::Anonymous),
         (CallerClass::Worker, peer(&worker)),
         (CallerClass::Manager, peer(&manager.own)),
-        (CallerClass::User, peer(&manager.operator)),
+        (CallerClass::User, peer(&manager.admin)),
         (CallerClass::Local, PeerIdentity::Local { uid: 0 }),
     ];
     for &method in Method::ALL {
@@ -108,7 +108,7 @@ async fn every_rpc_method_allows_only_the_caller_roles_declared_for_it() {
             assert_eq!(got, expected, "stale: {caller} {}", method.path());
         }
     }
-    let unknown_method = send_request(&fresh, peer(&manager.operator), "/bulkhead.v1.Control/Nothing").await;
+    let unknown_method = send_request(&fresh, peer(&manager.admin), "/bulkhead.v1.Control/Nothing").await;
     assert_eq!(unknown_method, Some(tonic::Code::Unimplemented));
 
     // The same certificate after its key was removed.
@@ -226,7 +226,7 @@ async fn manager_shutdown_delivers_finished_responses_and_reports_unknown_outcom
         "must not claim that the request had no effect"
     );
     // The key was removed or superseded while the request was being handled.
-    let removed = manager.add_node(Role::User, "removed").await;
+    let removed = manager.add_node(Role::Worker, "removed").await;
     manager.remove(removed.subject().node).await;
     let gone = || StreamAuthorization {
         principal: Principal::new(&peer(&removed), None, 0),

@@ -176,10 +176,7 @@ fn invalid_joins_are_denied_with_specific_errors() {
             request(1, WireRole::Manager, self::csr()),
             role(Role::Worker, "manager"),
         ),
-        (
-            request(1, WireRole::User, self::csr()),
-            role(Role::Worker, "operator"),
-        ),
+        (request(1, WireRole::User, self::csr()), AdmissionError::Unknown),
         (
             request(1, WireRole::Unspecified, self::csr()),
             role(Role::Worker, "node that specifies no role"),

@@ -1,8 +1,8 @@
 use super::*;
 use bulkhead_identity::CertificateSubject;
 use bulkhead_identity::x509::authority::CertificateAuthority;
-use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{Availability, NodeStatus, Role as WireRole};
+use bulkhead_proto::{ClusterId, Role};
 use bulkhead_raft::state::{State, create};
 
 use crate::controllers::clone_alarms::alarm;
@@ -66,12 +66,6 @@ fn first_use_of_a_new_node_key_invalidates_the_nodes_older_keys_for_that_role() 
             "a standby key does not supersede a manager key",
         ),
         (&[M, M], 1, &[0], "a manager's"),
-        (
-            &[Role::User; 2],
-            1,
-            &[],
-            "a context may be copied to several machines",
-        ),
     ] {
         let listed = keys(roles);
         let mut record = Node {

@@ -3,41 +3,6 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificate_renewal_does_not_extend_operator_expiry() {
-    let manager = TestManager::start().await;
-    let operator = manager
-        .add_node_with_validity(Role::User, "an-hour", Duration::from_secs(3_600))
-        .await;
-    let expiry = operator.current().certificate.not_after_ms();
-    let (node_key, _) = generate_key();
-    let request = RenewRequest {
-        csr: node_key.csr().expect("signed"),
-        request_id: vec![5; 16],
-        ..Default::default()
-    };
-    let renewed = DispatcherClient::new(manager.channel(&operator))
-        .renew(request)
-        .await;
-    let renewed = renewed.expect("the key is in the node's record").into_inner();
-    let renewed = Certificate::from_der(&renewed.certificate).expect("a valid certificate");
-    assert_eq!(renewed.not_after_ms(), expiry);
-    let reenrolled = reenroll(
-        &operator.current(),
-        &manager.address,
-        ExpectedServer::AnyManager,
-        &SystemEntropy,
-    )
-    .await;
-    assert_eq!(
-        reenrolled
-            .expect("the key is in the node's record")
-            .certificate
-            .not_after_ms(),
-        expiry
-    );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_whose_key_is_newer_than_the_backup_can_reenroll_in_the_restored_cluster() {
     let manager = TestManager::start().await;
     let one = manager.add_node(Role::Worker, "one").await;

@@ -55,7 +55,7 @@ async fn push_log_lines(
         task: TaskId::from_bytes([ATTACKER_TASK; 16]).to_string(),
         ..Default::default()
     };
-    let mut control = ControlClient::new(manager.channel(&manager.operator));
+    let mut control = ControlClient::new(manager.channel(&manager.admin));
     let received = tokio::spawn(async move {
         let parts = control.logs(request).await.expect("an operator").into_inner();
         parts.map(|part| part.expect("no error")).collect().await
@@ -161,7 +161,7 @@ async fn exec_stream_is_accepted_only_from_the_worker_that_runs_the_task() {
     });
     // The operator never closes its side.
     let input = futures::stream::iter(input).chain(futures::stream::pending());
-    let mut control = ControlClient::new(manager.channel(&manager.operator));
+    let mut control = ControlClient::new(manager.channel(&manager.admin));
     let response = tokio::spawn(async move { control.exec(input).await });
     let request = loop {
         if let Down::Exec(request) = worker.next().await.expect("open").expect("open") {
@@ -205,7 +205,7 @@ async fn exec_stream_is_accepted_only_from_the_worker_that_runs_the_task() {
         Some(frame(output.clone()))
     );
     // A revoked operator cannot send more input, even if it keeps its stream open.
-    manager.remove(manager.operator.subject().node).await;
+    manager.remove_user(&manager.admin).await;
     assert!(worker_input.message().await.ok().flatten().is_none());
     assert!(received.message().await.is_err());
     let error = serve(&owner, request.stream).await.expect_err("a second time");

@@ -35,7 +35,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let cluster = bench.cluster().await?;
     cluster.pack_probe(IMAGE).await?;
     let leader = cluster.leader().await?;
-    let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
+    let mut control = cluster.admin()?.control(&cluster.managers[leader].address)?;
     let found = nodes(&mut control).await?;
     let mut at = Vec::new();
     for worker in &cluster.workers {

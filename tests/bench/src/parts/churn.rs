@@ -30,7 +30,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let _fleet = super::spread_fleet(&cluster, workers).await?;
     cluster.pack_probe(IMAGE).await?;
     let leader = cluster.leader().await?;
-    let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
+    let mut control = cluster.admin()?.control(&cluster.managers[leader].address)?;
     let (stop_counting, downs) = watch_downs(&mut control).await?;
     let (first_term, start) = (term(&cluster, leader).await?, Instant::now());
 

@@ -31,7 +31,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let starts = bench.times(20_000, 400);
     let cluster = bench.production_cluster(3, 2).await?;
     cluster.pack_probe(IMAGE).await?;
-    let mut control = cluster.operator()?.control(&cluster.managers[0].address)?;
+    let mut control = cluster.admin()?.control(&cluster.managers[0].address)?;
     let mut request = service("crashes", REPLICAS, None)?;
     let spec = request.spec.get_or_insert_default();
     spec.command = ["/bin/bulkhead-probe", "exit", "1"].map(str::to_owned).to_vec();

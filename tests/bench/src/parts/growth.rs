@@ -21,7 +21,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let fleet = super::spread_fleet(&cluster, count).await?;
     cluster.pack_probe(IMAGE).await?;
     let leader = cluster.leader().await?;
-    let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
+    let mut control = cluster.admin()?.control(&cluster.managers[leader].address)?;
     let tasks = fleet.len() * TASKS_PER_WORKER;
     let mut times = Vec::new();
     for _ in 0..runs {

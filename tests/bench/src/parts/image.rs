@@ -98,7 +98,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
 
 /// Loads the image and waits until `replicas` tasks are running. The scheduler spreads them over the workers.
 async fn run(cluster: &TestCluster, archive: &Path, name: &str, replicas: u32) -> anyhow::Result<Duration> {
-    let mut control = cluster.operator()?.control(&cluster.managers[0].address)?;
+    let mut control = cluster.admin()?.control(&cluster.managers[0].address)?;
     let mut watch = TaskChangeStream::begin(&mut control).await?;
     let start = Instant::now();
     cluster

@@ -33,7 +33,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let each: Vec<Vec<String>> = addresses.iter().map(|address| vec![address.clone()]).collect();
     let nodes = super::fleet(cluster, &each, count).await?;
     let leader = cluster.leader().await?;
-    let mut control = cluster.operator()?.control(&addresses[leader])?;
+    let mut control = cluster.admin()?.control(&addresses[leader])?;
     let mut times = Vec::new();
     for mut node in nodes {
         let mut probes = Vec::new();

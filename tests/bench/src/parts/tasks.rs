@@ -64,7 +64,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
 
 async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<TaskBenchmarkResult> {
     let leader = cluster.leader().await?;
-    let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
+    let mut control = cluster.admin()?.control(&cluster.managers[leader].address)?;
     let worker = &cluster.workers[0];
     let found = nodes(&mut control).await?;
     let node = found

@@ -61,7 +61,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
 /// Kills a worker. Returns the downtime of its tasks and the time that it took to restart.
 async fn kill_worker(cluster: &mut TestCluster, at: usize) -> anyhow::Result<(Duration, Duration)> {
     let leader = cluster.leader().await?;
-    let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
+    let mut control = cluster.admin()?.control(&cluster.managers[leader].address)?;
     control.create_service(service("moves", TASKS, None)?).await?;
     poll_until("all tasks run", Duration::from_secs(60), async || {
         running(&mut control)

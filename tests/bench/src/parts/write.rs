@@ -212,7 +212,7 @@ pub(super) async fn connect(cluster: &TestCluster, leader: usize) -> anyhow::Res
     let leader = &cluster.managers[leader].address;
     let mut connections = Vec::with_capacity(CONNECTIONS);
     for _ in 0..CONNECTIONS {
-        let mut control = cluster.operator()?.control(leader)?;
+        let mut control = cluster.admin()?.control(leader)?;
         status(&mut control).await?;
         connections.push(SecretWriter(control));
     }

@@ -198,3 +198,31 @@ fn transaction_over_the_audit_quota_is_rejected_until_older_records_leave_the_wi
     assert_eq!(create_secrets(24 * HOUR, &[63]), Err(RejectionCode::AuditQuota));
     assert_eq!(create_secrets(25 * HOUR, &[63, 64]), Ok(2));
 }
+
+#[test]
+fn change_of_a_user_is_recorded_with_each_role_binding_and_credential() {
+    use bulkhead_proto::wire::{RoleBinding, User, UserCredential, UserRole};
+    let mut state = initial_state();
+    let mut user = User {
+        id: vec![0x75; 16],
+        name: "ci".into(),
+        bindings: vec![RoleBinding::new(UserRole::Deployer, "shop")],
+        ..Default::default()
+    };
+    let mut lines = user_lines(&mut state, vec![create(user.clone())]);
+    user.bindings = vec![RoleBinding::new(UserRole::Admin, "")];
+    user.credentials.push(UserCredential::default());
+    user.expires_at = 5_000;
+    lines.extend(user_lines(&mut state, vec![replace(user)]));
+    let details = [
+        "role added: deployer of shop",
+        "expiry changed",
+        "role removed: deployer of shop",
+        "role added: admin of the cluster",
+        "credential added",
+    ];
+    assert_eq!(lines.len(), 1 + details.len(), "{lines:?}");
+    for (line, detail) in lines[1..].iter().zip(details) {
+        assert!(line.contains(detail), "{line}");
+    }
+}

@@ -1,0 +1,100 @@
+//! The limits on the access that a caller may issue: never more rights or a longer life than its own.
+
+use bulkhead_proto::permission::Permission;
+use bulkhead_proto::wire::User;
+use bulkhead_proto::{CallerClass, Code, limits};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::super::change::PlannedTransaction;
+use crate::auth::authz::Principal;
+use crate::auth::users;
+
+/// An admin that creates or extends a user, a login token or a join token. An admin has every permission, so
+/// only the lifetime of what it issues needs further checks. The default is root on a manager.
+#[derive(Debug, Default)]
+pub(in crate::api::control) struct Issuer<'a> {
+    /// The calling user, or `None` on the local socket.
+    user: Option<&'a User>,
+    /// The ids of the calling user and of all users from which it got its access.
+    chain: Vec<Vec<u8>>,
+}
+
+impl<'a> Issuer<'a> {
+    /// Looks up the caller in `state`, which may be newer than the state that authorized the request.
+    ///
+    /// # Errors
+    /// Fails if the caller is no longer an admin.
+    pub(in crate::api::control) fn of(
+        state: &'a State,
+        caller: &Principal,
+        now_ms: i64,
+    ) -> Result<Self, Status> {
+        if caller.caller == CallerClass::Local {
+            return Ok(Self::default());
+        }
+        let (subject, key) = caller.node_and_key()?;
+        let found = users::authenticate(state, subject.node, key, now_ms);
+        let (user, credential) = found.map_err(|error| error.status())?;
+        Self::of_user(user, &credential.issued_by)
+    }
+
+    /// Returns the issuer for a user whose credential was issued by `credential_issuers`.
+    pub(in crate::api::control) fn of_user(
+        user: &'a User,
+        credential_issuers: &[Vec<u8>],
+    ) -> Result<Self, Status> {
+        users::access(user).require(Permission::Admin, "")?;
+        let mut chain = vec![user.id.clone()];
+        for id in credential_issuers.iter().chain(&user.issued_by) {
+            if !chain.contains(id) {
+                chain.push(id.clone());
+            }
+        }
+        Ok(Self {
+            user: Some(user),
+            chain,
+        })
+    }
+
+    /// Returns the value of `issued_by` for what this caller issues.
+    pub(in crate::api::control) fn issued_by(&self) -> Result<Vec<Vec<u8>>, Status> {
+        if self.chain.len() > limits::MAX_ISSUERS {
+            return Err(Code::OverLimit.to_status(
+                format!(
+                    "your access was passed on through {} users, which is the limit",
+                    limits::MAX_ISSUERS
+                ),
+                "run this command as root on a manager",
+            ));
+        }
+        Ok(self.chain.clone())
+    }
+
+    /// Returns the time at which the caller expires, or `i64::MAX` if it never does.
+    pub(in crate::api::control) fn expiry(&self) -> i64 {
+        self.user.map_or(i64::MAX, users::expiry)
+    }
+
+    /// Checks that `what`, which lasts until `expiry`, does not outlive the caller.
+    pub(in crate::api::control) fn check_expiry(&self, what: &str, expiry: i64) -> Result<(), Status> {
+        match self.user {
+            Some(user) if expiry > users::expiry(user) => Err(Code::OutlivesIssuer.to_status(
+                format!("user {} cannot issue access that lasts longer than its own: {what}", user.name),
+                format!(
+                    "choose an earlier expiry (`bulkhead user inspect {}` shows yours), or ask an administrator who \
+                     expires later, or run this command as root on a manager",
+                    user.name
+                ),
+            )),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Makes the plan conditional on the caller's user, so that nothing is issued after its removal.
+    pub(in crate::api::control) fn guard(&self, plan: PlannedTransaction) -> PlannedTransaction {
+        self.user
+            .into_iter()
+            .fold(plan, PlannedTransaction::unless_changed)
+    }
+}

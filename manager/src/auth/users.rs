@@ -1,0 +1,149 @@
+//! Authenticates users against the replicated state.
+//!
+//! A user is identified by a public key among its credentials. The certificate only names the user.
+
+use bulkhead_identity::Certificate;
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::{User, UserCredential};
+use bulkhead_proto::{Code, KeyId, NodeId};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+/// The reason why a key does not authenticate a user.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AuthenticateError {
+    /// The user does not exist, or the key is not one of its credentials.
+    #[error("this credential is not registered in the cluster: it was revoked, or its user was removed")]
+    Unknown,
+    /// The user with this name has expired.
+    #[error("user {0} has expired")]
+    Expired(String),
+}
+
+impl AuthenticateError {
+    /// Converts the error to a gRPC status with its stable code and a hint.
+    pub(crate) fn status(&self) -> Status {
+        match self {
+            Self::Unknown => Code::UnknownCaller.to_status(
+                self.to_string(),
+                "log in again; an administrator, or root on a manager, creates a login token with \
+                 `bulkhead user token NAME` or `bulkhead user create`",
+            ),
+            Self::Expired(name) => Code::UserExpired.to_status(
+                self.to_string(),
+                format!(
+                    "an administrator, or root on a manager, can extend it with `bulkhead user update {name} \
+                     --expires DURATION`; this credential then works again"
+                ),
+            ),
+        }
+    }
+}
+
+/// Returns the user with the id `user` and its credential with the key `key`.
+///
+/// # Errors
+/// See [`AuthenticateError`].
+pub(crate) fn authenticate(
+    state: &State,
+    user: NodeId,
+    key: KeyId,
+    now_ms: i64,
+) -> Result<(&User, &UserCredential), AuthenticateError> {
+    let user = state
+        .by_id::<User>(user.as_bytes())
+        .ok_or(AuthenticateError::Unknown)?;
+    let credential = user
+        .credentials
+        .iter()
+        .find(|listed| listed.key_id == key.as_bytes());
+    let credential = credential.ok_or(AuthenticateError::Unknown)?;
+    check_not_expired(user, now_ms)?;
+    Ok((user, credential))
+}
+
+/// Checks that the user has not expired.
+pub(crate) fn check_not_expired(user: &User, now_ms: i64) -> Result<(), AuthenticateError> {
+    if now_ms < expiry(user) {
+        Ok(())
+    } else {
+        Err(AuthenticateError::Expired(user.name.clone()))
+    }
+}
+
+/// Returns the user that `certificate` names, without authenticating it. Returns `None` for a node's certificate.
+pub(crate) fn user_of<'a>(state: &'a State, certificate: &Certificate) -> Option<&'a User> {
+    let subject = certificate.subject();
+    state
+        .by_id(subject.node.as_bytes())
+        .filter(|_| subject.role.is_user())
+}
+
+/// Returns the time at which the user expires, or `i64::MAX` if it never does.
+pub(crate) fn expiry(user: &User) -> i64 {
+    match user.expires_at {
+        0 => i64::MAX,
+        expires_at => expires_at,
+    }
+}
+
+/// Returns the user's permissions.
+pub(crate) fn access(user: &User) -> UserAccess {
+    UserAccess::new(&user.name, &user.bindings)
+}
+
+/// Returns whether a join token or a login token with these issuers may still be used. A token is only valid
+/// while the user that created it could create it again.
+pub(crate) fn is_issuer_still_admin(state: &State, issued_by: &[Vec<u8>], now_ms: i64) -> bool {
+    let is_admin = |user: &User| now_ms < expiry(user) && access(user).allows(Permission::Admin, "");
+    issued_by
+        .first()
+        .is_none_or(|issuer| state.by_id::<User>(issuer).is_some_and(is_admin))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{RoleBinding, UserRole};
+    use bulkhead_raft::state::create;
+
+    use super::*;
+    use crate::testing::state;
+
+    fn user(id: u8, role: UserRole) -> User {
+        User {
+            id: vec![id; 16],
+            name: format!("user-{id}"),
+            bindings: vec![RoleBinding::new(role, "")],
+            expires_at: 1_000,
+            credentials: vec![UserCredential {
+                key_id: vec![id; 32],
+                ..Default::default()
+            }],
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn key_authenticates_only_its_own_user_and_only_until_the_user_expires() {
+        let state = state([user(1, UserRole::Admin), user(2, UserRole::Viewer)].map(create));
+        let check = |user, key, now_ms| {
+            let (user, key) = (NodeId::from_bytes([user; 16]), KeyId::from_bytes([key; 32]));
+            authenticate(&state, user, key, now_ms).map(drop)
+        };
+        assert_eq!(check(1, 1, 999), Ok(()));
+        assert_eq!(
+            check(1, 1, 1_000),
+            Err(AuthenticateError::Expired("user-1".into()))
+        );
+        assert_eq!(check(1, 2, 0), Err(AuthenticateError::Unknown));
+        assert_eq!(check(3, 3, 0), Err(AuthenticateError::Unknown));
+    }
+
+    #[test]
+    fn token_is_invalid_once_its_issuer_is_removed_expired_or_no_longer_an_admin() {
+        let state = state([user(1, UserRole::Admin), user(2, UserRole::Viewer)].map(create));
+        let is_valid = |issuer, now_ms| is_issuer_still_admin(&state, &[vec![issuer; 16]], now_ms);
+        assert!(is_valid(1, 999) && is_issuer_still_admin(&state, &[], i64::MAX));
+        assert!(!is_valid(1, 1_000) && !is_valid(2, 0) && !is_valid(3, 0));
+    }
+}
