@@ -1,15 +1,18 @@
 //! The state of one CLI invocation: its global flags, its environment and its output streams.
 
+use std::cell::RefCell;
 use std::io::Write;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use bulkhead_proto::text::{printable, printable_lines};
 use clap::Args;
 use serde_json::Value;
 
-use crate::args::environment::ProcessEnvironment;
+use crate::args::environment::{self, ProcessEnvironment};
 use crate::client::connection::ApiConnection;
 use crate::client::context::{CliContextStore, DEFAULT, name as context_name};
+use crate::client::credential::ClientCredential;
 use crate::client::daemon::DaemonKind;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{
@@ -75,6 +78,8 @@ pub(crate) struct CliInvocation<'a> {
     pub(crate) remote_exit_code: Option<u8>,
     /// Whether the list is printed repeatedly (`--watch`).
     pub(crate) is_watching: bool,
+    /// The credential that was read last. It is kept so that a command prompts for a passphrase only once.
+    credential: RefCell<Option<Arc<ClientCredential>>>,
 }
 
 impl<'a> CliInvocation<'a> {
@@ -87,6 +92,7 @@ impl<'a> CliInvocation<'a> {
             err,
             remote_exit_code: None,
             is_watching: false,
+            credential: RefCell::default(),
         }
     }
 
@@ -95,7 +101,7 @@ impl<'a> CliInvocation<'a> {
         self.global.context.as_deref().unwrap_or(DEFAULT).to_owned()
     }
 
-    /// Returns the store of CLI contexts, which hold the operator's saved cluster connections.
+    /// Returns the store of CLI contexts, which hold the user's saved cluster connections.
     pub(crate) fn contexts(&self) -> CliContextStore {
         CliContextStore::under(&self.environment.config)
     }
@@ -105,14 +111,38 @@ impl<'a> CliInvocation<'a> {
         match &self.global.socket {
             Some(path) => Ok(ApiConnection::to_socket(path)),
             None if self.uses_local_manager() => Ok(DaemonKind::Manager.connect()),
-            None => ApiConnection::from_context(self.contexts().find(self.global.context.as_deref())?),
+            None => ApiConnection::with_credential(self.credential()?),
         }
     }
 
-    /// Returns whether the CLI falls back to this host's own manager: no context is selected, and the host has a
+    /// Returns the selected credential: that of `--context`, or `BULKHEAD_CREDENTIAL`, or that of the current context.
+    pub(crate) fn credential(&self) -> Result<Arc<ClientCredential>, CliError> {
+        let named = self.global.context.as_deref();
+        let cached = self.credential.borrow().clone();
+        if let Some(cached) = cached.filter(|cached| named.is_none() || cached.context_name() == named) {
+            return Ok(cached);
+        }
+        let credential = Arc::new(match environment::credential() {
+            Some(text) if named.is_none() => ClientCredential::from_text(text.as_encoded_bytes())?,
+            _ => ClientCredential::from_context(self.contexts().find(named)?, self.environment.may_prompt)?,
+        });
+        self.credential.replace(Some(credential.clone()));
+        Ok(credential)
+    }
+
+    /// Prints the warnings about the credential that the command used, such as its expiry.
+    pub(crate) fn print_credential_warnings(&mut self) {
+        let credential = self.credential.borrow().clone();
+        for warning in credential.iter().flat_map(|credential| credential.take_warnings()) {
+            self.print_stderr(&format!("warning: {}", printable(&warning)));
+        }
+    }
+
+    /// Returns whether the CLI falls back to this host's own manager: no credential is selected, and the host has a
     /// manager installed from the package. Only the root user may use that manager's socket.
     fn uses_local_manager(&self) -> bool {
         self.global.context.is_none()
+            && environment::credential().is_none()
             && self.contexts().current().is_none()
             && DaemonKind::Manager.socket().exists()
     }

@@ -3,8 +3,9 @@
 pub(crate) mod addresses;
 pub(crate) mod connection;
 pub(crate) mod context;
+pub(crate) mod credential;
 pub(crate) mod daemon;
 pub(crate) mod join;
 pub(crate) mod key;
-pub(crate) mod refresh;
+pub(crate) mod passphrase;
 pub(crate) mod wait;

@@ -9,13 +9,15 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use serde_json::json;
 
 use crate::app::{CliInvocation, GlobalOptions};
+use crate::args::environment;
 use crate::commands::{
-    audit, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host, image,
-    network, node, object, operator, policy, registry, secret, service, stack, task, traffic, volume,
+    audit, auth, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host, image,
+    login, network, node, object, policy, registry, secret, service, stack, task, traffic, user, volume,
 };
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 
@@ -35,6 +37,23 @@ pub struct CommandLine {
     pub(crate) global: GlobalOptions,
     #[command(subcommand)]
     verb: RootCommand,
+}
+
+impl CommandLine {
+    /// Parses the arguments of this process, and exits if they are invalid.
+    ///
+    /// `BULKHEAD_CREDENTIAL` takes precedence over the variables that select a context or a socket, so that a job never
+    /// runs with more rights than its credential by accident. The flags take precedence over it.
+    pub fn from_process() -> Self {
+        let matches = Self::command().get_matches();
+        let mut line = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        if environment::credential().is_some() {
+            let is_variable = |id| matches.value_source(id) == Some(ValueSource::EnvVariable);
+            line.global.context.take_if(|_| is_variable("context"));
+            line.global.socket.take_if(|_| is_variable("socket"));
+        }
+        line
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -92,9 +111,14 @@ enum RootCommand {
     /// Manage logins to image registries
     #[command(subcommand)]
     Registry(registry::RegistryCommand),
-    /// Manage the operators who can control the cluster
+    /// Manage users and their roles
     #[command(subcommand)]
-    Operator(operator::OperatorCommand),
+    User(user::UserCommand),
+    /// Log in to a cluster with a one-time login token
+    Login(login::LoginArgs),
+    /// Check your permissions
+    #[command(subcommand)]
+    Auth(auth::AuthCommand),
     /// Manage contexts, which select the cluster that commands use
     #[command(subcommand)]
     Context(contexts::ContextCommand),
@@ -148,7 +172,9 @@ pub fn run(
     let line = parse();
     let mut app = CliInvocation::new(line.global, out, err);
     let runtime = runtime()?;
-    let mut exit = runtime.block_on(Box::pin(dispatch(line.verb, &mut app)))?;
+    let exit = runtime.block_on(Box::pin(dispatch(line.verb, &mut app)));
+    app.print_credential_warnings();
+    let mut exit = exit?;
     while app.is_watching {
         runtime.block_on(async { tokio::time::sleep(WATCH_INTERVAL).await });
         exit = runtime.block_on(Box::pin(dispatch(parse().verb, &mut app)))?;
@@ -187,8 +213,10 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Volume(subcommand) => volume::run(subcommand, app).await?,
         RootCommand::Image(subcommand) => image::run(subcommand, app).await?,
         RootCommand::Registry(subcommand) => registry::run(subcommand, app).await?,
-        RootCommand::Operator(subcommand) => operator::run(subcommand, app).await?,
-        RootCommand::Context(subcommand) => contexts::run(subcommand, app)?,
+        RootCommand::User(subcommand) => Box::pin(user::run(subcommand, app)).await?,
+        RootCommand::Login(options) => Box::pin(login::run(options, app)).await?,
+        RootCommand::Auth(subcommand) => return auth::run(subcommand, app).await,
+        RootCommand::Context(subcommand) => contexts::run(subcommand, app).await?,
         RootCommand::Dev(options) => return dev::run(options, app).await,
         RootCommand::Chaos(subcommand) => chaos::run(subcommand, app).await?,
         RootCommand::Object(subcommand) => object::run(subcommand, app).await?,

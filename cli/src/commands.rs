@@ -1,6 +1,7 @@
 //! One module for each command.
 
 pub(crate) mod audit;
+pub(crate) mod auth;
 pub(crate) mod chaos;
 pub(crate) mod cluster;
 pub(crate) mod config;
@@ -15,10 +16,10 @@ pub(crate) mod grant;
 pub(crate) mod health;
 pub(crate) mod host;
 pub(crate) mod image;
+pub(crate) mod login;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod object;
-pub(crate) mod operator;
 pub(crate) mod owner;
 pub(crate) mod policy;
 pub(crate) mod registry;
@@ -27,4 +28,5 @@ pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod task;
 pub(crate) mod traffic;
+pub(crate) mod user;
 pub(crate) mod volume;

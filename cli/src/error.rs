@@ -134,7 +134,7 @@ pub(crate) fn from_status(status: &Status, subject: &str) -> CliError {
         ),
         Grpc::Unauthenticated => (
             Code::UnknownCaller,
-            "request a new certificate: 'bulkhead operator issue'",
+            "log in again with a token from 'bulkhead user token NAME'",
         ),
         Grpc::FailedPrecondition => (Code::InUse, "first remove the objects that use it"),
         Grpc::Aborted => (Code::Conflict, "inspect the object and try again"),

@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use bulkhead_cli::command::{CommandLine, run};
-use clap::Parser;
 
 /// Zeroizes memory when it is freed, because secrets pass through TLS, HTTP/2 and protobuf buffers that we do
 /// not own.
@@ -13,15 +12,15 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
 
 fn main() -> ExitCode {
     bulkhead_cli::command::complete::complete_if_requested();
-    if let Err(error) = bulkhead_cli::args::redact::hide_join_token(std::env::args_os()) {
+    if let Err(error) = bulkhead_cli::args::redact::hide_token(std::env::args_os()) {
         eprintln!(
-            "bulkhead: cannot re-execute to hide the join token from the command line: {error}; use \
-             --token-file"
+            "bulkhead: cannot re-execute to hide the token from the command line: {error}; pass \
+             it on stdin instead"
         );
         return ExitCode::FAILURE;
     }
     let (mut out, mut err) = (std::io::stdout().lock(), std::io::stderr().lock());
-    match run(&CommandLine::parse, &mut out, &mut err) {
+    match run(&CommandLine::from_process, &mut out, &mut err) {
         Ok(code) => code,
         Err(error) => {
             drop(err);

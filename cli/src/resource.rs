@@ -2,7 +2,7 @@
 
 use std::marker::PhantomData;
 
-use bulkhead_proto::object::{OPERATOR, ObjectKindInfo, StateObject};
+use bulkhead_proto::object::{ObjectKindInfo, StateObject};
 use bulkhead_proto::wire::{Label, ListItem, ListRequest, RemoveRequest, object::Object as Any};
 use clap::Args;
 use serde_json::{Value, json};
@@ -148,7 +148,6 @@ pub(crate) async fn rm(
         let found = connection.one(what, selector).await?;
         let Some(object) = any(&found) else { continue };
         let request = RemoveRequest {
-            operators: what == OPERATOR,
             force,
             ..removal(what.kind, object.id())
         };

@@ -248,7 +248,11 @@ impl KeyFile {
         Ok(())
     }
 
-    fn encode(&self) -> Result<Zeroizing<Vec<u8>>, EntropyError> {
+    /// Returns the bytes of the key file, which [`KeyFile::parse`] reads.
+    ///
+    /// # Errors
+    /// Fails if the file is locked and the random number generator fails.
+    pub fn encode(&self) -> Result<Zeroizing<Vec<u8>>, EntropyError> {
         let (credentials, part) = (&self.credentials, self.manager.as_ref());
         let record = NodeRecord {
             certificate: credentials.certificate.der().to_vec(),

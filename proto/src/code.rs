@@ -261,6 +261,10 @@ codes! {
     OtherOwner = "BH-E0231", Denied, "name belongs to another owner";
     /// A change would exceed a limit that an administrator has set for the stack.
     StackLimit = "BH-E0240", Denied, "stack limit exceeded";
+    /// The value of `BULKHEAD_CREDENTIAL` is not a credential.
+    BadCredential = "BH-E0211", Denied, "invalid credential";
+    /// The passphrase of a key file is missing, invalid or wrong.
+    Passphrase = "BH-E0212", Denied, "missing or wrong passphrase";
     /// The audit log failed verification.
     AuditBroken = "BH-E0140", Failed, "audit log does not verify";
     /// The user has caused too many audit records; nothing was changed.

@@ -1,15 +1,25 @@
 //! Settings that the CLI reads from its environment variables and its terminal.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 use std::path::PathBuf;
+use std::process::Command;
+
+/// The variable that holds a whole credential, for jobs that have no files.
+pub(crate) const CREDENTIAL_VARIABLE: &str = "BULKHEAD_CREDENTIAL";
+/// The start of a credential in text form. Secret scanners can search for it.
+pub(crate) const CREDENTIAL_PREFIX: &str = "BULKHEAD-CREDENTIAL-1-";
+/// The variable that holds the passphrase of a key file.
+pub(crate) const PASSPHRASE_VARIABLE: &str = "BULKHEAD_PASSPHRASE";
+/// The variable that holds the path of a file with that passphrase.
+pub(crate) const PASSPHRASE_FILE_VARIABLE: &str = "BULKHEAD_PASSPHRASE_FILE";
 
 /// The process environment of one invocation.
 #[derive(Debug, Clone)]
 pub struct ProcessEnvironment {
     /// Configuration directory, which holds contexts and their keys.
     pub config: PathBuf,
-    /// The login name of the user, which is the default name of a new cluster's first operator.
+    /// The login name of the user, which is the default name of a new cluster's first administrator.
     pub user: String,
     /// Whether results go to a terminal.
     pub stdout_terminal: bool,
@@ -17,6 +27,8 @@ pub struct ProcessEnvironment {
     pub stderr_terminal: bool,
     /// Whether the user can be prompted.
     pub stdin_terminal: bool,
+    /// Whether the CLI may prompt for a passphrase on the controlling terminal.
+    pub may_prompt: bool,
 }
 
 impl ProcessEnvironment {
@@ -33,16 +45,37 @@ impl ProcessEnvironment {
             stdout_terminal: std::io::stdout().is_terminal(),
             stderr_terminal: std::io::stderr().is_terminal() && !dumb,
             stdin_terminal: std::io::stdin().is_terminal(),
+            may_prompt: true,
         }
     }
 }
 
-/// Returns all environment variables that are valid UTF-8, for interpolation in stack files.
+/// Returns the value of `BULKHEAD_CREDENTIAL`. An empty value counts as set: CI systems pass a missing secret that way,
+/// and the job must not fall back to another credential.
+pub(crate) fn credential() -> Option<OsString> {
+    std::env::var_os(CREDENTIAL_VARIABLE)
+}
+
+/// Returns the environment variables that a stack file can read: those that are valid UTF-8 and not the CLI's secrets.
 pub(crate) fn variables() -> Vec<(String, String)> {
-    let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-        Some((name.into_string().ok()?, value.into_string().ok()?))
-    };
-    std::env::vars_os().filter_map(text).collect()
+    let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
+    let public = std::env::vars_os().filter(|(name, value)| !is_secret(name, value));
+    public.filter_map(text).collect()
+}
+
+/// Returns a command for a child process that does not inherit the CLI's secrets.
+pub(crate) fn child_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os().filter(|(name, value)| is_secret(name, value)) {
+        command.env_remove(name);
+    }
+    command
+}
+
+/// Returns whether a variable holds a passphrase or a credential. A CI job often has its credential under a second name.
+fn is_secret(name: &OsStr, value: &OsStr) -> bool {
+    let names = [CREDENTIAL_VARIABLE, PASSPHRASE_VARIABLE, PASSPHRASE_FILE_VARIABLE];
+    names.iter().any(|secret| name == *secret) || value.to_string_lossy().contains(CREDENTIAL_PREFIX)
 }
 
 /// Returns the user's data directory (`$XDG_DATA_HOME`).
@@ -57,4 +90,21 @@ fn directory_from_env(name: &str) -> Option<PathBuf> {
     std::env::var_os(name)
         .map(PathBuf::from)
         .filter(|path| path.is_absolute())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credential_is_a_secret_under_any_variable_name() {
+        for (name, value, expected) in [
+            ("BULKHEAD_CREDENTIAL", "x", true),
+            ("BULKHEAD_PASSPHRASE", "x", true),
+            ("ALL_SECRETS", "{\"staging\": \"BULKHEAD-CREDENTIAL-1-abc\"}", true),
+            ("BULKHEAD_CONTEXT", "production", false),
+        ] {
+            assert_eq!(is_secret(name.as_ref(), value.as_ref()), expected, "{name}");
+        }
+    }
 }

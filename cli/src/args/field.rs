@@ -115,7 +115,7 @@ pub(crate) fn file_name(text: &str) -> Result<String, CliError> {
     }
 }
 
-/// Validates `NAME=value`. A bare name is rejected, because it would leak a value from the operator's own
+/// Validates `NAME=value`. A bare name is rejected, because it would leak a value from the user's own
 /// environment.
 pub(crate) fn environment_entry(text: &str) -> Result<String, CliError> {
     let help = "use NAME=value; store sensitive values in a secret";

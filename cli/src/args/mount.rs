@@ -11,7 +11,7 @@ const VOLUME_HINT: &str =
     "use NAME:/path or NAME:/path:ro; a path alone is an anonymous volume that is deleted with its task";
 const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
 
-/// Validates a bind mount of a host path. To use such a mount, a service needs an operator's permission (a grant).
+/// Validates a bind mount of a host path. To use such a mount, a service needs an administrator's permission (a grant).
 fn bind_mount(subject: &str, source: &str, path: &str, read_only: bool) -> Result<ServiceMount, CliError> {
     const HELP: &str = "a bind mount needs an absolute host path, like /srv/media; for storage that the cluster manages, use \
      a volume: NAME:/path";

@@ -1,5 +1,4 @@
-//! Accepts a join token on the command line with a warning, and removes it from there before anything else
-//! happens.
+//! Removes a join token or a login token from the command line before anything else happens.
 //!
 //! Every user of the machine can read a running process's command line. A process cannot change its own
 //! command line without unsafe code, so the CLI re-executes itself with the token on stdin instead. This
@@ -24,19 +23,19 @@ const WARNING: &str = "warning: a join token on the command line can be read by 
  shell's history; use --token-file FILE, or '-' and a pipe. It has now been removed from the process \
  list.";
 
-/// If the command line contains a join token, re-executes the CLI without it, so that the token does not
+/// If the command line contains a join token or a login token, re-executes the CLI without it, so that the token does not
 /// appear in process listings. Returns if there is no token.
 ///
 /// # Errors
 /// Fails if the CLI cannot be re-executed. The token is then still on the command line, and the caller must
 /// not continue.
-pub fn hide_join_token(line: impl Iterator<Item = OsString>) -> io::Result<()> {
+pub fn hide_token(line: impl Iterator<Item = OsString>) -> io::Result<()> {
     let line: Vec<OsString> = line.collect();
     let redacted = if let Some(redacted) = without_token_argument(&line) {
         // Remove the token even if the warning cannot be written.
         let _ = writeln!(io::stderr(), "{WARNING}");
         redacted
-    } else if let Some(redacted) = without_join_token(&line) {
+    } else if let Some(redacted) = without_positional_token(&line) {
         redacted
     } else {
         return Ok(());
@@ -60,12 +59,12 @@ struct RedactedCommandLine<'a> {
     rest: Vec<OsString>,
 }
 
-/// Removes the token from the command line of `cluster join` or `operator join`, if it has one.
+/// Removes the token from the command line of `cluster join`, if it has one.
 fn without_token_argument(line: &[OsString]) -> Option<RedactedCommandLine<'_>> {
     let options_end = line.iter().position(|word| word == "--").unwrap_or(line.len());
     let noun = line[..options_end]
         .iter()
-        .position(|word| word == "cluster" || word == "operator")?;
+        .position(|word| word == "cluster")?;
     if line[..noun]
         .windows(2)
         .any(|words| words == ["service", "create"])
@@ -91,15 +90,16 @@ fn without_token_argument(line: &[OsString]) -> Option<RedactedCommandLine<'_>> 
     Some(RedactedCommandLine { join_token, rest })
 }
 
-/// Removes the join token from the command line `bulkhead join TOKEN`. The CLI prints no warning for this
-/// form, because it is a documented way to pass the token.
+/// Removes the token from the command lines `bulkhead join TOKEN` and `bulkhead login TOKEN`. The CLI prints no
+/// warning for these forms, because they are documented ways to pass a token.
 ///
 /// Any word with a token's prefix counts, in any case, so that a usage error does not print a mistyped token.
-fn without_join_token(line: &[OsString]) -> Option<RedactedCommandLine<'_>> {
+fn without_positional_token(line: &[OsString]) -> Option<RedactedCommandLine<'_>> {
     let is_flag = |word: &OsString| word.as_bytes().starts_with(b"-");
     // Only flags, or the values of flags, may precede the command.
+    let takes_token = |word: &OsString| word == "join" || word == "login";
     let command =
-        (1..line.len()).find(|&at| line[at] == "join" || !(is_flag(&line[at]) || is_flag(&line[at - 1])))?;
+        (1..line.len()).find(|&at| takes_token(&line[at]) || !(is_flag(&line[at]) || is_flag(&line[at - 1])))?;
     let is_token = |word: &OsString| word.as_bytes().to_ascii_uppercase().starts_with(b"BULKHEAD-1-");
     let at = (command..line.len()).find(|&at| is_token(&line[at]) && line[at - 1] != "--name")?;
     let start = if line[at - 1] == "--token-file" {
@@ -107,10 +107,14 @@ fn without_join_token(line: &[OsString]) -> Option<RedactedCommandLine<'_>> {
     } else {
         at
     };
-    let replacement = ["--token-file".into(), "-".into()];
-    let rest = [&line[1..start], &replacement, &line[at + 1..]].concat();
+    let replacement: Vec<OsString> = if line[command] == "login" {
+        vec!["-".into()]
+    } else {
+        vec!["--token-file".into(), "-".into()]
+    };
+    let rest = [&line[1..start], &replacement[..], &line[at + 1..]].concat();
     let join_token = &line[at];
-    (line[command] == "join").then_some(RedactedCommandLine { join_token, rest })
+    takes_token(&line[command]).then_some(RedactedCommandLine { join_token, rest })
 }
 
 fn is_join_token(word: &OsStr) -> bool {
@@ -131,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn join_token_is_removed_from_cluster_join_and_operator_join_command_lines() {
+    fn join_token_is_removed_from_cluster_join_command_lines() {
         const BARE: &str = "cluster join --token-file - m:1";
         check("b cluster join --token T m:1", Some(("T", BARE)));
         check("b cluster join --token=T m:1", Some(("T", BARE)));
@@ -144,25 +148,27 @@ mod tests {
             Some(("BULKHEAD-1-a-b", BARE)),
         );
         check(
-            "b --context x operator -q join --token BULKHEAD-9 m:1 --name n",
+            "b --context x cluster -q join --token BULKHEAD-9 m:1 --name n",
             Some((
                 "BULKHEAD-9",
-                "--context x operator -q join --token-file - m:1 --name n",
+                "--context x cluster -q join --token-file - m:1 --name n",
             )),
         );
     }
 
     #[test]
-    fn positional_join_token_is_redacted_only_for_the_join_command() {
+    fn positional_token_is_redacted_only_for_the_join_and_login_commands() {
         let rest = |line: &str| {
             let line: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            without_join_token(&line).map(|redacted| redacted.rest.join(OsStr::new(" ")))
+            without_positional_token(&line).map(|redacted| redacted.rest.join(OsStr::new(" ")))
         };
         let expected = "--progress none join --name n --token-file -";
         assert_eq!(
             rest("b --progress none join --name n BULKHEAD-1-a-b"),
             Some(expected.into())
         );
+        assert_eq!(rest("b -q login BULKHEAD-1-a-b --export"), Some("-q login - --export".into()));
+        assert_eq!(rest("b registry login BULKHEAD-1-a-b"), None);
         assert_eq!(rest("b join --token-file bulkhead-token"), None);
         assert_eq!(rest("b secret create join BULKHEAD-1-a-b"), None);
     }

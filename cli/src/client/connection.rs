@@ -6,16 +6,18 @@
 
 use std::error::Error;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::backoff::BackoffPolicy;
-use bulkhead_proto::object::{IntoObject as _, OPERATOR, ObjectKindInfo, StateObject, kind_info, plural};
+use bulkhead_proto::object::{IntoObject as _, ObjectKindInfo, StateObject, kind_info, plural};
+use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
-    ClusterStatus, CreateRequest, GetClusterStatusRequest, Kind, ListItem, ListRequest, RemoveRequest,
+    ClusterStatus, CreateRequest, GetClusterStatusRequest, GetCurrentUserRequest, Kind, ListItem, ListRequest, RemoveRequest,
 };
-use bulkhead_proto::{Code, KeyId, limits};
+use bulkhead_proto::{Code, Exit, limits};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -26,8 +28,8 @@ use tonic::{Response, Status};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_platform::unix_socket::{self, DialError, SocketError};
 
-use crate::client::context::{CliContext, reorder};
-use crate::client::refresh::{reenroll_with_key, refresh_credentials};
+use crate::client::context::reorder;
+use crate::client::credential::ClientCredential;
 use crate::error::{CliError, CliResultExt as _, from_status};
 use crate::output::text;
 
@@ -48,6 +50,10 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
 /// Minimum time that must remain before the deadline for a retry to start. If the deadline interrupts a
 /// request, the CLI cannot know whether the request was applied.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
+/// Time for which a denied credential is tried again. A manager may not have applied a login that has just succeeded.
+const DENIAL_RETRY_TIME: Duration = Duration::from_millis(500);
+/// Timeout for renewing a certificate, so that a silent manager does not use up a request's time.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client of one manager's control service.
 pub(crate) type Control = ControlClient<Channel>;
@@ -121,30 +127,18 @@ pub(crate) struct ApiConnection {
     chosen: Option<usize>,
     /// Index of the endpoint to try first the next time that a manager must be selected.
     next: usize,
-    /// The ID of the client key in use. `None` for a local socket.
-    key: Option<KeyId>,
-    /// The CLI context, which caches the managers' addresses. `None` if the CLI is connected to a local Unix
-    /// socket instead.
-    context: Option<CliContext>,
+    /// The user's credential. `None` if the CLI is connected to a local Unix socket instead.
+    credential: Option<Arc<ClientCredential>>,
 }
 
 impl ApiConnection {
-    /// Connects to the cluster of a context, as its operator.
-    pub(crate) fn from_context(context: CliContext) -> Result<Self, CliError> {
-        let identity = context.identity()?;
-        let endpoint = |address: String| -> Result<ManagerEndpoint, CliError> {
-            let help = "correct the context's list of managers, or create the context again";
-            let channel = tls::channel(&identity, &address, ExpectedServer::AnyManager);
-            let channel = channel.or_cli_error(Code::Unreachable, &address, help)?;
-            Ok(ManagerEndpoint { address, channel })
-        };
-        let endpoints = context.managers()?.into_iter().map(endpoint);
+    /// Connects to the cluster of a credential.
+    pub(crate) fn with_credential(credential: Arc<ClientCredential>) -> Result<Self, CliError> {
         Ok(Self {
-            endpoints: endpoints.collect::<Result<_, _>>()?,
+            endpoints: endpoints(&credential, credential.managers()?)?,
             chosen: None,
             next: 0,
-            key: Some(identity.current().certificate.key_id()),
-            context: Some(context),
+            credential: Some(credential),
         })
     }
 
@@ -158,8 +152,7 @@ impl ApiConnection {
             endpoints: vec![endpoint],
             chosen: Some(0),
             next: 0,
-            key: None,
-            context: None,
+            credential: None,
         }
     }
 
@@ -211,7 +204,7 @@ impl ApiConnection {
     ) -> Result<ListItem, CliError> {
         let request = ListRequest {
             selector: selector.to_owned(),
-            ..listing_of(kind_info)
+            ..ListRequest::of(kind_info.kind)
         };
         let subject = list_subject(&request);
         let found = self.list(request).await?.into_iter().next();
@@ -277,7 +270,8 @@ impl ApiConnection {
         subject: &str,
         call: impl AsyncFn(Control) -> Result<Response<R>, Status>,
     ) -> Result<R, CliError> {
-        let deadline = Instant::now() + timeouts.total;
+        let started = Instant::now();
+        let deadline = started + timeouts.total;
         let mut backoff = RETRY_BACKOFF.start();
         let mut sent = false;
         loop {
@@ -305,6 +299,7 @@ impl ApiConnection {
             let delay = backoff.next_delay();
             if Instant::now() + delay + MIN_ATTEMPT_TIME >= deadline
                 || (sent && effect == RequestSideEffect::Once)
+                || (failure.exit() == Exit::Denied && started.elapsed() >= DENIAL_RETRY_TIME)
             {
                 return Err(give_up(effect, sent, subject, failure));
             }
@@ -317,6 +312,12 @@ impl ApiConnection {
         let request = GetClusterStatusRequest {};
         self.query("cluster status", request, Control::get_cluster_status)
             .await
+    }
+
+    /// Returns the name and the roles of the current user.
+    pub(crate) async fn access(&mut self) -> Result<UserAccess, CliError> {
+        let user = self.query("current user", GetCurrentUserRequest {}, Control::get_current_user).await?;
+        Ok(UserAccess::new(&user.name, &user.bindings))
     }
 
     /// Requests the cluster status from each known manager.
@@ -346,7 +347,7 @@ impl ApiConnection {
 
     /// Makes the next request select a manager again, as a new command would.
     pub(crate) fn reset_endpoint(&mut self) {
-        if self.context.is_some() {
+        if self.credential.is_some() {
             self.chosen = None;
         }
     }
@@ -376,7 +377,8 @@ impl ApiConnection {
         CliError::new(Code::Unreachable, subject, reason, help)
     }
 
-    fn addresses(&self) -> Vec<String> {
+    /// Returns the managers' addresses.
+    pub(crate) fn addresses(&self) -> Vec<String> {
         self.endpoints
             .iter()
             .map(|endpoint| endpoint.address.clone())
@@ -390,30 +392,27 @@ impl ApiConnection {
         if let Some(at) = self.chosen {
             return Ok(at);
         }
-        match self.find_manager().await {
-            Err(error) if self.refresh_credentials(&error).await => self.find_manager().await,
-            found => found,
+        let mut results = self.probe_in_turn().await;
+        // The certificate may have expired, or either side may no longer trust the other's root CA.
+        if results.iter().all(|(_, result)| result.is_err())
+            && results.iter().any(|(_, result)| result.as_ref().is_err_and(may_need_new_certificate))
+            && self.renew(self.addresses()).await?
+        {
+            results = self.probe_in_turn().await;
         }
+        self.find_manager(results).await
     }
 
-    /// Recovers after the operator's certificate was rejected, which can follow a root CA rotation. Switches to a newer
-    /// certificate that another command has stored, or re-enrolls with the operator's key. Returns whether the
-    /// credentials changed.
-    async fn refresh_credentials(&mut self, error: &CliError) -> bool {
-        let Some(context) = self.context.clone() else {
-            return false;
+    /// Renews the certificate at one of the managers at `addresses`, and reconnects with it. Returns whether it did.
+    async fn renew(&mut self, addresses: Vec<String>) -> Result<bool, CliError> {
+        let Some(credential) = self.credential.clone() else {
+            return Ok(false);
         };
-        // Either side may be the one that no longer trusts the other's root.
-        let untrusted_root_markers = ["fatal alert", "rotated out", "UnknownIssuer"];
-        let is_rejected = untrusted_root_markers
-            .iter()
-            .any(|sign| error.reason().contains(sign));
-        let on_disk = context
-            .identity()
-            .map(|identity| identity.current().certificate.key_id());
-        let is_renewed =
-            on_disk.ok() != self.key || (is_rejected && reenroll_with_key(&context, &self.addresses()).await);
-        is_renewed && Self::from_context(context).map(|again| *self = again).is_ok()
+        let is_renewed = timeout(RENEWAL_TIMEOUT, credential.renew(&addresses)).await.unwrap_or(Ok(false))?;
+        if is_renewed {
+            self.endpoints = endpoints(&credential, self.addresses())?;
+        }
+        Ok(is_renewed)
     }
 
     /// Probes the managers in turn, and returns the results in the order of their arrival. Stops at the first manager
@@ -441,13 +440,14 @@ impl ApiConnection {
         }
     }
 
-    async fn find_manager(&mut self) -> Result<usize, CliError> {
+    /// Selects a manager from the results of the probes, or explains why there is none.
+    async fn find_manager(&mut self, results: Vec<(usize, Result<ClusterStatus, Status>)>) -> Result<usize, CliError> {
         let (mut stale, mut reasons) = (None, Vec::new());
-        for (at, result) in self.probe_in_turn().await {
+        for (at, result) in results {
             let address = &self.endpoints[at].address;
             match result {
                 Ok(status) if status.stale => stale = stale.or(Some(at)),
-                Ok(status) => return self.select_manager(at, &status).await,
+                Ok(status) => return Ok(self.select_manager(at, &status).await),
                 // A denial is final: every other manager would respond the same way.
                 Err(status) if retry_decision(&status) == RetryDecision::Fail => {
                     return Err(from_status(&status, address));
@@ -469,20 +469,14 @@ impl ApiConnection {
         {
             return Err(error);
         }
-        let help = if reason.contains("UnknownIssuer") {
-            "the managers present a root certificate that this context does not trust: the root was \
-                 rotated as compromised or more than once, or they belong to another cluster; join again \
-                 as an operator with a new join token"
-        } else {
-            "check that the managers are running and that their ports are reachable from this machine; if their \
-             addresses have changed, run 'bulkhead context update NAME --manager ADDRESS'"
-        };
+        let help = "check that the managers are running and that their ports are reachable from this machine; if their \
+             addresses have changed, run 'bulkhead context update NAME --manager ADDRESS'";
         Err(CliError::new(Code::Unreachable, "managers", reason, help))
     }
 
     /// Returns a clock skew error if skew explains why a certificate failed its validity check.
     async fn diagnose_clock_skew(&self, reason: &str) -> Option<CliError> {
-        for endpoint in self.endpoints.iter().filter(|_| self.context.is_some()) {
+        for endpoint in self.endpoints.iter().filter(|_| self.credential.is_some()) {
             let sent_at = text::now_ms();
             if let Ok(Ok(theirs)) = timeout(PROBE_TIMEOUT, tls::fetch_clock(&endpoint.address)).await {
                 let ours = sent_at.midpoint(text::now_ms());
@@ -492,32 +486,42 @@ impl ApiConnection {
         None
     }
 
-    /// Selects an up-to-date manager and saves the managers' addresses in the context. After a root CA rotation, also
-    /// updates the operator's credentials.
-    async fn select_manager(&mut self, at: usize, status: &ClusterStatus) -> Result<usize, CliError> {
+    /// Selects an up-to-date manager, saves the managers' addresses, and renews the certificate if that is due.
+    async fn select_manager(&mut self, at: usize, status: &ClusterStatus) -> usize {
         self.chosen = Some(at);
-        let Some(context) = self.context.clone() else {
-            return Ok(at);
+        let Some(credential) = self.credential.clone() else {
+            return at;
         };
-        let members: Vec<String> = status
-            .members
-            .iter()
-            .map(|member| member.address.clone())
-            .collect();
+        let members = Vec::from_iter(status.members.iter().map(|member| member.address.clone()));
         if let Some(list) = reorder(&self.addresses(), at, &members) {
-            // This is only a cache. Without it, the next command searches for a manager again.
-            let _ = context.save_managers(&list);
+            credential.cache_managers(&list);
         }
-        let ManagerEndpoint { address, channel } = self.endpoints[at].clone();
-        if refresh_credentials(&context, channel, status).await {
-            // Reconnect to the same manager with the new certificate.
-            *self = Self::from_context(context)?;
-            self.chosen = self
-                .endpoints
-                .iter()
-                .position(|endpoint| endpoint.address == address);
+        if credential.review(status) {
+            let address = self.endpoints[at].address.clone();
+            // The current certificate still works, and the next command tries again.
+            let _ = self.renew(vec![address]).await;
         }
-        Ok(self.chosen.unwrap_or(0))
+        at
+    }
+}
+
+/// Returns a channel to each address that connects lazily, with the credential's current certificate.
+fn endpoints(credential: &ClientCredential, addresses: Vec<String>) -> Result<Vec<ManagerEndpoint>, CliError> {
+    let endpoint = |address: String| {
+        let help = "correct the context's list of managers, or log in again";
+        let channel = tls::channel(credential.identity(), &address, ExpectedServer::AnyManager);
+        let channel = channel.or_cli_error(Code::Unreachable, &address, help)?;
+        Ok(ManagerEndpoint { address, channel })
+    };
+    addresses.into_iter().map(endpoint).collect()
+}
+
+/// Returns whether a new certificate could fix a failed probe. A client that a server rejects in a TLS 1.3 handshake
+/// may see only a closed connection, so every transport error counts.
+fn may_need_new_certificate(status: &Status) -> bool {
+    match bulkhead_proto::status_error::code(status) {
+        Some(code) => code == Code::CertificateTime,
+        None => status.code() != tonic::Code::DeadlineExceeded,
     }
 }
 
@@ -542,17 +546,9 @@ pub(crate) async fn call_once<T>(
 /// The hint shown to the user when a manager did not respond.
 pub(crate) const READ_LOG_HINT: &str = "see the manager's log; 'bulkhead health --socket' shows its state";
 
-/// Returns the request that lists all objects of a kind.
-pub(crate) fn listing_of(kind_info: ObjectKindInfo) -> ListRequest {
-    ListRequest {
-        operators: kind_info == OPERATOR,
-        ..ListRequest::of(kind_info.kind)
-    }
-}
-
 /// Returns the text that names a list request in error messages.
 fn list_subject(request: &ListRequest) -> String {
-    let noun = kind_info(request.kind(), request.operators).map_or("object", |kind| kind.noun);
+    let noun = kind_info(request.kind()).map_or("object", |kind| kind.noun);
     match (&*request.selector, &*request.service, &*request.node) {
         ("", "", "") => plural(noun),
         ("", "", node) => format!("node {node}"),

@@ -1,8 +1,7 @@
-//! Contexts: the clusters that this operator can manage, each with its key and the managers' addresses.
+//! Contexts: the clusters that this user can access, each with its key and the managers' addresses.
 //!
 //! A context is a directory `contexts/NAME` (0700) with a key file and a list of addresses. The file
-//! `current` names the context to use if a command specifies none. Only `operator issue -o` writes a key
-//! anywhere else.
+//! `current` names the context to use if a command specifies none.
 
 use std::fs::DirBuilder;
 use std::io::Write as _;
@@ -32,7 +31,7 @@ pub(crate) struct CliContextStore {
     root: PathBuf,
 }
 
-/// A CLI context: a named directory with the operator's key and the managers' addresses for one cluster.
+/// A CLI context: a named directory with the user's key and the managers' addresses for one cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct CliContext {
     /// The context's name.
@@ -75,7 +74,7 @@ impl CliContextStore {
         let chosen = chosen.ok_or_else(|| {
             let reason = "no context is selected, and --context is not set";
             let help = "if this host is in no cluster, run 'bulkhead init', 'bulkhead join' or 'bulkhead dev up'; on a \
-                        manager, use sudo; elsewhere, select a context with 'bulkhead context use'";
+                        manager, use sudo; elsewhere, run 'bulkhead login TOKEN' or 'bulkhead context use'";
             CliError::new(Code::NoContext, "context", reason, help)
         })?;
         let context = self.at(&chosen);
@@ -86,7 +85,7 @@ impl CliContextStore {
         let names = self.names()?;
         let help = match names.as_slice() {
             [] => {
-                "no contexts exist yet; create one with 'bulkhead dev up' or 'bulkhead cluster init'".into()
+                "no contexts exist yet; create one with 'bulkhead login', 'bulkhead dev up' or 'bulkhead cluster init'".into()
             }
             names => format!("available contexts: {}", names.join(", ")),
         };
@@ -110,7 +109,7 @@ impl CliContextStore {
         }
     }
 
-    /// Removes a newly created context for which no operator key was stored, so that its name can be used again.
+    /// Removes a newly created context for which no key was stored, so that its name can be used again.
     pub(crate) fn discard(&self, context: &CliContext) {
         let _ = self.remove(&context.name); // if this fails, the next attempt reports it
     }
@@ -141,7 +140,7 @@ impl CliContextStore {
 }
 
 impl CliContext {
-    /// Returns the path of the operator's key file, which [`crate::client::key`] reads and writes.
+    /// Returns the path of the user's key file, which [`crate::client::key`] reads and writes.
     pub(crate) fn key_file(&self) -> PathBuf {
         self.directory.join("key")
     }

@@ -8,6 +8,7 @@ use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
+use crate::args::environment::child_command;
 use crate::client::connection::ApiConnection;
 use crate::error::{CliError, CliResultExt as _, Code, from_status};
 
@@ -127,7 +128,7 @@ impl DaemonKind {
 
     /// Returns whether the daemon's systemd unit is enabled although the daemon does not respond.
     pub(crate) async fn is_unresponsive(self) -> bool {
-        let mut command = Command::new("systemctl");
+        let mut command = Command::from(child_command("systemctl"));
         command.args(["is-enabled", "--quiet", &self.unit()]);
         self.status().await.is_err() && command.output().await.is_ok_and(|output| output.status.success())
     }
@@ -135,7 +136,7 @@ impl DaemonKind {
     async fn systemctl(self, verb: &str) -> Result<(), CliError> {
         let unit = self.unit();
         let help = format!("check that the Bulkhead package is installed, and read 'journalctl -u {unit}'");
-        let output = Command::new("systemctl")
+        let output = Command::from(child_command("systemctl"))
             .args([verb, "--now", "--quiet", &unit])
             .output()
             .await;

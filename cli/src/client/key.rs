@@ -1,194 +1,214 @@
-//! The operator's key file: key, certificate, roots and the managers' addresses.
+//! The key file of a context: the user's private key, its certificate, and the cluster's root certificates.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
-use bulkhead_identity::enrollment::join_token::JoinTokenError;
-use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::{Certificate, Credentials, Identity, PrivateKey, TrustBundle};
-use bulkhead_platform::environment::SystemClock;
-use bulkhead_proto::wire::{EnrollResponse, JoinProgress, ManagerAddress};
-use bulkhead_proto::{ClusterId, Role};
-use tokio::sync::mpsc;
+use bulkhead_identity::key_file::{KeyFile, KeyFileError};
+use bulkhead_identity::user::UserLogin;
+use bulkhead_identity::{Certificate, CertificateSubject, Credentials, PrivateKey, TrustBundle};
+use bulkhead_proto::wire::EnrollResponse;
+use rustix::fs::{FlockOperation, flock};
 
 use crate::client::context::{CliContext, unwritable};
-use crate::client::join::JoinProgressState;
-use crate::error::{CliError, Code};
-use crate::output::{ProgressDisplay, text};
+use crate::client::passphrase::{self, Passphrase};
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::new_file::parent_directory;
 
-/// Maximum number of enrollment steps queued for display.
-const STEP_QUEUE_LEN: usize = 64;
+/// The parts of a key file that are readable without its passphrase.
+#[derive(Debug)]
+pub(crate) struct KeyFileSummary {
+    pub(crate) subject: CertificateSubject,
+    pub(crate) user: String,
+    pub(crate) has_passphrase: bool,
+}
 
 impl CliContext {
-    /// Returns the operator's identity in this cluster. Fails if the certificate has expired.
-    pub(crate) fn identity(&self) -> Result<Identity, CliError> {
+    /// Describes the key file. This needs no passphrase.
+    pub(crate) fn summary(&self) -> Result<KeyFileSummary, CliError> {
         let path = self.key_file();
-        let file = read(&path)?;
-        let (expires_at, now) = (file.credentials.certificate.not_after_ms(), text::now_ms());
-        if expires_at <= now {
-            let reason = format!(
-                "your certificate expired {}",
-                text::relative_time(expires_at, now)
-            );
-            let help = "have another operator issue a new one ('bulkhead operator issue'), or join with an operator \
-             join token; on a manager's machine, --socket works without a certificate";
-            let subject = path.display().to_string();
-            return Err(CliError::new(Code::CertificateTime, subject, reason, help));
-        }
-        Identity::new(file.credentials).map_err(|e| corrupt_key_file(&path, &e.to_string()))
-    }
-
-    /// Returns the cluster ID and the expiry of the operator's certificate, in Unix milliseconds.
-    pub(crate) fn subject(&self) -> Result<(ClusterId, i64), CliError> {
-        let file = read(&self.key_file())?;
-        let expires_at = file.credentials.certificate.not_after_ms();
-        Ok((file.subject().cluster, expires_at))
-    }
-
-    /// Stores the operator's private key together with the certificate that the cluster issued for that key.
-    pub(crate) fn save_credentials(
-        &self,
-        key: PrivateKey,
-        response: &EnrollResponse,
-    ) -> Result<(), CliError> {
-        self.save_managers(&save(&self.key_file(), key, response)?)
-    }
-
-    /// Replaces the operator's stored credentials with newer ones for the same operator, and returns them.
-    pub(crate) fn replace(&self, credentials: Credentials) -> Result<Arc<Credentials>, CliError> {
-        let path = self.key_file();
-        let file = read(&path)?;
-        let credentials = Arc::new(credentials);
-        let validated =
-            Identity::new(credentials.clone()).map_err(|e| corrupt_key_file(&path, &e.to_string()))?;
-        if validated.subject() != file.subject() {
-            return Err(corrupt_key_file(
-                &path,
-                "the new certificate was issued to a different operator than the stored one",
-            ));
-        }
-        write(&path, credentials.clone(), file.name, file.managers)?;
-        Ok(credentials)
-    }
-
-    /// Imports an operator's key file.
-    pub(crate) fn import(&self, from: &Path) -> Result<(), CliError> {
-        let file = read(from)?;
-        if !file.subject().role.is_user() {
-            let (subject, reason) = (
-                from.display().to_string(),
-                format!("the file contains the key of a {}", file.subject().role),
-            );
-            let help = "import a file that 'bulkhead operator issue -o' wrote";
-            return Err(CliError::new(Code::BadField, subject, reason, help));
-        }
-        self.save_managers(&write(
-            &self.key_file(),
-            file.credentials,
-            file.name,
-            file.managers,
-        )?)
-    }
-
-    /// Enrolls as an operator with a join token.
-    pub(crate) async fn enroll(
-        &self,
-        join_token: &str,
-        addresses: Vec<String>,
-        name: String,
-        progress: &mut ProgressDisplay<'_>,
-    ) -> Result<(), CliError> {
-        let join_token = join_token.parse().map_err(|e: JoinTokenError| {
-            CliError::new(
-                Code::BadJoinToken,
-                "join token",
-                e.to_string(),
-                "copy the whole token",
-            )
-        })?;
-        let enrollment = JoinOptions {
-            require_name: false,
-            join_token,
-            addresses: addresses.clone(),
-            role: Role::User,
-            description: Default::default(),
-            listen: String::new(),
-            advertise: String::new(),
-            name,
+        let (subject, user, has_passphrase) = match KeyFile::load(&path) {
+            Ok(file) => (file.subject(), file.name, false),
+            Err(KeyFileError::Locked(locked)) => (locked.subject, locked.name, true),
+            Err(error) => return Err(unreadable(&path, &error)),
         };
-        let (sender, mut steps) = mpsc::channel(STEP_QUEUE_LEN);
-        let mut checklist = JoinProgressState::default();
-        let shown = async {
-            while let Some(step) = steps.recv().await {
-                checklist.record(&step, &mut |step: &JoinProgress, line: &str| {
-                    progress.set(&step.step, line)
-                });
-            }
-        };
-        let clock = SystemClock::start();
-        let attempts = JoinAttempts::default();
-        let joined = Box::pin(join::enroll(enrollment, &attempts, &clock, sender));
-        let (joined, ()) = tokio::join!(joined, shown);
-        let joined = joined.map_err(|e| CliError::new(e.code(), "operator join", e.to_string(), e.hint()))?;
-        let credentials = Arc::new(joined.credentials);
-        let managers = write(&self.key_file(), credentials, joined.name, joined.managers)?;
-        self.save_managers(if managers.is_empty() {
-            &addresses
-        } else {
-            &managers
+        Ok(KeyFileSummary {
+            subject,
+            user,
+            has_passphrase,
         })
     }
-}
 
-/// Writes the operator's private key and its certificate to a key file. Returns the managers' addresses.
-pub(crate) fn save(path: &Path, key: PrivateKey, response: &EnrollResponse) -> Result<Vec<String>, CliError> {
-    let invalid_response = |reason: String| {
+    /// Reads the key file. Calls `passphrase` only if the file has one.
+    pub(crate) fn read_key(
+        &self,
+        passphrase: impl FnOnce() -> Result<Passphrase, CliError>,
+    ) -> Result<KeyFile, CliError> {
+        let path = self.key_file();
+        let file = match KeyFile::load(&path) {
+            Err(KeyFileError::Locked(locked)) => {
+                KeyFile::open(&path, Some(&passphrase()?.derive_key(locked.subject)))
+            }
+            file => file,
+        };
+        file.map_err(|error| unreadable(&path, &error))
+    }
+
+    /// Stores the credential of a new context, and the managers' addresses.
+    pub(crate) fn save_login(&self, login: UserLogin, passphrase: Option<&Passphrase>) -> Result<(), CliError> {
+        let (mut file, path) = (key_file_of(login), self.key_file());
+        file.lock = passphrase.map(|passphrase| passphrase.derive_key(file.subject()));
+        file.save(&path).map_err(|error| unwritable(&path, error))?;
+        self.save_managers(&addresses_in(&file))
+    }
+
+    /// Stores a private key together with the certificate that a new cluster issued for that key.
+    pub(crate) fn save_credentials(&self, key: PrivateKey, response: &EnrollResponse) -> Result<(), CliError> {
         let help = "see the manager's log; check that the CLI and the manager have the same version";
-        CliError::new(Code::WrongPeer, "certificate", reason, help)
-    };
-    let certificate =
-        Certificate::from_der(&response.certificate).map_err(|e| invalid_response(e.to_string()))?;
-    let bundle =
-        TrustBundle::from_ders(response.roots.clone()).map_err(|e| invalid_response(e.to_string()))?;
-    let credentials = Credentials {
-        key,
-        certificate,
-        chain: response.chain.clone(),
-        bundle,
-    };
-    let (name, managers) = (response.name.clone(), response.managers.clone());
-    write(path, Arc::new(credentials), name, managers)
+        let certificate = Certificate::from_der(&response.certificate);
+        let bundle = TrustBundle::from_ders(response.roots.clone());
+        let credentials = Credentials {
+            key,
+            certificate: certificate.or_cli_error(Code::WrongPeer, "certificate", help)?,
+            chain: response.chain.clone(),
+            bundle: bundle.or_cli_error(Code::WrongPeer, "certificate", help)?,
+        };
+        let login = UserLogin {
+            credentials,
+            name: response.name.clone(),
+            managers: response.managers.clone(),
+        };
+        self.save_login(login, None)
+    }
+
+    /// Sets, changes or removes the passphrase of the key file, which was read as `read`.
+    pub(crate) fn set_passphrase(&self, read: &KeyFile, passphrase: Option<&Passphrase>) -> Result<(), CliError> {
+        let lock = passphrase.map(|passphrase| passphrase.derive_key(read.subject()));
+        self.update_key(read, |file| file.lock = lock)
+    }
+
+    /// Applies `change` to the key file, which was read as `read`.
+    ///
+    /// Several commands may do this at once, so the file is read again under a lock. A renewal therefore cannot undo a
+    /// new passphrase, or overwrite the key of a later login.
+    pub(super) fn update_key(&self, read: &KeyFile, change: impl FnOnce(&mut KeyFile)) -> Result<(), CliError> {
+        let path = self.key_file();
+        let directory = File::open(parent_directory(&path)).map_err(|error| unwritable(&path, error))?;
+        flock(&directory, FlockOperation::LockExclusive).map_err(|error| unwritable(&path, error))?;
+        let mut file = KeyFile::open(&path, read.lock.as_ref()).map_err(|error| unreadable(&path, &error))?;
+        if file.credentials.key.key_id() != read.credentials.key.key_id() {
+            return Err(unwritable(&path, "another command has replaced the key"));
+        }
+        change(&mut file);
+        file.save(&path).map_err(|error| unwritable(&path, error))
+    }
 }
 
-fn read(path: &Path) -> Result<KeyFile, CliError> {
-    KeyFile::load(path).map_err(|e| corrupt_key_file(path, &e.to_string()))
-}
-
-fn write(
-    path: &Path,
-    credentials: Arc<Credentials>,
-    name: String,
-    managers: Vec<ManagerAddress>,
-) -> Result<Vec<String>, CliError> {
-    let addresses = managers
-        .iter()
-        .map(|m| m.address.clone())
-        .filter(|a| !a.is_empty())
-        .collect();
-    let file = KeyFile {
-        credentials,
-        name,
-        managers,
+/// Returns the key file that holds the result of a login.
+pub(crate) fn key_file_of(login: UserLogin) -> KeyFile {
+    KeyFile {
+        credentials: Arc::new(login.credentials),
+        name: login.name,
+        managers: login.managers,
         manager: None,
         lock: None,
         standby: None,
-    };
-    file.save(path).map_err(|e| unwritable(path, e))?;
-    Ok(addresses)
+    }
 }
 
-fn corrupt_key_file(path: &Path, reason: &str) -> CliError {
-    let help = "recreate the context: 'bulkhead context rm', then 'operator join' or 'context import'";
-    CliError::new(Code::Unreadable, path.display().to_string(), reason, help)
+/// Returns the managers' addresses in a key file.
+pub(super) fn addresses_in(file: &KeyFile) -> Vec<String> {
+    let addresses = file.managers.iter().map(|manager| manager.address.clone());
+    addresses.filter(|address| !address.is_empty()).collect()
+}
+
+fn unreadable(path: &Path, error: &KeyFileError) -> CliError {
+    const LOGIN_HINT: &str = "remove the context with 'bulkhead context rm', and log in with a token from 'bulkhead \
+        user token'";
+    if let KeyFileError::WrongUnlockKey { .. } | KeyFileError::Locked(_) = error {
+        let reason = format!("the passphrase does not decrypt {}", path.display());
+        return passphrase::invalid(&reason, &format!("try again; if the passphrase is lost, {LOGIN_HINT}"));
+    }
+    CliError::new(Code::Unreadable, path.display().to_string(), error.to_string(), LOGIN_HINT)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use bulkhead_identity::CertificateAuthority;
+    use bulkhead_identity::x509::csr;
+    use bulkhead_proto::wire::ManagerAddress;
+    use bulkhead_proto::{ClusterId, NodeId, Role};
+
+    use super::*;
+    use crate::client::context::CliContextStore;
+    use crate::output::text;
+
+    /// Returns a login of the user `ci` with `key`, whose certificate is signed by a new root.
+    pub(in crate::client) fn login(key: PrivateKey) -> UserLogin {
+        let subject = CertificateSubject {
+            cluster: ClusterId::from_bytes([1; 16]),
+            node: NodeId::from_bytes([2; 16]),
+            role: Role::User,
+        };
+        let now = text::now_ms();
+        let authority = CertificateAuthority::generate(subject.cluster, now).expect("a root");
+        let public = csr::public_key(&key.csr().expect("a request")).expect("a public key");
+        let der = authority.issue(&subject, &public, now, now + 3_600_000).expect("a certificate");
+        let certificate = Certificate::from_der(&der).expect("a certificate");
+        UserLogin {
+            credentials: Credentials {
+                key,
+                certificate,
+                chain: Vec::new(),
+                bundle: TrustBundle::from_ders(vec![authority.root_der().to_vec()]).expect("a root"),
+            },
+            name: "ci".into(),
+            managers: vec![ManagerAddress {
+                address: "127.0.0.1:1".into(),
+                ..ManagerAddress::default()
+            }],
+        }
+    }
+
+    pub(in crate::client) fn new_key() -> PrivateKey {
+        PrivateKey::generate().expect("the kernel provides entropy")
+    }
+
+    fn passphrase(text: &str) -> Result<Passphrase, CliError> {
+        Passphrase::new(text.as_bytes())
+    }
+
+    #[test]
+    fn key_file_with_a_passphrase_opens_only_with_it_and_keeps_it_after_a_renewal() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let context = CliContextStore::under(directory.path()).create("a").expect("a context");
+        let key = new_key();
+        let secret = key.pkcs8().to_vec();
+        context.save_login(login(key), None).expect("the directory is writable");
+        let plain = context.read_key(|| unreachable!("the file has no passphrase")).expect("a key");
+        let new = passphrase("open sesame\n").expect("a passphrase");
+        context.set_passphrase(&plain, Some(&new)).expect("the directory is writable");
+
+        // A command that started before the passphrase was set must not write the key in plaintext.
+        assert!(context.update_key(&plain, |_| {}).is_err());
+        let wrong = context.read_key(|| passphrase("open barley"));
+        assert_eq!(wrong.map(drop).map_err(|error| error.code()), Err(Code::Passphrase));
+        let opened = context.read_key(|| passphrase("open sesame")).expect("the passphrase is right");
+        context.update_key(&opened, |_| {}).expect("the directory is writable");
+
+        let bytes = std::fs::read(context.key_file()).expect("the file exists");
+        assert!(!bytes.windows(secret.len()).any(|window| window == secret));
+        let summary = context.summary().expect("a summary needs no passphrase");
+        assert_eq!((&*summary.user, summary.has_passphrase), ("ci", true));
+    }
+
+    #[test]
+    fn renewal_does_not_overwrite_the_key_of_a_later_login() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let context = CliContextStore::under(directory.path()).create("a").expect("a context");
+        context.save_login(login(new_key()), None).expect("the directory is writable");
+        let earlier = key_file_of(login(new_key()));
+        let updated = context.update_key(&earlier, |_| {});
+        assert_eq!(updated.map_err(|error| error.code()), Err(Code::Unwritable));
+    }
 }

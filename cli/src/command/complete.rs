@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use bulkhead_proto::object::{KINDS, OPERATOR, StateObject as _, current_spec};
-use bulkhead_proto::wire::{ListItem, Service};
+use bulkhead_proto::object::{KINDS, StateObject as _, current_spec};
+use bulkhead_proto::wire::{ListItem, ListRequest, Service};
 use clap::{Arg, Command, CommandFactory, Parser};
 pub(crate) use clap_complete::Shell;
 use clap_complete::env::Shells;
@@ -16,7 +16,6 @@ use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 
 use super::{CommandLine, runtime};
 use crate::app::CliInvocation;
-use crate::client::connection::listing_of;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 use crate::resource::any;
@@ -65,7 +64,6 @@ fn object_kind(arg: &Arg) -> Option<&'static str> {
     let value_name = arg.get_value_names()?.first()?.as_str();
     let nouns = KINDS
         .iter()
-        .chain([&OPERATOR])
         .map(|kind| kind.noun)
         .chain([STACK]);
     let is_match = |noun: &&str| {
@@ -85,17 +83,18 @@ fn names(noun: &str) -> Option<BTreeSet<String>> {
     // The context and socket come from the environment.
     let global = CommandLine::try_parse_from(["bulkhead", "version"]).ok()?.global;
     let (mut out, mut err) = (std::io::sink(), std::io::sink());
-    let app = CliInvocation::new(global, &mut out, &mut err);
+    let mut app = CliInvocation::new(global, &mut out, &mut err);
+    app.environment.may_prompt = false;
     let lookup = async { tokio::time::timeout(LOOKUP_TIMEOUT, fetch_names(noun, &app)).await };
     runtime().ok()?.block_on(lookup).ok()?.ok()
 }
 
 async fn fetch_names(noun: &str, app: &CliInvocation<'_>) -> Result<BTreeSet<String>, CliError> {
-    let known = KINDS.iter().chain([&OPERATOR]);
+    let known = KINDS.iter();
     let kind_info = known.copied().find(|kind| kind.noun.eq_ignore_ascii_case(noun));
     // Stack names are derived from the services.
     let kind_info = kind_info.unwrap_or(Service::ABOUT);
-    let all = app.connect()?.list(listing_of(kind_info)).await?;
+    let all = app.connect()?.list(ListRequest::of(kind_info.kind)).await?;
     let name = |listed: &ListItem| match listed.of::<Service>().and_then(current_spec) {
         Some(spec) if noun == STACK => Some(spec.stack.clone()),
         _ => any(listed).map(|object| object.name().map_or_else(|| text::id(object.id()), str::to_owned)),

@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt as _;
 
 use clap::{Args, Subcommand};
 
+use crate::args::environment::child_command;
 use crate::app::CliInvocation;
 use crate::error::{CliError, CliResultExt as _, Code};
 
@@ -88,6 +89,7 @@ pub(crate) async fn run(command: ChaosCommand, app: &mut CliInvocation<'_>) -> R
         return Err(CliError::new(Code::BadField, "--socket", reason, help));
     }
     let context = app.contexts().find(app.global.context.as_deref())?.name;
+    app.global.context = Some(context.clone()); // the test never uses BULKHEAD_CREDENTIAL
     // This also refreshes the context's certificate and its list of managers.
     if !app.connect()?.status().await?.allow_fault_injection {
         let reason = "the cluster was not created with --allow-fault-injection";
@@ -102,7 +104,7 @@ pub(crate) async fn run(command: ChaosCommand, app: &mut CliInvocation<'_>) -> R
     let executable =
         std::env::current_exe().or_cli_error(Code::NotFound, CHAOS_BINARY, "is /proc mounted?")?;
     let binary = executable.with_file_name(CHAOS_BINARY);
-    let error = std::process::Command::new(&binary)
+    let error = child_command(&binary)
         .arg("stack")
         .args(options.arguments(&context))
         .env("BULKHEAD_CONTEXT", &context) // for the user's check

@@ -28,7 +28,7 @@ use crate::client::daemon::{self, DaemonKind};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 
-pub(crate) use join::{JoinTokenArgs, read_join_token};
+pub(crate) use join::read_join_token;
 pub(crate) use join_token::JoinToken;
 
 /// Timeout for `cluster init`. The manager generates two keys, commits one Raft entry and opens a listener.
@@ -121,9 +121,9 @@ pub(crate) struct InitArgs {
     /// Name of this node [default: the host name]
     #[arg(long)]
     name: Option<String>,
-    /// Name of the first operator [default: the current user]
+    /// Your user name, as the first administrator [default: your login name on this machine]
     #[arg(long, value_name = "NAME")]
-    operator: Option<String>,
+    admin: Option<String>,
     /// Succeed if the manager is already in a cluster. With --token-dir, the join tokens are still written
     #[arg(long)]
     if_needed: bool,
@@ -208,10 +208,10 @@ async fn write_join_tokens(options: &InitArgs, app: &CliInvocation<'_>) -> Resul
     Ok(())
 }
 
-/// Returns the operator's name, which defaults to the current user.
-fn operator_name(given: Option<&str>, app: &CliInvocation<'_>) -> String {
-    let user = Some(&*app.environment.user).filter(|user| !user.is_empty());
-    given.or(user).unwrap_or("operator").to_owned()
+/// Returns the name of a cluster's first administrator. It defaults to the user's login name, if that is a valid name.
+pub(crate) fn admin_name(given: Option<&str>, app: &CliInvocation<'_>) -> String {
+    let user = Some(&*app.environment.user).filter(|user| crate::args::parsers::name(user).is_ok());
+    given.or(user).unwrap_or("admin").to_owned()
 }
 
 /// Initializes a cluster on the manager at the socket, and creates and selects a context for it.
@@ -233,7 +233,7 @@ pub(crate) async fn create_cluster(
             node_timeout_ms: options.timeouts.node_timeout.map_or(0, as_millis),
             user_csr,
             user_id: text::new_id().to_vec(),
-            user_name: operator_name(options.operator.as_deref(), app),
+            user_name: admin_name(options.admin.as_deref(), app),
             name: options.name.clone().unwrap_or_default(),
         };
         call_once(
@@ -244,7 +244,7 @@ pub(crate) async fn create_cluster(
         )
         .await
     };
-    become_operator(app, init, |response| response.user.clone()).await
+    become_admin(app, init, |response| response.user.clone()).await
 }
 
 /// Connects to the manager at `--socket`, which must not be in a cluster yet.
@@ -262,17 +262,17 @@ async fn connect_empty_manager(
     Ok(manager)
 }
 
-/// Makes the user the first operator of a new cluster. Generates a key and passes its certificate signing
+/// Makes the user the first administrator of a new cluster. Generates a key and passes its certificate signing
 /// request to `start`, which starts the cluster. Then stores the key in a new CLI context and selects that
 /// context.
-async fn become_operator<T>(
+async fn become_admin<T>(
     app: &CliInvocation<'_>,
     start: impl AsyncFnOnce(Vec<u8>) -> Result<T, CliError>,
     certificate: fn(&T) -> Option<EnrollResponse>,
 ) -> Result<T, CliError> {
     let (key, csr) = new_key()?;
     let contexts = app.contexts();
-    // Create the context first, so that a cluster is never created whose only operator key cannot be stored.
+    // Create the context first, so that a cluster is never created whose only administrator's key cannot be stored.
     let context = contexts.create(&app.new_context_name())?;
     let started = start(csr).await.inspect_err(|_| contexts.discard(&context))?;
     context.save_credentials(key, &certificate(&started).unwrap_or_default())?;
@@ -288,7 +288,7 @@ fn print_context_notice(app: &mut CliInvocation<'_>) {
 }
 
 /// Generates a key and its certificate signing request.
-pub(crate) fn new_key() -> Result<(PrivateKey, Vec<u8>), CliError> {
+fn new_key() -> Result<(PrivateKey, Vec<u8>), CliError> {
     let key = PrivateKey::generate().or_cli_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
     let csr = key.csr().or_cli_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
     Ok((key, csr))

@@ -6,7 +6,10 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
 use crate::client::context::{self, CliContext};
+use crate::client::key::KeyFileSummary;
+use crate::client::passphrase::Passphrase;
 use crate::error::CliError;
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 
@@ -22,13 +25,19 @@ pub(crate) enum ContextCommand {
         #[arg(value_parser = context::name)]
         name: String,
     },
-    /// Create a context from an operator's key file
-    Import {
+    /// Print the selected credential, with its private key, as a value for BULKHEAD_CREDENTIAL
+    Export,
+    /// Set, change or remove the passphrase that encrypts the key of a context
+    Passphrase {
         /// Name of the context
         #[arg(value_parser = context::name)]
         name: String,
-        /// File created by 'bulkhead operator issue -o'
-        file: PathBuf,
+        /// Read the new passphrase from this file, or '-' for stdin, instead of prompting for it
+        #[arg(long, value_name = "FILE")]
+        new_passphrase_file: Option<PathBuf>,
+        /// Store the key without a passphrase
+        #[arg(long, conflicts_with = "new_passphrase_file")]
+        remove: bool,
     },
     /// Set the managers' addresses of a context, after they have all changed
     Update {
@@ -48,7 +57,7 @@ pub(crate) enum ContextCommand {
     },
 }
 
-pub(crate) fn run(command: ContextCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let contexts = app.contexts();
     match command {
         ContextCommand::Ls(filters) => {
@@ -59,8 +68,8 @@ pub(crate) fn run(command: ContextCommand, app: &mut CliInvocation<'_>) -> Resul
                 rows.push(row(&context, current.as_deref() == Some(&name)));
             }
             let listing = OutputTable {
-                headers: &["NAME", "CURRENT", "CLUSTER", "MANAGERS", "CERTIFICATE EXPIRES"],
-                keys: &["id", "name", "current", "cluster_id"],
+                headers: &["NAME", "CURRENT", "CLUSTER", "USER", "MANAGERS"],
+                keys: &["id", "name", "current", "cluster_id", "user"],
                 rows,
             };
             app.list(listing, &filters)?;
@@ -69,11 +78,26 @@ pub(crate) fn run(command: ContextCommand, app: &mut CliInvocation<'_>) -> Resul
             contexts.select(&name)?;
             app.print(&format!("{name}\n"))?;
         }
-        ContextCommand::Import { name, file } => {
-            let context = contexts.create(&name)?;
-            context
-                .import(&file)
-                .inspect_err(|_| contexts.discard(&context))?;
+        ContextCommand::Export => {
+            let credential = app.credential()?;
+            let mut connection = ApiConnection::with_credential(credential.clone())?;
+            // The request also renews the certificate and the roots.
+            let members = connection.status().await?.members;
+            let members = Vec::from_iter(members.into_iter().map(|member| member.address));
+            let mut addresses = connection.addresses();
+            addresses.retain(|address| !members.contains(address));
+            addresses.extend(members.into_iter().filter(|address| !address.is_empty()));
+            app.print(&format!("{}\n", *credential.to_text(addresses)?))?;
+        }
+        ContextCommand::Passphrase { name, new_passphrase_file, remove } => {
+            let context = contexts.find(Some(&name))?;
+            let file = context.read_key(|| Passphrase::existing(&name, app.environment.may_prompt))?;
+            let passphrase = match new_passphrase_file {
+                Some(path) => Some(Passphrase::from_file(&path)?),
+                None if remove => None,
+                None => Some(Passphrase::prompt_for_new()?),
+            };
+            context.set_passphrase(&file, passphrase.as_ref())?;
             app.print(&format!("{name}\n"))?;
         }
         ContextCommand::Update { name, manager } => {
@@ -97,22 +121,20 @@ pub(crate) fn run(command: ContextCommand, app: &mut CliInvocation<'_>) -> Resul
 /// Builds the row of a context. A context with an unreadable key is still listed, so that it can be removed.
 fn row(context: &CliContext, current: bool) -> OutputTableRow {
     let managers = context.managers().unwrap_or_default();
-    let subject = context
-        .subject()
-        .map(|(cluster, expires_at)| (cluster.to_string(), expires_at));
-    let (cluster, expires_at) = subject.unwrap_or_default();
+    let describe = |key: KeyFileSummary| (key.subject.cluster.to_string(), key.user, key.has_passphrase);
+    let (cluster, user, has_passphrase) = context.summary().map(describe).unwrap_or_default();
     OutputTableRow {
         id: context.name.clone(),
         cells: vec![
             context.name.clone(),
             if current { "*" } else { "" }.into(),
             text::short(&cluster),
+            user.clone(),
             managers.join(" "),
-            text::from_now(expires_at),
         ],
         json: json!({
             "id": context.name, "name": context.name, "current": current, "cluster_id": cluster,
-            "managers": managers, "certificate_not_after": text::time(expires_at),
+            "managers": managers, "user": user, "passphrase": has_passphrase,
         }),
     }
 }

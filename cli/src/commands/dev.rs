@@ -1,7 +1,7 @@
 //! `dev`: runs a whole cluster on this machine, with the same certificates, consensus and sandbox as in
 //! production.
 //!
-//! The cluster has no special development mode: `up` does what an operator would do by hand. Each node has
+//! The cluster has no special development mode: `up` does what an administrator would do by hand. Each node has
 //! its own loopback address, user and cgroup, so killing the cgroup simulates the loss of a machine. In
 //! rootless mode, the daemons run as the current user, and workers run in a user namespace.
 

@@ -127,7 +127,7 @@ fn is_socket(path: &Path) -> bool {
     std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
-/// The state of one Docker client's connection. Its requests use the operator's credentials.
+/// The state of one Docker client's connection. Its requests use the user's credentials.
 struct DockerClientSession {
     connection: Mutex<ApiConnection>,
     allow_changes: bool,
@@ -202,46 +202,46 @@ fn streaming_body<T: Send + 'static>(
 }
 
 async fn handle_request(
-    operator: &DockerClientSession,
+    session: &DockerClientSession,
     request: Request<Incoming>,
 ) -> Result<(StatusCode, Body), ApiError> {
     let path = request.uri().path().to_owned();
     let query = QueryParameters::parse(request.uri().query().unwrap_or_default());
     if ![Method::GET, Method::HEAD].contains(request.method()) {
-        if !operator.allow_changes {
+        if !session.allow_changes {
             let message = "this socket is read-only: start it with 'bulkhead api docker --allow-changes', or use 'bulkhead service update' and 'bulkhead stack deploy'";
             return Err(ApiError::Forbidden(message.to_owned()));
         }
-        return Box::pin(change::handle_change(operator, request, &path, &query)).await;
+        return Box::pin(change::handle_change(session, request, &path, &query)).await;
     }
     let body = match path_segments(&path)[..] {
         ["_ping"] => Full::new(Bytes::from_static(b"OK")).boxed_unsync(),
-        ["events"] => events::stream(&mut *operator.connection.lock().await, query).await?,
+        ["events"] => events::stream(&mut *session.connection.lock().await, query).await?,
         [kind @ ("services" | "tasks"), selector, "logs"] => {
             let kind = kind_for_segment(kind).expect("services and tasks can be listed");
-            let objects = operator.list(kind).await?;
+            let objects = session.list(kind).await?;
             let object = find_by_selector(&objects, selector)
                 .ok_or_else(|| ApiError::NotFound(format!("{selector} not found")))?;
-            logs::stream(&mut *operator.connection.lock().await, object, query).await?
+            logs::stream(&mut *session.connection.lock().await, object, query).await?
         }
         ["configs", selector] => {
             // Inspecting a single config includes its content.
-            let mut connection = operator.connection.lock().await;
+            let mut connection = session.connection.lock().await;
             json_body(&view::config(&connection.get(&url_decode(selector)).await?))
         }
-        ["distribution", .., "json"] => json_body(&distribution(operator, &path).await?),
-        _ => handle_get(operator, &path, &query).await?,
+        ["distribution", .., "json"] => json_body(&distribution(session, &path).await?),
+        _ => handle_get(session, &path, &query).await?,
     };
     Ok((StatusCode::OK, body))
 }
 
 /// Resolves an image name to its digest. The Docker CLI requests this before it creates a service.
-async fn distribution(operator: &DockerClientSession, path: &str) -> Result<DistributionInspect, ApiError> {
+async fn distribution(session: &DockerClientSession, path: &str) -> Result<DistributionInspect, ApiError> {
     let (_, rest) = path.split_once("/distribution/").unwrap_or_default();
     let name = url_decode(rest.strip_suffix("/json").unwrap_or_default());
     let name = name.trim_start_matches("docker.io/");
     let name = name.trim_start_matches("library/");
-    let mut connection = operator.connection.lock().await;
+    let mut connection = session.connection.lock().await;
     let stack = OwnerArgs::default().image_stack(&mut connection).await?;
     image::resolve_quietly(&mut connection, &stack, name, None).await?;
     let image = image::find(&mut connection, &stack, name).await?;

@@ -86,7 +86,7 @@ fn render(event: &Event, format: OutputFormat) -> Option<String> {
     let name = object.filter(|_| kind != Kind::Cluster).and_then(Any::name);
     let name = name.unwrap_or_default();
     let detail = object.map(detail).unwrap_or_default();
-    let kind = kind_info(kind, false)?.noun;
+    let kind = kind_info(kind)?.noun;
     let id = text::id(id);
     if format != OutputFormat::Table {
         return Some(json_line(&json!({
@@ -124,7 +124,7 @@ mod tests {
         let event = |change| Event {
             index: 7,
             at: 1_000,
-            actor: "operator/x".into(),
+            actor: "user/x".into(),
             change: Some(change),
         };
         let secret = Secret {
@@ -142,7 +142,7 @@ mod tests {
         }));
         assert_eq!(
             render(&put, OutputFormat::Table).as_deref(),
-            Some("1970-01-01T00:00:01Z secret aaaaaaaaaaaa db created (by operator/x)\n")
+            Some("1970-01-01T00:00:01Z secret aaaaaaaaaaaa db created (by user/x)\n")
         );
         let gone = event(event::Change::Deleted(ObjectRef {
             kind: Kind::Task.into(),
@@ -150,7 +150,7 @@ mod tests {
         }));
         assert_eq!(
             render(&gone, OutputFormat::Table).as_deref(),
-            Some("1970-01-01T00:00:01Z task aaaaaaaaaaaa removed (by operator/x)\n")
+            Some("1970-01-01T00:00:01Z task aaaaaaaaaaaa removed (by user/x)\n")
         );
         assert!(render(&gone, OutputFormat::Jsonl).is_some_and(|line| line.contains("\"index\":7")));
         assert!(kind("colour").is_err());

@@ -111,7 +111,7 @@ pub(crate) fn role(role: Role) -> &'static str {
         Role::Unspecified => "unknown",
         Role::Manager => "manager",
         Role::Worker => "worker",
-        Role::User => "operator",
+        Role::User => "user",
         Role::Standby => "standby",
     }
 }

@@ -197,7 +197,7 @@ mod tests {
             ),
         ];
         let ended = listed(Task {
-            eviction_reason: "operator request".into(),
+            eviction_reason: "user request".into(),
             preempted_task_ids: vec![vec![1]],
             ..cases[2].0.of::<Task>().cloned().unwrap_or_default()
         });

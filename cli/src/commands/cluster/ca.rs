@@ -265,7 +265,7 @@ async fn watch_rotation(connection: &mut ApiConnection, app: &mut CliInvocation<
     let mut progress = app.progress();
     let mut next = Vec::new();
     loop {
-        // Treat each poll as a new command, so that the operator's own certificate is renewed during the
+        // Treat each poll as a new command, so that the user's own certificate is renewed during the
         // rotation.
         connection.reset_endpoint();
         let status = rotation_status(connection).await?;

@@ -15,23 +15,16 @@ use crate::client::join::join_with_progress;
 use crate::client::{addresses, daemon};
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 
-/// The arguments that every node or operator needs to join.
-#[derive(Debug, Args)]
-pub(crate) struct JoinTokenArgs {
-    /// File that contains the join token, or '-' for stdin. Passing the token itself on the command line
-    /// works with a warning, because other users can read it there
-    #[arg(long, value_name = "FILE")]
-    pub(crate) token_file: PathBuf,
-    /// Addresses of the cluster's managers, as HOST:PORT [default: the addresses in the join token]
-    #[arg(value_name = "ADDRESS", value_parser = super::parse_advertise_address)]
-    pub(crate) addresses: Vec<String>,
-}
-
 /// Flags of `cluster join`.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterJoinArgs {
-    #[command(flatten)]
-    admission: JoinTokenArgs,
+    /// File that contains the join token, or '-' for stdin. Passing the token itself on the command line
+    /// works with a warning, because other users can read it there
+    #[arg(long, value_name = "FILE")]
+    token_file: PathBuf,
+    /// Addresses of the cluster's managers, as HOST:PORT [default: the addresses in the join token]
+    #[arg(value_name = "ADDRESS", value_parser = super::parse_advertise_address)]
+    addresses: Vec<String>,
     #[command(flatten)]
     manager: super::ManagerAddressArgs,
     /// Name of this node [default: the host name]
@@ -40,12 +33,12 @@ pub(crate) struct ClusterJoinArgs {
 }
 
 pub(super) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    let join_token = read_join_token(&options.admission.token_file)?;
+    let join_token = read_join_token(&options.token_file)?;
     let daemon = app.connect_daemon()?;
     let before = daemon::local_status(&daemon).await?;
     let token = JoinToken::from_str(&join_token).ok();
     if let Some(hints) = token.as_ref().and_then(JoinToken::hints) {
-        let given = &options.admission.addresses;
+        let given = &options.addresses;
         let managers = if given.is_empty() { &hints.managers } else { given };
         if addresses::needs_addresses(&before, &hints.cluster.to_wire(), managers) {
             addresses::reconnect_worker(&daemon, managers.clone()).await?;
@@ -62,7 +55,7 @@ pub(super) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -
     };
     let request = JoinRequest {
         join_token: join_token.to_string(),
-        addresses: options.admission.addresses,
+        addresses: options.addresses,
         listen,
         advertise,
         name: options.name.unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! `cluster join-token`: creates, lists and revokes the tokens with which nodes and operators join.
+//! `cluster join-token`: creates, lists and revokes the tokens with which nodes join.
 
 use std::ops::RangeInclusive;
 use std::os::unix::fs::DirBuilderExt;
@@ -50,12 +50,12 @@ pub(crate) enum JoinTokenCommand {
 /// Flags of `cluster join-token create`.
 #[derive(Debug, Args)]
 pub(crate) struct CreateJoinTokenArgs {
-    /// Role that the token grants: worker, manager, standby or operator
+    /// Role that the token grants: worker, manager or standby
     #[arg(long, value_parser = parse_any_role)]
     role: Role,
-    /// Lifetime of the token
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(TTL_RANGE))]
-    ttl: Duration,
+    /// Lifetime of the token [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(TTL_RANGE))]
+    ttl: Option<Duration>,
     /// Number of times the token can be used
     #[arg(long, value_name = "COUNT", default_value_t = limits::JOIN_TOKEN_USES,
           value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::JOIN_TOKEN_USES_MAX)))]
@@ -80,7 +80,7 @@ impl CreateJoinTokenArgs {
     pub(crate) fn for_uses(role: Role, uses: u32) -> Self {
         Self {
             role,
-            ttl: limits::JOIN_TOKEN_VALIDITY,
+            ttl: None,
             uses,
             label: Vec::new(),
             for_node: None,
@@ -120,9 +120,8 @@ pub(crate) fn parse_node_role(text: &str) -> Result<Role, String> {
 
 fn parse_any_role(text: &str) -> Result<Role, String> {
     match text {
-        "operator" => Ok(Role::User),
         "standby" => Ok(Role::Standby),
-        text => parse_node_role(text).map_err(|_| "expected worker, manager, standby or operator".into()),
+        text => parse_node_role(text).map_err(|_| "expected worker, manager or standby".into()),
     }
 }
 
@@ -183,7 +182,7 @@ pub(crate) async fn issue(
         request_id: text::new_id().to_vec(),
         join_token_id: text::new_id().to_vec(),
         role: options.role.into(),
-        ttl_ms: quantity::in_millis(options.ttl),
+        ttl_ms: options.ttl.map_or(0, quantity::in_millis),
         uses: options.uses,
         labels: options.label.clone(),
         for_node: options.for_node.clone().unwrap_or_default(),
@@ -251,11 +250,10 @@ fn next_steps(options: &CreateJoinTokenArgs, expires_at: i64) -> Vec<String> {
         until.as_str().unwrap_or("it is revoked")
     );
     let command = match role {
-        Role::User => "bulkhead operator join --token-file FILE",
         Role::Standby => {
             "bulkhead cluster join --socket DIR/manager.sock --token-file FILE --advertise HOST:PORT"
         }
-        Role::Manager | Role::Worker | Role::Unspecified => "sudo bulkhead join TOKEN",
+        Role::Manager | Role::Worker | Role::User | Role::Unspecified => "sudo bulkhead join TOKEN",
     };
     let mut steps = vec![
         first,
@@ -367,9 +365,9 @@ mod tests {
     #[test]
     fn invalid_token_role_or_lifetime_is_rejected() {
         assert!(
-            parse_node_role("operator").is_err()
-                && parse_any_role("operator").is_ok()
-                && parse_any_role("root").is_err()
+            parse_node_role("standby").is_err()
+                && parse_any_role("standby").is_ok()
+                && parse_any_role("user").is_err()
         );
         for (text, good) in [
             ("1h", true),

@@ -1,7 +1,6 @@
 //! `cluster unlock` and `cluster unlock-key`: enter and manage the key that a manager needs to start when
 //! autolock is on.
 
-use std::io::{BufRead as _, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +11,6 @@ use bulkhead_proto::wire::{
     UnlockRequest, UnlockResponse,
 };
 use clap::{Args, Subcommand};
-use nix::sys::termios::{self, LocalFlags, SetArg};
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
@@ -201,8 +199,7 @@ async fn send(manager: &ApiConnection, key: &UnlockKey) -> Result<UnlockResponse
 
 /// Fetches an older unlock key from the cluster of the selected context. Returns `None` on any failure.
 async fn from_cluster(app: &CliInvocation<'_>, generation: u32) -> Option<UnlockKey> {
-    let context = app.contexts().find(app.global.context.as_deref()).ok()?;
-    let mut connection = ApiConnection::from_context(context).ok()?;
+    let mut connection = app.credential().and_then(ApiConnection::with_credential).ok()?;
     let response = fetch_key(&mut connection, generation).await.ok()?;
     Zeroizing::new(response.unlock_key).parse().ok()
 }
@@ -219,31 +216,13 @@ fn parse(text: &str, subject: &str) -> Result<UnlockKey, CliError> {
 }
 
 /// Prompts for the key without echo. Without a terminal, reads it from stdin.
-fn prompt_for_key(app: &mut CliInvocation<'_>, generation: u32) -> Result<UnlockKey, CliError> {
+fn prompt_for_key(app: &CliInvocation<'_>, generation: u32) -> Result<UnlockKey, CliError> {
     if !app.environment.stdin_terminal {
         return from_file(Path::new("-"));
     }
-    app.info(&format!("unlock key {generation}:"));
-    let text = read_line_without_echo().or_cli_error(
-        Code::Unreadable,
-        "the terminal",
-        "pass the unlock key with --key-file",
-    )?;
-    parse(&text, "the terminal")
-}
-
-/// Reads a line from the terminal with echo disabled.
-fn read_line_without_echo() -> std::io::Result<Zeroizing<String>> {
-    let stdin = std::io::stdin();
-    let before = termios::tcgetattr(&stdin)?;
-    let mut without_echo = before.clone();
-    without_echo.local_flags.remove(LocalFlags::ECHO);
-    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &without_echo)?;
-    let limit = limits::MAX_UNLOCK_KEY_TEXT_BYTES + 1;
-    let mut text = Zeroizing::new(String::with_capacity(limit));
-    let line = stdin.lock().take(limit as u64).read_line(&mut text);
-    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &before)?;
-    line.map(|_| text)
+    let line = input::prompt_without_echo(&format!("unlock key {generation}: "), limits::MAX_UNLOCK_KEY_TEXT_BYTES);
+    let line = line.or_cli_error(Code::Unreadable, "the terminal", "pass the unlock key with --key-file")?;
+    parse(&String::from_utf8_lossy(&line), "the terminal")
 }
 
 #[cfg(test)]

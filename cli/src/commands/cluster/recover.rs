@@ -13,7 +13,7 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    ManagerAddressArgs, backup, become_operator, connect_empty_manager, operator_name, print_context_notice,
+    ManagerAddressArgs, backup, become_admin, connect_empty_manager, admin_name, print_context_notice,
     recovery_key,
 };
 use crate::app::CliInvocation;
@@ -45,10 +45,10 @@ pub(crate) struct RestoreArgs {
     /// Name of this node [default: the host name]
     #[arg(long)]
     name: Option<String>,
-    /// Your operator name [default: the current user]
+    /// Your user name, as an administrator [default: your login name on this machine]
     #[arg(long, value_name = "NAME")]
-    operator: Option<String>,
-    /// Node or operator that must not rejoin, by name or full ID; may be repeated
+    admin: Option<String>,
+    /// Node or user that must not rejoin, by name or full ID; may be repeated
     #[arg(long, value_name = "NODE")]
     forget: Vec<String>,
 }
@@ -56,7 +56,7 @@ pub(crate) struct RestoreArgs {
 /// Flags of `cluster recover`.
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// Node or operator that must not rejoin, by name or full ID; may be repeated
+    /// Node or user that must not rejoin, by name or full ID; may be repeated
     #[arg(long, value_name = "NODE")]
     forget: Vec<String>,
     /// Only show what would be done
@@ -90,7 +90,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
             forget: options.forget,
             user_csr,
             user_id: text::new_id().to_vec(),
-            user_name: operator_name(options.operator.as_deref(), app),
+            user_name: admin_name(options.admin.as_deref(), app),
         };
         let file = state.open()?;
         let messages =
@@ -107,7 +107,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
         )
         .await
     };
-    let restored = become_operator(app, restore, |response| response.user.clone()).await?;
+    let restored = become_admin(app, restore, |response| response.user.clone()).await?;
     app.print_id(&restored.node_id)?;
     let summary = restored.summary.unwrap_or_default();
     let when = text::from_now(header.at);

@@ -8,6 +8,7 @@ use super::ca;
 use super::versions::ClusterVersions;
 use crate::app::CliInvocation;
 use crate::args::quantity::millis_or_never_text;
+use crate::client::credential::expiry_warning;
 use crate::commands::node::ClusterHost;
 use crate::error::CliError;
 use crate::output::{lines, table, text};
@@ -15,8 +16,8 @@ use crate::output::{lines, table, text};
 /// The divisor that determines when a node certificate's renewal is overdue: less than `validity / divisor`
 /// remains. Nodes normally renew before four fifths of the validity period have passed.
 const OVERDUE_CERTIFICATE_DIVISOR: u64 = 6;
-/// Maximum number of nodes that are listed by name under "Needs attention".
-const MAX_LISTED_NODES: usize = 10;
+/// Maximum number of nodes or users that are listed by name under "Needs attention".
+const MAX_LISTED_NAMES: usize = 10;
 
 pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
@@ -98,7 +99,7 @@ fn count_ready(machines: &[ClusterHost]) -> usize {
         .count()
 }
 
-/// Returns one sentence for each condition that an operator should know about or act on.
+/// Returns one sentence for each condition that an administrator should know about or act on.
 fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> Vec<String> {
     let mut items = Vec::new();
     if status.stale {
@@ -120,7 +121,7 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
     let records = machines.iter().flat_map(ClusterHost::records);
     let unready = records.filter(|node| !node.role().is_raft_member() && node.status() != NodeStatus::Ready);
     let unready: Vec<&Node> = unready.collect();
-    for node in unready.iter().take(MAX_LISTED_NODES) {
+    for node in unready.iter().take(MAX_LISTED_NAMES) {
         let reason = text::or(&node.status_reason, "it has not connected yet");
         items.push(format!(
             "{} {} is not ready: {reason}",
@@ -128,13 +129,13 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
             node.name
         ));
     }
-    if let more @ 1.. = unready.len().saturating_sub(MAX_LISTED_NODES) {
+    if let more @ 1.. = unready.len().saturating_sub(MAX_LISTED_NAMES) {
         items.push(format!("{more} more nodes are not ready; see 'bulkhead node ls'"));
     }
     let rejected = machines
         .iter()
         .filter_map(|machine| rejected_address(&machine.node));
-    items.extend(rejected.take(MAX_LISTED_NODES));
+    items.extend(rejected.take(MAX_LISTED_NAMES));
     items.extend(ClusterVersions::of(machines).skew_warning());
     items.extend(quorum_advice(
         status.members.iter().filter(|member| member.voter).count(),
@@ -151,6 +152,15 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
             "a node certificate is close to its expiry ({}); see 'bulkhead node ls'",
             text::relative_time(expires, now)
         ));
+    }
+    // Only an administrator gets the list of all users that expire soon.
+    let users = match &status.expiring_users[..] {
+        [] => status.caller.as_slice(),
+        users => users,
+    };
+    items.extend(users.iter().filter_map(|user| expiry_warning(user, now)).take(MAX_LISTED_NAMES));
+    if let more @ 1.. = users.len().saturating_sub(MAX_LISTED_NAMES) {
+        items.push(format!("{more} more users expire soon or have expired; see 'bulkhead user ls'"));
     }
     if status.roots.len() > 1 {
         items.push("a root CA rotation is in progress; see 'bulkhead cluster ca status'".into());

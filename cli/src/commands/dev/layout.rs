@@ -155,7 +155,7 @@ impl DevCluster {
     }
 
     /// Returns whether a CLI context with these manager addresses belongs to this development cluster. The
-    /// context's name alone is not enough. It may have been reused for another cluster, whose only operator
+    /// context's name alone is not enough. It may have been reused for another cluster, whose only administrator's
     /// key the context then holds.
     pub(super) fn owns_context(&self, managers: &[String]) -> bool {
         self.of(DevNodeKind::Manager)

@@ -9,6 +9,7 @@ use serde_json::json;
 use super::group::DevNodeProcess;
 use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error};
 use super::{simulated, unit};
+use crate::args::environment::child_command;
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::client::daemon;
@@ -257,7 +258,7 @@ pub(super) async fn down(directory: &ClusterDir, app: &mut CliInvocation<'_>) ->
 fn delete(data: &Path) -> Result<(), CliError> {
     let help = "fix the cause, and run 'bulkhead dev down' again";
     let failed = |reason: String| path_error(data, Code::DevFailed, reason, help);
-    let output = std::process::Command::new(unit::binary_path(DevNodeKind::Worker.binary())?)
+    let output = child_command(unit::binary_path(DevNodeKind::Worker.binary())?)
         .arg("--data")
         .arg(data)
         .arg("--delete")

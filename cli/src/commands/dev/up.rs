@@ -1,4 +1,4 @@
-//! `dev up`: creates a local cluster with the same steps that an operator would take.
+//! `dev up`: creates a local cluster with the same steps that an administrator would take.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -52,7 +52,7 @@ fn bad_request(message: impl Into<String>) -> ApiError {
 
 /// Routes a request that changes the cluster to its handler.
 pub(super) async fn handle_change(
-    operator: &DockerClientSession,
+    session: &DockerClientSession,
     request: Request<Incoming>,
     path: &str,
     query: &QueryParameters,
@@ -69,24 +69,24 @@ pub(super) async fn handle_change(
             .map_err(|error| bad_request(format!("the request is not valid JSON: {error}")))?,
     };
     match (method, &path_segments(path)[..]) {
-        (Method::POST, ["services", "create"]) => Box::pin(create_service(operator, &body)).await,
+        (Method::POST, ["services", "create"]) => Box::pin(create_service(session, &body)).await,
         (Method::POST, ["services", service, "update"]) => {
-            Box::pin(update_service(operator, service, &body, query)).await
+            Box::pin(update_service(session, service, &body, query)).await
         }
-        (Method::POST, ["secrets", "create"]) => store_secret(operator, &request::parse(&body), None).await,
+        (Method::POST, ["secrets", "create"]) => store_secret(session, &request::parse(&body), None).await,
         (Method::POST, ["secrets", secret, "update"]) => {
-            store_secret(operator, &request::parse(&body), Some(secret)).await
+            store_secret(session, &request::parse(&body), Some(secret)).await
         }
-        (Method::POST, ["configs", "create"]) => store_config(operator, &request::parse(&body), None).await,
+        (Method::POST, ["configs", "create"]) => store_config(session, &request::parse(&body), None).await,
         (Method::POST, ["configs", config, "update"]) => {
-            store_config(operator, &request::parse(&body), Some(config)).await
+            store_config(session, &request::parse(&body), Some(config)).await
         }
-        (Method::POST, ["networks", "create"]) => create_network(operator, &request::parse(&body)).await,
-        (Method::POST, ["volumes", "create"]) => create_volume(operator, &request::parse(&body)).await,
+        (Method::POST, ["networks", "create"]) => create_network(session, &request::parse(&body)).await,
+        (Method::POST, ["volumes", "create"]) => create_volume(session, &request::parse(&body)).await,
         (Method::POST, ["nodes", node, "update"]) => {
-            update_node(operator, node, &request::parse(&body)).await
+            update_node(session, node, &request::parse(&body)).await
         }
-        (Method::DELETE, [kind, selector]) => remove(operator, kind, selector, query).await,
+        (Method::DELETE, [kind, selector]) => remove(session, kind, selector, query).await,
         _ => {
             let message = format!(
                 "{path} is not supported: only services, secrets, configs, networks, volumes and nodes \
@@ -97,10 +97,10 @@ pub(super) async fn handle_change(
     }
 }
 
-async fn create_service(operator: &DockerClientSession, body: &Value) -> HandlerResult {
-    let networks = operator.list(Kind::Network).await?;
+async fn create_service(session: &DockerClientSession, body: &Value) -> HandlerResult {
+    let networks = session.list(Kind::Network).await?;
     let TranslatedSpec { spec, warnings } = translator(&networks).translate(body)?;
-    let mut connection = operator.connection.lock().await;
+    let mut connection = session.connection.lock().await;
     image::resolve_quietly(
         &mut connection,
         &spec.stack,
@@ -135,13 +135,13 @@ async fn create_service(operator: &DockerClientSession, body: &Value) -> Handler
 }
 
 async fn update_service(
-    operator: &DockerClientSession,
+    session: &DockerClientSession,
     selector: &str,
     body: &Value,
     query: &QueryParameters,
 ) -> HandlerResult {
-    let networks = operator.list(Kind::Network).await?;
-    let mut connection = operator.connection.lock().await;
+    let networks = session.list(Kind::Network).await?;
+    let mut connection = session.connection.lock().await;
     let summary = connection.one(Service::ABOUT, &url_decode(selector)).await?;
     let service = summary.of::<Service>().cloned().unwrap_or_default();
     let current = service::newest(&service);
@@ -205,7 +205,7 @@ fn store_response(id: &[u8], existing: Option<&str>) -> HandlerResult {
 /// Creates or updates a secret. Unlike Docker, Bulkhead accepts a new value for an existing secret, and
 /// replaces the tasks that use the secret.
 async fn store_secret(
-    operator: &DockerClientSession,
+    session: &DockerClientSession,
     body: &SecretSpec,
     existing: Option<&str>,
 ) -> HandlerResult {
@@ -214,7 +214,7 @@ async fn store_secret(
         return Err(bad_request(message));
     }
     let value = body.data.decode()?;
-    let mut connection = operator.connection.lock().await;
+    let mut connection = session.connection.lock().await;
     let found: Result<Secret, CliError> = connection
         .get(existing.map_or_else(|| body.annotations.name(), Ok)?)
         .await;
@@ -225,11 +225,11 @@ async fn store_secret(
 }
 
 async fn store_config(
-    operator: &DockerClientSession,
+    session: &DockerClientSession,
     body: &ConfigSpec,
     existing: Option<&str>,
 ) -> HandlerResult {
-    let mut connection = operator.connection.lock().await;
+    let mut connection = session.connection.lock().await;
     let found: Result<Config, CliError> = connection
         .get(&url_decode(existing.map_or_else(|| body.annotations.name(), Ok)?))
         .await;
@@ -247,7 +247,7 @@ async fn store_config(
     store_response(&config::store(&mut connection, request).await?, existing)
 }
 
-async fn create_network(operator: &DockerClientSession, body: &NetworkCreateRequest) -> HandlerResult {
+async fn create_network(session: &DockerClientSession, body: &NetworkCreateRequest) -> HandlerResult {
     let mut labels = body.annotations.labels();
     let stack_label = labels.iter().position(|label| label.key == STACK_LABEL);
     let stack = stack_label
@@ -260,14 +260,14 @@ async fn create_network(operator: &DockerClientSession, body: &NetworkCreateRequ
         stack,
         ..Default::default()
     };
-    let id = operator.connection.lock().await.create(network).await?;
+    let id = session.connection.lock().await.create(network).await?;
     created(&NetworkCreateResponse {
         id: text::id(&id),
         warning: String::new(),
     })
 }
 
-async fn create_volume(operator: &DockerClientSession, body: &VolumeCreateOptions) -> HandlerResult {
+async fn create_volume(session: &DockerClientSession, body: &VolumeCreateOptions) -> HandlerResult {
     let request = CreateVolumeRequest {
         request_id: text::new_id().to_vec(),
         volume_id: text::new_id().to_vec(),
@@ -279,7 +279,7 @@ async fn create_volume(operator: &DockerClientSession, body: &VolumeCreateOption
         let message = "driver options are not supported: a volume is a directory on one node";
         return Err(bad_request(message));
     }
-    let mut connection = operator.connection.lock().await;
+    let mut connection = session.connection.lock().await;
     let target = format!("volume {}", request.name);
     connection
         .change(&target, request.clone(), Control::create_volume)
@@ -288,8 +288,8 @@ async fn create_volume(operator: &DockerClientSession, body: &VolumeCreateOption
     created(&view::volume(&volume))
 }
 
-async fn update_node(operator: &DockerClientSession, selector: &str, body: &NodeSpec) -> HandlerResult {
-    let mut connection = operator.connection.lock().await;
+async fn update_node(session: &DockerClientSession, selector: &str, body: &NodeSpec) -> HandlerResult {
+    let mut connection = session.connection.lock().await;
     let node: Node = connection.get(&url_decode(selector)).await?;
     let is_manager = node.role().is_raft_member();
     if body
@@ -318,7 +318,7 @@ async fn update_node(operator: &DockerClientSession, selector: &str, body: &Node
 }
 
 async fn remove(
-    operator: &DockerClientSession,
+    session: &DockerClientSession,
     kind: &str,
     selector: &str,
     query: &QueryParameters,
@@ -327,7 +327,7 @@ async fn remove(
         let message = format!("{kind} cannot be removed through this API");
         return Err(ApiError::NotImplemented(message));
     };
-    let mut connection = operator.connection.lock().await;
+    let mut connection = session.connection.lock().await;
     if matches!(object_kind, Kind::Network | Kind::Secret | Kind::Config) {
         wait_for_service_removals(&mut connection).await?;
     }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::setup;
+use crate::args::environment::child_command;
 use crate::app::CliInvocation;
 use crate::client::daemon::DaemonKind;
 use crate::error::{CliError, Code};
@@ -328,7 +329,7 @@ fn check_port(port: u16) -> HostCheckResult {
 }
 
 async fn check_time_sync() -> HostCheckResult {
-    let output = Command::new("timedatectl")
+    let output = Command::from(child_command("timedatectl"))
         .args(["show", "--value", "--property=NTPSynchronized"])
         .output()
         .await;
@@ -392,7 +393,7 @@ async fn check_manager(address: &str) -> HostCheckResult {
 }
 
 async fn succeeds(binary: &str, arguments: &[&str]) -> bool {
-    Command::new(binary)
+    Command::from(child_command(binary))
         .args(arguments)
         .output()
         .await

@@ -62,7 +62,7 @@ pub(crate) struct HostInitArgs {
                   Examples:\n  sudo bulkhead join BULKHEAD-1-...\n  sudo bulkhead join --token-file token.txt"
 )]
 pub(crate) struct HostJoinArgs {
-    // `hide_join_token` replaces a token among the arguments with `--token-file -` before they are parsed.
+    // `hide_token` replaces a token among the arguments with `--token-file -` before they are parsed.
     /// File with the join token; '-' reads it from stdin. This keeps the token out of the shell's history and sudo's log
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
@@ -162,6 +162,7 @@ pub(crate) async fn init(options: HostInitArgs, app: &mut CliInvocation<'_>) -> 
     app.info(
         "For a machine that only runs tasks, create a token with 'sudo bulkhead cluster join-token worker'.",
     );
+    app.info("To manage the cluster without sudo or from another machine, run 'sudo bulkhead user create NAME --role admin'.");
     Ok(())
 }
 
@@ -311,7 +312,7 @@ async fn finish_manager(node: &NodeSetupArgs, app: &mut CliInvocation<'_>) -> Re
     Ok(worker.name)
 }
 
-/// Joins a daemon to the cluster, and shows only the steps that fail or wait for an operator.
+/// Joins a daemon to the cluster, and shows only the steps that fail or wait for an administrator.
 async fn enroll(
     daemon: DaemonKind,
     request: JoinRequest,

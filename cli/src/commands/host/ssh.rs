@@ -1,6 +1,6 @@
 //! `init --ssh`, `node add` and `node promote --ssh`: run `init` or `join` on a server through the system's `ssh`.
 //!
-//! Join tokens travel on stdin and stdout, never in arguments. The user's key is generated here and is never sent.
+//! Tokens travel on stdin and stdout, never in arguments. The user's key is generated here and is never sent.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -13,10 +13,12 @@ use tokio::process::Command;
 use zeroize::Zeroizing;
 
 use super::setup::{NodeSetupArgs, token_hints};
+use crate::args::environment::child_command;
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, removal};
 use crate::client::daemon::DaemonKind;
-use crate::commands::cluster::join_token;
+use crate::commands::cluster::{admin_name, join_token};
+use crate::commands::login;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 
@@ -72,49 +74,36 @@ pub(super) async fn init(
     let existing = contexts.find(Some(&name)).ok();
     let is_current = existing.is_some_and(|context| {
         context
-            .subject()
-            .is_ok_and(|(cluster, _)| cluster.to_string() == cluster_id.trim())
+            .summary()
+            .is_ok_and(|key| key.subject.cluster.to_string() == cluster_id.trim())
     });
     if !is_current {
-        let context = contexts.create(&name)?;
-        let enrolled = async {
-            let socket = DaemonKind::Manager.socket().display().to_string();
-            let create = [
-                "--socket",
-                &socket,
-                "cluster",
-                "join-token",
-                "create",
-                "--role",
-                "operator",
-                "--ttl",
-                "10m",
-                "-q",
-            ];
-            let token = run(destination, &bulkhead_command(&create, None)?, b"", app).await?;
-            // Behind NAT, this machine may reach the server only by the name that ssh used.
-            let host = destination.rsplit('@').next().unwrap_or(destination);
-            let mut addresses = token_hints(&token)?.managers;
-            addresses.truncate(1);
-            addresses.push(format!("{host}:{MANAGER_PORT}"));
-            let user = app.environment.user.clone();
-            Box::pin(context.enroll(token.trim(), addresses, user, &mut app.progress())).await
-        };
-        let interrupted = CliError::new(
-            Code::Interrupted,
-            "init",
-            "no context was created",
-            "run the command again",
-        );
-        let result = tokio::select! {
-            result = enrolled => result,
-            _ = tokio::signal::ctrl_c() => Err(interrupted),
-        };
-        result.inspect_err(|_| contexts.discard(&context))?;
+        let token = admin_login_token(destination, app).await?;
+        // Behind NAT, this machine may reach the server only by the name that ssh used.
+        let host = destination.rsplit('@').next().unwrap_or(destination);
+        let mut addresses = token_hints(&token)?.managers;
+        addresses.truncate(1);
+        addresses.push(format!("{host}:{MANAGER_PORT}"));
+        Box::pin(login::create_context(app, &login::parse_token(&token)?, addresses, None)).await?;
     }
     contexts.select(&name)?;
     app.info(&format!("The cluster is ready, and the context '{name}' is selected. Add servers with 'bulkhead node add USER@HOST'."));
     Ok(())
+}
+
+/// Makes the user an administrator of the server's cluster, and returns a login token. If an earlier run has created
+/// the user, only the token is new.
+async fn admin_login_token(destination: &str, app: &mut CliInvocation<'_>) -> Result<Zeroizing<String>, CliError> {
+    let (socket, user) = (DaemonKind::Manager.socket().display().to_string(), admin_name(None, app));
+    let user_command = |words: &[&str]| bulkhead_command(&[&["--socket", &socket, "user"][..], words].concat(), None);
+    let list = user_command(&["ls", "--filter", &format!("name={user}"), "--format", "{{.Name}}"])?;
+    let names = run(destination, &list, b"", app).await?;
+    let command = if names.lines().any(|name| name == user) {
+        user_command(&["token", &user, "--ttl", "10m", "-q"])?
+    } else {
+        user_command(&["create", &user, "--role", "admin", "--token-ttl", "10m", "-q"])?
+    };
+    run(destination, &command, b"", app).await
 }
 
 pub(crate) async fn add(options: AddNodeArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -240,7 +229,7 @@ async fn run(
 ) -> Result<Zeroizing<String>, CliError> {
     // The login shell may not be a POSIX shell.
     let remote = quote(["sh", "-c", &format!("{AS_ROOT} {script}")])?;
-    let mut command = Command::new("ssh");
+    let mut command = Command::from(child_command("ssh"));
     command
         .args(["-T", "--", destination, &remote])
         .kill_on_drop(true);

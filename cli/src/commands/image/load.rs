@@ -26,7 +26,7 @@ use crate::commands::owner::OwnerArgs;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{ProgressDisplay, text};
 
-/// Maximum number of concurrent blob uploads. A manager accepts eight, shared among all operators.
+/// Maximum number of concurrent blob uploads. A manager accepts eight, shared among all users.
 const MAX_CONCURRENT_PUSHES: usize = 4;
 
 /// Opens an archive or a layout directory. Reads stdin if `path` is `-` or absent.

@@ -13,6 +13,7 @@ use bulkhead_proto::wire::Image;
 use tokio::process::Command;
 
 use super::LoadedStack;
+use crate::args::environment::child_command;
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::commands::image;
@@ -51,7 +52,7 @@ impl ImageBuilder {
     /// Returns a command that runs the image builder with its output on stderr, because stdout is reserved
     /// for the deployment's result.
     fn command(self) -> Command {
-        let mut command = Command::new(self.binary());
+        let mut command = Command::from(child_command(self.binary()));
         command
             .stdin(Stdio::null())
             .stdout(std::io::stderr())

@@ -1,0 +1,267 @@
+//! The credential with which a command authenticates. It comes from a context or from `BULKHEAD_CREDENTIAL`.
+//!
+//! A renewal keeps the private key and changes nothing in the cluster. Every copy of a credential therefore stays
+//! valid, and a command works even if it cannot store the renewed certificate.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use bulkhead_identity::enrollment::reenroll::CertificateRenewalError;
+use bulkhead_identity::key_file::KeyFile;
+use bulkhead_identity::user::{needs_renewal, renew};
+use bulkhead_identity::{Credentials, Identity};
+use bulkhead_proto::ids::base32_lower;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{ClusterStatus, ManagerAddress, UserExpiry};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use zeroize::Zeroizing;
+
+use crate::args::environment::{CREDENTIAL_PREFIX, CREDENTIAL_VARIABLE};
+use crate::client::context::CliContext;
+use crate::client::key::addresses_in;
+use crate::client::passphrase::Passphrase;
+use crate::error::{CliError, CliResultExt as _, Code, from_status};
+use crate::output::text;
+
+const EXPORT_HINT: &str = "set it to the whole output of 'bulkhead login --export TOKEN'";
+
+/// A user's key and certificate. All connections of a command share one value.
+#[derive(Debug)]
+pub(crate) struct ClientCredential {
+    /// The credential as it was read.
+    stored: KeyFile,
+    /// The current certificate and roots.
+    identity: Identity,
+    /// The context that stores the credential, or `None` if it came from the environment.
+    context: Option<CliContext>,
+    /// The warnings that have not been printed yet.
+    warnings: Mutex<BTreeSet<String>>,
+}
+
+impl ClientCredential {
+    /// Reads the credential of a context. `may_prompt` allows a prompt for its passphrase.
+    pub(crate) fn from_context(context: CliContext, may_prompt: bool) -> Result<Self, CliError> {
+        let file = context.read_key(|| Passphrase::existing(&context.name, may_prompt))?;
+        Self::new(file, Some(context))
+    }
+
+    /// Parses the output of [`encode`]. An error never quotes the text.
+    pub(crate) fn from_text(text: &[u8]) -> Result<Self, CliError> {
+        let invalid = |reason: &str| CliError::new(Code::BadCredential, CREDENTIAL_VARIABLE, reason, EXPORT_HINT);
+        let encoded = text.trim_ascii().strip_prefix(CREDENTIAL_PREFIX.as_bytes());
+        let encoded = encoded.ok_or_else(|| invalid(&format!("the value does not start with {CREDENTIAL_PREFIX}")))?;
+        let bytes = base32_lower().decode(encoded).ok().map(Zeroizing::new);
+        let file = bytes.and_then(|bytes| KeyFile::parse(&bytes, Path::new(CREDENTIAL_VARIABLE), None).ok());
+        Self::new(file.ok_or_else(|| invalid("the value is truncated or mistyped"))?, None)
+    }
+
+    fn new(stored: KeyFile, context: Option<CliContext>) -> Result<Self, CliError> {
+        let identity = Identity::new(stored.credentials.clone());
+        Ok(Self {
+            identity: identity.or_cli_error(Code::BadCredential, "credential", "log in again")?,
+            stored,
+            context,
+            warnings: Mutex::default(),
+        })
+    }
+
+    /// Returns the credential with its current certificate, as the value for `BULKHEAD_CREDENTIAL`.
+    pub(crate) fn to_text(&self, addresses: Vec<String>) -> Result<Zeroizing<String>, CliError> {
+        encode(KeyFile {
+            credentials: self.identity.current(),
+            managers: managers_at(addresses),
+            ..self.stored.clone()
+        })
+    }
+
+    /// Returns the name of the context that stores the credential.
+    pub(crate) fn context_name(&self) -> Option<&str> {
+        self.context.as_ref().map(|context| &*context.name)
+    }
+
+    pub(super) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Returns the managers' addresses.
+    pub(super) fn managers(&self) -> Result<Vec<String>, CliError> {
+        match &self.context {
+            Some(context) => context.managers(),
+            None => Ok(addresses_in(&self.stored)),
+        }
+    }
+
+    /// Stores the managers' addresses for the next command, if possible. Without them, it searches for a manager again.
+    pub(super) fn cache_managers(&self, addresses: &[String]) {
+        if let Some(context) = &self.context {
+            let _ = context.save_managers(addresses);
+        }
+    }
+
+    /// Records a warning if the user expires soon, and returns whether the certificate should be renewed.
+    pub(super) fn review(&self, status: &ClusterStatus) -> bool {
+        let now = text::now_ms();
+        if let Some(warning) = status.caller.as_ref().and_then(|user| expiry_warning(user, now)) {
+            self.warn(warning);
+        }
+        needs_renewal(&self.identity.current(), status, now)
+    }
+
+    /// Requests a new certificate from the managers at `addresses`, and uses the first one. Returns `false` if no
+    /// manager decided on the request.
+    pub(super) async fn renew(&self, addresses: &[String]) -> Result<bool, CliError> {
+        let current = self.identity.current();
+        let mut attempts = FuturesUnordered::new();
+        for address in addresses {
+            attempts.push(Box::pin(renew(&current, address)));
+        }
+        let subject = format!("user {}", self.stored.name);
+        let mut result = Ok(false);
+        while let Some(attempt) = attempts.next().await {
+            match attempt {
+                Ok(login) => return self.install(login.credentials).map(|()| true),
+                Err(error) if error.is_undecided() => {}
+                Err(CertificateRenewalError::Rpc(status))
+                    if bulkhead_proto::status_error::code(&status).is_some() =>
+                {
+                    return Err(from_status(&status, &subject));
+                }
+                // Another cluster may have taken over this one address.
+                Err(CertificateRenewalError::UntrustedRoot) => {
+                    let reason = "this credential cannot verify the managers' root CA: the root was rotated as \
+                        compromised, or the managers belong to another cluster";
+                    let help = format!(
+                        "log in again with a token from 'bulkhead user token {}', which an administrator or root on \
+                         a manager can run",
+                        self.stored.name
+                    );
+                    result = Err(CliError::new(Code::WrongPeer, &subject, reason, help));
+                }
+                Err(_) => {}
+            }
+        }
+        result
+    }
+
+    /// Uses renewed credentials for new connections, and stores them if possible.
+    fn install(&self, credentials: Credentials) -> Result<(), CliError> {
+        let credentials = Arc::new(credentials);
+        let replaced = self.identity.replace(credentials.clone());
+        replaced.or_cli_error(Code::WrongPeer, "certificate", "see the manager's log")?;
+        let roots = credentials.bundle.ders();
+        let stored_roots = self.stored.credentials.bundle.ders();
+        match &self.context {
+            Some(context) => {
+                if let Err(error) = context.update_key(&self.stored, |file| file.credentials = credentials) {
+                    let (path, reason) = (error.subject(), error.reason());
+                    self.warn(format!("the renewed certificate was not stored in {path}: {reason}"));
+                }
+            }
+            None if stored_roots.iter().any(|root| !roots.contains(root)) => self.warn(format!(
+                "{CREDENTIAL_VARIABLE} keeps working, but it trusts a root CA that the cluster has retired; replace \
+                 it with the output of 'bulkhead context export'"
+            )),
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn warn(&self, warning: String) {
+        self.warnings.lock().expect("no holder of the lock panics").insert(warning);
+    }
+
+    /// Returns the warnings that have not been printed yet.
+    pub(crate) fn take_warnings(&self) -> BTreeSet<String> {
+        std::mem::take(&mut *self.warnings.lock().expect("no holder of the lock panics"))
+    }
+}
+
+/// Encodes a key file without its passphrase as one word, the value for `BULKHEAD_CREDENTIAL`.
+pub(crate) fn encode(file: KeyFile) -> Result<Zeroizing<String>, CliError> {
+    let bytes = KeyFile { lock: None, ..file }.encode();
+    let bytes = bytes.or_cli_error(Code::Internal, "credential", "try again")?;
+    Ok(Zeroizing::new(CREDENTIAL_PREFIX.to_owned() + &base32_lower().encode(&bytes)))
+}
+
+/// Returns a list of managers of which only the addresses are known.
+pub(crate) fn managers_at(addresses: Vec<String>) -> Vec<ManagerAddress> {
+    let manager = |address| ManagerAddress {
+        address,
+        ..ManagerAddress::default()
+    };
+    addresses.into_iter().map(manager).collect()
+}
+
+/// Returns a warning if a user has expired or expires soon.
+pub(crate) fn expiry_warning(user: &UserExpiry, now: i64) -> Option<String> {
+    let warns_from = user.expires_at.saturating_sub(bulkhead_platform::environment::millis(limits::USER_EXPIRY_WARNING));
+    (user.expires_at != 0 && now >= warns_from).then(|| {
+        let verb = if user.expires_at > now { "expires" } else { "expired" };
+        format!(
+            "user {name} {verb} {}; an administrator can extend it with 'bulkhead user update {name} --expires 90d'",
+            text::relative_time(user.expires_at, now),
+            name = user.name
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::context::CliContextStore;
+    use crate::client::key::key_file_of;
+    use crate::client::key::tests::{login, new_key};
+
+    #[test]
+    fn exported_credential_is_one_word_and_a_damaged_one_is_rejected_without_being_quoted() {
+        let text = encode(key_file_of(login(new_key()))).expect("a credential");
+        assert!(bulkhead_proto::text::is_alphanumeric_or(&text, "-"));
+        let parsed = ClientCredential::from_text(format!("{}\n", *text).as_bytes()).expect("it is valid");
+        assert_eq!(parsed.managers(), Ok(vec!["127.0.0.1:1".to_owned()]));
+        for damaged in ["", &text[1..], &text[..text.len() - 8]] {
+            let error = ClientCredential::from_text(damaged.as_bytes()).expect_err("it is damaged");
+            assert_eq!(error.code(), Code::BadCredential);
+            assert!(!error.to_string().contains(&text[40..60]));
+        }
+    }
+
+    #[test]
+    fn renewed_certificate_is_used_even_if_it_cannot_be_stored() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let context = CliContextStore::under(directory.path()).create("a").expect("a context");
+        let key = new_key();
+        context.save_login(login(key.clone()), None).expect("the directory is writable");
+        let credential = ClientCredential::from_context(context.clone(), false).expect("a credential");
+        let renew = || {
+            let renewed = login(key.clone()).credentials;
+            let roots = renewed.bundle.ders();
+            credential.install(renewed).expect("the certificate is for the same user");
+            assert_eq!(credential.identity.current().bundle.ders(), roots);
+            roots
+        };
+        let roots = renew();
+        let stored = KeyFile::load(&context.key_file()).expect("a key file");
+        assert_eq!(stored.credentials.bundle.ders(), roots);
+        assert_eq!(credential.take_warnings().len(), 0);
+
+        directory.close().expect("the directory is removed");
+        renew();
+        assert_eq!(credential.take_warnings().len(), 1);
+    }
+
+    #[test]
+    fn user_is_warned_only_in_the_last_two_weeks_before_its_expiry() {
+        const DAY: i64 = 86_400_000;
+        let warning = |expires_at| {
+            let name = "ci".to_owned();
+            let warning = expiry_warning(&UserExpiry { name, expires_at }, 100 * DAY)?;
+            Some(warning.split(';').next()?.to_owned())
+        };
+        assert_eq!(warning(0), None);
+        assert_eq!(warning(115 * DAY), None);
+        assert_eq!(warning(113 * DAY).as_deref(), Some("user ci expires in 13d"));
+        assert_eq!(warning(97 * DAY).as_deref(), Some("user ci expired 3d ago"));
+    }
+}

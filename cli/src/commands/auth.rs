@@ -1,0 +1,81 @@
+//! `auth can-i`: tells whether the current user has a permission.
+
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::RoleBinding;
+use clap::Subcommand;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use serde_json::json;
+
+use crate::app::CliInvocation;
+use crate::args::parsers;
+use crate::error::{CliError, Exit, from_status};
+
+/// Subcommands of `auth`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum AuthCommand {
+    /// Check whether you have a permission. The exit code is 0 if you do, and 8 if you do not
+    #[command(name = "can-i")]
+    CanI {
+        /// The permission to check
+        #[arg(value_parser = permission())]
+        permission: Permission,
+        /// Check the permission in this stack [default: in the whole cluster]
+        #[arg(long, value_name = "STACK", value_parser = parsers::name)]
+        stack: Option<String>,
+    },
+}
+
+fn permission() -> impl TypedValueParser<Value = Permission> {
+    PossibleValuesParser::new(Permission::ALL.map(Permission::name))
+        .try_map(|name| Permission::from_name(&name).ok_or("unknown permission"))
+}
+
+pub(crate) async fn run(command: AuthCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
+    let AuthCommand::CanI { permission, stack } = command;
+    let access = app.connect()?.access().await?;
+    let scope = stack.as_deref().unwrap_or_default();
+    let allowed = access.allows(permission, scope);
+    app.show(
+        || format!("{}\n", answer(&access, permission, scope)),
+        || json!({ "allowed": allowed, "user": access.name(), "permission": permission.name(), "stack": stack }),
+    )?;
+    if allowed {
+        return Ok(Exit::Done);
+    }
+    app.info(from_status(&access.denial(permission, scope), "").help());
+    Ok(Exit::Denied)
+}
+
+/// Returns `yes`, or `no` with the roles that the user has.
+fn answer(access: &UserAccess, permission: Permission, stack: &str) -> String {
+    if access.allows(permission, stack) {
+        return "yes".to_owned();
+    }
+    let with_article = |binding: &RoleBinding| {
+        let role = binding.to_string();
+        let article = if role.starts_with(['a', 'e']) { "an" } else { "a" };
+        format!("{article} {role}")
+    };
+    match Vec::from_iter(access.bindings().iter().map(with_article)).join(" and ").as_str() {
+        "" => format!("no: {} has no roles", access.name()),
+        roles => format!("no: {} is {roles} only", access.name()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::UserRole;
+
+    use super::*;
+
+    #[test]
+    fn can_i_answers_no_with_the_roles_that_the_user_has() {
+        let ci = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "shop")]);
+        assert_eq!(answer(&ci, Permission::Exec, "shop"), "yes");
+        for stack in ["billing", ""] {
+            assert_eq!(answer(&ci, Permission::Exec, stack), "no: ci is a deployer of shop only");
+        }
+        let nobody = UserAccess::new("bob", &[]);
+        assert_eq!(answer(&nobody, Permission::Read, ""), "no: bob has no roles");
+    }
+}

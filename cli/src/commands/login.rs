@@ -1,0 +1,93 @@
+//! `login`: exchanges a one-time login token for a credential. The private key is generated here and is never sent.
+
+use std::path::Path;
+
+use bulkhead_identity::enrollment::join_token::JoinToken;
+use bulkhead_identity::user::{UserLogin, login};
+use bulkhead_platform::environment::SystemClock;
+use bulkhead_proto::limits;
+use clap::Args;
+
+use crate::app::CliInvocation;
+use crate::args::input;
+use crate::client::credential::{encode, managers_at};
+use crate::client::key::key_file_of;
+use crate::client::passphrase::Passphrase;
+use crate::commands::cluster::parse_advertise_address;
+use crate::error::{CHECK_PATH_HINT, CliError, Code};
+
+/// Flags of `login`.
+#[derive(Debug, Args)]
+#[command(after_help = "The credential is stored in a new context, which is named by --context [default: default].")]
+pub(crate) struct LoginArgs {
+    /// Login token from 'bulkhead user create' or 'bulkhead user token', or '-' to read it from stdin
+    token: String,
+    /// Address of a manager, HOST or HOST:PORT; may be repeated [default: the addresses in the token]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_advertise_address)]
+    manager: Vec<String>,
+    /// Print the credential as a value for BULKHEAD_CREDENTIAL, and write no files
+    #[arg(long)]
+    export: bool,
+    /// Encrypt the key file with a passphrase from a prompt, BULKHEAD_PASSPHRASE_FILE or BULKHEAD_PASSPHRASE
+    #[arg(long, conflicts_with = "export")]
+    passphrase: bool,
+}
+
+pub(crate) async fn run(args: LoginArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let token = match args.token.as_str() {
+        "-" => parse_token(input::read(Path::new("-"), limits::MAX_JOIN_TOKEN_BYTES, CHECK_PATH_HINT)?.text())?,
+        text => parse_token(text)?,
+    };
+    if args.export {
+        let login = exchange(&token, args.manager).await?;
+        return app.print(&format!("{}\n", *encode(key_file_of(login))?));
+    }
+    let passphrase = if args.passphrase {
+        Some(Passphrase::from_environment()?.map_or_else(Passphrase::prompt_for_new, Ok)?)
+    } else {
+        None
+    };
+    let user = create_context(app, &token, args.manager, passphrase.as_ref()).await?;
+    let context = app.new_context_name();
+    app.info(&format!("logged in as {user}; the context '{context}' is selected"));
+    app.print(&format!("{context}\n"))
+}
+
+/// Logs in, stores the credential in a new context, and selects that context. Returns the user's name.
+pub(crate) async fn create_context(
+    app: &CliInvocation<'_>,
+    token: &JoinToken,
+    addresses: Vec<String>,
+    passphrase: Option<&Passphrase>,
+) -> Result<String, CliError> {
+    // Create the context first, so that the token is not used up if the key cannot be stored.
+    let contexts = app.contexts();
+    let context = contexts.create(&app.new_context_name())?;
+    let login = tokio::select! {
+        login = exchange(token, addresses) => login,
+        _ = tokio::signal::ctrl_c() => {
+            Err(CliError::new(Code::Interrupted, "login", "no context was created", "run the command again"))
+        }
+    };
+    let login = login.inspect_err(|_| contexts.discard(&context))?;
+    let user = login.name.clone();
+    context.save_login(login, passphrase)?;
+    contexts.select(&context.name)?;
+    Ok(user)
+}
+
+/// Parses a login token. An error never quotes the text.
+pub(crate) fn parse_token(text: &str) -> Result<JoinToken, CliError> {
+    let help = "copy the whole token from the output of 'bulkhead user create' or 'bulkhead user token'";
+    let invalid = |_| CliError::new(Code::BadJoinToken, "login token", "the token is truncated or mistyped", help);
+    text.parse().map_err(invalid)
+}
+
+async fn exchange(token: &JoinToken, addresses: Vec<String>) -> Result<UserLogin, CliError> {
+    let result = Box::pin(login(token, &addresses, &SystemClock::start())).await;
+    let mut login = result.map_err(|error| CliError::new(error.code(), "login", error.to_string(), error.hint()))?;
+    // Behind NAT, this machine may reach the managers only at the given addresses.
+    login.managers.retain(|manager| !addresses.contains(&manager.address));
+    login.managers.splice(..0, managers_at(addresses));
+    Ok(login)
+}

@@ -1,0 +1,280 @@
+//! `user`: manages the people and programs that may use the cluster, and their roles.
+
+mod remove;
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use bulkhead_proto::limits;
+use bulkhead_proto::selector::SHORT_ID_CHARS;
+use bulkhead_proto::wire::{
+    CreateLoginTokenRequest, CreateUserRequest, ListItem, LoginToken, LoginTokenResponse, RoleBinding,
+    UpdateUserRequest, User, UserCredential, UserRole,
+};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{ArgGroup, Args, Subcommand};
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::app::CliInvocation;
+use crate::args::parsers::{self, duration_in};
+use crate::args::quantity::in_millis;
+use crate::client::connection::Control;
+use crate::error::{CliError, Code};
+use crate::output::{FilterArgs, text};
+use crate::resource::{self, PrintableObject, SelectorArgs};
+
+/// The allowed range of the time until a user expires.
+const EXPIRY_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3_650 * 86_400);
+/// The allowed range of the lifetime of a login token.
+const TOKEN_TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=limits::LOGIN_TOKEN_VALIDITY_MAX;
+
+/// Subcommands of `user`.
+#[derive(Debug, Subcommand)]
+#[command(
+    after_help = "Roles:\n  viewer    list and inspect objects\n  logs      viewer, and read the output of tasks\n  \
+     exec      viewer, and run commands in tasks\n  deployer  logs and exec, and create, change and remove objects\n  \
+     admin     everything\n  metrics   read metrics\n  auditor   read the audit log\n  backup    create backups\n\
+     The first four roles can be limited to stacks."
+)]
+pub(crate) enum UserCommand {
+    /// Create a user, and print its one-time login token
+    Create(CreateUserArgs),
+    /// List users
+    #[command(visible_alias = "list")]
+    Ls(FilterArgs),
+    /// Show the roles, credentials and unused login tokens of users
+    Inspect(SelectorArgs<User>),
+    /// Change the roles or the expiry of a user, or revoke one of its credentials
+    Update(UpdateUserArgs),
+    /// Revoke the access of users, and list what they issued
+    #[command(visible_alias = "remove")]
+    Rm(remove::RemoveUserArgs),
+    /// Print a new one-time login token for a user, for another machine or after a lost key
+    Token {
+        /// Name or ID; the first 12 characters of an ID are enough
+        #[arg(value_name = "USER")]
+        user: String,
+        /// Lifetime of the token [default: 1h]
+        #[arg(long, value_name = "DURATION", value_parser = duration_in(TOKEN_TTL_RANGE))]
+        ttl: Option<Duration>,
+    },
+}
+
+/// Flags of `user create`.
+#[derive(Debug, Args)]
+pub(crate) struct CreateUserArgs {
+    /// Name of the user
+    name: String,
+    /// Role of the user; may be repeated
+    #[arg(long, required = true, value_parser = role())]
+    role: Vec<UserRole>,
+    /// Limit the roles to this stack; may be repeated [default: the whole cluster]
+    #[arg(long, value_name = "STACK", value_parser = parsers::name)]
+    stack: Vec<String>,
+    /// Time until the user expires, like 90d [default: when you expire, which may be never]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(EXPIRY_RANGE))]
+    expires: Option<Duration>,
+    /// Lifetime of the login token [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(TOKEN_TTL_RANGE))]
+    token_ttl: Option<Duration>,
+}
+
+/// Flags of `user update`.
+#[derive(Debug, Args)]
+#[command(
+    group(ArgGroup::new("change").required(true).multiple(true)),
+    group(ArgGroup::new("roles").multiple(true))
+)]
+pub(crate) struct UpdateUserArgs {
+    /// Name or ID; the first 12 characters of an ID are enough
+    #[arg(value_name = "USER")]
+    user: String,
+    /// Add a role; may be repeated
+    #[arg(long, value_name = "ROLE", groups = ["change", "roles"], value_parser = role())]
+    role_add: Vec<UserRole>,
+    /// Remove a role; may be repeated
+    #[arg(long, value_name = "ROLE", groups = ["change", "roles"], value_parser = role())]
+    role_rm: Vec<UserRole>,
+    /// Add or remove the roles for this stack; may be repeated [default: the whole cluster]
+    #[arg(long, value_name = "STACK", requires = "roles", value_parser = parsers::name)]
+    stack: Vec<String>,
+    /// Time from now until the user expires, like 90d, or 'never'
+    #[arg(long, value_name = "DURATION", group = "change", value_parser = ttl_ms_or_never)]
+    expires: Option<u64>,
+    /// Revoke the credential with this key ID, which 'user inspect' shows; may be repeated
+    #[arg(long, value_name = "KEY_ID", group = "change")]
+    credential_rm: Vec<String>,
+}
+
+fn role() -> impl TypedValueParser<Value = UserRole> {
+    PossibleValuesParser::new(UserRole::ALL.map(UserRole::name))
+        .try_map(|name| UserRole::from_name(&name).ok_or("unknown role"))
+}
+
+/// Parses the time until a user expires. The API represents `never` as 0.
+fn ttl_ms_or_never(text: &str) -> Result<u64, String> {
+    match text {
+        "never" => Ok(0),
+        text => duration_in(EXPIRY_RANGE)(text).map(in_millis),
+    }
+}
+
+pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    match command {
+        UserCommand::Create(args) => {
+            let subject = format!("user {}", args.name);
+            let request = CreateUserRequest {
+                request_id: text::new_id().to_vec(),
+                user_id: text::new_id().to_vec(),
+                name: args.name,
+                bindings: bindings(&args.role, &args.stack),
+                ttl_ms: args.expires.map_or(0, in_millis),
+                token_ttl_ms: args.token_ttl.map_or(0, in_millis),
+            };
+            let response = app.connect()?.change(&subject, request, Control::create_user).await?;
+            show_token(app, response)
+        }
+        UserCommand::Token { user, ttl } => {
+            let subject = format!("user {user}");
+            let request = CreateLoginTokenRequest {
+                request_id: text::new_id().to_vec(),
+                selector: user,
+                ttl_ms: ttl.map_or(0, in_millis),
+            };
+            let response = app.connect()?.change(&subject, request, Control::create_login_token).await?;
+            show_token(app, response)
+        }
+        UserCommand::Ls(filters) => resource::ls::<User>(app, &filters).await,
+        UserCommand::Inspect(args) => resource::inspect::<User>(app, &args.selectors).await,
+        UserCommand::Update(args) => update(app, args).await,
+        UserCommand::Rm(args) => remove::run(app, args).await,
+    }
+}
+
+/// Returns a binding of each role to each stack, or to the whole cluster if there are no stacks.
+fn bindings(roles: &[UserRole], stacks: &[String]) -> Vec<RoleBinding> {
+    let cluster = [String::new()];
+    let stacks = if stacks.is_empty() { &cluster[..] } else { stacks };
+    let of_role = |&role| stacks.iter().map(move |stack| RoleBinding::new(role, stack));
+    roles.iter().flat_map(of_role).collect()
+}
+
+fn show_token(app: &mut CliInvocation<'_>, response: LoginTokenResponse) -> Result<(), CliError> {
+    let (token, user) = (Zeroizing::new(response.login_token), response.user.unwrap_or_default());
+    let json = || {
+        json!({
+            "id": text::id(&user.id), "name": user.name, "expires_at": text::time(user.expires_at),
+            "token": token.as_str(), "token_expires_at": text::time(response.expires_at),
+        })
+    };
+    app.show(|| format!("{}\n", token.as_str()), json)?;
+    if !app.global.quiet {
+        app.info(&format!(
+            "this token lets {} log in once, until {}; it is shown only once\nrun this on the user's machine:\n  \
+             bulkhead login TOKEN",
+            user.name,
+            text::date(response.expires_at)
+        ));
+    }
+    Ok(())
+}
+
+async fn update(app: &mut CliInvocation<'_>, args: UpdateUserArgs) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let user: User = connection.get(&args.user).await?;
+    let credential_rm = args.credential_rm.iter().map(|prefix| find_key_id(&user, prefix));
+    let request = UpdateUserRequest {
+        request_id: text::new_id().to_vec(),
+        selector: text::id(&user.id),
+        binding_add: bindings(&args.role_add, &args.stack),
+        binding_rm: bindings(&args.role_rm, &args.stack),
+        ttl_ms: args.expires,
+        credential_rm: credential_rm.collect::<Result<_, _>>()?,
+    };
+    let subject = format!("user {}", user.name);
+    connection.change(&subject, request, Control::update_user).await?;
+    app.print(&format!("{}\n", user.name))
+}
+
+/// Returns the key ID of the user's only credential whose key ID starts with `prefix`.
+fn find_key_id(user: &User, prefix: &str) -> Result<Vec<u8>, CliError> {
+    let key_ids = user.credentials.iter().map(|credential| &credential.key_id);
+    let is_match = |key_id: &&Vec<u8>| prefix.len() >= SHORT_ID_CHARS && text::hex(key_id).starts_with(prefix);
+    if let [key_id] = Vec::from_iter(key_ids.filter(is_match))[..] {
+        return Ok(key_id.clone());
+    }
+    let reason = format!("'{prefix}' does not identify a credential of user {}", user.name);
+    let help = format!(
+        "specify at least {SHORT_ID_CHARS} characters of a key ID from 'bulkhead user inspect {}'",
+        user.name
+    );
+    Err(CliError::new(Code::NotFound, "--credential-rm", reason, help))
+}
+
+impl PrintableObject for User {
+    const HEADERS: &'static [&'static str] = &["ID", "NAME", "ROLES", "CREDENTIALS", "EXPIRES"];
+    const KEYS: &'static [&'static str] = &["id", "name"];
+
+    fn cells(&self, _: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
+        let roles = Vec::from_iter(self.bindings.iter().map(RoleBinding::to_string));
+        vec![
+            app.id_cell(&text::id(&self.id)),
+            self.name.clone(),
+            text::or_dash(&roles.join(", ")),
+            self.credentials.len().to_string(),
+            match self.expires_at {
+                0 => "never".into(),
+                at if at <= text::now_ms() => format!("expired {}", text::from_now(at)),
+                at => text::from_now(at),
+            },
+        ]
+    }
+
+    fn json(&self, _: &ListItem) -> Value {
+        let issuer = |chain: &[Vec<u8>]| chain.first().map(|id| text::id(id));
+        let role = |binding: &RoleBinding| {
+            let stack = Some(&binding.stack).filter(|stack| !stack.is_empty());
+            json!({ "role": binding.role().name(), "stack": stack })
+        };
+        let credential = |credential: &UserCredential| {
+            json!({
+                "key_id": text::hex(&credential.key_id), "created_at": text::time(credential.created_at),
+                "issued_by": issuer(&credential.issued_by),
+            })
+        };
+        let token = |token: &LoginToken| {
+            json!({ "expires_at": text::time(token.expires_at), "issued_by": issuer(&token.issued_by) })
+        };
+        let fields = json!({
+            "roles": Value::from_iter(self.bindings.iter().map(role)),
+            "expires_at": text::time(self.expires_at),
+            "issued_by": issuer(&self.issued_by),
+            "credentials": Value::from_iter(self.credentials.iter().map(credential)),
+            "login_tokens": Value::from_iter(self.login_tokens.iter().map(token)),
+        });
+        resource::with_common_fields(self, &self.name, &[], fields)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_role_is_bound_to_each_stack_or_else_to_the_cluster() {
+        let names = |stacks: &[String]| {
+            let all = bindings(&[UserRole::Viewer, UserRole::Logs], stacks);
+            Vec::from_iter(all.iter().map(RoleBinding::to_string)).join(", ")
+        };
+        assert_eq!(names(&[]), "viewer of the cluster, logs of the cluster");
+        assert_eq!(names(&["a".into(), "b".into()]), "viewer of a, viewer of b, logs of a, logs of b");
+    }
+
+    #[test]
+    fn expiry_of_zero_is_rejected_instead_of_meaning_never() {
+        assert_eq!(ttl_ms_or_never("never"), Ok(0));
+        assert_eq!(ttl_ms_or_never("90d"), Ok(90 * 86_400_000));
+        assert!(ttl_ms_or_never("0").is_err());
+    }
+}

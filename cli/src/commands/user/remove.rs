@@ -1,0 +1,121 @@
+//! `user rm`: revokes a user, and offers to revoke the access that the user issued.
+
+use bulkhead_proto::wire::{IssuedAccess, IssuedKind, RemoveUserRequest, User};
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::app::CliInvocation;
+use crate::client::connection::Control;
+use crate::error::CliError;
+use crate::output::{table, text};
+
+/// Flags of `user rm`.
+#[derive(Debug, Args)]
+pub(crate) struct RemoveUserArgs {
+    /// Names or IDs; the first 12 characters of an ID are enough
+    #[arg(required = true, value_name = "USER")]
+    users: Vec<String>,
+    /// Also revoke the users, credentials and tokens that they issued, directly or through others. Without this flag,
+    /// the command asks; with --yes, it keeps them
+    #[arg(long)]
+    revoke_issued: bool,
+    /// Only list what they issued
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    for selector in &args.users {
+        let user: User = connection.get(selector).await?;
+        let subject = format!("user {}", user.name);
+        let mut remove = async |revoke_issued, dry_run| {
+            let request = RemoveUserRequest {
+                request_id: text::new_id().to_vec(),
+                selector: text::id(&user.id),
+                revoke_issued,
+                dry_run,
+            };
+            let response = connection.change(&subject, request, Control::remove_user).await;
+            response.map(|response| response.issued)
+        };
+        let mut revoke_issued = args.revoke_issued;
+        if !args.dry_run && !app.global.yes {
+            let issued = remove(revoke_issued, true).await?;
+            if !issued.is_empty() {
+                app.print_stderr(&format!("{subject} issued:\n{}", format_issued(&issued, true)));
+            }
+            app.confirm(&format!("Revoke {subject}?"))?;
+            let is_revocable = |access: &IssuedAccess| !access.revoked && access.kind() != IssuedKind::Node;
+            if issued.iter().any(is_revocable) {
+                let question = "Also revoke the users, credentials and tokens in the list?";
+                revoke_issued = app.confirm(question).is_ok();
+            }
+        }
+        let issued = remove(revoke_issued, args.dry_run).await?;
+        let json = || json!({ "name": user.name, "issued": Value::from_iter(issued.iter().map(issued_json)) });
+        if args.dry_run {
+            app.show(|| format_issued(&issued, true), json)?;
+            continue;
+        }
+        app.show(|| format!("{}\n", user.name), json)?;
+        if !issued.is_empty() {
+            app.print_stderr(&format!("{subject} issued:\n{}", format_issued(&issued, false)));
+        }
+    }
+    Ok(())
+}
+
+/// Formats what a user issued. After the removal, each row that was kept says how to revoke it.
+fn format_issued(issued: &[IssuedAccess], is_preview: bool) -> String {
+    let row = |access: &IssuedAccess| {
+        let state = match (access.revoked, is_preview) {
+            (true, true) => "will be revoked".to_owned(),
+            (true, false) => "revoked".to_owned(),
+            (false, true) => "valid".to_owned(),
+            (false, false) => format!("still valid; {}", revocation_hint(access)),
+        };
+        let id = text::short(&id(access));
+        vec![kind_name(access.kind()).to_owned(), access.name.clone(), id, state]
+    };
+    table(&["KIND", "NAME", "ID", "STATE"], issued.iter().map(row))
+}
+
+fn revocation_hint(access: &IssuedAccess) -> String {
+    let (name, id) = (&access.name, text::short(&id(access)));
+    let command = match access.kind() {
+        IssuedKind::User => format!("user rm {name}"),
+        IssuedKind::Credential => format!("user update {name} --credential-rm {id}"),
+        IssuedKind::JoinToken => format!("cluster join-token revoke {id}"),
+        IssuedKind::Node => format!("node quarantine {name}"),
+        IssuedKind::LoginToken => return format!("'bulkhead user inspect {name}' shows when it expires"),
+        IssuedKind::Unspecified => return "a newer CLI can describe it".to_owned(),
+    };
+    format!("revoke it with 'bulkhead {command}'")
+}
+
+fn issued_json(access: &IssuedAccess) -> Value {
+    json!({ "kind": kind_name(access.kind()), "id": id(access), "name": access.name, "revoked": access.revoked })
+}
+
+fn id(access: &IssuedAccess) -> String {
+    match access.kind() {
+        IssuedKind::Credential => text::hex(&access.id),
+        IssuedKind::User
+        | IssuedKind::LoginToken
+        | IssuedKind::JoinToken
+        | IssuedKind::Node
+        | IssuedKind::Unspecified => text::id(&access.id),
+    }
+}
+
+fn kind_name(kind: IssuedKind) -> &'static str {
+    match kind {
+        IssuedKind::User => "user",
+        IssuedKind::Credential => "credential",
+        IssuedKind::LoginToken => "login token",
+        IssuedKind::JoinToken => "join token",
+        IssuedKind::Node => "node",
+        IssuedKind::Unspecified => "unknown",
+    }
+}
