@@ -17,7 +17,7 @@ fail() { printf 'compose cluster: %s\n' "$*" >&2; exit 1; }
 
 readonly CONTEXT=compose NODES=5
 export BULKHEAD_BIN=${BULKHEAD_BIN:-$here/../../target/release} BULKHEAD_COMPOSE_SUBNET=${BULKHEAD_COMPOSE_SUBNET:-10.78.0}
-unset BULKHEAD_CONTEXT BULKHEAD_SOCKET
+unset BULKHEAD_CONTEXT BULKHEAD_CREDENTIAL BULKHEAD_SOCKET
 project_filter=label=com.docker.compose.project=${BULKHEAD_COMPOSE_PROJECT:-bulkhead}
 
 bulkhead() { "$BULKHEAD_BIN/bulkhead" "$@"; }
@@ -36,13 +36,13 @@ wait_until_healthy() {
     done
 }
 
-# The host joins as its own operator. Its key is created on the host, and the join token passes through a pipe.
+# The host logs in as its own administrator. Its key is created on the host, and the login token passes through a pipe.
 select_context() {
     if ! is_own_context || ! bulkhead --context $CONTEXT node ls >/dev/null 2>&1; then
-        # The context belongs to an earlier cluster, or its certificate has expired.
+        # The context belongs to an earlier cluster, or its user was removed.
         if is_own_context; then bulkhead context rm --yes $CONTEXT >/dev/null; fi
-        on_manager cluster join-token create --role operator --ttl 5m --quiet --progress none |
-            bulkhead --context $CONTEXT operator join --token-file - --name "host-$(date +%s)" --progress none >/dev/null
+        on_manager user create "host-$(date +%s)" --role admin --token-ttl 5m --quiet |
+            bulkhead --context $CONTEXT login - --progress none >/dev/null
     fi
     bulkhead context use $CONTEXT >/dev/null
 }

@@ -90,7 +90,7 @@ services:
     networks: {default: {ipv4_address: "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.203"}}
     tmpfs: ["/run/bulkhead:uid=1879047936,mode=0700"]
 
-  # Idempotent one-shot job that runs at each `up`. It creates the cluster through the first manager's socket, saves the operator's
+  # Idempotent one-shot job that runs at each `up`. It creates the cluster through the first manager's socket, saves the administrator's
   # key, and writes a manager and a worker join token, each to a tmpfs that only that role mounts.
   init:
     <<: *manager
@@ -98,12 +98,12 @@ services:
     # A tmpfs volume is emptied when its last container stops, so the nodes must have started before this job writes their tokens.
     depends_on: [manager-1, manager-2, manager-3, worker-1, worker-2]
     healthcheck: {disable: true}
-    environment: {BULKHEAD_SOCKET: /run/bulkhead/manager.sock, XDG_CONFIG_HOME: /operator}
+    environment: {BULKHEAD_SOCKET: /run/bulkhead/manager.sock, XDG_CONFIG_HOME: /admin}
     command: [bulkhead, cluster, init, --if-needed, --listen, "0.0.0.0:7443", --advertise, "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.201:7443",
-              --name, manager-1, --operator, admin, --allow-fault-injection, --token-dir, /tokens, --token-uses, "2",
+              --name, manager-1, --admin, admin, --allow-fault-injection, --token-dir, /tokens, --token-uses, "2",
               # The timeouts of a production cluster, so that applications see realistic outages.
               --election-timeout, "${BULKHEAD_COMPOSE_ELECTION_TIMEOUT:-2s}", --node-timeout, "${BULKHEAD_COMPOSE_NODE_TIMEOUT:-15s}"]
-    volumes: ["socket:/run/bulkhead", "operator:/operator", "manager-token:/tokens/manager", "worker-token:/tokens/worker"]
+    volumes: ["socket:/run/bulkhead", "admin:/admin", "manager-token:/tokens/manager", "worker-token:/tokens/worker"]
 
   # Each worker's data directory has a different name, because the name determines where its ID ranges start.
   worker-1:
@@ -136,16 +136,16 @@ services:
     command: [bulkhead-chaos, load-balancer, --socket, /run/bulkhead/manager.sock]
     volumes: ["socket:/run/bulkhead:ro"]
 
-  # Not started by `up`. `docker compose run --rm -T cli …` runs `bulkhead …` with the operator's key.
+  # Not started by `up`. `docker compose run --rm -T cli …` runs `bulkhead …` with the administrator's key.
   cli:
     <<: *manager
     profiles: [cli]
     restart: "no"
     healthcheck: {disable: true}
-    environment: {XDG_CONFIG_HOME: /operator}
+    environment: {XDG_CONFIG_HOME: /admin}
     entrypoint: [bulkhead]
     tmpfs: [/tmp]      # temporary files while an image is built
-    volumes: ["operator:/operator"]
+    volumes: ["admin:/admin"]
 
 networks:
   default:
@@ -159,7 +159,7 @@ volumes:
   manager-3:
   worker-1:
   worker-2:
-  operator:
+  admin:
   # tmpfs volumes that only the daemons' user can access. Their contents are lost when the last container that mounts them stops.
   socket: &memory
     driver_opts: {type: tmpfs, device: tmpfs, o: "size=1m,mode=0700,uid=1879047936,gid=1879047936,nosuid,nodev,noexec"}

@@ -122,7 +122,7 @@ impl TestCluster {
         self.slot.network()
     }
 
-    /// Returns a command for a binary of this build, in the environment of the cluster's operator.
+    /// Returns a command for a binary of this build, in the environment of the cluster's administrator.
     pub fn binary(&self, name: &str) -> Command {
         let binary_dir = bin_dir();
         let path = std::env::var("PATH").unwrap_or_default();
@@ -188,6 +188,15 @@ impl TestCluster {
         self.ok(&format!(
             "image pack {probe} -t {tag} --entrypoint /bin/bulkhead-probe --entrypoint serve"
         ));
+    }
+
+    /// Creates a user with the `flags` of `user create`, and logs in to a context with the user's name. The current
+    /// context stays selected.
+    pub fn add_user(&self, name: &str, flags: &str) {
+        let current = self.ok("context ls -q --filter current=true");
+        let token = self.ok(&format!("user create {name} {flags}"));
+        self.ok(&format!("login --context {name} {token}"));
+        self.ok(&format!("context use {current}"));
     }
 
     /// Creates a secret.

@@ -225,7 +225,7 @@ impl TestCluster {
         let config = format!("XDG_CONFIG_HOME={}", self.path().join("config").display());
         let binary = self.config.binary("bulkhead")?.display().to_string();
         let mut arguments = Vec::from_iter(
-            "env -u BULKHEAD_CONTEXT -u BULKHEAD_SOCKET"
+            "env -u BULKHEAD_CONTEXT -u BULKHEAD_CREDENTIAL -u BULKHEAD_SOCKET"
                 .split(' ')
                 .map(String::from),
         );

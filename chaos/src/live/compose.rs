@@ -156,8 +156,8 @@ pub(super) async fn open(
             address: container.address(&network, "IPAddress")?,
         });
     }
-    let volume = volumes(name, &["--filter", "label=com.docker.compose.volume=operator"]).await;
-    let volume = volume.with_context(|| format!("project {name} has no volume `operator`"))?;
+    let volume = volumes(name, &["--filter", "label=com.docker.compose.volume=admin"]).await;
+    let volume = volume.with_context(|| format!("project {name} has no volume `admin`"))?;
     let key = volume[0].join("bulkhead/contexts/default/key");
     // Compose must see the subnet that the network has, or it replaces the network.
     let [a, b, c, _] = nodes[0].address.octets();

@@ -1,7 +1,7 @@
 //! Every manager's audit log records each operation on identities and secrets exactly once, and is
 //! tamper-evident.
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
 /// Returns a join token with this cluster's root digest and an unknown secret.
@@ -30,7 +30,7 @@ fn records(cluster: &TestCluster, line: &str, action: &str) -> Vec<(String, Stri
 /// Returns the valid join token.
 fn wrong_join_tokens_are_counted(cluster: &TestCluster) -> String {
     let join_token = text(
-        &cluster.json("cluster join-token create --role operator"),
+        &cluster.json("cluster join-token create --role manager"),
         "token",
     );
     std::fs::write(
@@ -38,15 +38,15 @@ fn wrong_join_tokens_are_counted(cluster: &TestCluster) -> String {
         with_unknown_secret(&join_token),
     )
     .expect("write the token file");
+    let joiner = SpawnedManager::manager(cluster, "guesser");
     let line = format!(
-        "operator join --context eve --name eve --token-file {} {}:7443",
-        cluster.directory().join("token").display(),
-        cluster.address("manager-1")
+        "cluster join --socket {} --token-file token --listen {}.202:7443",
+        joiner.socket().display(),
+        cluster.network()
     );
     for _ in 0..3 {
         cluster.run(&line).assert_error(8, "BH-E0081");
     }
-    cluster.ok("context use dev");
     eventually("the denials are in the audit log", || {
         let found = cluster.list("audit --actor anonymous --filter action=deny");
         let joins: Vec<&Value> = found
@@ -65,7 +65,7 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
         return;
     }
     let cluster = TestCluster::up(3, 2);
-    let operator = text(&cluster.list("operator ls")[0], "name");
+    let admin = text(&cluster.list("user ls")[0], "name");
     let joined: Vec<String> = records(&cluster, "audit", "join")
         .into_iter()
         .map(|record| record.0)
@@ -88,13 +88,13 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
     let one = |action: &str| {
         records(
             &cluster,
-            &format!("audit --object secret/db --actor {operator}"),
+            &format!("audit --object secret/db --actor {admin}"),
             action,
         )
     };
     assert_eq!(
         one("create"),
-        [("db".to_owned(), operator.clone(), String::new())]
+        [("db".to_owned(), admin.clone(), String::new())]
     );
     assert_eq!(one("grant").len(), 1);
     let used = cluster.list("audit --object secret/db --filter action=access");
@@ -129,7 +129,7 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
     cluster.ok("node quarantine -y worker-1");
     assert_eq!(
         records(&cluster, "audit", "quarantine"),
-        [("worker-1".to_owned(), operator.clone(), String::new())]
+        [("worker-1".to_owned(), admin.clone(), String::new())]
     );
 
     let join_token = wrong_join_tokens_are_counted(&cluster);

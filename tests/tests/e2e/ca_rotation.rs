@@ -18,7 +18,7 @@ fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
     cluster.pack("web:1");
     cluster.ok("service create -d --name web --replicas 2 --publish 8080:80 web:1");
     cluster.until_running("web", 2);
-    cluster.ok("operator issue idle");
+    cluster.add_user("idle", "--role viewer");
     cert_expiry_is_configurable(&cluster);
 
     // A worker without tasks is offline during the rotation.
@@ -78,7 +78,7 @@ fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
     let after = issuer(&cluster);
     wait_until_only_new_root_is_presented(&cluster, &after);
 
-    // Both an idle operator and the offline worker regain access.
+    // Both an idle user and the offline worker regain access.
     assert!(cluster.ok("--context idle node ls").contains("worker-1"));
     cluster.ok(&format!("dev start {away}"));
     cluster.until(&away, "ready");

@@ -14,7 +14,7 @@ use crate::openssl::key_file;
 const ANONYMOUS_CLIENTS: usize = 1_200;
 
 #[test]
-fn operators_and_joins_succeed_during_connection_flood() {
+fn requests_and_logins_succeed_during_connection_flood() {
     if !may_run() {
         return;
     }
@@ -27,13 +27,7 @@ fn operators_and_joins_succeed_during_connection_flood() {
     let connections = runtime.block_on(open_anonymous_connections(&address, &keys.credentials.bundle));
 
     cluster.ok("node ls");
-    let join_token = cluster.json("cluster join-token create --role operator");
-    let file = cluster.directory().join("token");
-    std::fs::write(&file, join_token["token"].as_str().expect("a join token")).expect("write the token file");
-    let file = file.display();
-    cluster.ok(&format!(
-        "operator join --context crowd --name eve --token-file {file} {address}"
-    ));
+    cluster.add_user("eve", "--role viewer");
     drop(connections);
 }
 

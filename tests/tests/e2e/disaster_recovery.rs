@@ -237,7 +237,7 @@ fn backup_requires_recovery_key(cluster: &TestCluster) {
     rejected.assert_contains("cluster recovery-key create");
     assert!(!cluster.directory().join("none.backup").exists());
     // Setting the key gives access to every secret, so it is allowed only on a manager's local socket, not
-    // for operators.
+    // for users.
     cluster
         .run("cluster recovery-key create -o mine.key")
         .assert_error(2, "BH-E0002");
@@ -436,7 +436,7 @@ fn cluster_recovers_from_one_surviving_manager() {
     assert_eq!(recovered.code, 0, "{}", recovered.describe());
     recovered.assert_contains("at epoch 2");
 
-    // Operators, workers, tasks and all acknowledged writes are unchanged.
+    // Users, workers, tasks and all acknowledged writes are unchanged.
     cluster.until("worker-1", "ready");
     let secrets = cluster.ok("secret ls");
     assert!(secrets.contains("newest"), "{secrets}");

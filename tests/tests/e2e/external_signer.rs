@@ -160,17 +160,16 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     // Without the signer, no certificate is issued and the status reports the failure. Everything else keeps
     // working.
     drop(signer);
-    cluster
-        .run("operator issue late -o late.pem")
-        .assert_error(1, "BH-E0096")
-        .assert_contains("cannot connect to the signer");
+    let login = format!("login --export {}", cluster.ok("user create late --role viewer"));
+    // Only the status gives the reason, because a login is anonymous.
+    cluster.run(&login).assert_error(1, "BH-E0096");
     wait_for_signer_state(&cluster, true);
     assert!(cluster.ok("cluster status").contains("is failing (first failure"));
     cluster.secret("meanwhile", b"value");
     kept_roots();
     let signer = ExternalSignerProcess::start(&cluster, &address, "outside", &[]);
     wait_for_signer_state(&cluster, false);
-    cluster.ok("operator issue late -o late.pem");
+    cluster.ok(&login);
     cluster.ok(&format!(
         "cluster ca move-signer {}",
         signer_flags.replace("/sign", "/")

@@ -18,35 +18,41 @@ fn invalid_join_token_is_rejected_with_a_reason() {
     };
     let nodes = cluster.ok("node ls -q");
 
-    let join_token = tokens.create("--role operator");
+    let join_token = tokens.create("--role manager");
     for (mistyped, code) in [
         (join_token[..join_token.len() - 3].to_owned(), "BH-E0080"),
         (join_token.replace("BULKHEAD", "BULLHEAD"), "BH-E0080"),
         (with_other_secret(&join_token), "BH-E0081"),
         (with_other_digest(&join_token), "BH-E0085"),
     ] {
-        tokens.operator(&mistyped).assert_error(8, code);
+        tokens.as_manager(&mistyped).assert_error(8, code);
     }
     tokens
         .as_manager(&tokens.create("--role worker"))
         .assert_error(8, "BH-E0084");
-    tokens
-        .operator(&tokens.create("--role manager"))
+    cluster
+        .run(&format!("login {}", tokens.create("--role manager")))
         .assert_error(8, "BH-E0084");
 
-    // None of the failed attempts consumed the token.
-    tokens.operator(&join_token).success();
-    cluster.ok("context rm -y by-token");
-    tokens.operator(&join_token).assert_error(8, "BH-E0083");
-
-    let revoked = tokens.created("--role operator");
+    let revoked = tokens.created("--role manager");
     cluster.ok(&format!("cluster join-token revoke {}", text(&revoked, "id")));
     tokens
-        .operator(&text(&revoked, "token"))
+        .as_manager(&text(&revoked, "token"))
         .assert_error(8, "BH-E0081");
     expired_token_is_rejected(&tokens);
 
     assert_eq!(cluster.ok("node ls -q"), nodes, "no node joined");
+
+    // None of the failed attempts consumed the token.
+    tokens.as_manager(&join_token).success();
+    let late = SpawnedManager::manager(&cluster, "late");
+    let line = format!(
+        "cluster join --socket {} --token-file - --listen {}.203:7443",
+        late.socket().display(),
+        cluster.network()
+    );
+    cluster.run_with_input(&line, join_token.as_bytes()).assert_error(8, "BH-E0083");
+
     let log = format!("{}{}", cluster.log("manager-1"), joiner.log());
     let secrets = tokens.secrets();
     assert!(secrets.len() == 5, "{}", secrets.len());
@@ -58,7 +64,7 @@ fn invalid_join_token_is_rejected_with_a_reason() {
 }
 
 #[test]
-fn joining_node_withholds_its_token_from_the_wrong_cluster_and_foreign_operators_are_denied() {
+fn joining_node_withholds_its_token_from_the_wrong_cluster_and_foreign_users_are_denied() {
     if !may_run() {
         return;
     }
@@ -77,8 +83,9 @@ fn joining_node_withholds_its_token_from_the_wrong_cluster_and_foreign_operators
         cluster: &cluster,
         joiner: &joiner,
     };
-    let join_token = ours.create("--role operator");
-    ours.operator_at(&join_token, &address)
+    let login_token = cluster.ok("user create eve --role viewer");
+    cluster
+        .run(&format!("login --export --manager {address} {login_token}"))
         .assert_error(8, "BH-E0085");
     ours.as_manager_at(&ours.create("--role manager"), &address)
         .assert_error(8, "BH-E0085");
@@ -89,9 +96,9 @@ fn joining_node_withholds_its_token_from_the_wrong_cluster_and_foreign_operators
     );
     assert!(joiner.log().contains("root"), "{}", joiner.log());
     // The same token is valid in the cluster that created it.
-    ours.operator(&join_token).success();
+    cluster.ok(&format!("login --export {login_token}"));
 
-    // The other cluster's operator gets no information from ours.
+    // The other cluster's administrator gets no information from ours.
     let managers = cluster
         .directory()
         .join("config/bulkhead/contexts/other/managers");
@@ -168,21 +175,7 @@ fn join_token_argument_is_accepted_and_erased_from_the_process_command_line() {
         return;
     }
     let cluster = TestCluster::up(1, 0);
-    let join_token = text(
-        &cluster.json("cluster join-token create --role operator"),
-        "token",
-    );
     let address = format!("{}:7443", cluster.address("manager-1"));
-    let output = cluster.run(&format!(
-        "operator join --context by-line --name eve {address} --token {join_token}"
-    ));
-    assert!(
-        output.err.contains("warning: a join token on the command line"),
-        "{}",
-        output.describe()
-    );
-    assert_token_not_echoed(output, &join_token).success();
-    cluster.ok("context use dev");
 
     // A join that awaits approval runs long enough to inspect its command line.
     let joiner = SpawnedManager::manager(&cluster, "joiner");
@@ -197,14 +190,17 @@ fn join_token_argument_is_accepted_and_erased_from_the_process_command_line() {
     );
     let mut child = cluster
         .command(&line)
-        .stderr(std::process::Stdio::null())
+        .stderr(std::process::Stdio::piped())
         .spawn()
         .expect("it starts");
     until_waiting(&cluster, "");
     let cmdline = std::fs::read(format!("/proc/{}/cmdline", child.id())).expect("it runs");
     let cmdline = String::from_utf8_lossy(&cmdline).replace('\0', " ");
     child.kill().expect("it runs");
-    child.wait().expect("a child");
+    let printed = child.wait_with_output().expect("a child").stderr;
+    let printed = String::from_utf8_lossy(&printed);
+    assert!(printed.contains("warning: a join token on the command line"), "{printed}");
+    assert!(!printed.contains(secret(&join_token)), "{printed}");
     assert!(
         cmdline.contains("--token-file -") && !cmdline.contains(secret(&join_token)),
         "{cmdline}"
@@ -222,7 +218,7 @@ fn all_join_tokens_can_be_revoked_and_wrong_guesses_do_not_lock_out_a_valid_toke
         cluster: &cluster,
         joiner: &joiner,
     };
-    let join_tokens = [(); 3].map(|()| ours.create("--role operator"));
+    let join_tokens = [(); 3].map(|()| ours.create("--role manager"));
     cluster
         .run("cluster join-token revoke --all")
         .assert_error(2, "BH-E0130");
@@ -232,14 +228,14 @@ fn all_join_tokens_can_be_revoked_and_wrong_guesses_do_not_lock_out_a_valid_toke
     );
     assert!(cluster.list("cluster join-token ls").is_empty());
     for join_token in &join_tokens {
-        ours.operator(join_token).assert_error(8, "BH-E0081");
+        ours.as_manager(join_token).assert_error(8, "BH-E0081");
     }
     // An address may be shared, so invalid tokens from it must not block a valid one.
     for _ in 0..20 {
-        ours.operator(&with_other_secret(&join_tokens[0]))
+        ours.as_manager(&with_other_secret(&join_tokens[0]))
             .assert_error(8, "BH-E0081");
     }
-    ours.operator(&ours.create("--role operator")).success();
+    ours.as_manager(&ours.create("--role manager")).success();
 }
 
 /// Waits until exactly one node is waiting for join approval, and returns that node. If `name` is not empty,
@@ -254,7 +250,7 @@ fn until_waiting(cluster: &TestCluster, name: &str) -> Value {
     })
 }
 
-/// A fixture that creates join tokens and uses them as an operator or with a joining manager.
+/// A fixture that creates join tokens and uses them with a joining manager.
 struct JoinTokens<'a> {
     cluster: &'a TestCluster,
     joiner: &'a SpawnedManager,
@@ -289,21 +285,6 @@ impl JoinTokens<'_> {
             .collect()
     }
 
-    fn operator(&self, join_token: &str) -> CommandOutput {
-        self.operator_at(join_token, &format!("{}:7443", self.cluster.address("manager-1")))
-    }
-
-    fn operator_at(&self, join_token: &str, address: &str) -> CommandOutput {
-        let file = self.file(join_token);
-        let line = format!(
-            "operator join --context by-token --name eve --token-file {} {address}",
-            file.display()
-        );
-        let output = self.cluster.run(&line);
-        self.cluster.ok("context use dev");
-        assert_token_not_echoed(output, join_token)
-    }
-
     fn as_manager(&self, join_token: &str) -> CommandOutput {
         self.as_manager_at(join_token, &format!("{}:7443", self.cluster.address("manager-1")))
     }
@@ -328,7 +309,7 @@ impl JoinTokens<'_> {
 }
 
 fn expired_token_is_rejected(join_tokens: &JoinTokens) {
-    let expired = join_tokens.created("--role operator --ttl 1s");
+    let expired = join_tokens.created("--role manager --ttl 1s");
     let expires_at = text(&expired, "expires_at");
     eventually("the token expires", || {
         let now = CommandOutput::run(
@@ -341,7 +322,7 @@ fn expired_token_is_rejected(join_tokens: &JoinTokens) {
             .ok_or(format!("it is {now}, and the token expires at {expires_at}"))
     });
     join_tokens
-        .operator(&text(&expired, "token"))
+        .as_manager(&text(&expired, "token"))
         .assert_error(8, "BH-E0082");
 }
 

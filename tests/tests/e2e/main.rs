@@ -51,5 +51,6 @@ mod stack_build;
 mod stack_chaos;
 mod stacks;
 mod timeouts;
+mod users;
 mod volume_export;
 mod volumes;

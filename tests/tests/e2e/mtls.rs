@@ -133,7 +133,7 @@ fn rpcs_are_limited_by_role(cluster: &TestCluster) {
     let of = |path: &Path| key_file(cluster, path).credentials;
     let worker = of(&cluster.data("worker-1").join("worker/node.key"));
     let manager = of(&cluster.data("manager-1").join("keys"));
-    let operator = of(&cluster.directory().join("config/bulkhead/contexts/dev/key"));
+    let admin = of(&cluster.directory().join("config/bulkhead/contexts/dev/key"));
     let address = manager_address(cluster);
     let as_node = |credentials: &std::sync::Arc<Credentials>| {
         let identity = Identity::new(credentials.clone()).expect("the key matches the certificate");
@@ -155,9 +155,9 @@ fn rpcs_are_limited_by_role(cluster: &TestCluster) {
                 [Denied, Denied, Denied, Denied, Served],
             ),
             (
-                "operator",
-                as_node(&operator),
-                [Served, Served, Denied, Denied, Served],
+                "admin",
+                as_node(&admin),
+                [Served, Served, Denied, Denied, Denied],
             ),
             (
                 "manager",

@@ -21,7 +21,6 @@ fn routine_cluster_operations_succeed() {
     drain_moves_tasks(&cluster);
     worker_leaves(&cluster);
     manager_leaves_and_rejoins(&cluster);
-    operators_are_issued_and_revoked(&cluster);
     worker_is_quarantined(&cluster);
     images_are_shown_and_removed(&cluster);
 }
@@ -81,7 +80,7 @@ fn events_report_changes(cluster: &TestCluster) {
     });
     cluster.secret("fresh", b"value");
     let line = events.wait_for_line("fresh");
-    assert!(line.contains("created") && line.contains("operator"), "{line}");
+    assert!(line.contains("created") && line.contains("by user/"), "{line}");
     let past = cluster.ok("events --no-follow --kind image");
     assert!(past.contains("web:1"), "{past}");
 
@@ -231,34 +230,6 @@ fn manager_leaves_and_rejoins(cluster: &TestCluster) {
         (output.code == 0).then_some(()).ok_or_else(|| output.describe())
     });
     cluster.until(&node, "ready");
-}
-
-fn operators_are_issued_and_revoked(cluster: &TestCluster) {
-    let file = cluster.directory().join("bob.key");
-    let file = file.display();
-    let rejected = cluster.run("operator issue bob -o /nonexistent/bob.key");
-    rejected.assert_error(1, "BH-E0011");
-    assert!(
-        !cluster.ok("operator ls").contains("bob"),
-        "no operator is created without a key file"
-    );
-    cluster.ok(&format!("operator issue bob -o {file}"));
-    cluster
-        .run(&format!("operator issue bill -o {file}"))
-        .assert_error(1, "BH-E0011");
-    cluster.ok(&format!("context import bob {file}"));
-    assert!(cluster.ok("context ls").contains("bob"));
-    assert!(cluster.ok("--context bob node ls").contains("manager-1"));
-    assert!(cluster.ok("operator ls").contains("bob"));
-    cluster.ok("operator revoke -y bob");
-    let rejected = cluster.run("--context bob node ls");
-    assert_eq!(rejected.code, 8, "{}", rejected.describe());
-    assert!(!rejected.out.contains("worker"), "{}", rejected.describe());
-    cluster.ok("context rm -y bob");
-    assert!(
-        cluster.ok("node ls").contains("manager-1"),
-        "other operators still have access"
-    );
 }
 
 fn worker_is_quarantined(cluster: &TestCluster) {
