@@ -133,7 +133,10 @@ impl<'a> CliInvocation<'a> {
     /// Prints the warnings about the credential that the command used, such as its expiry.
     pub(crate) fn print_credential_warnings(&mut self) {
         let credential = self.credential.borrow().clone();
-        for warning in credential.iter().flat_map(|credential| credential.take_warnings()) {
+        for warning in credential
+            .iter()
+            .flat_map(|credential| credential.take_warnings())
+        {
             self.print_stderr(&format!("warning: {}", printable(&warning)));
         }
     }

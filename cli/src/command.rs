@@ -16,8 +16,9 @@ use serde_json::json;
 use crate::app::{CliInvocation, GlobalOptions};
 use crate::args::environment;
 use crate::commands::{
-    audit, auth, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host, image,
-    login, network, node, object, policy, registry, secret, service, stack, task, traffic, user, volume,
+    audit, auth, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host,
+    image, login, network, node, object, policy, registry, secret, service, stack, task, traffic, user,
+    volume,
 };
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 

@@ -58,7 +58,8 @@ pub(crate) fn credential() -> Option<OsString> {
 
 /// Returns the environment variables that a stack file can read: those that are valid UTF-8 and not the CLI's secrets.
 pub(crate) fn variables() -> Vec<(String, String)> {
-    let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
+    let text =
+        |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
     let public = std::env::vars_os().filter(|(name, value)| !is_secret(name, value));
     public.filter_map(text).collect()
 }
@@ -101,7 +102,11 @@ mod tests {
         for (name, value, expected) in [
             ("BULKHEAD_CREDENTIAL", "x", true),
             ("BULKHEAD_PASSPHRASE", "x", true),
-            ("ALL_SECRETS", "{\"staging\": \"BULKHEAD-CREDENTIAL-1-abc\"}", true),
+            (
+                "ALL_SECRETS",
+                "{\"staging\": \"BULKHEAD-CREDENTIAL-1-abc\"}",
+                true,
+            ),
             ("BULKHEAD_CONTEXT", "production", false),
         ] {
             assert_eq!(is_secret(name.as_ref(), value.as_ref()), expected, "{name}");

@@ -60,11 +60,15 @@ pub(crate) fn prompt_without_echo(question: &str, limit: usize) -> IoResult<Zero
     let before = termios::tcgetattr(&terminal)?;
     let mut without_echo = before.clone();
     without_echo.local_flags.remove(LocalFlags::ECHO);
-    without_echo.local_flags.insert(LocalFlags::ECHONL | LocalFlags::ICANON);
+    without_echo
+        .local_flags
+        .insert(LocalFlags::ECHONL | LocalFlags::ICANON);
     termios::tcsetattr(&terminal, SetArg::TCSAFLUSH, &without_echo)?;
     let mut line = Zeroizing::new(vec![0; limit + 1]);
     // In canonical mode, one read returns one line.
-    let length = terminal.write_all(question.as_bytes()).and_then(|()| terminal.read(&mut line));
+    let length = terminal
+        .write_all(question.as_bytes())
+        .and_then(|()| terminal.read(&mut line));
     termios::tcsetattr(&terminal, SetArg::TCSAFLUSH, &before)?;
     line.truncate(length?);
     Ok(line)

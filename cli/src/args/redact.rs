@@ -62,9 +62,7 @@ struct RedactedCommandLine<'a> {
 /// Removes the token from the command line of `cluster join`, if it has one.
 fn without_token_argument(line: &[OsString]) -> Option<RedactedCommandLine<'_>> {
     let options_end = line.iter().position(|word| word == "--").unwrap_or(line.len());
-    let noun = line[..options_end]
-        .iter()
-        .position(|word| word == "cluster")?;
+    let noun = line[..options_end].iter().position(|word| word == "cluster")?;
     if line[..noun]
         .windows(2)
         .any(|words| words == ["service", "create"])
@@ -98,8 +96,8 @@ fn without_positional_token(line: &[OsString]) -> Option<RedactedCommandLine<'_>
     let is_flag = |word: &OsString| word.as_bytes().starts_with(b"-");
     // Only flags, or the values of flags, may precede the command.
     let takes_token = |word: &OsString| word == "join" || word == "login";
-    let command =
-        (1..line.len()).find(|&at| takes_token(&line[at]) || !(is_flag(&line[at]) || is_flag(&line[at - 1])))?;
+    let command = (1..line.len())
+        .find(|&at| takes_token(&line[at]) || !(is_flag(&line[at]) || is_flag(&line[at - 1])))?;
     let is_token = |word: &OsString| word.as_bytes().to_ascii_uppercase().starts_with(b"BULKHEAD-1-");
     let at = (command..line.len()).find(|&at| is_token(&line[at]) && line[at - 1] != "--name")?;
     let start = if line[at - 1] == "--token-file" {
@@ -167,7 +165,10 @@ mod tests {
             rest("b --progress none join --name n BULKHEAD-1-a-b"),
             Some(expected.into())
         );
-        assert_eq!(rest("b -q login BULKHEAD-1-a-b --export"), Some("-q login - --export".into()));
+        assert_eq!(
+            rest("b -q login BULKHEAD-1-a-b --export"),
+            Some("-q login - --export".into())
+        );
         assert_eq!(rest("b registry login BULKHEAD-1-a-b"), None);
         assert_eq!(rest("b join --token-file bulkhead-token"), None);
         assert_eq!(rest("b secret create join BULKHEAD-1-a-b"), None);

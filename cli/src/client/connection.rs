@@ -15,7 +15,8 @@ use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
-    ClusterStatus, CreateRequest, GetClusterStatusRequest, GetCurrentUserRequest, Kind, ListItem, ListRequest, RemoveRequest,
+    ClusterStatus, CreateRequest, GetClusterStatusRequest, GetCurrentUserRequest, Kind, ListItem,
+    ListRequest, RemoveRequest,
 };
 use bulkhead_proto::{Code, Exit, limits};
 use futures::StreamExt as _;
@@ -316,7 +317,13 @@ impl ApiConnection {
 
     /// Returns the name and the roles of the current user.
     pub(crate) async fn access(&mut self) -> Result<UserAccess, CliError> {
-        let user = self.query("current user", GetCurrentUserRequest {}, Control::get_current_user).await?;
+        let user = self
+            .query(
+                "current user",
+                GetCurrentUserRequest {},
+                Control::get_current_user,
+            )
+            .await?;
         Ok(UserAccess::new(&user.name, &user.bindings))
     }
 
@@ -395,7 +402,9 @@ impl ApiConnection {
         let mut results = self.probe_in_turn().await;
         // The certificate may have expired, or either side may no longer trust the other's root CA.
         if results.iter().all(|(_, result)| result.is_err())
-            && results.iter().any(|(_, result)| result.as_ref().is_err_and(may_need_new_certificate))
+            && results
+                .iter()
+                .any(|(_, result)| result.as_ref().is_err_and(may_need_new_certificate))
             && self.renew(self.addresses()).await?
         {
             results = self.probe_in_turn().await;
@@ -408,7 +417,9 @@ impl ApiConnection {
         let Some(credential) = self.credential.clone() else {
             return Ok(false);
         };
-        let is_renewed = timeout(RENEWAL_TIMEOUT, credential.renew(&addresses)).await.unwrap_or(Ok(false))?;
+        let is_renewed = timeout(RENEWAL_TIMEOUT, credential.renew(&addresses))
+            .await
+            .unwrap_or(Ok(false))?;
         if is_renewed {
             self.endpoints = endpoints(&credential, self.addresses())?;
         }
@@ -441,7 +452,10 @@ impl ApiConnection {
     }
 
     /// Selects a manager from the results of the probes, or explains why there is none.
-    async fn find_manager(&mut self, results: Vec<(usize, Result<ClusterStatus, Status>)>) -> Result<usize, CliError> {
+    async fn find_manager(
+        &mut self,
+        results: Vec<(usize, Result<ClusterStatus, Status>)>,
+    ) -> Result<usize, CliError> {
         let (mut stale, mut reasons) = (None, Vec::new());
         for (at, result) in results {
             let address = &self.endpoints[at].address;
@@ -506,7 +520,10 @@ impl ApiConnection {
 }
 
 /// Returns a channel to each address that connects lazily, with the credential's current certificate.
-fn endpoints(credential: &ClientCredential, addresses: Vec<String>) -> Result<Vec<ManagerEndpoint>, CliError> {
+fn endpoints(
+    credential: &ClientCredential,
+    addresses: Vec<String>,
+) -> Result<Vec<ManagerEndpoint>, CliError> {
     let endpoint = |address: String| {
         let help = "correct the context's list of managers, or log in again";
         let channel = tls::channel(credential.identity(), &address, ExpectedServer::AnyManager);

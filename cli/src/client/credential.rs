@@ -49,12 +49,17 @@ impl ClientCredential {
 
     /// Parses the output of [`encode`]. An error never quotes the text.
     pub(crate) fn from_text(text: &[u8]) -> Result<Self, CliError> {
-        let invalid = |reason: &str| CliError::new(Code::BadCredential, CREDENTIAL_VARIABLE, reason, EXPORT_HINT);
+        let invalid =
+            |reason: &str| CliError::new(Code::BadCredential, CREDENTIAL_VARIABLE, reason, EXPORT_HINT);
         let encoded = text.trim_ascii().strip_prefix(CREDENTIAL_PREFIX.as_bytes());
-        let encoded = encoded.ok_or_else(|| invalid(&format!("the value does not start with {CREDENTIAL_PREFIX}")))?;
+        let encoded =
+            encoded.ok_or_else(|| invalid(&format!("the value does not start with {CREDENTIAL_PREFIX}")))?;
         let bytes = base32_lower().decode(encoded).ok().map(Zeroizing::new);
         let file = bytes.and_then(|bytes| KeyFile::parse(&bytes, Path::new(CREDENTIAL_VARIABLE), None).ok());
-        Self::new(file.ok_or_else(|| invalid("the value is truncated or mistyped"))?, None)
+        Self::new(
+            file.ok_or_else(|| invalid("the value is truncated or mistyped"))?,
+            None,
+        )
     }
 
     fn new(stored: KeyFile, context: Option<CliContext>) -> Result<Self, CliError> {
@@ -169,7 +174,10 @@ impl ClientCredential {
     }
 
     fn warn(&self, warning: String) {
-        self.warnings.lock().expect("no holder of the lock panics").insert(warning);
+        self.warnings
+            .lock()
+            .expect("no holder of the lock panics")
+            .insert(warning);
     }
 
     /// Returns the warnings that have not been printed yet.
@@ -182,7 +190,9 @@ impl ClientCredential {
 pub(crate) fn encode(file: KeyFile) -> Result<Zeroizing<String>, CliError> {
     let bytes = KeyFile { lock: None, ..file }.encode();
     let bytes = bytes.or_cli_error(Code::Internal, "credential", "try again")?;
-    Ok(Zeroizing::new(CREDENTIAL_PREFIX.to_owned() + &base32_lower().encode(&bytes)))
+    Ok(Zeroizing::new(
+        CREDENTIAL_PREFIX.to_owned() + &base32_lower().encode(&bytes),
+    ))
 }
 
 /// Returns a list of managers of which only the addresses are known.
@@ -196,7 +206,11 @@ pub(crate) fn managers_at(addresses: Vec<String>) -> Vec<ManagerAddress> {
 
 /// Returns a warning if a user has expired or expires soon.
 pub(crate) fn expiry_warning(user: &UserExpiry, now: i64) -> Option<String> {
-    let warns_from = user.expires_at.saturating_sub(bulkhead_platform::environment::millis(limits::USER_EXPIRY_WARNING));
+    let warns_from = user
+        .expires_at
+        .saturating_sub(bulkhead_platform::environment::millis(
+            limits::USER_EXPIRY_WARNING,
+        ));
     (user.expires_at != 0 && now >= warns_from).then(|| {
         let verb = if user.expires_at > now { "expires" } else { "expired" };
         format!(
@@ -230,14 +244,20 @@ mod tests {
     #[test]
     fn renewed_certificate_is_used_even_if_it_cannot_be_stored() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let context = CliContextStore::under(directory.path()).create("a").expect("a context");
+        let context = CliContextStore::under(directory.path())
+            .create("a")
+            .expect("a context");
         let key = new_key();
-        context.save_login(login(key.clone()), None).expect("the directory is writable");
+        context
+            .save_login(login(key.clone()), None)
+            .expect("the directory is writable");
         let credential = ClientCredential::from_context(context.clone(), false).expect("a credential");
         let renew = || {
             let renewed = login(key.clone()).credentials;
             let roots = renewed.bundle.ders();
-            credential.install(renewed).expect("the certificate is for the same user");
+            credential
+                .install(renewed)
+                .expect("the certificate is for the same user");
             assert_eq!(credential.identity.current().bundle.ders(), roots);
             roots
         };

@@ -55,7 +55,11 @@ impl CliContext {
     }
 
     /// Stores the credential of a new context, and the managers' addresses.
-    pub(crate) fn save_login(&self, login: UserLogin, passphrase: Option<&Passphrase>) -> Result<(), CliError> {
+    pub(crate) fn save_login(
+        &self,
+        login: UserLogin,
+        passphrase: Option<&Passphrase>,
+    ) -> Result<(), CliError> {
         let (mut file, path) = (key_file_of(login), self.key_file());
         file.lock = passphrase.map(|passphrase| passphrase.derive_key(file.subject()));
         file.save(&path).map_err(|error| unwritable(&path, error))?;
@@ -63,7 +67,11 @@ impl CliContext {
     }
 
     /// Stores a private key together with the certificate that a new cluster issued for that key.
-    pub(crate) fn save_credentials(&self, key: PrivateKey, response: &EnrollResponse) -> Result<(), CliError> {
+    pub(crate) fn save_credentials(
+        &self,
+        key: PrivateKey,
+        response: &EnrollResponse,
+    ) -> Result<(), CliError> {
         let help = "see the manager's log; check that the CLI and the manager have the same version";
         let certificate = Certificate::from_der(&response.certificate);
         let bundle = TrustBundle::from_ders(response.roots.clone());
@@ -82,7 +90,11 @@ impl CliContext {
     }
 
     /// Sets, changes or removes the passphrase of the key file, which was read as `read`.
-    pub(crate) fn set_passphrase(&self, read: &KeyFile, passphrase: Option<&Passphrase>) -> Result<(), CliError> {
+    pub(crate) fn set_passphrase(
+        &self,
+        read: &KeyFile,
+        passphrase: Option<&Passphrase>,
+    ) -> Result<(), CliError> {
         let lock = passphrase.map(|passphrase| passphrase.derive_key(read.subject()));
         self.update_key(read, |file| file.lock = lock)
     }
@@ -91,7 +103,11 @@ impl CliContext {
     ///
     /// Several commands may do this at once, so the file is read again under a lock. A renewal therefore cannot undo a
     /// new passphrase, or overwrite the key of a later login.
-    pub(super) fn update_key(&self, read: &KeyFile, change: impl FnOnce(&mut KeyFile)) -> Result<(), CliError> {
+    pub(super) fn update_key(
+        &self,
+        read: &KeyFile,
+        change: impl FnOnce(&mut KeyFile),
+    ) -> Result<(), CliError> {
         let path = self.key_file();
         let directory = File::open(parent_directory(&path)).map_err(|error| unwritable(&path, error))?;
         flock(&directory, FlockOperation::LockExclusive).map_err(|error| unwritable(&path, error))?;
@@ -127,9 +143,17 @@ fn unreadable(path: &Path, error: &KeyFileError) -> CliError {
         user token'";
     if let KeyFileError::WrongUnlockKey { .. } | KeyFileError::Locked(_) = error {
         let reason = format!("the passphrase does not decrypt {}", path.display());
-        return passphrase::invalid(&reason, &format!("try again; if the passphrase is lost, {LOGIN_HINT}"));
+        return passphrase::invalid(
+            &reason,
+            &format!("try again; if the passphrase is lost, {LOGIN_HINT}"),
+        );
     }
-    CliError::new(Code::Unreadable, path.display().to_string(), error.to_string(), LOGIN_HINT)
+    CliError::new(
+        Code::Unreadable,
+        path.display().to_string(),
+        error.to_string(),
+        LOGIN_HINT,
+    )
 }
 
 #[cfg(test)]
@@ -153,7 +177,9 @@ pub(super) mod tests {
         let now = text::now_ms();
         let authority = CertificateAuthority::generate(subject.cluster, now).expect("a root");
         let public = csr::public_key(&key.csr().expect("a request")).expect("a public key");
-        let der = authority.issue(&subject, &public, now, now + 3_600_000).expect("a certificate");
+        let der = authority
+            .issue(&subject, &public, now, now + 3_600_000)
+            .expect("a certificate");
         let certificate = Certificate::from_der(&der).expect("a certificate");
         UserLogin {
             credentials: Credentials {
@@ -181,20 +207,35 @@ pub(super) mod tests {
     #[test]
     fn key_file_with_a_passphrase_opens_only_with_it_and_keeps_it_after_a_renewal() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let context = CliContextStore::under(directory.path()).create("a").expect("a context");
+        let context = CliContextStore::under(directory.path())
+            .create("a")
+            .expect("a context");
         let key = new_key();
         let secret = key.pkcs8().to_vec();
-        context.save_login(login(key), None).expect("the directory is writable");
-        let plain = context.read_key(|| unreachable!("the file has no passphrase")).expect("a key");
+        context
+            .save_login(login(key), None)
+            .expect("the directory is writable");
+        let plain = context
+            .read_key(|| unreachable!("the file has no passphrase"))
+            .expect("a key");
         let new = passphrase("open sesame\n").expect("a passphrase");
-        context.set_passphrase(&plain, Some(&new)).expect("the directory is writable");
+        context
+            .set_passphrase(&plain, Some(&new))
+            .expect("the directory is writable");
 
         // A command that started before the passphrase was set must not write the key in plaintext.
         assert!(context.update_key(&plain, |_| {}).is_err());
         let wrong = context.read_key(|| passphrase("open barley"));
-        assert_eq!(wrong.map(drop).map_err(|error| error.code()), Err(Code::Passphrase));
-        let opened = context.read_key(|| passphrase("open sesame")).expect("the passphrase is right");
-        context.update_key(&opened, |_| {}).expect("the directory is writable");
+        assert_eq!(
+            wrong.map(drop).map_err(|error| error.code()),
+            Err(Code::Passphrase)
+        );
+        let opened = context
+            .read_key(|| passphrase("open sesame"))
+            .expect("the passphrase is right");
+        context
+            .update_key(&opened, |_| {})
+            .expect("the directory is writable");
 
         let bytes = std::fs::read(context.key_file()).expect("the file exists");
         assert!(!bytes.windows(secret.len()).any(|window| window == secret));
@@ -205,8 +246,12 @@ pub(super) mod tests {
     #[test]
     fn renewal_does_not_overwrite_the_key_of_a_later_login() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let context = CliContextStore::under(directory.path()).create("a").expect("a context");
-        context.save_login(login(new_key()), None).expect("the directory is writable");
+        let context = CliContextStore::under(directory.path())
+            .create("a")
+            .expect("a context");
+        context
+            .save_login(login(new_key()), None)
+            .expect("the directory is writable");
         let earlier = key_file_of(login(new_key()));
         let updated = context.update_key(&earlier, |_| {});
         assert_eq!(updated.map_err(|error| error.code()), Err(Code::Unwritable));

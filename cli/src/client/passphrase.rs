@@ -76,7 +76,8 @@ impl Passphrase {
     /// random and do not change when a certificate is renewed.
     pub(super) fn derive_key(&self, user: CertificateSubject) -> UnlockKey {
         let salt = [&user.cluster.as_bytes()[..], &user.node.as_bytes()[..]].concat();
-        let params = Params::new(MEMORY_KIB, PASSES, LANES, Some(KEY_BYTES)).expect("the parameters are valid");
+        let params =
+            Params::new(MEMORY_KIB, PASSES, LANES, Some(KEY_BYTES)).expect("the parameters are valid");
         let memory = vec![Block::default(); params.block_count()];
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
@@ -96,5 +97,8 @@ fn missing() -> CliError {
         "set {PASSPHRASE_FILE_VARIABLE} or {PASSPHRASE_VARIABLE}; 'context passphrase' reads the new passphrase from \
          --new-passphrase-file"
     );
-    invalid("a passphrase is required, and there is no terminal to prompt for it", &help)
+    invalid(
+        "a passphrase is required, and there is no terminal to prompt for it",
+        &help,
+    )
 }

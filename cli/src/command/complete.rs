@@ -62,10 +62,7 @@ fn with_names(command: Command) -> Command {
 /// Returns the kind of object that an argument names, based on its value name in the help.
 fn object_kind(arg: &Arg) -> Option<&'static str> {
     let value_name = arg.get_value_names()?.first()?.as_str();
-    let nouns = KINDS
-        .iter()
-        .map(|kind| kind.noun)
-        .chain([STACK]);
+    let nouns = KINDS.iter().map(|kind| kind.noun).chain([STACK]);
     let is_match = |noun: &&str| {
         value_name.bytes().all(|byte| byte.is_ascii_uppercase()) && noun.eq_ignore_ascii_case(value_name)
     };

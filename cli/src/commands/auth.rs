@@ -1,7 +1,7 @@
 //! `auth can-i`: tells whether the current user has a permission.
 
 use bulkhead_proto::permission::{Permission, UserAccess};
-use bulkhead_proto::wire::RoleBinding;
+use bulkhead_proto::wire::{RoleBinding, UserRole};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::app::CliInvocation;
 use crate::args::parsers;
 use crate::error::{CliError, Exit, from_status};
+use crate::output::text;
 
 /// Subcommands of `auth`.
 #[derive(Debug, Subcommand)]
@@ -51,12 +52,24 @@ fn answer(access: &UserAccess, permission: Permission, stack: &str) -> String {
     if access.allows(permission, stack) {
         return "yes".to_owned();
     }
-    let with_article = |binding: &RoleBinding| {
-        let role = binding.to_string();
-        let article = if role.starts_with(['a', 'e']) { "an" } else { "a" };
-        format!("{article} {role}")
+    let describe = |binding: &RoleBinding| {
+        let holder = match binding.role() {
+            UserRole::Viewer => "a viewer",
+            UserRole::Logs => "a log reader",
+            UserRole::Exec => "an exec user",
+            UserRole::Deployer => "a deployer",
+            UserRole::Admin => "an admin",
+            UserRole::Metrics => "a metrics reader",
+            UserRole::Auditor => "an auditor",
+            UserRole::Backup => "a backup user",
+            UserRole::Unspecified => "an unknown kind of user",
+        };
+        format!("{holder} of {}", text::or(&binding.stack, "the cluster"))
     };
-    match Vec::from_iter(access.bindings().iter().map(with_article)).join(" and ").as_str() {
+    match Vec::from_iter(access.bindings().iter().map(describe))
+        .join(" and ")
+        .as_str()
+    {
         "" => format!("no: {} has no roles", access.name()),
         roles => format!("no: {} is {roles} only", access.name()),
     }
@@ -64,8 +77,6 @@ fn answer(access: &UserAccess, permission: Permission, stack: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::UserRole;
-
     use super::*;
 
     #[test]
@@ -73,7 +84,10 @@ mod tests {
         let ci = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "shop")]);
         assert_eq!(answer(&ci, Permission::Exec, "shop"), "yes");
         for stack in ["billing", ""] {
-            assert_eq!(answer(&ci, Permission::Exec, stack), "no: ci is a deployer of shop only");
+            assert_eq!(
+                answer(&ci, Permission::Exec, stack),
+                "no: ci is a deployer of shop only"
+            );
         }
         let nobody = UserAccess::new("bob", &[]);
         assert_eq!(answer(&nobody, Permission::Read, ""), "no: bob has no roles");

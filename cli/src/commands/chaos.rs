@@ -5,8 +5,8 @@ use std::os::unix::process::CommandExt as _;
 
 use clap::{Args, Subcommand};
 
-use crate::args::environment::child_command;
 use crate::app::CliInvocation;
+use crate::args::environment::child_command;
 use crate::error::{CliError, CliResultExt as _, Code};
 
 const CHAOS_BINARY: &str = "bulkhead-chaos";

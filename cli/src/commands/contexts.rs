@@ -89,7 +89,11 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
             addresses.extend(members.into_iter().filter(|address| !address.is_empty()));
             app.print(&format!("{}\n", *credential.to_text(addresses)?))?;
         }
-        ContextCommand::Passphrase { name, new_passphrase_file, remove } => {
+        ContextCommand::Passphrase {
+            name,
+            new_passphrase_file,
+            remove,
+        } => {
             let context = contexts.find(Some(&name))?;
             let file = context.read_key(|| Passphrase::existing(&name, app.environment.may_prompt))?;
             let passphrase = match new_passphrase_file {

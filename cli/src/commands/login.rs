@@ -18,7 +18,9 @@ use crate::error::{CHECK_PATH_HINT, CliError, Code};
 
 /// Flags of `login`.
 #[derive(Debug, Args)]
-#[command(after_help = "The credential is stored in a new context, which is named by --context [default: default].")]
+#[command(
+    after_help = "The credential is stored in a new context, which is named by --context [default: default]."
+)]
 pub(crate) struct LoginArgs {
     /// Login token from 'bulkhead user create' or 'bulkhead user token', or '-' to read it from stdin
     token: String,
@@ -35,7 +37,9 @@ pub(crate) struct LoginArgs {
 
 pub(crate) async fn run(args: LoginArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let token = match args.token.as_str() {
-        "-" => parse_token(input::read(Path::new("-"), limits::MAX_JOIN_TOKEN_BYTES, CHECK_PATH_HINT)?.text())?,
+        "-" => {
+            parse_token(input::read(Path::new("-"), limits::MAX_JOIN_TOKEN_BYTES, CHECK_PATH_HINT)?.text())?
+        }
         text => parse_token(text)?,
     };
     if args.export {
@@ -49,7 +53,9 @@ pub(crate) async fn run(args: LoginArgs, app: &mut CliInvocation<'_>) -> Result<
     };
     let user = create_context(app, &token, args.manager, passphrase.as_ref()).await?;
     let context = app.new_context_name();
-    app.info(&format!("logged in as {user}; the context '{context}' is selected"));
+    app.info(&format!(
+        "logged in as {user}; the context '{context}' is selected"
+    ));
     app.print(&format!("{context}\n"))
 }
 
@@ -79,15 +85,25 @@ pub(crate) async fn create_context(
 /// Parses a login token. An error never quotes the text.
 pub(crate) fn parse_token(text: &str) -> Result<JoinToken, CliError> {
     let help = "copy the whole token from the output of 'bulkhead user create' or 'bulkhead user token'";
-    let invalid = |_| CliError::new(Code::BadJoinToken, "login token", "the token is truncated or mistyped", help);
+    let invalid = |_| {
+        CliError::new(
+            Code::BadJoinToken,
+            "login token",
+            "the token is truncated or mistyped",
+            help,
+        )
+    };
     text.parse().map_err(invalid)
 }
 
 async fn exchange(token: &JoinToken, addresses: Vec<String>) -> Result<UserLogin, CliError> {
     let result = Box::pin(login(token, &addresses, &SystemClock::start())).await;
-    let mut login = result.map_err(|error| CliError::new(error.code(), "login", error.to_string(), error.hint()))?;
+    let mut login =
+        result.map_err(|error| CliError::new(error.code(), "login", error.to_string(), error.hint()))?;
     // Behind NAT, this machine may reach the managers only at the given addresses.
-    login.managers.retain(|manager| !addresses.contains(&manager.address));
+    login
+        .managers
+        .retain(|manager| !addresses.contains(&manager.address));
     login.managers.splice(..0, managers_at(addresses));
     Ok(login)
 }

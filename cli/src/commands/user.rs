@@ -132,7 +132,10 @@ pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Re
                 ttl_ms: args.expires.map_or(0, in_millis),
                 token_ttl_ms: args.token_ttl.map_or(0, in_millis),
             };
-            let response = app.connect()?.change(&subject, request, Control::create_user).await?;
+            let response = app
+                .connect()?
+                .change(&subject, request, Control::create_user)
+                .await?;
             show_token(app, response)
         }
         UserCommand::Token { user, ttl } => {
@@ -142,7 +145,10 @@ pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Re
                 selector: user,
                 ttl_ms: ttl.map_or(0, in_millis),
             };
-            let response = app.connect()?.change(&subject, request, Control::create_login_token).await?;
+            let response = app
+                .connect()?
+                .change(&subject, request, Control::create_login_token)
+                .await?;
             show_token(app, response)
         }
         UserCommand::Ls(filters) => resource::ls::<User>(app, &filters).await,
@@ -161,7 +167,10 @@ fn bindings(roles: &[UserRole], stacks: &[String]) -> Vec<RoleBinding> {
 }
 
 fn show_token(app: &mut CliInvocation<'_>, response: LoginTokenResponse) -> Result<(), CliError> {
-    let (token, user) = (Zeroizing::new(response.login_token), response.user.unwrap_or_default());
+    let (token, user) = (
+        Zeroizing::new(response.login_token),
+        response.user.unwrap_or_default(),
+    );
     let json = || {
         json!({
             "id": text::id(&user.id), "name": user.name, "expires_at": text::time(user.expires_at),
@@ -200,7 +209,8 @@ async fn update(app: &mut CliInvocation<'_>, args: UpdateUserArgs) -> Result<(),
 /// Returns the key ID of the user's only credential whose key ID starts with `prefix`.
 fn find_key_id(user: &User, prefix: &str) -> Result<Vec<u8>, CliError> {
     let key_ids = user.credentials.iter().map(|credential| &credential.key_id);
-    let is_match = |key_id: &&Vec<u8>| prefix.len() >= SHORT_ID_CHARS && text::hex(key_id).starts_with(prefix);
+    let is_match =
+        |key_id: &&Vec<u8>| prefix.len() >= SHORT_ID_CHARS && text::hex(key_id).starts_with(prefix);
     if let [key_id] = Vec::from_iter(key_ids.filter(is_match))[..] {
         return Ok(key_id.clone());
     }
@@ -243,9 +253,7 @@ impl PrintableObject for User {
                 "issued_by": issuer(&credential.issued_by),
             })
         };
-        let token = |token: &LoginToken| {
-            json!({ "expires_at": text::time(token.expires_at), "issued_by": issuer(&token.issued_by) })
-        };
+        let token = |token: &LoginToken| json!({ "expires_at": text::time(token.expires_at), "issued_by": issuer(&token.issued_by) });
         let fields = json!({
             "roles": Value::from_iter(self.bindings.iter().map(role)),
             "expires_at": text::time(self.expires_at),
@@ -268,7 +276,10 @@ mod tests {
             Vec::from_iter(all.iter().map(RoleBinding::to_string)).join(", ")
         };
         assert_eq!(names(&[]), "viewer of the cluster, logs of the cluster");
-        assert_eq!(names(&["a".into(), "b".into()]), "viewer of a, viewer of b, logs of a, logs of b");
+        assert_eq!(
+            names(&["a".into(), "b".into()]),
+            "viewer of a, viewer of b, logs of a, logs of b"
+        );
     }
 
     #[test]

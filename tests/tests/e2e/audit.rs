@@ -29,10 +29,7 @@ fn records(cluster: &TestCluster, line: &str, action: &str) -> Vec<(String, Stri
 /// Checks that repeated attempts with invalid join tokens produce a single audit log record with a count.
 /// Returns the valid join token.
 fn wrong_join_tokens_are_counted(cluster: &TestCluster) -> String {
-    let join_token = text(
-        &cluster.json("cluster join-token create --role manager"),
-        "token",
-    );
+    let join_token = text(&cluster.json("cluster join-token create --role manager"), "token");
     std::fs::write(
         cluster.directory().join("token"),
         with_unknown_secret(&join_token),
@@ -92,10 +89,7 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
             action,
         )
     };
-    assert_eq!(
-        one("create"),
-        [("db".to_owned(), admin.clone(), String::new())]
-    );
+    assert_eq!(one("create"), [("db".to_owned(), admin.clone(), String::new())]);
     assert_eq!(one("grant").len(), 1);
     let used = cluster.list("audit --object secret/db --filter action=access");
     let mut on: Vec<String> = used

@@ -175,7 +175,9 @@ fn autolocked_manager_leaves_no_plaintext_on_disk_whenever_it_crashes() {
         assert_disk_has_no_plaintext(&cluster, &unlock_keys, kill);
         let with = locked_with(&cluster, "manager-1").expect("the key file stays locked");
         let key = unlock_keys.iter().rev().find(|key| key.generation() == with);
-        let key = key.expect("only keys that an administrator has seen are used").clone();
+        let key = key
+            .expect("only keys that an administrator has seen are used")
+            .clone();
         cluster.ok("dev start manager-1");
         cluster.until("manager-1", "locked");
         unlock(&cluster, "manager-1", &key);

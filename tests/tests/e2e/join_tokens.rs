@@ -51,7 +51,9 @@ fn invalid_join_token_is_rejected_with_a_reason() {
         late.socket().display(),
         cluster.network()
     );
-    cluster.run_with_input(&line, join_token.as_bytes()).assert_error(8, "BH-E0083");
+    cluster
+        .run_with_input(&line, join_token.as_bytes())
+        .assert_error(8, "BH-E0083");
 
     let log = format!("{}{}", cluster.log("manager-1"), joiner.log());
     let secrets = tokens.secrets();
@@ -199,7 +201,10 @@ fn join_token_argument_is_accepted_and_erased_from_the_process_command_line() {
     child.kill().expect("it runs");
     let printed = child.wait_with_output().expect("a child").stderr;
     let printed = String::from_utf8_lossy(&printed);
-    assert!(printed.contains("warning: a join token on the command line"), "{printed}");
+    assert!(
+        printed.contains("warning: a join token on the command line"),
+        "{printed}"
+    );
     assert!(!printed.contains(secret(&join_token)), "{printed}");
     assert!(
         cmdline.contains("--token-file -") && !cmdline.contains(secret(&join_token)),

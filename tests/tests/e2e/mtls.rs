@@ -154,11 +154,7 @@ fn rpcs_are_limited_by_role(cluster: &TestCluster) {
                 as_node(&worker),
                 [Denied, Denied, Denied, Denied, Served],
             ),
-            (
-                "admin",
-                as_node(&admin),
-                [Served, Served, Denied, Denied, Denied],
-            ),
+            ("admin", as_node(&admin), [Served, Served, Denied, Denied, Denied]),
             (
                 "manager",
                 as_node(&manager),

@@ -22,25 +22,37 @@ fn ci_credential_deploys_only_its_stack_survives_root_rotations_and_ends_when_re
     cluster.ok("service create -d --name payroll --secret salaries web:1");
     let token = cluster.ok("user create ci --role deployer --stack shop --expires 1d");
     let credential = cluster.ok(&format!("login --export {token}"));
-    cluster.run(&format!("login --export {token}")).assert_error(8, "BH-E0201");
+    cluster
+        .run(&format!("login --export {token}"))
+        .assert_error(8, "BH-E0201");
     // The administrator's context is selected in two ways, and the job must not use it.
     let job = |line: &str| {
         let mut command = cluster.command(line);
-        command.env("BULKHEAD_CREDENTIAL", &credential).env("BULKHEAD_CONTEXT", "dev");
+        command
+            .env("BULKHEAD_CREDENTIAL", &credential)
+            .env("BULKHEAD_CONTEXT", "dev");
         command
     };
     let ci = |line: &str| CommandOutput::run(&mut job(line), b"");
 
     std::fs::write(cluster.directory().join("compose.yaml"), STACK_FILE).expect("write the stack file");
-    ci("stack deploy shop").assert_contains("warning: user ci expires in").success();
+    ci("stack deploy shop")
+        .assert_contains("warning: user ci expires in")
+        .success();
     assert!(ci("stack ps shop").success().contains("shop_web"));
     ci("stack logs shop").success();
     let service = ci("service inspect shop_web").success();
-    assert!(service.contains("unset") && !service.contains(&credential), "{service}");
+    assert!(
+        service.contains("unset") && !service.contains(&credential),
+        "{service}"
+    );
     builder_does_not_inherit_the_credential(&cluster, job("stack deploy -c build.yaml shop"));
 
     let answer = ci("auth can-i exec --stack billing");
-    assert_eq!((answer.code, answer.out.trim()), (8, "no: ci is a deployer of shop only"));
+    assert_eq!(
+        (answer.code, answer.out.trim()),
+        (8, "no: ci is a deployer of shop only")
+    );
     ci("stack deploy billing").assert_error(8, "BH-E0045");
     ci("exec payroll true").assert_error(3, "BH-E0060");
     ci("user create heir --role viewer").assert_error(8, "BH-E0045");
@@ -65,11 +77,20 @@ fn builder_does_not_inherit_the_credential(cluster: &TestCluster, mut deploy: st
     std::fs::create_dir(at("app")).expect("create the build context");
     std::fs::write(at("app/Dockerfile"), "FROM scratch\n").expect("write the Dockerfile");
     std::fs::write(at("build.yaml"), "services: {web: {build: app}}").expect("write the stack file");
-    let script = format!("#!/bin/sh\nexport -p >{}\n[ \"$1\" != build ]\n", at("seen").display());
+    let script = format!(
+        "#!/bin/sh\nexport -p >{}\n[ \"$1\" != build ]\n",
+        at("seen").display()
+    );
     std::fs::write(at("docker"), script).expect("write the builder");
     std::fs::set_permissions(at("docker"), std::fs::Permissions::from_mode(0o755)).expect("set the mode");
-    deploy.env("PATH", format!("{}:{}", cluster.directory().display(), bin_dir().display()));
+    deploy.env(
+        "PATH",
+        format!("{}:{}", cluster.directory().display(), bin_dir().display()),
+    );
     CommandOutput::run(&mut deploy, b"").assert_error(1, "BH-E0029");
     let seen = std::fs::read_to_string(at("seen")).expect("the builder ran");
-    assert!(seen.contains("BULKHEAD_CONTEXT") && !seen.contains("CREDENTIAL"), "{seen}");
+    assert!(
+        seen.contains("BULKHEAD_CONTEXT") && !seen.contains("CREDENTIAL"),
+        "{seen}"
+    );
 }

@@ -220,8 +220,15 @@ fn prompt_for_key(app: &CliInvocation<'_>, generation: u32) -> Result<UnlockKey,
     if !app.environment.stdin_terminal {
         return from_file(Path::new("-"));
     }
-    let line = input::prompt_without_echo(&format!("unlock key {generation}: "), limits::MAX_UNLOCK_KEY_TEXT_BYTES);
-    let line = line.or_cli_error(Code::Unreadable, "the terminal", "pass the unlock key with --key-file")?;
+    let line = input::prompt_without_echo(
+        &format!("unlock key {generation}: "),
+        limits::MAX_UNLOCK_KEY_TEXT_BYTES,
+    );
+    let line = line.or_cli_error(
+        Code::Unreadable,
+        "the terminal",
+        "pass the unlock key with --key-file",
+    )?;
     parse(&String::from_utf8_lossy(&line), "the terminal")
 }
 

@@ -13,7 +13,7 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    ManagerAddressArgs, backup, become_admin, connect_empty_manager, admin_name, print_context_notice,
+    ManagerAddressArgs, admin_name, backup, become_admin, connect_empty_manager, print_context_notice,
     recovery_key,
 };
 use crate::app::CliInvocation;

@@ -49,7 +49,8 @@ pub(super) async fn run(command: RecoveryKeyCommand, app: &mut CliInvocation<'_>
 
 async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     if app.global.socket.is_none() {
-        let reason = "users cannot set the recovery key, because it gives access to every secret in the next backup";
+        let reason =
+            "users cannot set the recovery key, because it gives access to every secret in the next backup";
         let help = "run the command on a manager's host, with --socket DIR/manager.sock";
         return Err(CliError::new(Code::BadField, "--socket", reason, help));
     }

@@ -158,9 +158,16 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
         [] => status.caller.as_slice(),
         users => users,
     };
-    items.extend(users.iter().filter_map(|user| expiry_warning(user, now)).take(MAX_LISTED_NAMES));
+    items.extend(
+        users
+            .iter()
+            .filter_map(|user| expiry_warning(user, now))
+            .take(MAX_LISTED_NAMES),
+    );
     if let more @ 1.. = users.len().saturating_sub(MAX_LISTED_NAMES) {
-        items.push(format!("{more} more users expire soon or have expired; see 'bulkhead user ls'"));
+        items.push(format!(
+            "{more} more users expire soon or have expired; see 'bulkhead user ls'"
+        ));
     }
     if status.roots.len() > 1 {
         items.push("a root CA rotation is in progress; see 'bulkhead cluster ca status'".into());

@@ -83,9 +83,7 @@ pub(super) async fn handle_change(
         }
         (Method::POST, ["networks", "create"]) => create_network(session, &request::parse(&body)).await,
         (Method::POST, ["volumes", "create"]) => create_volume(session, &request::parse(&body)).await,
-        (Method::POST, ["nodes", node, "update"]) => {
-            update_node(session, node, &request::parse(&body)).await
-        }
+        (Method::POST, ["nodes", node, "update"]) => update_node(session, node, &request::parse(&body)).await,
         (Method::DELETE, [kind, selector]) => remove(session, kind, selector, query).await,
         _ => {
             let message = format!(

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::setup;
-use crate::args::environment::child_command;
 use crate::app::CliInvocation;
+use crate::args::environment::child_command;
 use crate::client::daemon::DaemonKind;
 use crate::error::{CliError, Code};
 use crate::output::{lines, text};

@@ -13,8 +13,8 @@ use tokio::process::Command;
 use zeroize::Zeroizing;
 
 use super::setup::{NodeSetupArgs, token_hints};
-use crate::args::environment::child_command;
 use crate::app::CliInvocation;
+use crate::args::environment::child_command;
 use crate::client::connection::{ApiConnection, removal};
 use crate::client::daemon::DaemonKind;
 use crate::commands::cluster::{admin_name, join_token};
@@ -84,7 +84,13 @@ pub(super) async fn init(
         let mut addresses = token_hints(&token)?.managers;
         addresses.truncate(1);
         addresses.push(format!("{host}:{MANAGER_PORT}"));
-        Box::pin(login::create_context(app, &login::parse_token(&token)?, addresses, None)).await?;
+        Box::pin(login::create_context(
+            app,
+            &login::parse_token(&token)?,
+            addresses,
+            None,
+        ))
+        .await?;
     }
     contexts.select(&name)?;
     app.info(&format!("The cluster is ready, and the context '{name}' is selected. Add servers with 'bulkhead node add USER@HOST'."));
@@ -93,9 +99,16 @@ pub(super) async fn init(
 
 /// Makes the user an administrator of the server's cluster, and returns a login token. If an earlier run has created
 /// the user, only the token is new.
-async fn admin_login_token(destination: &str, app: &mut CliInvocation<'_>) -> Result<Zeroizing<String>, CliError> {
-    let (socket, user) = (DaemonKind::Manager.socket().display().to_string(), admin_name(None, app));
-    let user_command = |words: &[&str]| bulkhead_command(&[&["--socket", &socket, "user"][..], words].concat(), None);
+async fn admin_login_token(
+    destination: &str,
+    app: &mut CliInvocation<'_>,
+) -> Result<Zeroizing<String>, CliError> {
+    let (socket, user) = (
+        DaemonKind::Manager.socket().display().to_string(),
+        admin_name(None, app),
+    );
+    let user_command =
+        |words: &[&str]| bulkhead_command(&[&["--socket", &socket, "user"][..], words].concat(), None);
     let list = user_command(&["ls", "--filter", &format!("name={user}"), "--format", "{{.Name}}"])?;
     let names = run(destination, &list, b"", app).await?;
     let command = if names.lines().any(|name| name == user) {

@@ -13,8 +13,8 @@ use bulkhead_proto::wire::Image;
 use tokio::process::Command;
 
 use super::LoadedStack;
-use crate::args::environment::child_command;
 use crate::app::CliInvocation;
+use crate::args::environment::child_command;
 use crate::client::connection::ApiConnection;
 use crate::commands::image;
 use crate::error::{CliError, CliResultExt as _, Code};

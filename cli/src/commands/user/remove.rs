@@ -53,7 +53,8 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Re
             }
         }
         let issued = remove(revoke_issued, args.dry_run).await?;
-        let json = || json!({ "name": user.name, "issued": Value::from_iter(issued.iter().map(issued_json)) });
+        let json =
+            || json!({ "name": user.name, "issued": Value::from_iter(issued.iter().map(issued_json)) });
         if args.dry_run {
             app.show(|| format_issued(&issued, true), json)?;
             continue;
@@ -76,7 +77,12 @@ fn format_issued(issued: &[IssuedAccess], is_preview: bool) -> String {
             (false, false) => format!("still valid; {}", revocation_hint(access)),
         };
         let id = text::short(&id(access));
-        vec![kind_name(access.kind()).to_owned(), access.name.clone(), id, state]
+        vec![
+            kind_name(access.kind()).to_owned(),
+            access.name.clone(),
+            id,
+            state,
+        ]
     };
     table(&["KIND", "NAME", "ID", "STATE"], issued.iter().map(row))
 }
