@@ -408,6 +408,7 @@ async fn interrupted_blob_download_resumes() {
         size: bytes.len() as u64,
         compression: LayerCompression::None,
         diff: blob,
+        claimed_diff: None,
     };
     let fetch = ManagerBlobFetcher::new(worker.connected.clone());
     *manager.shared.break_after.lock().unwrap() = 100_000;

@@ -171,7 +171,7 @@ fn unpack(
     [root, mask]: [BorrowedFd<'_>; 2],
     limits: &LayerLimits,
 ) -> JobResult {
-    let diff_id = &request.diff_id;
+    let diff_id = request.archive_digest.as_ref().unwrap_or(&request.diff_id);
     let convert_error = |error: LayerError| match &error {
         LayerError::Read(error) if is_disk_full(error) => {
             LauncherError::new(LauncherErrorCode::NoSpace, DISK_FULL)

@@ -392,6 +392,7 @@ fn blob_with_wrong_size_is_rejected() {
     let id: DiffId = diff_id(b"");
     let layer = UnpackLayerRequest {
         diff_id: id,
+        archive_digest: None,
         compression: LayerCompression::None,
         size: 5,
     };

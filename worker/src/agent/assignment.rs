@@ -211,8 +211,28 @@ pub struct AssignedImageLayer {
     pub size: u64,
     /// The blob's compression.
     pub compression: LayerCompression,
-    /// The digest of the archive inside the blob (the OCI diff ID).
+    /// The id of the unpacked layer. Unless `claimed_diff` is set, it is the digest of the archive inside the blob (the OCI
+    /// diff ID).
     pub diff: Digest,
+    /// The diff ID that a stack's image claims for the blob, which only unpacking the blob can confirm.
+    pub claimed_diff: Option<Digest>,
+}
+
+impl AssignedImageLayer {
+    /// Gives the layer of a stack's image an id that depends on its blob. A deployer writes the image's config, and could
+    /// otherwise claim the diff ID of another stack's layer that this node has already unpacked.
+    fn bound_to_blob(self) -> Self {
+        if self.blob == self.diff {
+            return self; // the blob is the archive
+        }
+        let hash = Digest::of(&[*self.blob.as_bytes(), *self.diff.as_bytes()].concat());
+        Self {
+            // Inverted, so that nobody knows a blob whose digest is this id.
+            diff: Digest::from_bytes(hash.as_bytes().map(|byte| !byte)),
+            claimed_diff: Some(self.diff),
+            ..self
+        }
+    }
 }
 
 /// Converts a layer's digest to the launcher's id type.
@@ -348,10 +368,14 @@ impl TryFrom<wire::Image> for AssignedImage {
             let reason = format!("the image '{name}' has {count} layers; it must have 1 to {max}");
             return Err(MalformedAssignmentError(reason));
         }
+        let mut layers = image.layers.iter().map(layer).collect::<Result<Vec<_>, _>>()?;
+        if !image.stack.is_empty() {
+            layers = layers.into_iter().map(AssignedImageLayer::bound_to_blob).collect();
+        }
         Ok(AssignedImage {
             id: id(&image.id)?,
             name: image.name,
-            layers: image.layers.iter().map(layer).collect::<Result<_, _>>()?,
+            layers,
             config: image.config.unwrap_or_default(),
         })
     }
@@ -369,6 +393,7 @@ fn layer(layer: &wire::ImageLayer) -> Result<AssignedImageLayer, MalformedAssign
         size,
         compression: compression(&layer.media_type)?,
         diff: digest(&layer.diff_id)?,
+        claimed_diff: None,
     })
 }
 

@@ -307,6 +307,21 @@ pub(crate) mod tests {
         }
     }
 
+    #[test]
+    fn image_of_a_stack_cannot_use_an_unpacked_layer_by_claiming_its_diff_id() {
+        let layer = |stack: &str, blob: u8| {
+            let mut image = wire_image();
+            image.stack = stack.into();
+            image.layers[0].digest = vec![blob; 32];
+            AssignedImage::try_from(image).expect("a valid image").layers[0]
+        };
+        let forged = layer("shop", 9);
+        assert_ne!(forged.diff, layer("billing", 1).diff);
+        assert_ne!(forged.diff, layer("", 1).diff);
+        assert_eq!(forged.claimed_diff, Some(layer("", 1).diff));
+        assert_eq!(layer("shop", 1).diff, layer("billing", 1).diff);
+    }
+
     pub(crate) fn complete(index: u64, tasks: Vec<wire::AssignedTask>) -> wire::Assignments {
         wire::Assignments {
             complete: true,

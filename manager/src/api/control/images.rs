@@ -189,6 +189,7 @@ impl ControlService {
             .await?;
         for manifest in &mut image.manifests {
             (manifest.id, manifest.name) = (id.clone(), name.clone());
+            manifest.stack.clone_from(&request.stack);
         }
         (image.id, image.name, image.stack) = (id, name, request.stack.clone());
         let decide = |state: &State| match plan_if_retry(state, Image::KIND, &image.id, &request.request_id)?

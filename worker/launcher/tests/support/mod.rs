@@ -315,6 +315,7 @@ impl TestLauncher {
         file.rewind().unwrap();
         let layer = UnpackLayerRequest {
             diff_id,
+            archive_digest: None,
             compression,
             size: blob.len() as u64,
         };

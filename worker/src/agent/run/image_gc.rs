@@ -174,6 +174,7 @@ mod tests {
             size: 4,
             compression: LayerCompression::Gzip,
             diff: Digest::of(b"archive"),
+            claimed_diff: None,
         });
         let cases = [
             (DesiredState::Running, State::Failed, fetch.clone()),

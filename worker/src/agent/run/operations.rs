@@ -126,6 +126,7 @@ pub(super) async fn unpack(
     let blob = blobs.read(layer.blob)?;
     let request = Request::UnpackLayer(UnpackLayerRequest {
         diff_id: diff_id(layer.diff),
+        archive_digest: layer.claimed_diff.map(diff_id),
         compression: layer.compression,
         size: layer.size,
     });

@@ -7,8 +7,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UnpackLayerRequest {
-    /// The expected digest of the uncompressed archive.
+    /// The id under which the layer is stored. It is also the expected digest of the uncompressed archive, unless
+    /// `archive_digest` is set.
     pub diff_id: DiffId,
+    /// The expected digest of the uncompressed archive, for a layer that is stored under another id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive_digest: Option<DiffId>,
     /// The compression of the blob.
     pub compression: LayerCompression,
     /// The blob's size in bytes. The launcher rejects the request if the attached file has a different size.
@@ -19,7 +23,7 @@ pub struct UnpackLayerRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LayerRecord {
-    /// The digest of the layer's uncompressed archive.
+    /// The id of the layer; see [`UnpackLayerRequest::diff_id`].
     pub diff_id: DiffId,
     /// The BLAKE3 digest (hex) of the unpacked tree: names, types, modes, owners, contents.
     pub tree_digest: String,
