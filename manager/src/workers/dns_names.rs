@@ -3,7 +3,7 @@
 //! Services of different stacks can share a network. An alias from another stack never takes over a name that the client
 //! would otherwise resolve to a service, a slot or a declared egress destination.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::egress::EgressHost;
 use bulkhead_proto::slot::SlotKey;
@@ -34,7 +34,19 @@ enum DnsNamePrecedence {
 /// declares.
 pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]) -> Vec<Vec<String>> {
     let hosts = client.egress.iter().filter_map(|egress| egress.host.parse().ok());
-    let hosts: Vec<EgressHost> = hosts.filter(|host| *host != EgressHost::Any).collect();
+    let (any, hosts): (Vec<EgressHost>, Vec<EgressHost>) = hosts.partition(|host| *host == EgressHost::Any);
+    let claims: Vec<_> = members.iter().map(|(_, member)| claimed_names(client, member)).collect();
+    let mut claiming_stacks: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for ((_, member), claims) in members.iter().zip(&claims) {
+        for (_, name) in claims {
+            claiming_stacks.entry(name).or_default().insert(&member.stack);
+        }
+    }
+    // A stack's deployer chooses its aliases, so they must not attract traffic for the internet or for a third stack.
+    let may_capture = |name: &str, owner: &ServiceSpec| {
+        let is_external = !any.is_empty() && name.contains('.');
+        !owner.stack.is_empty() && (is_external || claiming_stacks[name].len() > 1)
+    };
     let is_declared = |name: &str| {
         let mut upstreams = client.upstreams.iter();
         hosts.iter().any(|host| host.matches_name(name))
@@ -46,7 +58,10 @@ pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]
     };
     let mut owners: BTreeMap<String, (DnsNamePrecedence, usize)> = BTreeMap::new();
     for (index, (_, member)) in members.iter().enumerate() {
-        for (rank, name) in claimed_names(client, member) {
+        for (rank, name) in claims[index].iter().cloned() {
+            if rank == DnsNamePrecedence::ForeignAlias && may_capture(&name, member) {
+                continue;
+            }
             if rank < DnsNamePrecedence::ForeignWithStack || !names_tasks(&name, member) {
                 let owner = owners.entry(name).or_insert((rank, index));
                 *owner = (rank, index).min(*owner);
@@ -193,7 +208,7 @@ fn hostnames(spec: &ServiceSpec, values: &TemplateValues<'_>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::TaskState;
+    use bulkhead_proto::wire::{Egress, TaskState};
     use bulkhead_raft::state::create;
 
     use super::*;
@@ -249,6 +264,22 @@ mod tests {
             let members = [&intruder, &db, &client].map(|spec| (&service, spec));
             assert_eq!(aliases(&client, &members)[0], [format!("{stack}_{name}")]);
         }
+    }
+
+    #[test]
+    fn alias_from_another_stack_cannot_capture_an_external_name_or_an_alias_of_a_third_stack() {
+        let mut client = member("edge", "proxy", "", &[]);
+        client.egress = vec![Egress {
+            host: "*".into(),
+            port: 443,
+        }];
+        let intruder = member("aaa", "intruder", "", &["pay", "api.example.com", "unclaimed"]);
+        let victim = member("billing", "api", "", &["pay"]);
+        let service = Service::default();
+        let members = [&intruder, &victim, &client].map(|spec| (&service, spec));
+        let names = aliases(&client, &members);
+        assert_eq!(names[0], ["intruder.aaa", "unclaimed"]);
+        assert_eq!(names[1], ["api.billing"]);
     }
 
     #[test]
