@@ -29,6 +29,8 @@ mod logs;
 mod networks;
 mod nodes;
 mod object;
+#[cfg(test)]
+mod ownership_tests;
 mod pending_joins;
 #[cfg(test)]
 mod permission_tests;

@@ -35,7 +35,10 @@ enum DnsNamePrecedence {
 pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]) -> Vec<Vec<String>> {
     let hosts = client.egress.iter().filter_map(|egress| egress.host.parse().ok());
     let (any, hosts): (Vec<EgressHost>, Vec<EgressHost>) = hosts.partition(|host| *host == EgressHost::Any);
-    let claims: Vec<_> = members.iter().map(|(_, member)| claimed_names(client, member)).collect();
+    let claims: Vec<_> = members
+        .iter()
+        .map(|(_, member)| claimed_names(client, member))
+        .collect();
     let mut claiming_stacks: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for ((_, member), claims) in members.iter().zip(&claims) {
         for (_, name) in claims {

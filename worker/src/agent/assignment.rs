@@ -370,7 +370,10 @@ impl TryFrom<wire::Image> for AssignedImage {
         }
         let mut layers = image.layers.iter().map(layer).collect::<Result<Vec<_>, _>>()?;
         if !image.stack.is_empty() {
-            layers = layers.into_iter().map(AssignedImageLayer::bound_to_blob).collect();
+            layers = layers
+                .into_iter()
+                .map(AssignedImageLayer::bound_to_blob)
+                .collect();
         }
         Ok(AssignedImage {
             id: id(&image.id)?,

@@ -329,6 +329,30 @@ mod tests {
         state
     }
 
+    #[test]
+    fn withdrawing_consent_reconciles_the_services_of_that_stack() {
+        let mut secret = Secret {
+            id: vec![9; 16],
+            name: "billing_key".into(),
+            stack: "billing".into(),
+            shared_with: vec!["shop".into()],
+            ..Default::default()
+        };
+        let mut consumer = service(4);
+        consumer.versions[0].spec.as_mut().expect("a spec").stack = "shop".into();
+        let mut state = fixture();
+        commit(&mut state, vec![create(secret.clone()), create(consumer.clone())]);
+        let mut queue = WorkQueue::new(&state);
+        queue.changes = PendingChanges::default();
+        secret.shared_with.clear();
+        commit(&mut state, vec![replace(secret)]);
+        queue.follow(&state);
+        assert_eq!(
+            Vec::from_iter(queue.changes.services.into_keys()),
+            Vec::from_iter(consumer.key())
+        );
+    }
+
     fn node(n: u8) -> Node {
         Node {
             id: vec![n; 16],

@@ -104,6 +104,48 @@ async fn import(remote: RemoteRegistry) -> Result<(Digest, u64), RemoteRegistryE
     Ok((Digest::of(&root), root.len() as u64))
 }
 
+#[tokio::test]
+async fn client_for_public_registries_does_not_connect_to_the_managers_host() {
+    let (remote, _serving) = serve(|_, _| reply(200, &[], "")).await;
+    let refused = RemoteRegistry::public(&remote.base_url.address).check().await;
+    assert!(
+        matches!(refused, Err(RemoteRegistryError::NotPublic(_))),
+        "{refused:?}"
+    );
+}
+
+#[tokio::test]
+async fn restricted_pull_does_not_take_a_blob_of_another_stack_from_the_store() {
+    // The attacker's registry has only the manifest.
+    let (remote, _serving) = serve(|_, request| match request.uri().path().contains("/manifests/") {
+        true => reply(200, &[], manifest()),
+        false => reply(404, &[], ""),
+    })
+    .await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut transfer = transfer(remote, &directory);
+    for content in [LAYER, CONFIG] {
+        let incoming = transfer
+            .local
+            .store
+            .receive(Digest::of(content), None)
+            .await
+            .expect("room");
+        incoming.write(content).await.expect("written");
+        incoming.finish().await.expect("stored");
+    }
+    transfer
+        .import(&manifest())
+        .await
+        .expect("an administrator reuses the blobs");
+    transfer.local = transfer.local.restricted_to("user/ci", std::iter::empty());
+    let refused = transfer.import(&manifest()).await;
+    assert!(
+        matches!(refused, Err(RemoteRegistryError::NotFound)),
+        "{refused:?}"
+    );
+}
+
 /// Starts a registry in which the tag names an index with these architectures. It holds the blobs of `available` only,
 /// and counts the downloads.
 async fn serve_index(

@@ -1,0 +1,451 @@
+//! Tests of stack ownership. In each test, a deployer of the stack `shop` tries one route to the stack `billing`.
+
+mod over_mtls;
+mod sharing;
+
+use bulkhead_proto::object::{IntoObject as _, StateObject as _};
+use bulkhead_proto::permission::UserAccess;
+use bulkhead_proto::wire::{
+    Config, ConfigReference, CreateConfigRequest, CreateServiceRequest, CreateVolumeRequest, Dependency,
+    Image, Network, NetworkMember, Object, PublishMode, PublishedPort, RoleBinding, Secret, SecretReference,
+    Service, ServiceSpec, ServiceVersion, UserRole, Volume, VolumeMount,
+};
+use bulkhead_proto::{Code, stack_name, status_error};
+use bulkhead_raft::state::{State, current_spec};
+use tonic::Status;
+
+use super::change::PlannedTransaction;
+use super::object::id_text;
+use super::testing::{apply_plan, assert_error, image, secret, service, state, task};
+use super::{configs, create, services, volumes};
+use crate::auth::ownership::check_changes;
+use crate::auth::visibility::view;
+
+const SECRET: [u8; 16] = [10; 16];
+const IMAGE: [u8; 16] = [14; 16];
+
+fn deployer(stack: &str) -> UserAccess {
+    UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, stack)])
+}
+
+fn admin() -> UserAccess {
+    UserAccess::admin("root")
+}
+
+/// Returns one object of each kind that `billing` can own. The service publishes port 443.
+fn billing_objects() -> Vec<Object> {
+    macro_rules! owned {
+        ($kind:ident, $id:expr, $name:expr) => {
+            $kind {
+                id: $id.to_vec(),
+                name: $name.into(),
+                stack: "billing".into(),
+                ..Default::default()
+            }
+            .into_object()
+        };
+    }
+    vec![
+        owned!(Secret, SECRET, "billing_key"),
+        owned!(Config, [11; 16], "billing_conf"),
+        owned!(Volume, [12; 16], "billing_data-1"),
+        owned!(Network, [13; 16], "billing_net"),
+        owned!(Image, IMAGE, "billing//api:1"),
+        service(15, "billing_api", 1, |spec| {
+            spec.stack = "billing".into();
+            spec.ports = vec![port(443, PublishMode::Host)];
+        }),
+    ]
+}
+
+/// Returns a state with the objects of `billing`, and an image and a secret of no stack.
+fn cluster() -> State {
+    state(
+        [image(1, "web:1"), secret(2, "token")]
+            .into_iter()
+            .chain(billing_objects()),
+    )
+}
+
+/// Plans a request on the view of `access`, checks it and applies it, as the control service does.
+fn commit(
+    state: &mut State,
+    access: &UserAccess,
+    decide: impl FnOnce(&State) -> Result<PlannedTransaction, Status>,
+) -> Result<(), Status> {
+    let plan = decide(&view(state.clone(), access))?;
+    check_changes(state, access, &plan.changes)?;
+    let request_id = u128::from(state.index()).to_be_bytes();
+    apply_plan(state, &request_id, plan);
+    Ok(())
+}
+
+/// Creates the service `shop_web` with the changes of `edit`.
+fn create_service(
+    state: &mut State,
+    access: &UserAccess,
+    edit: impl FnOnce(&mut ServiceSpec),
+) -> Result<(), Status> {
+    let mut spec = ServiceSpec {
+        name: "shop_web".into(),
+        stack: "shop".into(),
+        image_name: "web:1".into(),
+        ..Default::default()
+    };
+    edit(&mut spec);
+    let request = CreateServiceRequest {
+        service_id: vec![20; 16],
+        spec: Some(spec),
+        ..Default::default()
+    };
+    commit(state, access, |view| services::create(view, &request, 1))
+}
+
+fn store_config(
+    state: &mut State,
+    access: &UserAccess,
+    stack: &str,
+    name: &str,
+    id: u8,
+) -> Result<(), Status> {
+    let request = CreateConfigRequest {
+        config_id: vec![id; 16],
+        name: name.into(),
+        value: vec![id],
+        stack: stack.into(),
+        replace: true,
+        ..Default::default()
+    };
+    commit(state, access, |view| configs::create(view, &request))
+}
+
+fn code(result: Result<(), Status>) -> Option<Code> {
+    result
+        .err()
+        .map(|status| status_error::code(&status).expect("a stable error code"))
+}
+
+fn port(host: u32, mode: PublishMode) -> PublishedPort {
+    PublishedPort {
+        host,
+        target: 80,
+        mode: mode.into(),
+        ..Default::default()
+    }
+}
+
+fn use_secret(spec: &mut ServiceSpec, name: &str, id: &[u8]) {
+    spec.secrets.push(SecretReference {
+        name: name.into(),
+        secret_id: id.to_vec(),
+        ..Default::default()
+    });
+}
+
+fn mount(spec: &mut ServiceSpec, source: &str) {
+    spec.volumes.push(VolumeMount {
+        source: source.into(),
+        path: "/data".into(),
+        read_only: true,
+    });
+}
+
+type SpecEdit = fn(&mut ServiceSpec);
+
+/// Each way in which a spec can refer to an object of `billing`.
+const USES: [(&str, SpecEdit); 9] = [
+    ("secret", |spec| use_secret(spec, "billing_key", &[])),
+    ("secret by id", |spec| use_secret(spec, "key", &SECRET)),
+    ("TLS secret", |spec| {
+        use_secret(spec, "billing_key", &[]);
+        spec.secrets[0].tls_port = 8443;
+        spec.ports.push(port(8443, PublishMode::Unspecified));
+    }),
+    ("config", |spec| {
+        spec.configs.push(ConfigReference {
+            name: "billing_conf".into(),
+            path: "/conf".into(),
+            ..Default::default()
+        });
+    }),
+    ("volume", |spec| mount(spec, "billing_data-1")),
+    ("network", |spec| {
+        spec.networks.push(NetworkMember {
+            name: "billing_net".into(),
+            ..Default::default()
+        });
+    }),
+    ("image", |spec| spec.image_name = "billing//api:1".into()),
+    ("image by id", |spec| spec.image_name = id_text(&IMAGE)),
+    ("uploaded files", |spec| spec.files_id = IMAGE.to_vec()),
+];
+
+#[test]
+fn service_cannot_use_an_object_of_another_stack_even_if_an_admin_creates_it() {
+    for (route, edit) in USES {
+        let status = create_service(&mut cluster(), &admin(), edit).expect_err(route);
+        assert_error(&status, Code::NotShared, "stack shop", "--with shop");
+    }
+}
+
+#[test]
+fn error_for_an_object_of_another_stack_is_the_same_as_for_a_missing_object() {
+    for (route, edit) in USES {
+        let [existing, missing] = [cluster(), state([image(1, "web:1")])]
+            .map(|mut state| create_service(&mut state, &deployer("shop"), edit).expect_err(route));
+        assert_eq!(format!("{existing:?}"), format!("{missing:?}"), "{route}");
+        let code = status_error::code(&existing).expect("a stable error code");
+        assert_error(&existing, code, "", "bulkhead stack share");
+    }
+}
+
+#[test]
+fn deployer_cannot_mount_or_create_volumes_outside_of_its_prefix() {
+    for source in [
+        "billing_data-{{.Task.Slot}}",
+        "shop{{.Task.Slot}}_data",
+        "future_data",
+        "data",
+    ] {
+        let created = create_service(&mut cluster(), &deployer("shop"), |spec| mount(spec, source));
+        assert_eq!(code(created), Some(Code::NotShared), "{source}");
+    }
+    let own = |spec: &mut ServiceSpec| mount(spec, "shop_data-{{.Task.Slot}}");
+    assert_eq!(code(create_service(&mut cluster(), &deployer("shop"), own)), None);
+}
+
+#[test]
+fn secret_of_no_stack_needs_a_cluster_wide_binding() {
+    let bindings = [
+        RoleBinding::new(UserRole::Deployer, "shop"),
+        RoleBinding::new(UserRole::Viewer, ""),
+    ];
+    for (access, expected) in [
+        (deployer("shop"), Some(Code::UnknownReference)),
+        (UserAccess::new("ci", &bindings), Some(Code::NotShared)),
+        (deployer(""), None),
+    ] {
+        let created = create_service(&mut cluster(), &access, |spec| use_secret(spec, "token", &[]));
+        assert_eq!(code(created), expected, "{access:?}");
+    }
+}
+
+#[test]
+fn deployer_cannot_create_a_service_outside_of_its_stack() {
+    for (stack, name) in [
+        ("billing", "billing_x"),
+        ("", "web"),
+        ("shop_a", "shop_a_b"),
+        ("shop-a", "shop-a_b"),
+    ] {
+        let edit = |spec: &mut ServiceSpec| (spec.stack, spec.name) = (stack.into(), name.into());
+        assert_eq!(
+            code(create_service(&mut cluster(), &deployer("shop"), edit)),
+            Some(Code::Denied),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn deployer_cannot_take_a_name_of_another_stack_a_future_stack_or_no_stack() {
+    for name in [
+        "billing_conf",
+        "billing_new",
+        "future_conf",
+        "shop-a_conf",
+        "conf",
+    ] {
+        for (stack, expected) in [
+            ("", Code::Denied),
+            ("billing", Code::Denied),
+            ("shop", Code::OtherOwner),
+        ] {
+            let stored = store_config(&mut cluster(), &deployer("shop"), stack, name, 30);
+            assert_eq!(code(stored), Some(expected), "{name} for '{stack}'");
+        }
+    }
+}
+
+#[test]
+fn denial_of_a_name_does_not_reveal_whether_its_stack_exists() {
+    let [existing, missing] = [cluster(), state([])].map(|mut state| {
+        store_config(&mut state, &deployer("shop"), "", "billing_conf", 30).expect_err("denied")
+    });
+    assert_eq!(format!("{existing:?}"), format!("{missing:?}"));
+}
+
+#[test]
+fn stack_cannot_replace_a_value_of_another_owner_even_if_an_admin_deploys_it() {
+    let mut state = cluster();
+    store_config(&mut state, &admin(), "", "common", 30).expect("a config of no stack");
+    store_config(&mut state, &admin(), "billing", "custom", 31).expect("a name without a prefix");
+    for name in ["billing_conf", "billing_new", "common", "custom"] {
+        assert_eq!(
+            code(store_config(&mut state, &admin(), "shop", name, 32)),
+            Some(Code::OtherOwner),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn prefix_gives_a_new_object_an_owner_only_if_that_stack_exists() {
+    for (name, owner) in [("billing_new", "billing"), ("db_password", "")] {
+        let mut state = cluster();
+        store_config(&mut state, &admin(), "", name, 30).expect(name);
+        assert_eq!(state.named::<Config>(name).expect(name).stack, owner);
+    }
+}
+
+#[test]
+fn transaction_cannot_change_the_owner_of_an_object() {
+    let mut state = cluster();
+    let secret = state.by_id::<Secret>(&SECRET).expect("a secret").clone();
+    for (access, expected) in [(deployer("shop"), Code::Denied), (admin(), Code::OtherOwner)] {
+        let plan = PlannedTransaction::edit(&secret, |secret| secret.stack = "shop".into());
+        assert_eq!(code(commit(&mut state, &access, |_| Ok(plan))), Some(expected));
+    }
+}
+
+#[test]
+fn deployer_cannot_delete_an_object_of_another_stack_or_of_the_cluster() {
+    let mut state = cluster();
+    let secret = PlannedTransaction::default().delete(state.by_id::<Secret>(&SECRET).expect("a secret"));
+    let cluster = PlannedTransaction::default().delete(state.cluster().expect("a cluster"));
+    for (access, plan) in [(deployer("shop"), secret), (deployer(""), cluster)] {
+        assert_eq!(
+            code(commit(&mut state, &access, |_| Ok(plan))),
+            Some(Code::Denied)
+        );
+    }
+}
+
+#[test]
+fn error_for_the_id_of_another_stacks_object_does_not_name_the_object() {
+    let status =
+        store_config(&mut cluster(), &deployer("shop"), "shop", "shop_conf", 11).expect_err("the id");
+    assert_eq!(status_error::code(&status), Some(Code::Conflict));
+    assert!(!format!("{status:?}").contains("billing"), "{status:?}");
+}
+
+#[test]
+fn id_that_another_stack_chose_does_not_match_a_missing_name() {
+    let name = id_text(&SECRET)[..16].to_owned();
+    let created = create_service(&mut cluster(), &admin(), |spec| {
+        (spec.stack, spec.name) = (String::new(), "web".into());
+        use_secret(spec, &name, &[]);
+    });
+    assert_eq!(code(created), Some(Code::UnknownReference));
+}
+
+#[test]
+fn deployer_cannot_create_a_network_for_another_stack() {
+    for (stack, name) in [("billing", "billing_x"), ("", "front")] {
+        let network = Network {
+            id: vec![30; 16],
+            name: name.into(),
+            stack: stack.into(),
+            ..Default::default()
+        };
+        let created = commit(&mut cluster(), &deployer("shop"), |_| {
+            create::create(&network.into_any())
+        });
+        assert_eq!(code(created), Some(Code::Denied), "{name}");
+    }
+}
+
+#[test]
+fn replacement_and_key_of_a_volume_belong_to_the_stack_of_the_volume() {
+    let request = CreateVolumeRequest {
+        volume_id: vec![30; 16],
+        name: "copy".into(),
+        stack: "shop".into(),
+        size_bytes: 1 << 30,
+        replaces: vec![12; 16],
+        ..Default::default()
+    };
+    let key = || Ok(Secret::of(&secret(31, "volume-key")).expect("a secret").clone());
+    let mut state = cluster();
+    let stolen = commit(&mut state, &deployer("shop"), |view| {
+        volumes::create(view, &request, key)
+    });
+    assert_eq!(code(stolen), Some(Code::NotFound));
+    commit(&mut state, &deployer("billing"), |view| {
+        volumes::create(view, &request, key)
+    })
+    .expect("the owner");
+    assert_eq!(
+        state
+            .named::<Volume>("billing_copy")
+            .expect("the replacement")
+            .stack,
+        "billing"
+    );
+    assert_eq!(
+        state
+            .named::<Secret>("billing_volume-key")
+            .expect("the key")
+            .stack,
+        "billing"
+    );
+}
+
+#[test]
+fn deployer_cannot_take_a_port_of_another_stack_or_learn_who_has_it() {
+    // An update has moved `billing_api` from port 443 to 444, but one of its tasks still publishes 443.
+    let mut updating = cluster();
+    let old = updating
+        .named::<Service>("billing_api")
+        .expect("a service")
+        .clone();
+    let mut spec = current_spec(&old).expect("a spec").clone();
+    spec.ports[0].host = 444;
+    let update = PlannedTransaction::edit(&old, |service| {
+        service.versions.push(ServiceVersion {
+            number: 2,
+            spec: Some(spec),
+            created_at: 0,
+        });
+    });
+    let old_task = bulkhead_proto::wire::change::Change::Create(task(40, 15, |task| task.spec_version = 1));
+    apply_plan(&mut updating, &[1; 16], update.with(old_task));
+    for state in [cluster(), updating] {
+        for mode in [PublishMode::Host, PublishMode::Unspecified] {
+            let publish = |spec: &mut ServiceSpec| spec.ports.push(port(443, mode));
+            let status = create_service(&mut state.clone(), &deployer("shop"), publish).expect_err("in use");
+            assert_eq!(status_error::code(&status), Some(Code::InUse));
+            assert!(!format!("{status:?}").contains("billing"), "{status:?}");
+        }
+    }
+}
+
+#[test]
+fn service_cannot_depend_on_a_service_that_its_deployer_may_not_read() {
+    for (dependency, expected) in [("billing_api", Some(Code::Denied)), ("shop_db", None)] {
+        let created = create_service(&mut cluster(), &deployer("shop"), |spec| {
+            spec.depends_on.push(Dependency {
+                service: dependency.into(),
+                ..Default::default()
+            });
+        });
+        assert_eq!(code(created), expected, "{dependency}");
+    }
+}
+
+#[test]
+fn image_of_a_stack_shadows_the_clusters_image_only_for_that_stack() {
+    for (owner, expected) in [("shop", [30; 16]), ("billing", [1; 16])] {
+        let own = Image {
+            id: vec![30; 16],
+            name: stack_name::stored_image_name(owner, "web:1"),
+            stack: owner.into(),
+            shared_with: vec!["shop".into()],
+            ..Default::default()
+        };
+        let mut state = state([image(1, "web:1"), own.into_object()]);
+        create_service(&mut state, &deployer("shop"), |_| {}).expect("an image");
+        let spec = state.named::<Service>("shop_web").and_then(current_spec);
+        assert_eq!(spec.expect("a service").image_id, expected, "{owner}");
+    }
+}

@@ -1,0 +1,132 @@
+//! Tests of giving and withdrawing consent.
+
+use bulkhead_proto::wire::{Kind, Node, ShareObjectRequest};
+
+use super::*;
+use crate::api::control::sharing::share;
+use crate::controllers::scheduler::PlacementRequest;
+
+fn share_request(kind: Kind, selector: &str) -> ShareObjectRequest {
+    ShareObjectRequest {
+        kind: kind.into(),
+        selector: selector.into(),
+        stack_add: vec!["shop".into()],
+        ..Default::default()
+    }
+}
+
+/// Shares all objects of `billing` with `shop`.
+fn share_all(state: &mut State) {
+    change_all(state, |_| {}).expect("the owner may share");
+}
+
+fn change_all(state: &mut State, edit: impl Fn(&mut ShareObjectRequest)) -> Result<(), Status> {
+    let objects = billing_objects().into_iter().filter_map(|object| object.object);
+    for object in objects.filter(|object| object.kind() != Kind::Service) {
+        let mut request = share_request(object.kind(), object.name().unwrap_or_default());
+        edit(&mut request);
+        commit(state, &deployer("billing"), |view| share(view, &request))?;
+    }
+    Ok(())
+}
+
+fn withdraw_all(state: &mut State, force: bool) -> Result<(), Status> {
+    change_all(state, |request| {
+        request.stack_rm = std::mem::take(&mut request.stack_add);
+        request.force = force;
+    })
+}
+
+/// Returns whether the scheduler lets tasks of `shop_web` start or keep running.
+fn may_run(state: &State) -> bool {
+    let service = state.named::<Service>("shop_web").expect("a service");
+    let request = PlacementRequest::new(state, &service.id, current_spec(service).expect("a spec"));
+    request.expect("a valid id").allows(&Node::default())
+}
+
+#[test]
+fn consent_in_use_is_withdrawn_only_with_force_which_stops_the_tasks() {
+    for (route, edit) in USES {
+        let mut state = cluster();
+        share_all(&mut state);
+        create_service(&mut state, &deployer("shop"), edit).expect(route);
+        assert_eq!(
+            code(withdraw_all(&mut state, false)),
+            Some(Code::InUse),
+            "{route}"
+        );
+        assert!(may_run(&state), "{route}");
+        withdraw_all(&mut state, true).expect(route);
+        assert!(!may_run(&state), "{route}");
+        share_all(&mut state);
+        assert!(may_run(&state), "{route}");
+    }
+}
+
+#[test]
+fn consent_for_one_stack_does_not_cover_another() {
+    let mut state = cluster();
+    share_all(&mut state);
+    let created = create_service(&mut state, &admin(), |spec| {
+        (spec.stack, spec.name) = ("blog".into(), "blog_web".into());
+        use_secret(spec, "billing_key", &[]);
+    });
+    assert_eq!(code(created), Some(Code::NotShared));
+}
+
+#[test]
+fn stack_cannot_change_or_pass_on_an_object_that_is_shared_with_it() {
+    let mut state = cluster();
+    share_all(&mut state);
+    let replaced = store_config(&mut state, &deployer("shop"), "", "billing_conf", 30);
+    assert_eq!(code(replaced), Some(Code::Denied));
+    let mut request = share_request(Kind::Config, "billing_conf");
+    request.stack_add = vec!["blog".into()];
+    let passed_on = commit(&mut state, &deployer("shop"), |view| share(view, &request));
+    assert_eq!(code(passed_on), Some(Code::Denied));
+}
+
+#[test]
+fn new_value_keeps_the_consent_and_a_withdrawal_covers_the_old_value() {
+    let mut state = cluster();
+    share_all(&mut state);
+    store_config(&mut state, &deployer("billing"), "", "billing_conf", 30).expect("a new value");
+    assert!(state.all::<Config>().all(|config| config.shared_with == ["shop"]));
+    withdraw_all(&mut state, false).expect("not in use");
+    assert_eq!(
+        state
+            .all::<Config>()
+            .filter(|config| config.shared_with.is_empty())
+            .count(),
+        2
+    );
+}
+
+#[test]
+fn task_does_not_recreate_a_shared_volume_that_its_owner_has_removed() {
+    let mut state = cluster();
+    share_all(&mut state);
+    create_service(&mut state, &deployer("shop"), |spec| {
+        mount(spec, "billing_data-1")
+    })
+    .expect("shared");
+    let removal = PlannedTransaction::default().delete(state.volumes().next().expect("a volume"));
+    apply_plan(&mut state, &[1; 16], removal);
+    assert!(!may_run(&state));
+}
+
+#[test]
+fn consent_for_an_object_of_no_stack_cannot_be_withdrawn_while_it_is_in_use() {
+    let mut state = cluster();
+    let mut request = share_request(Kind::Secret, "token");
+    commit(&mut state, &admin(), |view| share(view, &request)).expect("an admin may share");
+    create_service(&mut state, &deployer("shop"), |spec| {
+        use_secret(spec, "token", &[])
+    })
+    .expect("shared");
+    (request.stack_rm, request.force) = (std::mem::take(&mut request.stack_add), true);
+    assert_eq!(
+        code(commit(&mut state, &admin(), |view| share(view, &request))),
+        Some(Code::InUse)
+    );
+}
