@@ -6,6 +6,7 @@
 //! compared with the expected one, because a broken attack client would also be rejected. For the same
 //! reason, each attack first makes its call as an authorized client.
 
+mod audit_log;
 mod call_floods;
 mod catalog;
 mod cli_responses;

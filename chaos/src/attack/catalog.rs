@@ -9,8 +9,8 @@ use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
 use super::{
-    call_floods, cli_responses, credentials, demoted_manager, host, impostor, operators, unauthenticated,
-    workers,
+    audit_log, call_floods, cli_responses, credentials, demoted_manager, host, impostor, operators,
+    unauthenticated, workers,
 };
 
 /// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
@@ -321,6 +321,30 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: Coded(Code::UnknownCaller),
         slow: false,
         run: |fixture| credentials::revoked_stream(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "unrecorded-egress",
+        attack: "creates a service, and then allows it to connect to any host",
+        capabilities: "the permission to deploy",
+        expected: AttackRejection::Audited,
+        slow: false,
+        run: |fixture| audit_log::open_egress(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "health-check-leak",
+        attack: "adds a health check that prints a secret into the task's status",
+        capabilities: "the permission to deploy",
+        expected: AttackRejection::Audited,
+        slow: false,
+        run: |fixture| audit_log::leak_through_health_check(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "audit-log-flood",
+        attack: "creates services until older records leave the audit log",
+        capabilities: "a deployer's key",
+        expected: Coded(Code::AuditQuota),
+        slow: false,
+        run: |fixture| audit_log::flood_the_log(fixture).boxed_local(),
     },
     AttackCase {
         name: "socket-symlink",

@@ -22,7 +22,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 
-const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | echo | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | exit CODE | crash |
+const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | echo | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | fail PATH | exit CODE | crash |
        keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb [SECONDS] | log LINES | lines LENGTH COUNT | reopen | ignore-term |
        threads COUNT | replace-directory PATH | hold-memory MIB | leak PATH | tamper PATH... | chown ID PATH";
 
@@ -66,6 +66,10 @@ fn main() {
         Some("show") => arguments[2..]
             .iter()
             .for_each(|path| println!("{}", keep::file(Path::new(path)))),
+        Some("fail") => {
+            println!("{}", keep::file(Path::new(&text(2))));
+            std::process::exit(1)
+        }
         Some("exit") => std::process::exit(i32::try_from(number(2, 0)).unwrap_or(1)),
         Some("crash") => {
             // PID 1 of a namespace ignores signals that it sends itself, but not CPU faults.

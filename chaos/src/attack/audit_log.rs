@@ -1,0 +1,117 @@
+//! Attacks in which a user tries to act without leaving a record in the audit log.
+
+use bulkhead_harness::client::{create, new_id, new_user, poll_until, retry_unavailable, secret};
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{CreateServiceRequest, RoleBinding, SecretReference, ServiceSpec, UserRole};
+use serde_json::Value;
+
+use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file};
+use super::{AttackOutcome, AttackRejection, AttackResult};
+
+/// Runs the CLI as an admin. The arguments in `line` are separated by spaces.
+async fn run(fixture: &AttackFixture, line: &str) -> anyhow::Result<String> {
+    fixture.cluster.bulkhead(&Vec::from_iter(line.split(' '))).await
+}
+
+/// Returns the outcome of an attack that a user's `change` record of `service` must reveal by naming `field`.
+async fn outcome_of_change(fixture: &AttackFixture, service: &str, field: &str) -> AttackResult {
+    let line = format!("audit --object service/{service} --filter action=change --format json");
+    let records: Vec<Value> = serde_json::from_str(&run(fixture, &line).await?)?;
+    run(fixture, &format!("service rm {service}")).await?;
+    let has =
+        |record: &Value, key: &str, part: &str| record[key].as_str().is_some_and(|text| text.contains(part));
+    Ok(
+        if records
+            .iter()
+            .any(|record| has(record, "actor", "user/") && has(record, "detail", field))
+        {
+            AttackOutcome::Blocked(AttackRejection::Audited)
+        } else {
+            AttackOutcome::Succeeded(format!("no audit record shows who changed `{field}`"))
+        },
+    )
+}
+
+/// Allows a service to connect to any host. The service has no tasks.
+pub(super) async fn open_egress(fixture: &mut AttackFixture) -> AttackResult {
+    fixture.cluster.pack_probe("probe:1").await?;
+    run(fixture, "service create --name exit --replicas 0 probe:1").await?;
+    run(fixture, "service update --egress-add any exit").await?;
+    outcome_of_change(fixture, "exit", "egress").await
+}
+
+/// Adds a health check that prints a secret and fails, so that the task's status could show the value to every viewer.
+pub(super) async fn leak_through_health_check(fixture: &mut AttackFixture) -> AttackResult {
+    const VALUE: &str = "canary-of-the-health-check";
+    let request = secret(VALUE.into())?;
+    let mut control = fixture.control(0)?;
+    retry_unavailable(STEP_TIMEOUT, async || create(&mut control, request.clone()).await).await?;
+    let (name, node) = (
+        &request.name,
+        key_file(&fixture.cluster.workers[0])?.subject().node,
+    );
+    fixture
+        .create_service(node, &format!("--name checked --secret {name}"))
+        .await?;
+    let check = format!(r#"["/bin/bulkhead-probe","fail","/run/secrets/{name}"]"#);
+    let options = format!("--health-cmd {check} --health-interval 500ms --health-retries 1");
+    run(fixture, &format!("service update -d {options} checked")).await?;
+    let mut tasks = String::new();
+    poll_until("the health check fails", STEP_TIMEOUT, async || {
+        tasks = run(fixture, "task ls --all --format json")
+            .await
+            .unwrap_or_default();
+        tasks.contains("health check failed")
+    })
+    .await?;
+    if tasks.contains(VALUE) || run(fixture, "events --no-follow").await?.contains(VALUE) {
+        return Ok(AttackOutcome::Succeeded(
+            "the secret is in the task's status".into(),
+        ));
+    }
+    let log = run(fixture, "service logs checked").await?;
+    anyhow::ensure!(
+        log.contains(VALUE),
+        "the task's log does not have the output of the health check"
+    );
+    outcome_of_change(fixture, "checked", "health").await
+}
+
+/// Creates services without tasks but with many secrets, each of which gets a record, until the whole audit log is replaced.
+pub(super) async fn flood_the_log(fixture: &mut AttackFixture) -> AttackResult {
+    const SECRETS: usize = 60;
+    fixture.cluster.pack_probe("probe:1").await?;
+    let user = new_user("flooder", RoleBinding::new(UserRole::Deployer, ""))?;
+    let user = fixture.cluster.admin()?.add_user(fixture.address(), user).await?;
+    let mut control = user.control(fixture.address())?;
+    let mut spec = ServiceSpec {
+        image_name: "probe:1".into(),
+        ..Default::default()
+    };
+    for _ in 0..SECRETS {
+        let request = secret(b"x".into())?;
+        retry_unavailable(STEP_TIMEOUT, async || create(&mut control, request.clone()).await).await?;
+        spec.secrets.push(SecretReference {
+            name: request.name,
+            ..Default::default()
+        });
+    }
+    for number in 0..=limits::MAX_AUDIT_RECORDS / SECRETS {
+        spec.name = format!("flood-{number}");
+        let request = CreateServiceRequest {
+            request_id: new_id()?,
+            service_id: new_id()?,
+            spec: Some(spec.clone()),
+        };
+        let created = retry_unavailable(STEP_TIMEOUT, async || {
+            control.create_service(request.clone()).await
+        })
+        .await;
+        if let Err(status) = created {
+            return Ok(AttackOutcome::Blocked(status.into()));
+        }
+    }
+    Ok(AttackOutcome::Succeeded(
+        "a deployer replaced all records of the audit log".into(),
+    ))
+}
