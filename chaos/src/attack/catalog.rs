@@ -12,6 +12,7 @@ use super::{
     audit_log, call_floods, cli_responses, credentials, demoted_manager, host, impostor, operators,
     unauthenticated, workers,
 };
+use super::{false_addresses, other_ports, revoked_tasks};
 
 /// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
 /// attack sees the state that the previous one left.
@@ -185,6 +186,70 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: AttackRejection::Closed,
         slow: false,
         run: |fixture| workers::workload_key_in_mesh(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "quarantined-worker-tunnel",
+        attack: "keeps its tunnel and opens another after its worker is quarantined",
+        capabilities: "the key of a task",
+        expected: AttackRejection::Closed,
+        slow: false,
+        run: |fixture| revoked_tasks::after_quarantine(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "removed-worker-tunnel",
+        attack: "keeps its tunnel and opens another after its worker is removed",
+        capabilities: "the key of a task",
+        expected: AttackRejection::Closed,
+        slow: false,
+        run: |fixture| revoked_tasks::after_node_removal(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "stopped-task-tunnel",
+        attack: "ignores the instruction to stop a task, and keeps connecting as that task",
+        capabilities: "the key of a task",
+        expected: AttackRejection::Closed,
+        slow: true,
+        run: |fixture| revoked_tasks::after_scale_down(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "replaced-issuer-tunnel",
+        attack: "keeps connecting with a certificate whose issuer was replaced",
+        capabilities: "the key of a task",
+        expected: AttackRejection::Closed,
+        slow: true,
+        run: |fixture| revoked_tasks::after_issuer_rotation(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "http-permission-other-port",
+        attack: "uses the permission GET /metrics to connect to another port of the service",
+        capabilities: "the key of a task",
+        expected: Status(tonic::Code::PermissionDenied),
+        slow: false,
+        run: |fixture| other_ports::with_http_permission(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "allowed-client-other-port",
+        attack: "connects to another port than the one for which it is an allowed client",
+        capabilities: "the key of a task",
+        expected: Status(tonic::Code::PermissionDenied),
+        slow: false,
+        run: |fixture| other_ports::as_client_of_one_port(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "undeclared-upstream-port",
+        attack: "connects to a port that its service has not declared as an upstream",
+        capabilities: "the key of a task",
+        expected: Status(tonic::Code::PermissionDenied),
+        slow: false,
+        run: |fixture| other_ports::without_declaring_it(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "false-address-blocks-egress",
+        attack: "advertises an external host's address to cut all tasks off from that host",
+        capabilities: "a worker and a standby join token",
+        expected: AttackRejection::Ignored,
+        slow: false,
+        run: |fixture| false_addresses::block_egress(fixture).boxed_local(),
     },
     AttackCase {
         name: "status-report-flood",

@@ -6,7 +6,6 @@ use anyhow::Context as _;
 use bulkhead_harness::client::{new_id, retry_unavailable};
 use bulkhead_harness::nodes;
 use bulkhead_identity::PrivateKey;
-use bulkhead_identity::x509::workload::{self, SpiffeCredentials, TrustedWorkloadIssuers, WorkloadIdentity};
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{
@@ -19,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use super::client::StolenIdentity;
 use super::denial::AttackRejection;
 use super::fixture::{ALLOWED_CLIENT, AttackFixture, STEP_TIMEOUT, key_file, now_ms};
+use super::mesh_client::MeshClient;
 use super::rogue_worker::{RogueWorker, RogueWorkerSession};
 use super::{AttackOutcome, AttackResult};
 
@@ -211,41 +211,8 @@ async fn connect_as(
     session: &mut RogueWorkerSession,
     (task, for_application): (Vec<u8>, bool),
 ) -> AttackResult {
-    const UNPUBLISHED: u16 = 22;
-    let victim = TaskId::try_from(&*fixture.vault().await?.id)?;
-    let key = PrivateKey::generate()?;
-    let issued = session.certify(task, for_application, &key).await;
-    let (certificate, issuers) = issued.context("the attacker could not get a certificate for its task")?;
-    let svid = SpiffeCredentials {
-        workload: WorkloadIdentity::from_certificate(&certificate)?,
-        certificate,
-        key,
-    };
-    let issuers = TrustedWorkloadIssuers::from_ders(issuers.iter().map(Vec::as_slice))?;
-    let config = workload::client_config(&svid, &issuers, victim);
-    let stream = tokio::net::TcpStream::connect((fixture.worker_host()?, limits::MESH_PORT)).await?;
-    let stream = tokio_rustls::TlsConnector::from(config).connect(workload::server_name(victim), stream);
-    let (sender, connection) = h2::client::handshake(stream.await?).await?;
-    let connection = tokio::spawn(connection);
-    let call = http::Request::builder()
-        .method(http::Method::CONNECT)
-        .uri(format!("task:{UNPUBLISHED}"))
-        .body(())?;
-    let answered = async {
-        let (answer, _stream) = sender.ready().await?.send_request(call, false)?;
-        answer.await
-    };
-    let answered = answered.await.map(|response| response.status());
-    connection.abort();
-    Ok(match answered {
-        Ok(http::StatusCode::FORBIDDEN) => {
-            AttackOutcome::Blocked(AttackRejection::Status(tonic::Code::PermissionDenied))
-        }
-        Ok(status) => AttackOutcome::Succeeded(format!(
-            "the connection reached the network of another worker's task: {status}"
-        )),
-        Err(_) => AttackOutcome::Blocked(AttackRejection::Closed),
-    })
+    let client = MeshClient::certify(fixture, session, task, for_application).await?;
+    client.attack_other_port().await
 }
 
 /// Runs an attack in which a worker sends task status reports as fast as possible. The manager must limit the
@@ -338,13 +305,22 @@ pub(super) async fn rogue_worker_with_task(
     fixture: &mut AttackFixture,
     name: &str,
 ) -> anyhow::Result<(RogueWorkerSession, Task)> {
+    rogue_worker_with_upstream(fixture, name, "vault").await
+}
+
+/// Like [`rogue_worker_with_task`], for a task whose service declares this upstream.
+pub(super) async fn rogue_worker_with_upstream(
+    fixture: &mut AttackFixture,
+    name: &str,
+    upstream: &str,
+) -> anyhow::Result<(RogueWorkerSession, Task)> {
     // Do this first: it takes seconds, and a session without heartbeats would expire meanwhile.
     fixture.vault().await?;
     let joined = RogueWorker::join(fixture, name, schedulable_node()).await?;
     let rogue = joined.context("a worker with a valid join token was rejected")?;
     let session = RogueWorkerSession::open(fixture.address(), &rogue.identity, schedulable_node()).await;
     let mut session = session.context("the rogue worker's session was rejected")?;
-    let options = format!("-d --name {} --workload-api --upstream vault", rogue.name);
+    let options = format!("-d --name {} --workload-api --upstream {upstream}", rogue.name);
     let created = fixture.create_service(NodeId::try_from(&*rogue.id)?, &options);
     let assigned = session.wait_for(|message| match message {
         Down::Assignments(assignments) => assignments.put.into_iter().find_map(|assignment| assignment.task),

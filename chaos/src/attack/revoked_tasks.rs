@@ -1,0 +1,98 @@
+//! Attacks in which a worker keeps using a task's certificate after it should have become invalid.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use http::StatusCode;
+
+use super::denial::AttackRejection;
+use super::fixture::AttackFixture;
+use super::mesh_client::{MeshClient, OPEN_PORT};
+use super::workers::rogue_worker_with_task;
+use super::{AttackOutcome, AttackResult};
+
+/// Time within which a revocation must reach the victim's node, even on a busy machine.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn after_quarantine(fixture: &mut AttackFixture) -> AttackResult {
+    keep_tunnel(
+        fixture,
+        "suspect",
+        "node quarantine --yes suspect",
+        Duration::ZERO,
+    )
+    .await
+}
+
+pub(super) async fn after_node_removal(fixture: &mut AttackFixture) -> AttackResult {
+    keep_tunnel(
+        fixture,
+        "evicted",
+        "node rm --force --yes evicted",
+        Duration::ZERO,
+    )
+    .await
+}
+
+/// The attacker never reports that its task has stopped.
+pub(super) async fn after_scale_down(fixture: &mut AttackFixture) -> AttackResult {
+    let stop_grace_and_margin = Duration::from_secs(20);
+    keep_tunnel(
+        fixture,
+        "lingerer",
+        "service scale -d lingerer=0",
+        stop_grace_and_margin,
+    )
+    .await
+}
+
+pub(super) async fn after_issuer_rotation(fixture: &mut AttackFixture) -> AttackResult {
+    let issuer_grace = Duration::from_secs(60);
+    keep_tunnel(fixture, "holdout", "cluster key-ring rotate -d", issuer_grace).await
+}
+
+/// Connects to the victim as the allowed service `name`, which runs on the attacker's worker of the same name. Then
+/// an administrator runs `command`, which must end the attacker's access after `grace`.
+async fn keep_tunnel(
+    fixture: &mut AttackFixture,
+    name: &str,
+    command: &str,
+    grace: Duration,
+) -> AttackResult {
+    let (mut session, task) = rogue_worker_with_task(fixture, name).await?;
+    let client = MeshClient::certify(fixture, &mut session, task.id, false).await?;
+    let attack = async {
+        let allow = ["service", "update", "-d", "--allow-from-add", name, "vault"];
+        fixture.cluster.bulkhead(&allow).await?;
+        client.wait_until_allowed().await?;
+        let mut tunnel = client.connect().await?;
+        let (status, _connection) = tunnel.open(OPEN_PORT).await?;
+        anyhow::ensure!(
+            status == StatusCode::OK,
+            "the allowed connection failed: {status}"
+        );
+        fixture
+            .cluster
+            .bulkhead(&Vec::from_iter(command.split(' ')))
+            .await?;
+        if !tunnel.closes_within(grace + PROPAGATION_TIMEOUT).await {
+            return Ok(AttackOutcome::Succeeded(
+                "the attacker's tunnel stayed open".into(),
+            ));
+        }
+        let reopened = async { client.connect().await?.open(OPEN_PORT).await };
+        anyhow::Ok(match reopened.await {
+            Ok((status, _)) => AttackOutcome::Succeeded(format!("a new tunnel was accepted: {status}")),
+            Err(_) => AttackOutcome::Blocked(AttackRejection::Closed),
+        })
+    };
+    // The attacker's worker stays ready for as long as the managers let it.
+    let heartbeats = async {
+        while session.next().await.is_ok() {}
+        std::future::pending().await
+    };
+    tokio::select! {
+        outcome = attack => outcome.context("the attack could not be run"),
+        never = heartbeats => never,
+    }
+}
