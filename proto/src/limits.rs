@@ -319,3 +319,12 @@ pub const MAX_NETWORK_SERVICES: usize = 256;
 pub const MAX_LOG_LINE_BYTES: usize = 1 << 20;
 /// A manager with less free disk space than this rejects proposals.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
+
+/// Maximum size of one TUF metadata file.
+pub const MAX_TRUST_METADATA_BYTES: usize = 512 * 1024;
+/// Maximum number of TUF root rotations that a client follows in one update.
+pub const MAX_TRUST_ROOT_VERSIONS: usize = 1024;
+/// Maximum number of keys of one TUF role.
+pub const MAX_TRUST_KEYS_PER_ROLE: usize = 64;
+/// Maximum number of TUF roles that the search for one path visits.
+pub const MAX_TRUST_ROLES_PER_SEARCH: usize = 32;

@@ -1,0 +1,385 @@
+//! The metadata that Bulkhead writes (TUF specification, section 4). Nothing here verifies a signature.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::Digest;
+use bytes::Bytes;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sigstore_tuf::canonical_json::to_canonical_bytes;
+
+use crate::{PublicKey, RoleSigners, Signer, TrustError, TrustPolicy, path, role};
+
+const SPEC_VERSION: &str = "1.0.34";
+
+/// Formats milliseconds since the Unix epoch as TUF does: RFC 3339 in UTC, in whole seconds.
+pub(crate) fn format_time(time_ms: i64) -> String {
+    let time = tuf_jiff::Timestamp::from_second(time_ms.div_euclid(1000));
+    time.unwrap_or(tuf_jiff::Timestamp::MAX)
+        .strftime("%Y-%m-%dT%H:%M:%SZ")
+        .to_string()
+}
+
+/// The fields that the metadata of every role has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DocumentHeader {
+    #[serde(rename = "_type")]
+    kind: String,
+    spec_version: String,
+    pub(crate) version: u64,
+    pub(crate) expires: String,
+}
+
+impl DocumentHeader {
+    /// Returns the header for the next version of `role`.
+    ///
+    /// Except for the root, the version is the time in milliseconds. It therefore keeps rising after a restore from a backup.
+    pub(crate) fn next(role: &str, previous_version: u64, now_ms: i64) -> Self {
+        let (kind, lowest_version) = match role {
+            role::ROOT => (role, 0),
+            role::SNAPSHOT | role::TIMESTAMP => (role, now_ms),
+            _ => (role::TARGETS, now_ms),
+        };
+        let lifetime_ms = i64::try_from(role::lifetime(role).as_millis()).unwrap_or(i64::MAX);
+        Self {
+            kind: kind.to_owned(),
+            spec_version: SPEC_VERSION.to_owned(),
+            version: previous_version
+                .saturating_add(1)
+                .max(lowest_version.try_into().unwrap_or(0)),
+            expires: format_time(now_ms.saturating_add(lifetime_ms)),
+        }
+    }
+}
+
+/// A metadata file: a document and its signatures.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Envelope {
+    signatures: Vec<EnvelopeSignature>,
+    signed: Value,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct EnvelopeSignature {
+    keyid: String,
+    sig: String,
+}
+
+impl Envelope {
+    pub(crate) fn unsigned(document: &impl Serialize) -> Self {
+        let signed = serde_json::to_value(document).expect("all map keys of a document are strings");
+        Self {
+            signatures: Vec::new(),
+            signed,
+        }
+    }
+
+    pub(crate) fn parse(role: &str, file: &[u8]) -> Result<Self, TrustError> {
+        serde_json::from_slice(file).map_err(|error| TrustError::malformed(role, error))
+    }
+
+    pub(crate) fn document<T: DeserializeOwned>(&self, role: &str) -> Result<T, TrustError> {
+        T::deserialize(&self.signed).map_err(|error| TrustError::malformed(role, error))
+    }
+
+    /// Returns whether both files hold the same document, regardless of their signatures.
+    pub(crate) fn has_same_document(&self, other: &Self) -> bool {
+        self.signed == other.signed
+    }
+
+    /// Adds a signature, and replaces an earlier one of the same key.
+    pub(crate) fn sign(&mut self, role: &str, signer: &dyn Signer) -> Result<(), TrustError> {
+        let sig = HEXLOWER.encode(&signer.sign(&self.signed_bytes(role)?)?);
+        let keyid = signer.public_key().id().to_owned();
+        self.signatures.retain(|signature| signature.keyid != keyid);
+        self.signatures.push(EnvelopeSignature { keyid, sig });
+        Ok(())
+    }
+
+    /// Returns those of `keys` that have validly signed the document.
+    pub(crate) fn signed_by(&self, role: &str, keys: &[PublicKey]) -> Result<Vec<PublicKey>, TrustError> {
+        let message = self.signed_bytes(role)?;
+        let has_signed = |key: &&PublicKey| {
+            let signature = self
+                .signatures
+                .iter()
+                .find(|signature| signature.keyid == key.id());
+            let signature =
+                signature.and_then(|signature| HEXLOWER_PERMISSIVE.decode(signature.sig.as_bytes()).ok());
+            signature.is_some_and(|signature| key.verifies(&message, &signature))
+        };
+        Ok(keys.iter().filter(has_signed).cloned().collect())
+    }
+
+    fn signed_bytes(&self, role: &str) -> Result<Vec<u8>, TrustError> {
+        to_canonical_bytes(&self.signed).map_err(|error| TrustError::from_tuf(role, error))
+    }
+
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        serde_json::to_vec(self)
+            .expect("a JSON value can be serialized")
+            .into()
+    }
+}
+
+/// Parses the document of a metadata file without verifying it.
+pub(crate) fn parse_document<T: DeserializeOwned>(role: &str, file: &[u8]) -> Result<T, TrustError> {
+    Envelope::parse(role, file)?.document(role)
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct RoleKeyIds {
+    keyids: Vec<String>,
+    threshold: usize,
+}
+
+impl RoleKeyIds {
+    /// Adds the keys of `signers` to `keys`, and returns their ids.
+    fn register(signers: &RoleSigners, keys: &mut BTreeMap<String, PublicKey>) -> Self {
+        keys.extend(signers.keys.iter().map(|key| (key.id().to_owned(), key.clone())));
+        let keyids = signers.keys.iter().map(|key| key.id().to_owned()).collect();
+        Self {
+            keyids,
+            threshold: signers.threshold,
+        }
+    }
+
+    fn resolve(&self, keys: &BTreeMap<String, PublicKey>) -> RoleSigners {
+        let mut distinct = Vec::new();
+        for key in self.keyids.iter().filter_map(|id| keys.get(id)) {
+            if !distinct.contains(key) {
+                distinct.push(key.clone());
+            }
+        }
+        RoleSigners {
+            keys: distinct,
+            threshold: self.threshold,
+        }
+    }
+}
+
+/// The document of the root role, which lists the keys of the four top-level roles.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RootDocument {
+    #[serde(flatten)]
+    pub(crate) header: DocumentHeader,
+    #[serde(default)]
+    consistent_snapshot: bool,
+    keys: BTreeMap<String, PublicKey>,
+    roles: BTreeMap<String, RoleKeyIds>,
+}
+
+impl RootDocument {
+    /// Parses a metadata file without verifying it.
+    pub fn parse(file: &[u8]) -> Result<Self, TrustError> {
+        parse_document(role::ROOT, file)
+    }
+
+    /// Returns the version.
+    pub fn version(&self) -> u64 {
+        self.header.version
+    }
+
+    /// Returns the keys of a top-level role.
+    pub fn signers(&self, role: &str) -> Option<RoleSigners> {
+        Some(self.roles.get(role)?.resolve(&self.keys))
+    }
+
+    pub(crate) fn set_signers(&mut self, role: &str, signers: &RoleSigners) {
+        self.roles
+            .insert(role.to_owned(), RoleKeyIds::register(signers, &mut self.keys));
+        self.keys
+            .retain(|id, _| self.roles.values().any(|role| role.keyids.contains(id)));
+    }
+}
+
+/// The size and digest of signed content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Target {
+    /// The SHA-256 digest.
+    pub digest: Digest,
+    /// The size in bytes.
+    pub size: u64,
+}
+
+impl Target {
+    /// Returns the size and digest of `content`.
+    pub fn of(content: &[u8]) -> Self {
+        Self {
+            digest: Digest::of(content),
+            size: content.len() as u64,
+        }
+    }
+
+    /// Returns `None` if `hashes` has no valid SHA-256 digest.
+    pub(crate) fn from_hashes(size: u64, hashes: &BTreeMap<String, String>) -> Option<Self> {
+        let digest = format!("sha256:{}", hashes.get("sha256")?).parse().ok()?;
+        Some(Self { digest, size })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TargetEntry {
+    length: u64,
+    hashes: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    custom: Option<Value>,
+}
+
+impl From<Target> for TargetEntry {
+    fn from(target: Target) -> Self {
+        let hashes = [("sha256".to_owned(), target.digest.hex())].into();
+        Self {
+            length: target.size,
+            hashes,
+            custom: None,
+        }
+    }
+}
+
+/// The permission for a role to sign some paths.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Delegation {
+    /// The name of the delegated role.
+    pub role: String,
+    /// The keys of the delegated role.
+    pub signers: RoleSigners,
+    /// The path patterns that the role may sign. It is empty for a hash bin.
+    pub paths: Vec<String>,
+    /// For a hash bin, the start of the hexadecimal SHA-256 of the paths that the role may sign.
+    pub path_hash_prefixes: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct DelegationEntry {
+    name: String,
+    #[serde(flatten)]
+    signers: RoleKeyIds,
+    terminating: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    paths: Option<Vec<String>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    path_hash_prefixes: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct DelegationList {
+    keys: BTreeMap<String, PublicKey>,
+    roles: Vec<DelegationEntry>,
+}
+
+/// The document of `targets` or of a delegated role, which lists signed content and delegations.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetsDocument {
+    #[serde(flatten)]
+    pub(crate) header: DocumentHeader,
+    pub(crate) targets: BTreeMap<String, TargetEntry>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    delegations: Option<DelegationList>,
+}
+
+impl TargetsDocument {
+    /// Parses a metadata file of `role` without verifying it.
+    pub fn parse(role: &str, file: &[u8]) -> Result<Self, TrustError> {
+        parse_document(role, file)
+    }
+
+    /// Returns the signed content, by path. Entries without a SHA-256 digest are skipped, because they allow nothing.
+    pub fn targets(&self) -> impl Iterator<Item = (&str, Target)> {
+        self.targets.iter().filter_map(|(path, entry)| {
+            Some((path.as_str(), Target::from_hashes(entry.length, &entry.hashes)?))
+        })
+    }
+
+    /// Returns the delegations in the order in which a client searches them.
+    pub fn delegations(&self) -> Vec<Delegation> {
+        let Some(list) = &self.delegations else {
+            return Vec::new();
+        };
+        let delegation = |entry: &DelegationEntry| Delegation {
+            role: entry.name.clone(),
+            signers: entry.signers.resolve(&list.keys),
+            paths: entry.paths.clone().unwrap_or_default(),
+            path_hash_prefixes: entry.path_hash_prefixes.clone(),
+        };
+        list.roles.iter().map(delegation).collect()
+    }
+
+    /// Returns the trust policy, which only the `targets` role has.
+    pub fn policy(&self) -> Result<TrustPolicy, TrustError> {
+        parse_policy(
+            self.targets
+                .get(path::POLICY)
+                .and_then(|entry| entry.custom.as_ref()),
+        )
+    }
+
+    /// Returns the contents of `policy.json`.
+    pub fn policy_file(&self) -> Option<Vec<u8>> {
+        Some(
+            self.targets
+                .get(path::POLICY)?
+                .custom
+                .as_ref()?
+                .to_string()
+                .into_bytes(),
+        )
+    }
+
+    /// Stores the policy in the `custom` field of its entry, so that a client needs no second file to read it.
+    pub(crate) fn set_policy(&mut self, policy: &TrustPolicy) {
+        let value = serde_json::to_value(policy).expect("a policy can be serialized");
+        let entry = TargetEntry::from(Target::of(value.to_string().as_bytes()));
+        self.targets.insert(
+            path::POLICY.to_owned(),
+            TargetEntry {
+                custom: Some(value),
+                ..entry
+            },
+        );
+    }
+
+    pub(crate) fn set_delegations(&mut self, delegations: &[Delegation]) {
+        let mut list = DelegationList::default();
+        for delegation in delegations {
+            list.roles.push(DelegationEntry {
+                name: delegation.role.clone(),
+                signers: RoleKeyIds::register(&delegation.signers, &mut list.keys),
+                terminating: false,
+                paths: delegation
+                    .path_hash_prefixes
+                    .is_empty()
+                    .then(|| delegation.paths.clone()),
+                path_hash_prefixes: delegation.path_hash_prefixes.clone(),
+            });
+        }
+        self.delegations = (!list.roles.is_empty()).then_some(list);
+    }
+}
+
+/// Parses the `custom` field of the policy's entry.
+pub(crate) fn parse_policy(custom: Option<&Value>) -> Result<TrustPolicy, TrustError> {
+    let policy = custom.ok_or_else(|| TrustError::malformed(role::TARGETS, "it has no policy"))?;
+    TrustPolicy::deserialize(policy).map_err(|error| TrustError::malformed(role::TARGETS, error))
+}
+
+/// The document of the snapshot or the timestamp, which lists the versions of other files.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct VersionsDocument {
+    #[serde(flatten)]
+    pub(crate) header: DocumentHeader,
+    meta: BTreeMap<String, FileVersion>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct FileVersion {
+    version: u64,
+}
+
+impl VersionsDocument {
+    pub(crate) fn set_version(&mut self, role: &str, version: u64) {
+        self.meta.insert(format!("{role}.json"), FileVersion { version });
+    }
+}

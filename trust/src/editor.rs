@@ -1,0 +1,286 @@
+//! Prepares new versions of the root and of targets roles.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::Digest;
+use serde::Serialize;
+
+use crate::document::{DocumentHeader, Envelope};
+use crate::{
+    ChangedFile, Delegation, MetadataChange, MetadataSource, RoleSigners, RootDocument, Target,
+    TargetsDocument, TrustError, TrustPolicy, TrustedRepository, role,
+};
+
+/// The number of entries above which a role is split into hash bins. It keeps a file near 50 KB, which a worker verifies
+/// in about a millisecond and `ssh-agent` can sign.
+const MAX_ENTRIES_PER_ROLE: usize = 256;
+const HEX_DIGITS: &str = "0123456789abcdef";
+
+/// A builder for a [`MetadataChange`]. It edits only metadata that it has verified, which may have expired.
+pub struct RepositoryEditor<'a> {
+    repository: &'a mut TrustedRepository,
+    source: &'a dyn MetadataSource,
+    root: Option<RootDocument>,
+    roles: BTreeMap<String, TargetsDocument>,
+}
+
+impl std::fmt::Debug for RepositoryEditor<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RepositoryEditor")
+            .field("roles", &self.roles.keys())
+            .finish_non_exhaustive()
+    }
+}
+
+impl<'a> RepositoryEditor<'a> {
+    /// Starts a change to a repository that has been refreshed from `source`.
+    pub fn new(repository: &'a mut TrustedRepository, source: &'a dyn MetadataSource) -> Self {
+        Self {
+            repository,
+            source,
+            root: None,
+            roles: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the document of a targets role, with the edits so far.
+    pub fn document(&mut self, role: &str) -> Result<TargetsDocument, TrustError> {
+        match self.roles.get(role) {
+            Some(edited) => Ok(edited.clone()),
+            None => TargetsDocument::parse(role, &self.repository.role_file(role, self.source)?),
+        }
+    }
+
+    /// Returns `role` and all roles that it delegates to, directly or indirectly.
+    pub fn role_tree(&mut self, role: &str) -> Result<Vec<String>, TrustError> {
+        let mut roles = vec![role.to_owned()];
+        let mut next = 0;
+        while let Some(delegator) = roles.get(next).cloned() {
+            for delegation in self.document(&delegator)?.delegations() {
+                // Names grow with each level, so this also rules out cycles.
+                if role::delegator_of(&delegation.role) != delegator || roles.contains(&delegation.role) {
+                    return Err(TrustError::malformed(
+                        &delegator,
+                        format!("it may not delegate to {}", delegation.role),
+                    ));
+                }
+                roles.push(delegation.role);
+            }
+            next += 1;
+        }
+        Ok(roles)
+    }
+
+    /// Lists `target` at `path` in `role`, or in the hash bin of `role` that covers the path.
+    ///
+    /// The entry has no effect unless `targets` delegates the path to `role`.
+    pub fn add_target(&mut self, role: &str, path: &str, target: Target) -> Result<(), TrustError> {
+        let bin = self.bin_for(role, path)?;
+        let entries = &mut self.edit(&bin)?.targets;
+        entries.insert(path.to_owned(), target.into());
+        if entries.len() > MAX_ENTRIES_PER_ROLE {
+            self.split(&bin)?;
+        }
+        Ok(())
+    }
+
+    /// Removes `path` from `role` or its hash bin, and returns whether it was listed.
+    pub fn remove_target(&mut self, role: &str, path: &str) -> Result<bool, TrustError> {
+        let bin = self.bin_for(role, path)?;
+        Ok(
+            self.document(&bin)?.targets.contains_key(path)
+                && self.edit(&bin)?.targets.remove(path).is_some(),
+        )
+    }
+
+    /// Replaces the trust policy.
+    pub fn set_policy(&mut self, policy: &TrustPolicy) -> Result<(), TrustError> {
+        self.edit(role::TARGETS)?.set_policy(policy);
+        Ok(())
+    }
+
+    /// Replaces the keys of a top-level role. New keys for `targets` must also sign that role again.
+    pub fn set_top_level_signers(&mut self, role: &str, signers: &RoleSigners) -> Result<(), TrustError> {
+        check_signers(role, signers)?;
+        self.edit_root()?.set_signers(role, signers);
+        if role == role::TARGETS {
+            self.edit(role)?;
+        }
+        Ok(())
+    }
+
+    /// Lets `signers` sign `paths` as `role`, which is created if it does not exist. If the keys change, they must sign the
+    /// role and its hash bins again.
+    pub fn delegate(
+        &mut self,
+        role: &str,
+        signers: &RoleSigners,
+        paths: Vec<String>,
+    ) -> Result<(), TrustError> {
+        check_signers(role, signers)?;
+        let mut delegations = self.document(role::TARGETS)?.delegations();
+        let position = delegations.iter().position(|delegation| delegation.role == role);
+        match position.map(|index| delegations.remove(index)) {
+            Some(previous) if previous.signers == *signers => {}
+            Some(_) => {
+                for name in self.role_tree(role)? {
+                    let document = self.edit(&name)?;
+                    let mut bins = document.delegations();
+                    for bin in &mut bins {
+                        bin.signers = signers.clone();
+                    }
+                    document.set_delegations(&bins);
+                }
+            }
+            None => self.create_role(role),
+        }
+        delegations.push(Delegation {
+            role: role.to_owned(),
+            signers: signers.clone(),
+            paths,
+            path_hash_prefixes: Vec::new(),
+        });
+        delegations.sort_by_key(|delegation| {
+            (
+                delegation.role != role::PUBLISHERS,
+                delegation.role == role::CLUSTER,
+            )
+        });
+        self.edit(role::TARGETS)?.set_delegations(&delegations);
+        Ok(())
+    }
+
+    /// Removes the delegation to `role`, so that nothing that it lists counts as signed.
+    pub fn remove_delegation(&mut self, role: &str) -> Result<(), TrustError> {
+        self.roles.retain(|name, _| role::without_hash_bin(name) != role);
+        let targets = self.edit(role::TARGETS)?;
+        let mut delegations = targets.delegations();
+        delegations.retain(|delegation| delegation.role != role);
+        targets.set_delegations(&delegations);
+        Ok(())
+    }
+
+    /// Includes the root or a targets role in the change, which gives it a new version and expiry.
+    pub fn renew(&mut self, role: &str) -> Result<(), TrustError> {
+        match role {
+            role::ROOT => self.edit_root().map(drop),
+            _ => self.edit(role).map(drop),
+        }
+    }
+
+    /// Returns the edited roles without signatures. Each is valid for its [`role::lifetime`] from `now_ms`.
+    pub fn finish(self, now_ms: i64) -> MetadataChange {
+        let mut files = BTreeMap::new();
+        if let Some(mut root) = self.root {
+            let base_version = root.version();
+            root.header = DocumentHeader::next(role::ROOT, base_version, now_ms);
+            files.insert(role::ROOT.to_owned(), unsigned_file(&root, base_version));
+        }
+        for (name, mut document) in self.roles {
+            let base_version = document.header.version;
+            document.header = DocumentHeader::next(&name, base_version, now_ms);
+            files.insert(name, unsigned_file(&document, base_version));
+        }
+        MetadataChange { files }
+    }
+
+    fn edit_root(&mut self) -> Result<&mut RootDocument, TrustError> {
+        let root = match self.root.take() {
+            Some(edited) => edited,
+            None => RootDocument::parse(&self.repository.role_file(role::ROOT, self.source)?)?,
+        };
+        Ok(self.root.insert(root))
+    }
+
+    fn edit(&mut self, role: &str) -> Result<&mut TargetsDocument, TrustError> {
+        let document = match self.roles.remove(role) {
+            Some(edited) => edited,
+            None => self.document(role)?,
+        };
+        Ok(self.roles.entry(role.to_owned()).or_insert(document))
+    }
+
+    /// Adds an empty role. A role of the same name may have existed, and its version must not fall.
+    fn create_role(&mut self, role: &str) {
+        let mut document = TargetsDocument::default();
+        document.header.version = self.repository.listed_version(role).unwrap_or(0);
+        self.roles.insert(role.to_owned(), document);
+    }
+
+    fn delegations(&mut self, role: &str) -> Result<Vec<Delegation>, TrustError> {
+        match self.roles.get(role) {
+            Some(edited) => Ok(edited.delegations()),
+            None => Ok(self.document(role)?.delegations()),
+        }
+    }
+
+    /// Returns the innermost hash bin of `role` that covers `path`, or `role` if it has not been split.
+    fn bin_for(&mut self, role: &str, path: &str) -> Result<String, TrustError> {
+        let mut name = role.to_owned();
+        for digit in Digest::of(path.as_bytes()).hex().chars() {
+            let bin = format!("{name}.{digit}");
+            if !self
+                .delegations(&name)?
+                .iter()
+                .any(|delegation| delegation.role == bin)
+            {
+                break;
+            }
+            name = bin;
+        }
+        Ok(name)
+    }
+
+    /// Moves the entries of `role` into 16 hash bins, one for each next digit of the SHA-256 of their paths.
+    fn split(&mut self, role: &str) -> Result<(), TrustError> {
+        let mut siblings = self.delegations(role::delegator_of(role))?.into_iter();
+        let signers = siblings
+            .find(|delegation| delegation.role == role)
+            .ok_or_else(|| TrustError::missing(role))?
+            .signers;
+        let prefix: String = role.split('.').skip(1).collect();
+        let document = self.edit(role)?;
+        let entries = std::mem::take(&mut document.targets);
+        let bin = |digit| Delegation {
+            role: format!("{role}.{digit}"),
+            signers: signers.clone(),
+            paths: Vec::new(),
+            path_hash_prefixes: vec![format!("{prefix}{digit}")],
+        };
+        let bins: Vec<Delegation> = HEX_DIGITS.chars().map(bin).collect();
+        document.set_delegations(&bins);
+        for bin in &bins {
+            self.create_role(&bin.role);
+        }
+        for (path, entry) in entries {
+            let digit = &Digest::of(path.as_bytes()).hex()[prefix.len()..=prefix.len()];
+            self.edit(&format!("{role}.{digit}"))?.targets.insert(path, entry);
+        }
+        Ok(())
+    }
+}
+
+fn unsigned_file(document: &impl Serialize, base_version: u64) -> ChangedFile {
+    ChangedFile {
+        content: Envelope::unsigned(document).to_bytes(),
+        base_version,
+    }
+}
+
+fn check_signers(role: &str, RoleSigners { keys, threshold }: &RoleSigners) -> Result<(), TrustError> {
+    if keys
+        .iter()
+        .enumerate()
+        .any(|(index, key)| keys[..index].contains(key))
+    {
+        return Err(TrustError::malformed(role, "it lists the same key twice"));
+    }
+    if !(1..=keys.len()).contains(threshold) {
+        let reason = format!(
+            "its threshold is {threshold}, but must be between 1 and its {} keys",
+            keys.len()
+        );
+        return Err(TrustError::malformed(role, reason));
+    }
+    Ok(())
+}

@@ -1,0 +1,36 @@
+//! Verifies and edits the TUF repository that decides what may run in a cluster.
+//!
+//! The metadata follows [The Update Framework] (TUF) specification 1.0. Managers, workers and the CLI share this crate.
+//! It does no I/O and reads no clock: callers pass the metadata files and the time.
+//!
+//! - [`TrustedRepository`] verifies metadata from a pinned root, and looks up targets.
+//! - [`RepositoryEditor`] prepares a [`MetadataChange`], which key holders then sign.
+//! - [`publish()`] checks a signed change, and adds a new snapshot and timestamp.
+//! - [`path`] and [`role`] define the names of targets and roles.
+//!
+//! [The Update Framework]: https://theupdateframework.github.io/specification/latest/
+
+mod change;
+mod crypto;
+mod document;
+mod editor;
+mod error;
+mod key;
+pub mod path;
+mod policy;
+mod publish;
+mod repository;
+pub mod role;
+mod source;
+#[cfg(test)]
+mod tests;
+
+pub use change::{ChangedFile, MetadataChange, SignatureRequirement};
+pub use document::{Delegation, RootDocument, Target, TargetsDocument};
+pub use editor::RepositoryEditor;
+pub use error::TrustError;
+pub use key::{Ed25519Signer, PublicKey, RoleSigners, Signer};
+pub use policy::{PublisherRule, TrustLevel, TrustPolicy};
+pub use publish::{create_repository, publish};
+pub use repository::{ExpiryCheck, RoleStatus, RollbackCheck, TrustedRepository, VerifiedTarget};
+pub use source::{MetadataFiles, MetadataRequest, MetadataSource};

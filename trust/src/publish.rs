@@ -1,0 +1,219 @@
+//! Creates a repository, and publishes signed changes to it. Only the managers do this, because they hold the key of the
+//! snapshot and the timestamp.
+
+use std::collections::BTreeSet;
+
+use bulkhead_proto::limits;
+use bytes::Bytes;
+use serde::Serialize;
+
+use crate::document::{DocumentHeader, Envelope, VersionsDocument, parse_document};
+use crate::{
+    Delegation, ExpiryCheck, MetadataChange, MetadataFiles, MetadataSource, RoleSigners, RootDocument,
+    Signer, TargetsDocument, TrustError, TrustPolicy, TrustedRepository, path, role,
+};
+
+/// How far the version of a changed role may be ahead of the current time: one day.
+const MAX_VERSION_LEAD_MS: i64 = 86_400_000;
+
+/// Returns the files of a new repository at the level `pinned`, in which `signer` holds every role.
+pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFiles, TrustError> {
+    let signers = RoleSigners::any_of([signer.public_key().clone()]);
+    let header = |role| DocumentHeader::next(role, 0, now_ms);
+    let mut root = RootDocument::default();
+    root.header = header(role::ROOT);
+    for role in [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP] {
+        root.set_signers(role, &signers);
+    }
+    let (mut targets, mut cluster) = (TargetsDocument::default(), TargetsDocument::default());
+    (targets.header, cluster.header) = (header(role::TARGETS), header(role::CLUSTER));
+    targets.set_policy(&TrustPolicy::default());
+    let (role, paths) = (role::CLUSTER.to_owned(), path::cluster_patterns());
+    targets.set_delegations(&[Delegation {
+        role,
+        signers,
+        paths,
+        path_hash_prefixes: Vec::new(),
+    }]);
+
+    let mut files = MetadataFiles::default();
+    let mut snapshot = VersionsDocument::default();
+    files.0.insert(
+        MetadataFiles::root_name(1),
+        signed_file(role::ROOT, &root, signer)?,
+    );
+    for (role, document) in [(role::TARGETS, targets), (role::CLUSTER, cluster)] {
+        snapshot.set_version(role, document.header.version);
+        files
+            .0
+            .insert(role.to_owned(), signed_file(role, &document, signer)?);
+    }
+    let snapshot_version = add_versions_file(&mut files, role::SNAPSHOT, snapshot, signer, now_ms)?;
+    add_timestamp(
+        &mut files,
+        VersionsDocument::default(),
+        snapshot_version,
+        signer,
+        now_ms,
+    )?;
+    Ok(files)
+}
+
+/// Verifies `change`, and returns the files to store: those of the change, a snapshot and a timestamp.
+///
+/// `repository` must have been refreshed from `source`. `signer` is the snapshot and timestamp key that is valid after the
+/// change. An empty change renews the timestamp, and the snapshot only once a quarter of its lifetime has passed.
+///
+/// # Errors
+/// Fails if a file lacks signatures, has expired or is based on an outdated version, and if the change would leave a role
+/// that clients cannot verify.
+pub fn publish(
+    repository: &TrustedRepository,
+    source: &dyn MetadataSource,
+    change: &MetadataChange,
+    signer: &dyn Signer,
+    now_ms: i64,
+) -> Result<MetadataFiles, TrustError> {
+    let mut repository = repository.clone();
+    let mut snapshot: VersionsDocument =
+        parse_document(role::SNAPSHOT, &repository.role_file(role::SNAPSHOT, source)?)?;
+    let timestamp: VersionsDocument =
+        parse_document(role::TIMESTAMP, &repository.role_file(role::TIMESTAMP, source)?)?;
+    let mut files = MetadataFiles::default();
+    for (name, file) in &change.files {
+        let version = next_version(&repository, name, &file.content, file.base_version)?;
+        // Versions never fall, so a version near the maximum would block the role permanently.
+        if i64::try_from(version).map_or(true, |version| {
+            version > now_ms.saturating_add(MAX_VERSION_LEAD_MS)
+        }) {
+            return Err(TrustError::malformed(
+                name,
+                "its version is ahead of the time in milliseconds; check the signer's clock",
+            ));
+        }
+        if name == role::ROOT {
+            files
+                .0
+                .insert(MetadataFiles::root_name(version), file.content.clone());
+        } else {
+            snapshot.set_version(name, version);
+            files.0.insert(name.clone(), file.content.clone());
+        }
+    }
+    let snapshot_expires_at_ms = repository.role_status(role::SNAPSHOT, source)?.expires_at_ms;
+    let snapshot_version = if change.files.is_empty()
+        && !role::is_due_for_renewal(role::SNAPSHOT, snapshot_expires_at_ms, now_ms)
+    {
+        snapshot.header.version
+    } else {
+        add_versions_file(&mut files, role::SNAPSHOT, snapshot, signer, now_ms)?
+    };
+    add_timestamp(&mut files, timestamp, snapshot_version, signer, now_ms)?;
+    verify_change(repository, &(&files, source), change, now_ms)?;
+    Ok(files)
+}
+
+/// Returns the version of a changed file, after checking that it directly succeeds the current file.
+fn next_version(
+    repository: &TrustedRepository,
+    role: &str,
+    file: &[u8],
+    base_version: u64,
+) -> Result<u64, TrustError> {
+    if file.len() > limits::MAX_TRUST_METADATA_BYTES {
+        return Err(TrustError::limit(role, limits::MAX_TRUST_METADATA_BYTES, "bytes"));
+    }
+    if !role::is_valid_name(role) || matches!(role, role::SNAPSHOT | role::TIMESTAMP) {
+        return Err(TrustError::malformed(
+            role::TARGETS,
+            "a change contains a role with an invalid name",
+        ));
+    }
+    let offered = parse_document::<DocumentHeader>(role, file)?.version;
+    let trusted = match role {
+        role::ROOT => repository.root_version(),
+        _ => repository.listed_version(role).unwrap_or(0),
+    };
+    if base_version < trusted {
+        return Err(TrustError::Conflict {
+            role: role.to_owned(),
+        });
+    }
+    if offered <= trusted || (role == role::ROOT && offered - 1 != trusted) {
+        return Err(TrustError::Rollback {
+            role: role.to_owned(),
+            trusted,
+            offered,
+        });
+    }
+    Ok(offered)
+}
+
+/// Verifies the changed roles and their direct delegates as a client would. Unchanged roles may have expired, so that
+/// expired metadata never prevents its own renewal.
+fn verify_change(
+    mut repository: TrustedRepository,
+    source: &dyn MetadataSource,
+    change: &MetadataChange,
+    now_ms: i64,
+) -> Result<(), TrustError> {
+    repository.refresh(source, ExpiryCheck::Skip)?;
+    repository.policy()?;
+    let mut delegates = BTreeSet::new();
+    for (name, file) in &change.files {
+        let expired_at_ms = repository.role_status(name, source)?.expires_at_ms;
+        if expired_at_ms < now_ms {
+            return Err(TrustError::Expired {
+                role: name.clone(),
+                expired_at_ms,
+            });
+        }
+        if name != role::ROOT {
+            for delegation in TargetsDocument::parse(name, &file.content)?.delegations() {
+                if role::delegator_of(&delegation.role) != name || !delegates.insert(delegation.role.clone())
+                {
+                    return Err(TrustError::malformed(
+                        name,
+                        format!("it may not delegate to {}", delegation.role),
+                    ));
+                }
+            }
+        }
+    }
+    for delegate in delegates {
+        repository.role_file(&delegate, source)?;
+    }
+    Ok(())
+}
+
+fn add_timestamp(
+    files: &mut MetadataFiles,
+    mut timestamp: VersionsDocument,
+    snapshot_version: u64,
+    signer: &dyn Signer,
+    now_ms: i64,
+) -> Result<(), TrustError> {
+    timestamp.set_version(role::SNAPSHOT, snapshot_version);
+    add_versions_file(files, role::TIMESTAMP, timestamp, signer, now_ms).map(drop)
+}
+
+/// Adds the next version of the snapshot or the timestamp to `files`, and returns that version.
+fn add_versions_file(
+    files: &mut MetadataFiles,
+    role: &str,
+    mut document: VersionsDocument,
+    signer: &dyn Signer,
+    now_ms: i64,
+) -> Result<u64, TrustError> {
+    document.header = DocumentHeader::next(role, document.header.version, now_ms);
+    files
+        .0
+        .insert(role.to_owned(), signed_file(role, &document, signer)?);
+    Ok(document.header.version)
+}
+
+fn signed_file(role: &str, document: &impl Serialize, signer: &dyn Signer) -> Result<Bytes, TrustError> {
+    let mut envelope = Envelope::unsigned(document);
+    envelope.sign(role, signer)?;
+    Ok(envelope.to_bytes())
+}

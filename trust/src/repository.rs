@@ -1,0 +1,501 @@
+//! The client workflow of the TUF specification (section 5).
+//!
+//! `sigstore-tuf` checks the signatures, versions and hashes of each file. This module decides which file to read next,
+//! limits the work, counts keys instead of key ids, and remembers what it has accepted.
+
+mod search;
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::limits;
+use bytes::Bytes;
+use sigstore_tuf::{Error as TufError, Key, Metadata, RoleKeys, Snapshot, Targets, TrustedMetadataSet};
+use tuf_jiff::Timestamp;
+
+pub use self::search::VerifiedTarget;
+use crate::document::{DocumentHeader, Envelope, parse_policy};
+use crate::{
+    MetadataFiles, MetadataRequest, MetadataSource, PublicKey, RoleSigners, RootDocument, TargetsDocument,
+    TrustError, TrustPolicy, crypto, key, path, role,
+};
+
+/// Whether expired metadata is rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExpiryCheck {
+    /// Reject metadata that has expired at this time, in milliseconds since the Unix epoch.
+    At(i64),
+    /// Accept expired metadata, to renew it or to apply a grace period to [`VerifiedTarget::expires_at_ms`].
+    Skip,
+}
+
+impl ExpiryCheck {
+    fn time(self) -> Timestamp {
+        match self {
+            Self::At(now_ms) => Timestamp::from_millisecond(now_ms).unwrap_or(Timestamp::MAX),
+            Self::Skip => Timestamp::MIN,
+        }
+    }
+}
+
+/// The earlier metadata against which a client detects a rollback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RollbackCheck {
+    /// The timestamp and the snapshot, as the specification requires. A new snapshot key resets the versions of all roles.
+    Snapshot,
+    /// Also each targets file. Only new keys for a role reset its version, so the holders of the snapshot key cannot.
+    EveryRole,
+}
+
+/// The version, expiry and signatures of a verified role.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RoleStatus {
+    /// The version of the metadata.
+    pub version: u64,
+    /// The expiry, in milliseconds since the Unix epoch.
+    pub expires_at_ms: i64,
+    /// The keys that may sign the role.
+    pub signers: RoleSigners,
+    /// The keys that have signed this version.
+    pub signed_by: Vec<PublicKey>,
+}
+
+/// The metadata that a client has verified, starting from a pinned root.
+///
+/// A method that fails keeps the files that it verified before the failure. To apply an update entirely or not at all,
+/// apply it to a clone.
+#[derive(Debug, Clone)]
+pub struct TrustedRepository {
+    verified: TrustedMetadataSet,
+    /// The latest accepted file of each role, by the role's name.
+    accepted: BTreeMap<String, Bytes>,
+    rollback_check: RollbackCheck,
+}
+
+impl TrustedRepository {
+    /// Starts from a root file that the caller trusts.
+    pub fn from_root(root: Bytes, rollback_check: RollbackCheck) -> Result<Self, TrustError> {
+        Self::from_accepted_files([(role::ROOT.to_owned(), root)].into(), rollback_check)
+    }
+
+    /// Continues from the result of [`accepted_files`](Self::accepted_files). Call [`refresh`](Self::refresh) next.
+    pub fn from_accepted_files(
+        accepted: BTreeMap<String, Bytes>,
+        rollback_check: RollbackCheck,
+    ) -> Result<Self, TrustError> {
+        let root = accepted
+            .get(role::ROOT)
+            .ok_or_else(|| TrustError::missing(role::ROOT))?;
+        Ok(Self {
+            verified: load_root(root)?,
+            accepted,
+            rollback_check,
+        })
+    }
+
+    /// Returns the latest accepted file of each role, by the role's name. A client stores them before it acts on them, so
+    /// that it also detects a rollback after a restart.
+    pub fn accepted_files(&self) -> &BTreeMap<String, Bytes> {
+        &self.accepted
+    }
+
+    /// Returns the version of the trusted root.
+    pub fn root_version(&self) -> u64 {
+        self.verified.root().version
+    }
+
+    /// Returns the accepted files as a source. Pair it with a source of newer files to fetch only what has changed.
+    pub fn as_source(&self) -> MetadataFiles {
+        MetadataFiles(self.accepted.clone())
+    }
+
+    /// Forgets the timestamp and the snapshot. After a restore from a backup, the snapshot may lack roles that it had before.
+    pub fn forget_snapshot(&mut self) {
+        self.accepted.remove(role::TIMESTAMP);
+        self.accepted.remove(role::SNAPSHOT);
+    }
+
+    /// Updates the four top-level roles from `source` (sections 5.3 to 5.6).
+    pub fn refresh(&mut self, source: &dyn MetadataSource, expiry: ExpiryCheck) -> Result<(), TrustError> {
+        let now = expiry.time();
+        self.follow_root_rotations(source)?;
+        self.verified
+            .check_root_expired(now)
+            .map_err(tuf_error(role::ROOT))?;
+        self.update_timestamp(source, now)?;
+        self.update_snapshot(source, now)?;
+        self.load_role(role::TARGETS, role::ROOT, source, now)
+    }
+
+    fn follow_root_rotations(&mut self, source: &dyn MetadataSource) -> Result<(), TrustError> {
+        for _ in 0..limits::MAX_TRUST_ROOT_VERSIONS {
+            let version = self.root_version().saturating_add(1);
+            let Some(file) = self.read(source, role::ROOT, Some(version))? else {
+                return Ok(());
+            };
+            load_root(&file)?;
+            let previous = self.verified.root().clone();
+            self.verified.update_root(&file).map_err(tuf_error(role::ROOT))?;
+            self.accepted.insert(role::ROOT.to_owned(), file);
+            // Section 5.3.11: new online keys undo a fast-forward attack.
+            let root = self.verified.root();
+            if [role::TIMESTAMP, role::SNAPSHOT]
+                .iter()
+                .any(|role| previous.role(role) != root.role(role))
+            {
+                self.forget_snapshot();
+            }
+        }
+        Err(TrustError::limit(
+            role::ROOT,
+            limits::MAX_TRUST_ROOT_VERSIONS,
+            "versions",
+        ))
+    }
+
+    fn update_timestamp(&mut self, source: &dyn MetadataSource, now: Timestamp) -> Result<(), TrustError> {
+        // After a restart or a root rotation, the accepted files set the lowest versions, even if they have expired. The
+        // snapshot may be older than the timestamp, so its versions are compared in `update_snapshot`.
+        if let (None, Some(file)) = (self.verified.timestamp(), self.accepted.get(role::TIMESTAMP)) {
+            // A file that the root's keys no longer verify sets no lowest version.
+            let _ = self.verified.update_timestamp(file, Timestamp::MIN);
+        }
+        let file = self.read_required(source, role::TIMESTAMP, None)?;
+        match self.verified.update_timestamp(&file, now) {
+            Ok(()) => self.accept(role::TIMESTAMP, file),
+            Err(TufError::EqualVersion { .. }) => {}
+            Err(error) => return Err(TrustError::from_tuf(role::TIMESTAMP, error)),
+        }
+        self.verified
+            .check_timestamp_expired(now)
+            .map_err(tuf_error(role::TIMESTAMP))
+    }
+
+    fn update_snapshot(&mut self, source: &dyn MetadataSource, now: Timestamp) -> Result<(), TrustError> {
+        let timestamp = self
+            .verified
+            .timestamp()
+            .and_then(|timestamp| timestamp.snapshot_meta());
+        let version = timestamp
+            .ok_or_else(|| TrustError::malformed(role::TIMESTAMP, "it names no snapshot"))?
+            .version;
+        if self
+            .verified
+            .snapshot()
+            .is_some_and(|snapshot| snapshot.version == version)
+        {
+            return self
+                .verified
+                .check_snapshot_expired(now)
+                .map_err(tuf_error(role::SNAPSHOT));
+        }
+        let previous = self.accepted.get(role::SNAPSHOT);
+        if previous.is_some_and(|file| self.verified.update_snapshot(file, now).is_ok()) {
+            return Ok(());
+        }
+        let file = self.read_required(source, role::SNAPSHOT, Some(version))?;
+        let mut updated = self.verified.clone();
+        updated
+            .update_snapshot(&file, now)
+            .map_err(tuf_error(role::SNAPSHOT))?;
+        if let (Some(previous), Some(next)) = (previous, updated.snapshot()) {
+            check_snapshot_versions(previous, next, &updated)?;
+        }
+        self.verified = updated;
+        self.accept(role::SNAPSHOT, file);
+        Ok(())
+    }
+
+    /// Verifies `role` with the keys that `delegator`, which is already verified, lists for it (section 5.6).
+    fn load_role(
+        &mut self,
+        role: &str,
+        delegator: &str,
+        source: &dyn MetadataSource,
+        now: Timestamp,
+    ) -> Result<(), TrustError> {
+        let (keys, role_keys) = self.role_keys(role, delegator)?;
+        check_keys(role, &keys, &role_keys)?;
+        if let Some(loaded) = self.verified.targets_role(role) {
+            return match role {
+                role::TARGETS if loaded.expires >= now => Ok(()),
+                role::TARGETS => Err(TrustError::Expired {
+                    role: role.to_owned(),
+                    expired_at_ms: loaded.expires.as_millisecond(),
+                }),
+                // Several roles may delegate to the same name, each with other keys.
+                _ => self
+                    .verified
+                    .verify_delegated_targets(role, delegator, now)
+                    .map(drop)
+                    .map_err(tuf_error(role)),
+            };
+        }
+        let listed = self
+            .verified
+            .snapshot()
+            .and_then(|snapshot| snapshot.meta.get(&format!("{role}.json")));
+        let version = listed.ok_or_else(|| TrustError::missing(role))?.version;
+        let previous = self.accepted.get(role).cloned();
+        if previous
+            .as_ref()
+            .is_some_and(|file| self.verify_role(role, delegator, file, now).is_ok())
+        {
+            return Ok(());
+        }
+        let file = self.read_required(source, role, Some(version))?;
+        if let (RollbackCheck::EveryRole, Some(previous)) = (self.rollback_check, &previous) {
+            check_role_version(role, previous, &file, &keys, &role_keys)?;
+        }
+        self.verify_role(role, delegator, &file, now)?;
+        self.accept(role, file);
+        Ok(())
+    }
+
+    fn verify_role(
+        &mut self,
+        role: &str,
+        delegator: &str,
+        file: &[u8],
+        now: Timestamp,
+    ) -> Result<(), TrustError> {
+        let verified = match (role, delegator) {
+            (role::TARGETS, role::ROOT) => self.verified.update_targets(file, now),
+            _ => self.verified.update_delegated_targets(file, role, delegator, now),
+        };
+        verified.map(drop).map_err(tuf_error(role))
+    }
+
+    fn role_keys(
+        &self,
+        role: &str,
+        delegator: &str,
+    ) -> Result<(BTreeMap<String, Key>, RoleKeys), TrustError> {
+        let found = if delegator == role::ROOT {
+            let root = self.verified.root();
+            root.role(role).map(|keys| (root.keys.clone(), keys.clone()))
+        } else {
+            let delegations = self
+                .verified
+                .targets_role(delegator)
+                .and_then(|targets| targets.delegations.as_ref());
+            delegations.and_then(|list| {
+                let delegation = list.roles.iter().find(|delegation| delegation.name == role)?;
+                Some((list.keys.clone(), delegation.role_keys()))
+            })
+        };
+        found.ok_or_else(|| TrustError::NotDelegated {
+            role: role.to_owned(),
+            path: "anything".to_owned(),
+        })
+    }
+
+    fn accept(&mut self, role: &str, file: Bytes) {
+        self.accepted.insert(role.to_owned(), file);
+    }
+
+    fn read(
+        &self,
+        source: &dyn MetadataSource,
+        role: &str,
+        version: Option<u64>,
+    ) -> Result<Option<Bytes>, TrustError> {
+        let max_bytes = limits::MAX_TRUST_METADATA_BYTES;
+        let consistent_snapshot = self.verified.root().consistent_snapshot;
+        match source.read(MetadataRequest {
+            role,
+            version,
+            consistent_snapshot,
+            max_bytes,
+        })? {
+            Some(file) if file.len() > max_bytes => Err(TrustError::limit(role, max_bytes, "bytes")),
+            file => Ok(file),
+        }
+    }
+
+    fn read_required(
+        &self,
+        source: &dyn MetadataSource,
+        role: &str,
+        version: Option<u64>,
+    ) -> Result<Bytes, TrustError> {
+        self.read(source, role, version)?
+            .ok_or_else(|| TrustError::missing(role))
+    }
+
+    /// Returns the trust policy. The repository must have been refreshed.
+    pub fn policy(&self) -> Result<TrustPolicy, TrustError> {
+        let targets = self
+            .verified
+            .targets_role(role::TARGETS)
+            .ok_or_else(|| TrustError::missing(role::TARGETS))?;
+        parse_policy(
+            targets
+                .target(path::POLICY)
+                .and_then(|entry| entry.custom.as_ref()),
+        )
+    }
+
+    /// Verifies the current file of `role` and of its delegators, and returns it. Expiry is not checked.
+    pub fn role_file(&mut self, role: &str, source: &dyn MetadataSource) -> Result<Bytes, TrustError> {
+        if role.matches('.').count() > limits::MAX_TRUST_ROLES_PER_SEARCH {
+            return Err(TrustError::limit(
+                role::TARGETS,
+                limits::MAX_TRUST_ROLES_PER_SEARCH,
+                "nested delegations",
+            ));
+        }
+        if !matches!(role, role::ROOT | role::TIMESTAMP | role::SNAPSHOT) {
+            let delegator = role::delegator_of(role);
+            self.role_file(delegator, source)?;
+            self.load_role(role, delegator, source, Timestamp::MIN)?;
+        }
+        self.accepted
+            .get(role)
+            .cloned()
+            .ok_or_else(|| TrustError::missing(role))
+    }
+
+    /// Verifies `role`, and returns its version, expiry and signatures. Expiry is not checked.
+    pub fn role_status(&mut self, role: &str, source: &dyn MetadataSource) -> Result<RoleStatus, TrustError> {
+        let envelope = Envelope::parse(role, &self.role_file(role, source)?)?;
+        let delegator_file = self.role_file(role::delegator_of(role), source)?;
+        let signers = signers_in(role, &delegator_file)?;
+        let header: DocumentHeader = envelope.document(role)?;
+        let expires: Timestamp = header
+            .expires
+            .parse()
+            .map_err(|error| TrustError::malformed(role, error))?;
+        Ok(RoleStatus {
+            version: header.version,
+            expires_at_ms: expires.as_millisecond(),
+            signed_by: envelope.signed_by(role, &signers.keys)?,
+            signers,
+        })
+    }
+
+    /// Returns the version that the snapshot lists for a targets role, even if the role is no longer delegated.
+    pub(crate) fn listed_version(&self, role: &str) -> Option<u64> {
+        Some(
+            self.verified
+                .snapshot()?
+                .meta
+                .get(&format!("{role}.json"))?
+                .version,
+        )
+    }
+}
+
+/// Returns the keys that the file of a role's delegator lists for the role.
+pub(crate) fn signers_in(role: &str, delegator_file: &[u8]) -> Result<RoleSigners, TrustError> {
+    let signers = match role::delegator_of(role) {
+        role::ROOT => RootDocument::parse(delegator_file)?.signers(role),
+        delegator => {
+            let mut delegations = TargetsDocument::parse(delegator, delegator_file)?
+                .delegations()
+                .into_iter();
+            delegations
+                .find(|delegation| delegation.role == role)
+                .map(|delegation| delegation.signers)
+        }
+    };
+    signers.ok_or_else(|| TrustError::NotDelegated {
+        role: role.to_owned(),
+        path: "anything".to_owned(),
+    })
+}
+
+fn tuf_error(role: &str) -> impl Fn(TufError) -> TrustError {
+    move |error| TrustError::from_tuf(role, error)
+}
+
+/// Parses a root, and verifies that its own keys have signed it.
+fn load_root(file: &[u8]) -> Result<TrustedMetadataSet, TrustError> {
+    crypto::install_provider();
+    if file.len() > limits::MAX_TRUST_METADATA_BYTES {
+        return Err(TrustError::limit(
+            role::ROOT,
+            limits::MAX_TRUST_METADATA_BYTES,
+            "bytes",
+        ));
+    }
+    // The number of keys bounds the number of signatures that are verified, so it is checked first.
+    let root = Metadata::<sigstore_tuf::Root>::from_slice(file)
+        .map_err(tuf_error(role::ROOT))?
+        .into_signed();
+    for role in [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP] {
+        let role_keys = root
+            .role(role)
+            .ok_or_else(|| TrustError::malformed(role::ROOT, format!("it has no keys for {role}")))?;
+        check_keys(role, &root.keys, role_keys)?;
+    }
+    TrustedMetadataSet::from_root(file).map_err(tuf_error(role::ROOT))
+}
+
+/// Rejects a role that has too many keys, or that lists one public key under several ids. A threshold counts key ids, so
+/// such a key would count more than once.
+fn check_keys(role: &str, keys: &BTreeMap<String, Key>, role_keys: &RoleKeys) -> Result<(), TrustError> {
+    if role_keys.keyids.len() > limits::MAX_TRUST_KEYS_PER_ROLE {
+        return Err(TrustError::limit(role, limits::MAX_TRUST_KEYS_PER_ROLE, "keys"));
+    }
+    if role_keys.threshold > 1 && key::has_duplicate(role_keys.keyids.iter().filter_map(|id| keys.get(id))) {
+        return Err(TrustError::malformed(
+            role,
+            "its threshold counts the same public key twice",
+        ));
+    }
+    Ok(())
+}
+
+/// Rejects a snapshot that drops a file of the previous snapshot, or lowers its version (section 5.5.5).
+fn check_snapshot_versions(
+    previous: &[u8],
+    next: &Snapshot,
+    verified: &TrustedMetadataSet,
+) -> Result<(), TrustError> {
+    let root = verified.root();
+    let previous = Metadata::<Snapshot>::from_slice(previous)
+        .ok()
+        .filter(|previous| {
+            let keys = root.role(role::SNAPSHOT);
+            keys.is_some_and(|keys| {
+                previous
+                    .verify_threshold(&root.keys, keys, role::SNAPSHOT)
+                    .is_ok()
+            })
+        });
+    for (name, listed) in previous.iter().flat_map(|previous| &previous.signed().meta) {
+        let offered = next.meta.get(name).map_or(0, |file| file.version);
+        if offered < listed.version {
+            let role = name.strip_suffix(".json").unwrap_or(name).to_owned();
+            return Err(TrustError::Rollback {
+                role,
+                trusted: listed.version,
+                offered,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a targets file that does not succeed `previous`. A previous file that the role's current keys do not verify
+/// sets no lowest version.
+fn check_role_version(
+    role: &str,
+    previous: &[u8],
+    next: &[u8],
+    keys: &BTreeMap<String, Key>,
+    role_keys: &RoleKeys,
+) -> Result<(), TrustError> {
+    let parse = |file| Metadata::<Targets>::from_slice(file).map_err(tuf_error(role));
+    let (previous, next) = (parse(previous)?, parse(next)?);
+    let (trusted, offered) = (previous.signed().version, next.signed().version);
+    let succeeds = offered > trusted || previous.signed_canonical() == next.signed_canonical();
+    if succeeds || previous.verify_threshold(keys, role_keys, role).is_err() {
+        return Ok(());
+    }
+    Err(TrustError::Rollback {
+        role: role.to_owned(),
+        trusted,
+        offered,
+    })
+}

@@ -1,0 +1,136 @@
+//! The search for a target through the delegations (TUF specification, section 5.6.7).
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::limits;
+
+use super::{ExpiryCheck, TrustedRepository, tuf_error};
+use crate::{MetadataSource, Target, TrustError, role};
+
+/// The entry that a verified role has for a path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VerifiedTarget {
+    /// The size of the content in bytes.
+    pub size: u64,
+    /// The hexadecimal digests of the content, by algorithm.
+    pub hashes: BTreeMap<String, String>,
+    /// The role that lists the path.
+    pub role: String,
+    /// The version of that role's metadata.
+    pub version: u64,
+    /// The earliest expiry among the files that the search read, in milliseconds since the Unix epoch. Files that do not
+    /// delegate to `role` are not counted.
+    pub expires_at_ms: i64,
+    /// The role whose metadata expires at that time.
+    pub first_to_expire: String,
+}
+
+impl VerifiedTarget {
+    /// Returns the size and SHA-256 digest of the content, or `None` if the entry has no such digest.
+    pub fn target(&self) -> Option<Target> {
+        Target::from_hashes(self.size, &self.hashes)
+    }
+}
+
+/// A role that the search has yet to visit.
+struct SearchStep {
+    role: String,
+    delegator: String,
+    /// The earliest expiry among the delegators, and the role that it belongs to.
+    expiry: (i64, String),
+}
+
+impl TrustedRepository {
+    /// Returns the entry for `path`, or `None` if no role that may sign the path lists it. The repository must have been
+    /// refreshed. Delegated roles are read from `source` as they are needed.
+    pub fn find(
+        &mut self,
+        path: &str,
+        source: &dyn MetadataSource,
+        expiry: ExpiryCheck,
+    ) -> Result<Option<VerifiedTarget>, TrustError> {
+        let first = SearchStep {
+            role: role::TARGETS.to_owned(),
+            delegator: role::ROOT.to_owned(),
+            expiry: self.top_level_expiry(expiry)?,
+        };
+        let mut pending = vec![first];
+        let mut visited = Vec::new();
+        while let Some(step) = pending.pop() {
+            if visited.contains(&step.role) {
+                continue;
+            }
+            if visited.len() == limits::MAX_TRUST_ROLES_PER_SEARCH {
+                return Err(TrustError::limit(
+                    role::TARGETS,
+                    visited.len(),
+                    "delegations for one path",
+                ));
+            }
+            self.load_role(&step.role, &step.delegator, source, expiry.time())?;
+            let targets = self
+                .verified
+                .targets_role(&step.role)
+                .ok_or_else(|| TrustError::missing(&step.role))?;
+            let expiry = step
+                .expiry
+                .min((targets.expires.as_millisecond(), step.role.clone()));
+            if let Some(entry) = targets.target(path) {
+                return Ok(Some(VerifiedTarget {
+                    size: entry.length,
+                    hashes: entry.hashes.clone(),
+                    role: step.role,
+                    version: targets.version,
+                    expires_at_ms: expiry.0,
+                    first_to_expire: expiry.1,
+                }));
+            }
+            let mut delegates = Vec::new();
+            for delegation in targets.delegations.iter().flat_map(|list| &list.roles) {
+                if delegation.matches_path(path).map_err(tuf_error(&step.role))? {
+                    delegates.push(SearchStep {
+                        role: delegation.name.clone(),
+                        delegator: step.role.clone(),
+                        expiry: expiry.clone(),
+                    });
+                    if delegation.terminating {
+                        pending.clear();
+                        break;
+                    }
+                }
+            }
+            pending.extend(delegates.into_iter().rev());
+            visited.push(step.role);
+        }
+        Ok(None)
+    }
+
+    /// Returns the earliest expiry among the root, the timestamp and the snapshot, and the role that it belongs to.
+    fn top_level_expiry(&self, check: ExpiryCheck) -> Result<(i64, String), TrustError> {
+        let timestamp = self
+            .verified
+            .timestamp()
+            .ok_or_else(|| TrustError::missing(role::TIMESTAMP))?;
+        // After a refresh that failed halfway, the snapshot is not the one that the timestamp names.
+        let is_current = |version| {
+            timestamp
+                .snapshot_meta()
+                .is_some_and(|listed| listed.version == version)
+        };
+        let snapshot = self
+            .verified
+            .snapshot()
+            .filter(|snapshot| is_current(snapshot.version));
+        let snapshot = snapshot.ok_or_else(|| TrustError::missing(role::SNAPSHOT))?;
+        let (expires, role) = (self.verified.root().expires, role::ROOT)
+            .min((timestamp.expires, role::TIMESTAMP))
+            .min((snapshot.expires, role::SNAPSHOT));
+        if expires < check.time() {
+            return Err(TrustError::Expired {
+                role: role.to_owned(),
+                expired_at_ms: expires.as_millisecond(),
+            });
+        }
+        Ok((expires.as_millisecond(), role.to_owned()))
+    }
+}

@@ -1,0 +1,72 @@
+//! The names and lifetimes of the roles in a cluster's repository.
+//!
+//! `targets` holds the policy, and delegates to [`PUBLISHERS`], to one role for each stack that has its own signers, and
+//! to [`CLUSTER`], in that order. A role that grows large is split into 16 hash bins, which have the same keys. The name
+//! of a role shows its delegator: `cluster.3.f` is delegated by `cluster.3`, and a name without a dot by `targets`.
+
+use std::time::Duration;
+
+/// The role that lists the keys of the four top-level roles.
+pub const ROOT: &str = "root";
+/// The role that holds the policy and the delegations.
+pub const TARGETS: &str = "targets";
+/// The role that lists the version of every targets file.
+pub const SNAPSHOT: &str = "snapshot";
+/// The role that names the current snapshot.
+pub const TIMESTAMP: &str = "timestamp";
+/// The delegated role that may sign any image and any service definition.
+pub const CLUSTER: &str = "cluster";
+/// The delegated role in which the managers record the images whose publisher's signature they have verified.
+pub const PUBLISHERS: &str = "publishers";
+
+const STACK_PREFIX: &str = "stack-";
+const MAX_NAME_BYTES: usize = 128;
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// Returns the name of the delegated role that may sign only the content of `stack`.
+pub fn for_stack(stack: &str) -> String {
+    format!("{STACK_PREFIX}{stack}")
+}
+
+/// Returns the stack whose signers sign `role`, or `None` if the role does not belong to a stack.
+pub fn stack_of(role: &str) -> Option<&str> {
+    without_hash_bin(role).strip_prefix(STACK_PREFIX)
+}
+
+/// Returns the role of which `role` is a hash bin, or `role` itself if it is not a hash bin.
+pub fn without_hash_bin(role: &str) -> &str {
+    role.split_once('.').map_or(role, |(name, _)| name)
+}
+
+/// Returns the role whose metadata lists the keys of `role`.
+pub fn delegator_of(role: &str) -> &str {
+    match role {
+        ROOT | TARGETS | SNAPSHOT | TIMESTAMP => ROOT,
+        _ => role.rsplit_once('.').map_or(TARGETS, |(delegator, _)| delegator),
+    }
+}
+
+/// Returns how long newly signed metadata of `role` is valid.
+pub fn lifetime(role: &str) -> Duration {
+    DAY * match role {
+        ROOT => 730,
+        TARGETS => 365,
+        SNAPSHOT => 7,
+        TIMESTAMP => 1,
+        _ => 90,
+    }
+}
+
+/// Returns whether a quarter of the lifetime of metadata has passed, after which the managers renew what they can sign.
+pub fn is_due_for_renewal(role: &str, expires_at_ms: i64, now_ms: i64) -> bool {
+    let remaining = Duration::from_millis(expires_at_ms.saturating_sub(now_ms).try_into().unwrap_or(0));
+    remaining < lifetime(role) * 3 / 4
+}
+
+/// Returns whether a cluster's repository may have a role of this name. The name is also safe as a file name, and cannot
+/// be confused with a version of the root.
+pub fn is_valid_name(role: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
+    let starts_with_letter = role.starts_with(|first: char| first.is_ascii_lowercase());
+    starts_with_letter && role.len() <= MAX_NAME_BYTES && role.bytes().all(is_allowed)
+}

@@ -1,0 +1,215 @@
+//! Tests of a repository's life cycle, from its creation to threshold signing.
+
+use crate::*;
+
+pub(crate) const NOW: i64 = 1_800_000_000_000;
+pub(crate) const DAY: i64 = 86_400_000;
+const PATH: &str = "images/docker.io/library+nginx/latest";
+
+pub(crate) fn signer(number: u8) -> Ed25519Signer {
+    Ed25519Signer::from_seed(&[number; 32])
+}
+
+pub(crate) fn signers(numbers: &[u8], threshold: usize) -> RoleSigners {
+    let keys = numbers
+        .iter()
+        .map(|&number| signer(number).public_key().clone())
+        .collect();
+    RoleSigners { keys, threshold }
+}
+
+/// The files of a repository whose managers hold key 0.
+#[derive(Clone)]
+pub(crate) struct TestRepository {
+    pub(crate) files: MetadataFiles,
+    pub(crate) now_ms: i64,
+}
+
+impl TestRepository {
+    pub(crate) fn new() -> Self {
+        Self {
+            files: create_repository(&signer(0), NOW).expect("created"),
+            now_ms: NOW,
+        }
+    }
+
+    /// Returns a client that has pinned the first root and is up to date.
+    pub(crate) fn client(&self) -> TrustedRepository {
+        let root = self.files.0["1.root"].clone();
+        let mut client = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a valid root");
+        client
+            .refresh(&self.files, ExpiryCheck::Skip)
+            .expect("valid metadata");
+        client
+    }
+
+    pub(crate) fn prepare(
+        &self,
+        keys: &[u8],
+        edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
+    ) -> MetadataChange {
+        let mut client = self.client();
+        let mut editor = RepositoryEditor::new(&mut client, &self.files);
+        edit(&mut editor).expect("a valid edit");
+        let mut change = editor.finish(self.now_ms);
+        let requirements = change
+            .requirements(&mut client, &self.files)
+            .expect("known roles");
+        for &key in keys {
+            change.sign(&requirements, &signer(key)).expect("signed");
+        }
+        change
+    }
+
+    pub(crate) fn publish(&mut self, change: &MetadataChange) -> Result<(), TrustError> {
+        let files = publish(&self.client(), &self.files, change, &signer(0), self.now_ms)?;
+        self.files.0.extend(files.0);
+        Ok(())
+    }
+
+    pub(crate) fn change(
+        &mut self,
+        keys: &[u8],
+        edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
+    ) -> Result<(), TrustError> {
+        self.publish(&self.prepare(keys, edit))
+    }
+
+    /// Moves the root, `targets` and `cluster` to keys 1 to 3, of which two must sign.
+    pub(crate) fn move_to_key_holders(&mut self) {
+        let people = signers(&[1, 2, 3], 2);
+        let moved = self.change(&[0, 1, 2], |editor| {
+            editor.set_top_level_signers(role::ROOT, &people)?;
+            editor.set_top_level_signers(role::TARGETS, &people)?;
+            editor.delegate(role::CLUSTER, &people, path::cluster_patterns())
+        });
+        moved.expect("published");
+    }
+
+    pub(crate) fn find(&self, path: &str) -> Result<Option<Target>, TrustError> {
+        let found = self
+            .client()
+            .find(path, &self.files, ExpiryCheck::At(self.now_ms))?;
+        Ok(found.and_then(|entry| entry.target()))
+    }
+}
+
+fn add(content: &'static [u8]) -> impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError> {
+    move |editor| editor.add_target(role::CLUSTER, PATH, Target::of(content))
+}
+
+#[test]
+fn target_is_found_only_while_it_is_signed() {
+    let mut repository = TestRepository::new();
+    assert_eq!(repository.client().policy(), Ok(TrustPolicy::default()));
+    assert_eq!(repository.find(PATH), Ok(None));
+    repository.change(&[0], add(b"a")).expect("published");
+    assert_eq!(repository.find(PATH), Ok(Some(Target::of(b"a"))));
+    repository
+        .change(&[0], |editor| editor.remove_target(role::CLUSTER, PATH).map(drop))
+        .expect("published");
+    assert_eq!(repository.find(PATH), Ok(None));
+}
+
+#[test]
+fn change_is_published_only_with_the_threshold_of_signatures() {
+    let mut repository = TestRepository::new();
+    repository.move_to_key_holders();
+    for keys in [&[0][..], &[0, 1], &[1, 1]] {
+        let published = repository.change(keys, add(b"a"));
+        assert!(
+            matches!(published, Err(TrustError::ThresholdNotMet { .. })),
+            "{keys:?}: {published:?}"
+        );
+    }
+    repository.change(&[1, 3], add(b"a")).expect("published");
+    assert_eq!(repository.find(PATH), Ok(Some(Target::of(b"a"))));
+}
+
+#[test]
+fn change_that_is_based_on_an_outdated_version_is_rejected() {
+    let mut repository = TestRepository::new();
+    repository.now_ms += 10;
+    let outdated = repository.prepare(&[0], add(b"a"));
+    repository.now_ms -= 5;
+    repository.change(&[0], add(b"b")).expect("published");
+    assert!(matches!(
+        repository.publish(&outdated),
+        Err(TrustError::Conflict { .. })
+    ));
+}
+
+#[test]
+fn large_role_is_split_into_hash_bins_that_survive_a_key_rotation() {
+    let mut repository = TestRepository::new();
+    let paths: Vec<String> = (0..300).map(|number| format!("{PATH}{number}")).collect();
+    let add_all = |editor: &mut RepositoryEditor<'_>| {
+        paths
+            .iter()
+            .try_for_each(|path| editor.add_target(role::CLUSTER, path, Target::of(path.as_bytes())))
+    };
+    repository.change(&[0], add_all).expect("published");
+    repository.move_to_key_holders();
+    let mut client = repository.client();
+    for path in &paths {
+        let found = client
+            .find(path, &repository.files, ExpiryCheck::At(NOW))
+            .expect("valid")
+            .expect("listed");
+        assert_eq!(found.target(), Some(Target::of(path.as_bytes())));
+        assert_eq!(role::delegator_of(&found.role), role::CLUSTER);
+    }
+    assert_eq!(repository.prepare(&[1, 2], add(b"a")).files.len(), 1);
+}
+
+#[test]
+fn stack_role_can_sign_only_the_content_of_its_stack() {
+    let mut repository = TestRepository::new();
+    let shop = role::for_stack("shop");
+    let paths = [
+        format!("stacks/shop/{PATH}"),
+        format!("stacks/billing/{PATH}"),
+        PATH.to_owned(),
+    ];
+    let published = repository.change(&[0, 7], |editor| {
+        editor.delegate(&shop, &signers(&[7], 1), path::stack_patterns("shop"))?;
+        paths
+            .iter()
+            .try_for_each(|path| editor.add_target(&shop, path, Target::of(b"a")))
+    });
+    published.expect("published");
+    assert_eq!(
+        paths.map(|path| repository.find(&path).expect("valid").is_some()),
+        [true, false, false]
+    );
+}
+
+#[test]
+fn repository_in_which_every_role_has_expired_can_be_renewed() {
+    let mut repository = TestRepository::new();
+    repository.change(&[0], add(b"a")).expect("published");
+    repository.now_ms += 1_000 * DAY;
+    assert!(matches!(repository.find(PATH), Err(TrustError::Expired { .. })));
+    let roles = [role::ROOT, role::TARGETS, role::CLUSTER];
+    repository
+        .change(&[0], |editor| {
+            roles.iter().try_for_each(|role| editor.renew(role))
+        })
+        .expect("published");
+    assert_eq!(repository.find(PATH), Ok(Some(Target::of(b"a"))));
+}
+
+#[test]
+fn renewing_the_timestamp_writes_one_small_file() {
+    let repository = TestRepository::new();
+    let files = publish(
+        &repository.client(),
+        &repository.files,
+        &MetadataChange::default(),
+        &signer(0),
+        NOW + DAY / 2,
+    );
+    let files = files.expect("published").0;
+    assert_eq!(files.keys().collect::<Vec<_>>(), [role::TIMESTAMP]);
+    assert!(files[role::TIMESTAMP].len() < 1024);
+}
