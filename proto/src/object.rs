@@ -355,6 +355,16 @@ objects! {
         refers: |_| Vec::new(),
         hides: |_| {}
     }
+    TrustFile "trust file" "trust status" {
+        name: |file| Some(&file.name),
+        refers: |_| Vec::new(),
+        hides: |file| file.content.clear() // too long for lists
+    }
+    PendingTrustChange "pending change" "trust status" {
+        name: |_| None,
+        refers: |_| Vec::new(),
+        hides: |_| {}
+    }
 }
 
 const LAST: Kind = KINDS[KINDS.len() - 1].kind;
