@@ -48,3 +48,9 @@ pub fn internal(what: &'static str, error: &dyn std::error::Error) -> Status {
         "see this manager's log, and try another manager",
     )
 }
+
+/// Returns `status` with `subject` in front of its message.
+pub(crate) fn about(subject: &str, status: &Status) -> Status {
+    let message = format!("{subject}: {}", status.message());
+    Status::with_metadata(status.code(), message, status.metadata().clone())
+}

@@ -10,6 +10,6 @@ mod resolve;
 
 pub(crate) use command::{ImageCommand, run};
 pub(crate) use exchange::find;
-pub(crate) use load::{load_as, store};
-pub(crate) use pack::pack_layer;
-pub(crate) use resolve::{PullArgs, describe_digest_change, preview, resolve, resolve_quietly};
+pub(crate) use load::{ImageDestination, load_as, store};
+pub(crate) use pack::{PackedImage, pack_layer};
+pub(crate) use resolve::{PullArgs, describe_digest_change, preview, resolve, resolve_quietly, stage};

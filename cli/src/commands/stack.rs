@@ -1,38 +1,37 @@
 //! `bulkhead stack`: deploys, inspects and removes applications that are defined in Compose files.
 
 mod build;
+mod inputs;
 mod limit;
 mod problems;
 mod share;
 mod storage;
+mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bulkhead_compose::value::pull_policy::PullPolicy;
-use bulkhead_compose::value::service::labels;
 use bulkhead_compose::{
-    ComposeApplication, ComposeError, InterpolationVariables, LoadOptions, LocalFileError,
-    ResourceDefinition, StackSpecs, cluster_name, export,
+    ComposeApplication, ComposeError, InterpolationVariables, LoadOptions, StackSpecs, export,
 };
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::limits;
-use bulkhead_proto::stack_name;
+use bulkhead_proto::object::noun;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
-    Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Image, ListItem, Placement, Secret,
-    Service, ServiceSpec, StackChange,
+    Config, DeployStackRequest, DeployStackResponse, Kind, ListItem, ObjectAction, Placement, Secret,
+    Service, ServiceSpec, StackChange, StackObjectChange,
 };
 use clap::{Args, Subcommand};
+use prost::Message as _;
 use serde_json::json;
-use zeroize::Zeroizing;
 
 use crate::app::CliInvocation;
 use crate::args::environment;
 use crate::client::connection::{ApiConnection, Control};
+use crate::commands::image;
 use crate::commands::service::{self, WaitOptions};
-use crate::commands::{config, image, secret};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::resource;
@@ -41,7 +40,7 @@ use crate::view::differences;
 /// Subcommands of `stack`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StackCommand {
-    /// Create or update all services of a stack file in one step, and wait until they are running
+    /// Create or update the services, secrets and other objects of a stack file in one step, and wait until they are running
     #[command(visible_alias = "up")]
     Deploy {
         #[command(flatten)]
@@ -88,7 +87,8 @@ pub(crate) enum StackCommand {
     Logs(service::logs::StackLogsArgs),
     /// Show the limits of a stack, or change them
     Limit(limit::LimitArgs),
-    /// Remove stacks with their services and networks. Volumes and secrets are kept
+    /// Remove stacks with their services, their networks, and the secrets and configs that their stack files
+    /// provided. Volumes, images and other secrets are kept
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
         /// Names of the stacks
@@ -196,7 +196,7 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
         StackCommand::Logs(logs) => return service::logs::of_stack(logs, app).await,
         StackCommand::Rm { stacks, waiting } => {
             let names = member_names(app, &stacks).await?;
-            storage::report_kept_volumes(app, &names).await?;
+            storage::report_kept_volumes(app, &stacks).await?;
             return service::rm(app, names, waiting).await;
         }
     }
@@ -218,6 +218,11 @@ struct LoadedStack {
     specs: StackSpecs,
     /// For each service, the layer with its local files, if it has any.
     layers: Vec<Result<Option<Vec<u8>>, ComposeError>>,
+    values: inputs::StackValues,
+    /// The layers that the cluster does not have yet.
+    missing_uploads: Vec<uploads::MissingUpload>,
+    /// The images that the cluster has received for this deployment, and that get their names with it.
+    staged_image_ids: Vec<Vec<u8>>,
 }
 
 async fn deploy(
@@ -228,15 +233,33 @@ async fn deploy(
     let mut stack = LoadedStack::read(&wanted.load_options(app));
     let mut connection = stack.check(app, wanted).await?;
     let volumes = storage::report_local_volumes(app, &mut connection, &stack).await?;
-    stack.build_images(app, &mut connection).await?;
+    stack.staged_image_ids = stack.build_images(app, &mut connection).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
-        image::resolve(app, &mut connection, &stack.name, &name, policy).await?;
+        let pulled = image::stage(app, &mut connection, &stack.name, &name, policy).await?;
+        stack.staged_image_ids.extend(pulled);
     }
-    stack.store_secrets(app, &mut connection).await?;
-    stack.store_configs(&mut connection).await?;
-    stack.attach_files(app, &mut connection, true).await?;
-    storage::seed_volumes(app, &mut connection, &stack, wanted, &volumes).await?;
-    let response = stack.send_deploy(&mut connection, wanted, false).await?;
+    stack.stage_uploads(app).await?;
+    let mut created_volumes = Vec::new();
+    let seeded = storage::seed_volumes(
+        app,
+        &mut connection,
+        &stack,
+        wanted,
+        &volumes,
+        &mut created_volumes,
+    );
+    let response = match Box::pin(seeded).await {
+        Ok(()) => stack.send_deploy(&mut connection, wanted, false).await,
+        Err(error) => Err(error),
+    };
+    if response
+        .as_ref()
+        .is_err_and(|error| error.code() != Code::OutcomeUnknown)
+    {
+        storage::remove_volumes(app, &mut connection, &created_volumes).await;
+    }
+    let response = response?;
+    print_object_changes(app, &response, &volumes)?;
     for change in &response.changes {
         if change.orphaned {
             app.info(&format!("{}; --prune removes it", format_change(change)))
@@ -259,7 +282,7 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
     for line in stack.describe_inputs() {
         app.print(&format!("{line}\n"))?;
     }
-    storage::report_local_volumes(app, &mut connection, &stack).await?;
+    let volumes = storage::report_local_volumes(app, &mut connection, &stack).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
         if let Some(digest) = image::preview(app, &mut connection, &stack.name, &name, policy).await? {
             let users = stack
@@ -268,14 +291,17 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
                 .iter_mut()
                 .filter(|spec| spec.image_name == name);
             users.for_each(|spec| spec.image_digest.clone_from(&digest));
+            app.print(&format!(
+                "~ image {name}: pulled again, because its tag has moved\n"
+            ))?;
         }
     }
-    stack.attach_files(app, &mut connection, false).await?;
     let response = stack.send_deploy(&mut connection, wanted, true).await?;
     let builds = stack.describe_builds();
-    for line in &builds {
+    for line in builds.iter().chain(&stack.describe_uploads()) {
         app.print(&format!("{line}\n"))?;
     }
+    print_object_changes(app, &response, &volumes)?;
     for change in &response.changes {
         app.print(&format!("{}\n", format_change(change)))?;
         let placement_lines = change.placement.iter().flat_map(format_placement);
@@ -308,7 +334,7 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
     }
     if !builds.is_empty() {
         app.info("a service also has its tasks replaced if its build produces a new image");
-    } else if response.changes.iter().all(|change| change.orphaned) {
+    } else if response.object_changes.is_empty() && response.changes.iter().all(|change| change.orphaned) {
         app.info("nothing would change");
         return Ok(Exit::Done);
     }
@@ -330,6 +356,9 @@ impl LoadedStack {
             name: application.name.clone(),
             file: file.display().to_string(),
             specs: bulkhead_compose::build_specs(&application.name, &application),
+            values: inputs::StackValues::read(&application, &variables),
+            missing_uploads: Vec::new(),
+            staged_image_ids: Vec::new(),
             application,
             directory,
             variables,
@@ -365,152 +394,78 @@ impl LoadedStack {
             prune: wanted.prune,
             if_index: wanted.if_index,
             dry_run,
-            ..DeployStackRequest::default()
+            secrets: self.values.secrets.clone(),
+            configs: self.values.configs.clone(),
+            staged_image_ids: self.staged_image_ids.clone(),
         };
         let subject = format!("stack {}", self.name);
+        if request.encoded_len() > limits::MAX_MESSAGE_BYTES {
+            let reason = format!(
+                "its services, secrets and configs exceed {} bytes",
+                limits::MAX_MESSAGE_BYTES
+            );
+            let help = "store large values with 'bulkhead secret create' or 'bulkhead config create', and declare \
+                them with 'external: true'";
+            return Err(CliError::new(Code::OverLimit, subject, reason, help));
+        }
         connection.change(&subject, request, Control::deploy_stack).await
     }
 
-    /// Stores the secrets whose values the file provides. Services that use a changed secret get the new
-    /// value.
-    async fn store_secrets(
-        &self,
-        app: &mut CliInvocation<'_>,
-        connection: &mut ApiConnection,
-    ) -> Result<(), CliError> {
-        let used = self
-            .application
-            .services
-            .iter()
-            .flat_map(|service| &service.spec.secrets);
-        let used: BTreeSet<&String> = used.map(|reference| &reference.source).collect();
-        for source in used {
-            let Some(resource) = self
-                .application
-                .secrets
-                .get(source)
-                .filter(|declared| !declared.external)
-            else {
-                continue; // the secret is external; the cluster checks that it exists
-            };
-            let name = cluster_name(&self.name, source, &self.application.secrets);
-            let value = self.secret_value(resource, &name)?;
-            let labels = labels(&resource.labels);
-            let before: Result<Secret, CliError> = connection.get(&name).await;
-            let id = secret::store(connection, (&name, &labels), &value, true).await?;
-            if before.is_ok_and(|previous| previous.id != id) {
-                app.info(&format!("secret {name} has a new value"));
-            }
+    /// Returns the destination of an image of this stack that gets its name with the deployment.
+    fn staged_image<'a>(&'a self, name: &'a str) -> image::ImageDestination<'a> {
+        image::ImageDestination {
+            stack: &self.name,
+            name,
+            is_staged: true,
         }
-        Ok(())
     }
+}
 
-    /// Stores the template configs, which the cluster expands for each task.
-    async fn store_configs(&self, connection: &mut ApiConnection) -> Result<(), CliError> {
-        let configs = self.application.configs.iter();
-        for (source, config) in configs.filter(|(_, declared)| declared.template && !declared.external) {
-            let name = cluster_name(&self.name, source, &self.application.configs);
-            let value = self
-                .value(config, &format!("config {name}"), limits::MAX_CONFIG_BYTES)?
-                .to_vec();
-            let request = CreateConfigRequest {
-                name,
-                value,
-                labels: labels(&config.labels),
-                template: true,
-                replace: true,
-                ..Default::default()
-            };
-            config::store(connection, request).await?;
+/// Prints the changes to objects other than services. The volumes of local directories have been described already.
+fn print_object_changes(
+    app: &mut CliInvocation<'_>,
+    response: &DeployStackResponse,
+    described: &[storage::LocalVolume],
+) -> Result<(), CliError> {
+    let is_described = |change: &StackObjectChange| {
+        change.kind() == Kind::Volume && described.iter().any(|volume| volume.name == change.name)
+    };
+    for change in response
+        .object_changes
+        .iter()
+        .filter(|change| !is_described(change))
+    {
+        app.print(&format!("{}\n", format_object_change(change)))?;
+    }
+    Ok(())
+}
+
+fn format_object_change(change: &StackObjectChange) -> String {
+    let subject = format!("{} {}", noun(change.kind()), printable(&change.name));
+    let mut text = match change.action() {
+        ObjectAction::Create => format!("+ {subject}"),
+        ObjectAction::Replace if change.kind() == Kind::Image => {
+            format!("~ {subject}: the name moves to a new image")
         }
-        Ok(())
+        ObjectAction::Replace => format!("~ {subject}: has a new value"),
+        ObjectAction::Update | ObjectAction::Unspecified => format!("~ {subject}: changed, its value stays"),
+        ObjectAction::Remove => format!("- {subject}: removed once no task and no rollback needs it"),
+    };
+    let mut restarted: Vec<String> = change
+        .restarted_services
+        .iter()
+        .map(|name| printable(name))
+        .collect();
+    if change.hidden_services > 0 {
+        restarted.push(format!(
+            "{} of other stacks",
+            count(change.hidden_services as usize, "service")
+        ));
     }
-
-    fn secret_value(
-        &self,
-        resource: &ResourceDefinition,
-        name: &str,
-    ) -> Result<Zeroizing<Vec<u8>>, CliError> {
-        self.value(resource, &format!("secret {name}"), limits::MAX_SECRET_BYTES)
+    if !restarted.is_empty() {
+        text += &format!("\n    also replaces the tasks of {}", restarted.join(", "));
     }
-
-    /// Returns the content of a secret or config. A file may have at most `limit` bytes.
-    fn value(
-        &self,
-        resource: &ResourceDefinition,
-        subject: &str,
-        limit: usize,
-    ) -> Result<Zeroizing<Vec<u8>>, CliError> {
-        let content = bulkhead_compose::resource_content(&self.application, resource, &self.variables, limit);
-        content.map(Zeroizing::new).map_err(|error| {
-            let (code, help) = match &error {
-                LocalFileError::Io(_) if resource.file.is_none() => (
-                    Code::BadField,
-                    "set the variable, or write file: PATH, or external: true if the cluster has the value",
-                ),
-                LocalFileError::Io(cause) if cause.kind() == ErrorKind::FileTooLarge => {
-                    (Code::OverLimit, "put large data into the image")
-                }
-                LocalFileError::Io(_) => (Code::Unreadable, error.hint()),
-                _ => (Code::Denied, error.hint()),
-            };
-            CliError::new(code, subject, error.to_string(), help)
-        })
-    }
-
-    /// Returns a line for each local file that the stack reads, and one for the user's environment variables.
-    fn describe_inputs(&self) -> Vec<String> {
-        let directory = self.directory.canonicalize().unwrap_or_default();
-        let describe = |path: PathBuf| {
-            let shown = match path.strip_prefix(&directory) {
-                Ok(relative) => Path::new(".").join(relative),
-                Err(_) => path.clone(),
-            };
-            let what = if path.is_dir() { "directory" } else { "file" };
-            format!("reads the {what} {}", printable(&shown.to_string_lossy()))
-        };
-        let paths = self.application.file_access.paths_read();
-        let mut lines: Vec<String> = paths.into_iter().map(describe).collect();
-        let names = Vec::from_iter(self.variables.names_read());
-        if !names.is_empty() {
-            lines.push(format!(
-                "reads the environment variables {}",
-                printable(&names.join(", "))
-            ));
-        }
-        lines
-    }
-
-    /// Adds to each service's spec the image layer that contains its local files. A layer that the cluster does not
-    /// have is uploaded only if `upload` is set.
-    async fn attach_files(
-        &mut self,
-        app: &mut CliInvocation<'_>,
-        connection: &mut ApiConnection,
-        upload: bool,
-    ) -> Result<(), CliError> {
-        for (spec, layer) in self
-            .specs
-            .services
-            .iter_mut()
-            .zip(std::mem::take(&mut self.layers))
-        {
-            let Some(layer) = layer? else { continue };
-            let packed = image::pack_layer(&layer)?;
-            let digest: String = packed.manifest.hex().chars().take(12).collect();
-            let name = format!("{}-files:{digest}", spec.name.replace('_', "/"));
-            let found: Result<Image, CliError> = connection
-                .get(&stack_name::stored_image_name(&self.name, &name))
-                .await;
-            spec.files_id = match found {
-                Ok(image) => image.id,
-                Err(error) if error.code() != Code::NotFound => return Err(error),
-                Err(_) if upload => image::store(app, &packed, &self.name, &name).await?,
-                Err(_) => Vec::new(),
-            };
-        }
-        Ok(())
-    }
+    text
 }
 
 /// Returns the named volumes that the spec `old` mounts, but `new` does not.

@@ -70,9 +70,9 @@ use bulkhead_raft::state::State;
 use futures::FutureExt as _;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
-use zeroize::Zeroizing;
+use zeroize::{Zeroize as _, Zeroizing};
 
-use self::change::{MAX_PLAN_ATTEMPTS, cluster, conflict_error, plan_if_retry, request_id};
+use self::change::{cluster, conflict_error, plan_if_retry, request_id};
 use crate::auth::authz::Principal;
 use crate::auth::visibility;
 use crate::ca::{self, ClusterCa};
@@ -478,30 +478,13 @@ impl Service for ControlService {
         &self,
         request: Request<wire::DeployStackRequest>,
     ) -> ControlResult<wire::DeployStackResponse> {
-        let (caller, request) = split(request)?;
-        let id = request_id(&request.request_id)?;
-        for _ in 0..MAX_PLAN_ATTEMPTS {
-            let state = self.view(&caller);
-            let stacks::StackDeploymentPlan {
-                plan,
-                changes,
-                problems,
-            } = stacks::deploy(&state, &request, self.now())?;
-            let index = if request.dry_run || plan.changes.is_empty() {
-                Some(state.index())
-            } else {
-                self.commit(&caller, id, Kind::Service, plan).await?
-            };
-            if let Some(index) = index {
-                return Ok(Response::new(wire::DeployStackResponse {
-                    index,
-                    changes,
-                    problems,
-                    object_changes: Vec::new(),
-                }));
-            }
-        }
-        Err(conflict_error(&format!("stack {}", request.stack)))
+        let (caller, mut request) = split(request)?;
+        let response = self.deploy(&caller, &request).await;
+        request
+            .secrets
+            .iter_mut()
+            .for_each(|secret| secret.value.zeroize());
+        response.map(Response::new)
     }
 
     async fn set_stack_limits(

@@ -25,7 +25,7 @@ pub(crate) mod update;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use cleanup::{delete_expired, delete_unused_networks};
+pub(crate) use cleanup::{delete_expired, delete_unused_networks, delete_unused_values};
 pub(crate) use dirty_slots::SlotsToReconcile;
 pub(crate) use image_retention::plan as plan_image_retention;
 pub(crate) use replicated::{can_overlap_when_moved, plan};

@@ -13,7 +13,7 @@ use tempfile::NamedTempFile;
 
 use super::exchange::{digest, find_stored, pull_from_registry, push_to_registry};
 use super::layout_error::to_cli_error;
-use super::load::{self, store};
+use super::load::{self, ImageDestination, store};
 use super::pack::{PackOptions, pack};
 use crate::app::CliInvocation;
 use crate::args::input;
@@ -177,7 +177,12 @@ async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) ->
         return app.print(&format!("{}\n", packed.manifest));
     }
     let stack = options.owner.image_stack(&mut app.connect()?).await?;
-    let id = store(app, &packed, &stack, &options.tag).await?;
+    let destination = ImageDestination {
+        stack: &stack,
+        name: &options.tag,
+        is_staged: false,
+    };
+    let id = store(app, &packed, destination).await?;
     app.print_id(&id)
 }
 

@@ -17,7 +17,7 @@ pub(super) const MAX_PUSH_ATTEMPTS: usize = 5;
 
 /// The result of a pull or a push.
 pub(super) struct TransferredImage {
-    id: Vec<u8>,
+    pub(super) id: Vec<u8>,
     /// The image's digest in the registry.
     pub(super) digest: Vec<u8>,
 }

@@ -29,6 +29,16 @@ use crate::output::{ProgressDisplay, text};
 /// Maximum number of concurrent blob uploads. A manager accepts eight, shared among all users.
 const MAX_CONCURRENT_PUSHES: usize = 4;
 
+/// The name under which an image is stored.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ImageDestination<'a> {
+    /// The stack that owns the image, or empty for the whole cluster.
+    pub(crate) stack: &'a str,
+    pub(crate) name: &'a str,
+    /// Whether the image gets its name only with a later deployment.
+    pub(crate) is_staged: bool,
+}
+
 /// Opens an archive or a layout directory. Reads stdin if `path` is `-` or absent.
 pub(super) fn open(app: &CliInvocation<'_>, path: Option<&Path>) -> Result<ImageLayout, CliError> {
     if let Some(path) = path.filter(|path| path.as_os_str() != "-") {
@@ -68,35 +78,38 @@ pub(super) async fn load(
             .iter()
             .map(|image| platform::linux(&image.architecture))
             .collect();
-        let id = upload(app, &layout, image, &stack, &name).await?;
+        let destination = ImageDestination {
+            stack: &stack,
+            name: &name,
+            is_staged: false,
+        };
+        let id = upload(app, &layout, image, destination).await?;
         app.info(&format!("loaded image {name} for {}", platforms.join(" and ")));
         app.print_id(&id)?;
     }
     Ok(())
 }
 
-/// Stores the image in an archive or layout under `name`, and returns its id.
+/// Stores the image in an archive or layout, and returns its id.
 pub(crate) async fn load_as(
     app: &mut CliInvocation<'_>,
     path: &Path,
-    stack: &str,
-    name: &str,
+    destination: ImageDestination<'_>,
 ) -> Result<Vec<u8>, CliError> {
     let layout = ImageLayout::open(path).map_err(to_cli_error)?;
-    let image = find_as(&layout, name)?;
-    upload(app, &Arc::new(layout), image, stack, name).await
+    let image = find_as(&layout, destination.name)?;
+    upload(app, &Arc::new(layout), image, destination).await
 }
 
 /// Stores a packed image in the cluster and returns its id.
 pub(crate) async fn store(
     app: &mut CliInvocation<'_>,
     packed: &PackedImage,
-    stack: &str,
-    name: &str,
+    destination: ImageDestination<'_>,
 ) -> Result<Vec<u8>, CliError> {
     let file = NamedTempFile::new().and_then(|mut file| file.write_all(&packed.archive).map(|()| file));
     let file = file.or_cli_error(Code::Unwritable, "temporary file", "free disk space in $TMPDIR")?;
-    load_as(app, file.path(), stack, name).await
+    load_as(app, file.path(), destination).await
 }
 
 /// Finds the image with this name. A layout with only one image may be given any name.
@@ -124,14 +137,18 @@ fn find_all(layout: &ImageLayout) -> Result<Vec<(String, LayoutImage)>, CliError
     Ok(images)
 }
 
-/// Stores one image under `name`, and returns its id. Reports if the name referred to other content before.
+/// Stores one image, and returns its id. Reports if the name referred to other content before.
 async fn upload(
     app: &mut CliInvocation<'_>,
     layout: &Arc<ImageLayout>,
     image: LayoutImage,
-    stack: &str,
-    name: &str,
+    destination: ImageDestination<'_>,
 ) -> Result<Vec<u8>, CliError> {
+    let ImageDestination {
+        stack,
+        name,
+        is_staged,
+    } = destination;
     for architecture in &image.absent_architectures {
         let absent = platform::linux(architecture);
         app.info(&format!(
@@ -147,10 +164,10 @@ async fn upload(
         &mut connection,
         layout,
         Arc::new(image),
-        stack,
-        name,
+        destination,
     )
     .await?;
+    let previous = previous.filter(|_| !is_staged);
     if let Some(message) = previous.and_then(|previous| describe_move(&previous, digest.as_bytes())) {
         app.info(&message);
     }
@@ -163,9 +180,13 @@ async fn create_image(
     connection: &mut ApiConnection,
     layout: &Arc<ImageLayout>,
     image: Arc<LayoutImage>,
-    stack: &str,
-    name: &str,
+    destination: ImageDestination<'_>,
 ) -> Result<Vec<u8>, CliError> {
+    let ImageDestination {
+        stack,
+        name,
+        is_staged,
+    } = destination;
     let progress = RefCell::new(progress);
     let subject = format!("image {name}");
     let request = CreateImageRequest {
@@ -180,7 +201,7 @@ async fn create_image(
             .map(|image| image.architecture.clone())
             .collect(),
         stack: stack.to_owned(),
-        stage: false,
+        stage: is_staged,
     };
     let mut layer_check = Some(check_layers_in_background(layout.clone(), image.clone()));
     let send = async |control| push(&control, layout, &image, &progress).await;

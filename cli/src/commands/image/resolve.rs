@@ -7,7 +7,7 @@ use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::{Image, PullImageRequest, ServiceSpec};
 use clap::Args;
 
-use super::exchange::{describe_move, digest, find_stored, pull};
+use super::exchange::{TransferredImage, describe_move, digest, find_stored, pull};
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::commands::owner::current_access;
@@ -71,10 +71,13 @@ fn decide(selector: &str, stored: &Image, policy: Option<PullPolicy>, now_ms: i6
 
 /// The status of an image tag after the pull policy has been applied.
 enum TagStatus {
-    /// The tag still refers to the same digest, was pulled for the first time, or did not need to be checked.
+    /// The registry did not need to be asked.
     Current,
-    /// The tag refers to a new digest.
-    Moved { digest: Vec<u8>, message: String },
+    /// The registry was asked. `moved` is a message for the user if the tag refers to a new digest.
+    Pulled {
+        image: TransferredImage,
+        moved: Option<String>,
+    },
     /// The registry failed, so the stored image may be out of date.
     Unchecked(CliError),
 }
@@ -89,8 +92,28 @@ pub(crate) async fn resolve(
     policy: Option<PullPolicy>,
 ) -> Result<(), CliError> {
     let status = apply_policy(&mut app.progress(), connection, pull_request(stack, name), policy).await?;
-    report(app, name, status);
+    report(app, name, &status);
     Ok(())
+}
+
+/// Like [`resolve`], but a pulled image gets its name only with a later deployment. Returns the id of that image.
+pub(crate) async fn stage(
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    stack: &str,
+    name: &str,
+    policy: Option<PullPolicy>,
+) -> Result<Option<Vec<u8>>, CliError> {
+    let request = PullImageRequest {
+        stage: true,
+        ..pull_request(stack, name)
+    };
+    let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
+    report(app, name, &status);
+    Ok(match status {
+        TagStatus::Pulled { image, .. } => Some(image.id),
+        TagStatus::Current | TagStatus::Unchecked(_) => None,
+    })
 }
 
 /// Like [`resolve`], but stores nothing. Returns the new digest if the tag has moved.
@@ -106,7 +129,11 @@ pub(crate) async fn preview(
         ..pull_request(stack, name)
     };
     let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
-    Ok(report(app, name, status))
+    report(app, name, &status);
+    Ok(match status {
+        TagStatus::Pulled { image, moved } => moved.map(|_| image.digest),
+        TagStatus::Current | TagStatus::Unchecked(_) => None,
+    })
 }
 
 /// Like [`resolve`], for a caller that cannot print. A tag that could not be checked is an error.
@@ -119,7 +146,7 @@ pub(crate) async fn resolve_quietly(
     let mut discarded = std::io::sink();
     let mut progress = ProgressDisplay::new(ProgressKind::None, false, &mut discarded);
     match apply_policy(&mut progress, connection, pull_request(stack, name), policy).await? {
-        TagStatus::Current | TagStatus::Moved { .. } => Ok(()),
+        TagStatus::Current | TagStatus::Pulled { .. } => Ok(()),
         TagStatus::Unchecked(error) => Err(error),
     }
 }
@@ -144,22 +171,18 @@ fn pull_request(stack: &str, name: &str) -> PullImageRequest {
     }
 }
 
-/// Prints the status of an image tag, and returns its new digest if that has changed.
-fn report(app: &mut CliInvocation<'_>, name: &str, status: TagStatus) -> Option<Vec<u8>> {
+/// Tells the user if an image tag has moved or could not be checked.
+fn report(app: &mut CliInvocation<'_>, name: &str, status: &TagStatus) {
     match status {
-        TagStatus::Current => None,
-        TagStatus::Moved { digest, message } => {
-            app.info(&message);
-            Some(digest)
-        }
-        TagStatus::Unchecked(error) => {
-            app.print_stderr(&format!(
-                "warning: image {name}: {}\n    {}",
-                error.reason(),
-                error.help()
-            ));
-            None
-        }
+        TagStatus::Current | TagStatus::Pulled { moved: None, .. } => {}
+        TagStatus::Pulled {
+            moved: Some(message), ..
+        } => app.info(message),
+        TagStatus::Unchecked(error) => app.print_stderr(&format!(
+            "warning: image {name}: {}\n    {}",
+            error.reason(),
+            error.help()
+        )),
     }
 }
 
@@ -182,19 +205,16 @@ async fn apply_policy(
         request.stack.clear();
     }
     let Some(stored) = stored else {
-        return pull_missing(progress, connection, request, policy)
-            .await
-            .map(|()| TagStatus::Current);
+        return pull_missing(progress, connection, request, policy).await;
     };
     let decision = decide(&name, &stored, policy, text::now_ms());
     if decision == RefreshDecision::Keep {
         return Ok(TagStatus::Current);
     }
     let error = match pull(progress, connection, request).await {
-        Ok(pulled) => {
-            let message = describe_move(&stored, &pulled.digest);
-            let digest = pulled.digest;
-            return Ok(message.map_or(TagStatus::Current, |message| TagStatus::Moved { digest, message }));
+        Ok(image) => {
+            let moved = describe_move(&stored, &image.digest);
+            return Ok(TagStatus::Pulled { image, moved });
         }
         Err(error) if matches!(error.code(), Code::RegistryFailed | Code::RegistryLogin) => error,
         Err(error) => return Err(error),
@@ -219,7 +239,7 @@ async fn pull_missing(
     connection: &mut ApiConnection,
     request: PullImageRequest,
     policy: Option<PullPolicy>,
-) -> Result<(), CliError> {
+) -> Result<TagStatus, CliError> {
     let subject = format!("image {}", request.reference);
     let missing = |reason: &str| {
         let reason = format!("the image is not in the cluster, and {reason}");
@@ -230,14 +250,14 @@ async fn pull_missing(
         return Err(missing("its pull policy does not allow a pull"));
     }
     if request.dry_run {
-        return Ok(());
+        return Ok(TagStatus::Current);
     }
     progress.note(&format!(
         "{subject} not found in the cluster; pulling it from its registry"
     ));
     match pull(progress, connection, request).await {
         Err(error) if error.code() == Code::RegistryFailed => Err(missing(error.reason())),
-        pulled => pulled.map(drop),
+        pulled => pulled.map(|image| TagStatus::Pulled { image, moved: None }),
     }
 }
 

@@ -155,14 +155,15 @@ impl LoadedStack {
     }
 
     /// Builds the stack's images in the order of the file. The cluster receives them only if all builds succeed.
+    /// Returns the ids of the images that it has staged.
     pub(super) async fn build_images(
         &self,
         app: &mut CliInvocation<'_>,
         connection: &mut ApiConnection,
-    ) -> Result<(), CliError> {
+    ) -> Result<Vec<Vec<u8>>, CliError> {
         let builds = self.builds();
         if builds.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let builder = ImageBuilder::find().await.ok_or_else(|| {
             let reason =
@@ -176,6 +177,7 @@ impl LoadedStack {
             app.info(&format!("building image {name} with {}", builder.binary()));
             ids.insert(name, self.build_image(builder, name, build).await?);
         }
+        let mut staged = Vec::new();
         for (name, id) in ids {
             // An image's id is the digest of its configuration, which covers the layers.
             let stored: Result<Image, CliError> = image::find(connection, &self.name, name).await;
@@ -186,9 +188,9 @@ impl LoadedStack {
             let directory = temporary_directory()?;
             let archive = directory.path().join("image.tar");
             run(builder.save_command(&id, &archive), name).await?;
-            image::load_as(app, &archive, &self.name, name).await?;
+            staged.push(image::load_as(app, &archive, self.staged_image(name)).await?);
         }
-        Ok(())
+        Ok(staged)
     }
 
     /// Builds an image, and returns its id in hexadecimal.
@@ -210,16 +212,11 @@ impl LoadedStack {
             build.dockerfile = Some(write("Dockerfile", text.as_bytes())?);
         }
         for (number, secret) in build.secrets.iter().enumerate() {
-            let resource = self
-                .application
-                .secrets
-                .get(&secret.source)
-                .cloned()
-                .unwrap_or_default();
+            let value = self.values.build_secrets.get(&secret.source);
             // The secret's own path could contain a comma, which would start another field of the option.
             let path = write(
                 &format!("secret-{number}"),
-                &self.secret_value(&resource, &secret.source)?,
+                value.map_or(&[][..], |value| value.as_slice()),
             )?;
             build
                 .options
@@ -253,7 +250,7 @@ async fn run(mut command: Command, name: &str) -> Result<(), CliError> {
         Ok(status) => format!("{binary} failed ({status})"),
         Err(error) => format!("cannot run {binary}: {error}"),
     };
-    let help = "see the builder's output above; no service was changed";
+    let help = "see the builder's output above; nothing was changed";
     Err(CliError::new(
         Code::BuildFailed,
         format!("image {name}"),

@@ -33,8 +33,8 @@ impl Problem {
     }
 }
 
-impl From<CliError> for Problem {
-    fn from(error: CliError) -> Self {
+impl From<&CliError> for Problem {
+    fn from(error: &CliError) -> Self {
         Self::new(error.code(), error.subject(), error.reason(), error.help())
     }
 }
@@ -63,7 +63,7 @@ impl LoadedStack {
     /// Runs all checks of a stack, and prints the warnings and the problems. Returns a connection to the
     /// cluster if there is no problem.
     pub(super) async fn check(
-        &self,
+        &mut self,
         app: &mut CliInvocation<'_>,
         wanted: &DeployOptions,
     ) -> Result<ApiConnection, CliError> {
@@ -74,7 +74,7 @@ impl LoadedStack {
         }
         let mut problems = self.finding_problems();
         problems.extend(self.service_problems());
-        problems.extend(self.missing_secret_values());
+        problems.extend(self.values.errors.iter().map(Problem::from));
         let has_valid_name = crate::args::parsers::name(&self.name).is_ok();
         if !has_valid_name && !self.application.files.is_empty() {
             let reason = format!("'{}' is not a valid stack name", self.name);
@@ -159,33 +159,19 @@ impl LoadedStack {
         // An unreadable, denied or undefined file already has a finding.
         if self.finding_problems().is_empty() {
             let errors = self.layers.iter().filter_map(|layer| layer.as_ref().err());
-            problems.extend(errors.map(|error| CliError::from(error.clone()).into()));
+            problems.extend(errors.map(|error| Problem::from(&CliError::from(error.clone()))));
         }
         problems
     }
 
-    /// Returns a problem for each secret whose variable is not set.
-    fn missing_secret_values(&self) -> Vec<Problem> {
-        let mut used = BTreeSet::new();
-        for service in &self.application.services {
-            used.extend(service.spec.secrets.iter().map(|secret| &secret.source));
-            let build_secrets = service.build.iter().flat_map(|build| &build.secrets);
-            used.extend(build_secrets.map(|secret| &secret.source));
-        }
-        let secrets = self.application.secrets.iter();
-        secrets
-            .filter(|(name, secret)| used.contains(name) && !secret.external && secret.file.is_none())
-            .filter_map(|(name, secret)| Some(self.secret_value(secret, name).err()?.into()))
-            .collect()
-    }
-
     /// Adds the problems that depend on the cluster's state, or on the managers' validation.
     async fn add_cluster_problems(
-        &self,
+        &mut self,
         connection: &mut ApiConnection,
         wanted: &DeployOptions,
         problems: &mut Vec<Problem>,
     ) -> Result<(), CliError> {
+        self.find_uploads(connection).await?;
         let response = self.send_deploy(connection, wanted, true).await?;
         let problem = |found: &StackProblem| {
             let subject = if found.service.is_empty() {
@@ -211,7 +197,7 @@ impl LoadedStack {
             // With these policies, nothing is pulled, and the image must be in the cluster.
             if matches!(policy, Some(PullPolicy::Never | PullPolicy::Build)) {
                 let resolved = image::resolve_quietly(connection, &self.name, &name, policy).await;
-                problems.extend(resolved.err().map(Problem::from));
+                problems.extend(resolved.as_ref().err().map(Problem::from));
             }
         }
         // A service that no node can run does not stop a deployment, but the user should learn of it now. A missing

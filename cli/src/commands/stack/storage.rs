@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use bulkhead_compose::{LocalDirectory, cluster_name};
 use bulkhead_proto::mount::unmounted_image_volumes;
 use bulkhead_proto::object::StateObject as _;
-use bulkhead_proto::wire::{Image, ListItem, ServiceSpec, StackChange, Volume};
+use bulkhead_proto::wire::{Image, Kind, ListItem, ServiceSpec, StackChange, StackObjectChange, Volume};
 
 use super::{DeployOptions, LoadedStack};
 use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
-use crate::commands::{service, volume};
+use crate::client::connection::{ApiConnection, removal};
+use crate::commands::volume;
 use crate::error::{CliError, Code};
 use crate::output::text;
 
@@ -18,7 +18,7 @@ use crate::output::text;
 #[derive(Debug)]
 pub(super) struct LocalVolume {
     directory: LocalDirectory,
-    name: String,
+    pub(super) name: String,
     /// The name of the node that stores the volume, or `None` if no task has used the volume yet. It is empty if that
     /// node has left the cluster.
     node: Option<String>,
@@ -106,13 +106,15 @@ async fn find_node(connection: &mut ApiConnection, name: &str) -> Result<Option<
     }
 }
 
-/// Copies each local directory that has content to its volume, unless the volume already has data.
+/// Copies each local directory that has content to its volume, unless the volume already has data. Adds the
+/// volumes that it creates to `created`.
 pub(super) async fn seed_volumes(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
     stack: &LoadedStack,
     options: &DeployOptions,
     volumes: &[LocalVolume],
+    created: &mut Vec<String>,
 ) -> Result<(), CliError> {
     for LocalVolume {
         directory,
@@ -124,9 +126,18 @@ pub(super) async fn seed_volumes(
             continue;
         }
         // Plan again for each volume, because the previous one restricts where its services can run.
-        let changes = stack.send_deploy(connection, options, true).await?.changes;
+        let plan = stack.send_deploy(connection, options, true).await?;
+        if let Some(problem) = plan.problems.first() {
+            let code = Code::parse(&problem.code).unwrap_or(Code::Invalid);
+            return Err(CliError::new(
+                code,
+                format!("stack {}", stack.name),
+                &problem.message,
+                &problem.hint,
+            ));
+        }
         let path = &directory.path;
-        let Some(node) = choose_node(&changes, name) else {
+        let Some(node) = choose_node(&plan.changes, name) else {
             let reason = format!(
                 "cannot copy {path}, because no node was found that can run all services that mount it"
             );
@@ -141,10 +152,19 @@ pub(super) async fn seed_volumes(
             ));
         };
         app.info(&format!("copying {path} to volume {name} on {node}"));
+        let is_new = |change: &StackObjectChange| change.kind() == Kind::Volume && change.name == *name;
+        if plan.object_changes.iter().any(is_new) {
+            created.push(name.clone());
+        }
+        let wanted = Volume {
+            name: name.clone(),
+            stack: stack.name.clone(),
+            ..Volume::default()
+        };
         let file_access = stack.application.file_access.clone();
         let seeded = volume::seed(
             connection,
-            name,
+            &wanted,
             node.clone(),
             file_access,
             stack.directory.join(path),
@@ -152,6 +172,32 @@ pub(super) async fn seed_volumes(
         Box::pin(seeded).await?.print(app);
     }
     Ok(())
+}
+
+/// Removes the volumes that a rejected deployment has created. They hold only copies of local directories, and the
+/// managers refuse to remove a volume that a service mounts.
+pub(super) async fn remove_volumes(
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    names: &[String],
+) {
+    for name in names {
+        let subject = format!("volume {name}");
+        let removed = match connection.get::<Volume>(name).await {
+            Ok(volume) => {
+                connection
+                    .remove(&subject, removal(Kind::Volume, &volume.id))
+                    .await
+            }
+            Err(error) => Err(error),
+        };
+        if let Some(error) = removed.err().filter(|error| error.code() != Code::NotFound) {
+            app.print_stderr(&format!(
+                "warning: {subject} was not removed again: {}",
+                error.reason()
+            ));
+        }
+    }
 }
 
 /// Returns a node on which every changed service that mounts `volume` can run.
@@ -201,18 +247,16 @@ fn anonymous_paths(spec: &ServiceSpec, image: &Image) -> Vec<String> {
     mounted.chain(unmounted_image_volumes(spec, declared)).collect()
 }
 
-/// Reports the named volumes that remain after these services are removed.
+/// Reports the volumes of these stacks, which remain after the stacks are removed.
 pub(super) async fn report_kept_volumes(
     app: &mut CliInvocation<'_>,
-    services: &[String],
+    stacks: &[String],
 ) -> Result<(), CliError> {
-    let mut specs: Vec<ServiceSpec> = service::all(app).await?.iter().map(service::spec_of).collect();
-    specs.retain(|spec| services.contains(&spec.name));
-    let mounts = specs.iter().flat_map(|spec| &spec.volumes);
-    let names: BTreeSet<&str> = mounts
-        .map(|mount| &*mount.source)
-        .filter(|name| !name.is_empty())
-        .collect();
+    let volumes: Vec<Volume> = app.connect()?.all().await?;
+    let owned = volumes
+        .iter()
+        .filter(|volume| stacks.contains(&volume.stack) && !volume.removing);
+    let names: BTreeSet<&str> = owned.map(|volume| &*volume.name).collect();
     if !names.is_empty() {
         let names = Vec::from_iter(names).join(", ");
         app.info(&format!(

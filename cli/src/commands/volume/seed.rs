@@ -15,24 +15,20 @@ use crate::error::{CliError, Code};
 /// The highest uid or gid that exists in a task.
 const MAX_TASK_ID: u32 = 65_534;
 
-/// Copies `directory` to the volume `name` on `node`. Fails if a task has ever used the volume.
+/// Copies `directory` to the volume `wanted` on `node`. Fails if a task has ever used the volume.
 ///
 /// The copy gets the volume's name only when it is complete, so an interrupted copy leaves the volume unused.
 pub(crate) async fn seed(
     connection: &mut ApiConnection,
-    name: &str,
+    wanted: &Volume,
     node: String,
     file_access: LocalFileAccess,
     directory: PathBuf,
 ) -> Result<CopyWarnings, CliError> {
-    let wanted = Volume {
-        name: name.to_owned(),
-        ..Volume::default()
-    };
-    let volume = find_or_create(connection, &wanted).await?;
+    let volume = find_or_create(connection, wanted).await?;
     if !volume.node_id.is_empty() {
         let (subject, reason) = (
-            format!("volume {name}"),
+            format!("volume {}", wanted.name),
             "another command has just created the volume",
         );
         return Err(CliError::new(

@@ -54,6 +54,7 @@ fn plan_store(
     state: &State,
     image: &Image,
     origin: ImageOrigin,
+    naming: ImageNaming,
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
     check_name(
@@ -85,7 +86,13 @@ fn plan_store(
         ImageOrigin::ForcePulled => (true, now_ms),
     };
     let mut plan = PlannedTransaction::about(&new.id);
-    if let Some(old) = current.filter(|current| current.id != new.id) {
+    let has_name = current.is_some_and(|current| current.id == new.id);
+    if naming == ImageNaming::Staged && !has_name {
+        new.superseded = true;
+        new.shared_with = reused
+            .map(|reused| reused.shared_with.clone())
+            .unwrap_or_default();
+    } else if let Some(old) = current.filter(|_| !has_name) {
         plan = plan.unless_changed(old).replace(Image {
             superseded: true,
             unused_since: 0,
@@ -97,6 +104,24 @@ fn plan_store(
         Some(reused) => plan.unless_changed(reused).replace(new),
         None => plan.create(new),
     })
+}
+
+/// Plans to give a staged image its name.
+pub(super) fn plan_naming(state: &State, staged: &Image, now_ms: i64) -> Result<PlannedTransaction, Status> {
+    let origin = if staged.pulled {
+        ImageOrigin::Pulled
+    } else {
+        ImageOrigin::Loaded
+    };
+    plan_store(state, staged, origin, ImageNaming::Immediate, now_ms)
+}
+
+/// The time at which a stored image gets its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ImageNaming {
+    Immediate,
+    /// The image is stored as superseded, and gets its name in the transaction of a deployment.
+    Staged,
 }
 
 /// Returns the architectures to read from an image's OCI index. They include those that the cluster already
@@ -192,10 +217,15 @@ impl ControlService {
             manifest.stack.clone_from(&request.stack);
         }
         (image.id, image.name, image.stack) = (id, name, request.stack.clone());
+        let naming = if request.stage {
+            ImageNaming::Staged
+        } else {
+            ImageNaming::Immediate
+        };
         let decide = |state: &State| match plan_if_retry(state, Image::KIND, &image.id, &request.request_id)?
         {
             Some(done) => Ok(done),
-            None => plan_store(state, &image, origin, self.context.now_ms()),
+            None => plan_store(state, &image, origin, naming, self.context.now_ms()),
         };
         let decide = |state| std::future::ready(decide(&state));
         self.plan_and_commit(caller, &request.request_id, Image::KIND, decide)
@@ -221,7 +251,7 @@ mod tests {
             manifest_digest: vec![digest; 32],
             ..Default::default()
         };
-        let plan = plan_store(state, &image, origin, id.into())?;
+        let plan = plan_store(state, &image, origin, ImageNaming::Immediate, id.into())?;
         apply_plan(state, &[id; 16], plan);
         Ok(find::<Image>(state, "web:1")?.clone())
     }
@@ -237,6 +267,16 @@ mod tests {
             );
             assert!(state.by_id::<Image>(&[1; 16]).expect("the old image").superseded);
         }
+    }
+
+    #[test]
+    fn staged_image_does_not_move_the_name() {
+        let mut state = state([image(1, "web:1")]);
+        let staged = Image::of(&image(2, "web:1")).expect("an image").clone();
+        let plan = plan_store(&state, &staged, ImageOrigin::Loaded, ImageNaming::Staged, 0);
+        apply_plan(&mut state, &[2; 16], plan.expect("a valid image"));
+        assert_eq!(find::<Image>(&state, "web:1").expect("the old image").id, [1; 16]);
+        assert!(state.by_id::<Image>(&[2; 16]).is_some());
     }
 
     #[test]

@@ -116,10 +116,9 @@ fn resolve_one(
     Ok(spec)
 }
 
-/// Context for resolving a spec: the networks created in the same transaction, and whether this is a dry run.
+/// Context for resolving a spec: the ports published in the same transaction, and whether this is a dry run.
 #[derive(Debug, Default)]
 pub(super) struct SpecResolutionContext {
-    pub(super) networks: Vec<Network>,
     /// Whether this is a dry run, in which a spec may refer to images and secrets that do not exist yet.
     pub(super) dry_run: bool,
     /// The ports that the services in the same transaction publish.
@@ -209,13 +208,7 @@ fn resolve_references(
         with.collect(references::find_by_id::<Image>(state, &stack, &spec.files_id))?;
     }
     for membership in &mut spec.networks {
-        let created = with
-            .networks
-            .iter()
-            .find(|network| network.name == membership.name);
-        let found = created
-            .cloned()
-            .map_or_else(|| references::find(state, &stack, &membership.name), Ok);
+        let found = references::find::<Network>(state, &stack, &membership.name);
         if let Some(found) = with.collect(found)? {
             (membership.network_id, membership.name) = (found.id, found.name);
         }

@@ -19,6 +19,7 @@ use super::object::{StateObject as _, current_spec};
 use super::stacks::{MAX_PROBLEMS, derived_id, to_problem};
 use crate::api::validate::PRIORITY_RANGE;
 use crate::stack_limits::{self, DeployScope, LimitViolation, SpecChanges, desired_spec};
+use crate::status_error::about;
 
 /// Plans to replace the limits of a stack. The stack need not have services yet.
 pub(super) fn set(state: &State, request: &SetStackLimitsRequest) -> Result<PlannedTransaction, Status> {
@@ -98,11 +99,7 @@ pub(super) fn enforce(
     if let Some(violation) = violations(state, access, &plan.changes).into_iter().next() {
         return Err(match violation {
             (service, status) if service.is_empty() => status,
-            (service, status) => Status::with_metadata(
-                status.code(),
-                format!("service {service}: {}", status.message()),
-                status.metadata().clone(),
-            ),
+            (service, status) => about(&format!("service {service}"), &status),
         });
     }
     let mut stacks = changes_by_stack(&plan.changes);

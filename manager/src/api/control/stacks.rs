@@ -1,20 +1,33 @@
-//! Stack deployment. All services of a stack are changed in one transaction.
+//! Stack deployment. The services of a stack and the objects that they use are changed in one transaction, so a
+//! rejected deployment changes nothing.
+
+mod effects;
+mod objects;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::wire::{DeployStackRequest, Network, Service, ServiceSpec, StackChange, StackProblem};
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::{
+    Config, DeployStackRequest, DeployStackResponse, Kind, Meta, Secret, Service, ServiceSpec, StackChange,
+    StackObjectChange, StackProblem,
+};
 use bulkhead_proto::{Code, HINT_KEY, ServiceId, limits, selector, status_error};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{State, create, replace};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::change::{PlannedTransaction, conflict_error};
-use super::check;
+use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
 use super::object::{StateObject, current_spec};
 use super::services::{self, SpecResolutionContext, check_port_conflicts, in_use, revised};
+use super::{ControlService, check, stack_limits};
+use crate::auth::authz::Principal;
+use crate::auth::ownership;
 use crate::controllers::orchestrator::revision;
 use crate::controllers::scheduler::{SchedulerCache, explain};
+use crate::keys::key_ring::KeyRing;
 use crate::status_error::failed_precondition;
 
 /// Maximum number of services in a stack. All of them must fit in one transaction.
@@ -22,56 +35,158 @@ const MAX_STACK_SERVICES: usize = 256;
 /// Maximum number of problems that a dry run reports.
 pub(super) const MAX_PROBLEMS: usize = 200;
 
+/// Maximum size of a deployment's changes. The rest of a transaction is left for its header and the stack's limits.
+const MAX_PLAN_BYTES: usize = limits::MAX_TRANSACTION_BYTES - (16 << 10);
+
 /// The changes needed to deploy a stack.
 #[derive(Debug)]
-pub(super) struct StackDeploymentPlan {
+struct StackDeploymentPlan {
     /// The changes to commit. Empty if the deployed stack already matches the request.
-    pub(super) plan: PlannedTransaction,
-    pub(super) changes: Vec<StackChange>,
+    plan: PlannedTransaction,
+    changes: Vec<StackChange>,
+    object_changes: Vec<StackObjectChange>,
     /// All reasons why a real deployment would fail. Empty unless this is a dry run.
-    pub(super) problems: Vec<StackProblem>,
+    problems: Vec<StackProblem>,
+}
+
+/// The inputs of a deployment besides the state and the request.
+#[derive(Debug)]
+struct DeployContext<'a> {
+    access: &'a UserAccess,
+    ring: &'a KeyRing,
+    now_ms: i64,
+}
+
+impl ControlService {
+    /// Plans a deployment and commits it, unless it is a dry run. Starts over if it conflicts with a concurrent change.
+    pub(super) async fn deploy(
+        &self,
+        caller: &Principal,
+        request: &DeployStackRequest,
+    ) -> Result<DeployStackResponse, Status> {
+        let id = request_id(&request.request_id)?;
+        for _ in 0..MAX_PLAN_ATTEMPTS {
+            let state = self.view(caller);
+            let context = DeployContext {
+                access: &caller.access,
+                ring: &self.context.key_ring,
+                now_ms: self.now(),
+            };
+            let deployment = plan_deployment(&state, request, &context)?;
+            let index = if request.dry_run || deployment.plan.changes.is_empty() {
+                Some(state.index())
+            } else {
+                self.commit(caller, id, Kind::Service, deployment.plan).await?
+            };
+            if let Some(index) = index {
+                return Ok(DeployStackResponse {
+                    index,
+                    changes: deployment.changes,
+                    object_changes: deployment.object_changes,
+                    problems: deployment.problems,
+                });
+            }
+        }
+        Err(conflict_error(&format!("stack {}", request.stack)))
+    }
 }
 
 /// Compares the current stack with the request and returns the changes to apply.
-pub(super) fn deploy(
+fn plan_deployment(
     state: &State,
     request: &DeployStackRequest,
-    now_ms: i64,
+    context: &DeployContext<'_>,
 ) -> Result<StackDeploymentPlan, Status> {
     selector::validate_name(&request.stack).map_err(|error| check::bad_name(&error))?;
+    // A dry run needs this permission too, because it reveals whether a secret has a given value.
+    context.access.require(Permission::Deploy, &request.stack)?;
     if request.services.len() > MAX_STACK_SERVICES {
         return Err(check::over_limit(
             "services",
             &format!("a stack can have at most {MAX_STACK_SERVICES} services"),
         ));
     }
-    let of_stack = |service: &&Service| current_spec(service).is_some_and(|spec| spec.stack == request.stack);
-    let mut existing: BTreeMap<&str, &Service> = state
-        .services()
-        .filter(of_stack)
-        .filter_map(|service| Some((service.name()?, service)))
-        .collect();
-    // Skip this request's own changes, so that a retry after a lost response does not conflict with itself.
-    let others = existing
-        .values()
-        .filter(|service| !service.was_last_changed_by(&request.request_id));
-    let changed = others.map(|service| service.version()).max();
-    if request.if_index > 0 && changed.is_some_and(|index| index > request.if_index) {
+    if request.if_index > 0 && last_change(state, request) > request.if_index {
         return Err(conflict_error(&format!("stack {}", request.stack)));
     }
-    let mut with = SpecResolutionContext {
+    let with = SpecResolutionContext {
         dry_run: request.dry_run,
         published_ports: super::egress::published_ports(&request.services),
         ..Default::default()
     };
-    with.networks = missing_networks(state, request, &with)?;
+    let objects = objects::plan(state, request, context, &with)?;
     let mut problems = take_problems(&with, "");
+    let (changes, written) = plan_services(&objects.state, request, context, &with, &mut problems)?;
+    let plan = add_services(state, objects.plan, written);
+    with.collect(check_size(&plan))?;
+    problems.extend(take_problems(&with, ""));
+    // The commit checks the limits of a real deployment.
+    if request.dry_run {
+        let violations = stack_limits::violations(state, context.access, &plan.changes);
+        problems.extend(
+            violations
+                .iter()
+                .map(|(service, status)| to_problem(service, status)),
+        );
+    }
+    problems.truncate(MAX_PROBLEMS);
+    let mut object_changes = objects.changes;
+    object_changes.extend(effects::removals(&objects.state, &request.stack, &changes));
+    Ok(StackDeploymentPlan {
+        plan,
+        changes,
+        object_changes,
+        problems,
+    })
+}
+
+/// Returns the commit index of the last change to the stack's services or to the values of its secrets and configs.
+/// Skips this request's own changes, so that a retry after a lost response does not conflict with itself.
+fn last_change(state: &State, request: &DeployStackRequest) -> u64 {
+    let stack = &request.stack;
+    let is_foreign = |meta: &&Meta| meta.last_request != request.request_id;
+    let services = services_of(state, stack).filter_map(Service::meta);
+    let secrets = state
+        .all::<Secret>()
+        .filter(|secret| secret.stack == *stack && secret.successor.is_empty());
+    let configs = state
+        .all::<Config>()
+        .filter(|config| config.stack == *stack && config.successor.is_empty());
+    let values = secrets
+        .filter_map(Secret::meta)
+        .chain(configs.filter_map(Config::meta));
+    // A new value is a new object. Its version also changes when it is encrypted with a new key.
+    let created = values.filter(is_foreign).map(|meta| meta.created_index);
+    let changed = services.filter(is_foreign).map(|meta| meta.version);
+    changed.chain(created).max().unwrap_or(0)
+}
+
+fn services_of<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a Service> {
+    let of_stack = move |service: &&Service| current_spec(service).is_some_and(|spec| spec.stack == stack);
+    state.services().filter(of_stack)
+}
+
+/// A service as it is stored, if it exists, and as the deployment writes it.
+type WrittenService<'a> = (Option<&'a Service>, Service);
+
+/// Plans the services of a deployment, and adds the problems of a dry run to `problems`. `state` must contain the
+/// objects that the deployment creates.
+fn plan_services<'a>(
+    state: &'a State,
+    request: &'a DeployStackRequest,
+    context: &DeployContext<'_>,
+    with: &SpecResolutionContext,
+    problems: &mut Vec<StackProblem>,
+) -> Result<(Vec<StackChange>, Vec<WrittenService<'a>>), Status> {
+    let mut existing: BTreeMap<&str, &Service> = services_of(state, &request.stack)
+        .filter_map(|service| Some((service.name()?, service)))
+        .collect();
     // Expensive to build, so all services share it.
     let cache = request
         .dry_run
         .then(|| SchedulerCache::of(state.unrestricted().clone()));
     let mut changes = Vec::new();
-    let mut written: Vec<(Option<&Service>, Service)> = Vec::new();
+    let mut written = Vec::new();
     let mut specs: Vec<ServiceSpec> = Vec::new();
     let mut names = BTreeSet::new();
     for requested in &request.services {
@@ -91,7 +206,7 @@ pub(super) fn deploy(
                 .max(requested.force_update),
             ..requested.clone()
         };
-        let resolved = services::resolve(state, requested, current, &with);
+        let resolved = services::resolve(state, requested, current, with);
         let resolved = with.collect(resolved)?;
         // The check for conflicts takes quadratic time. A list that is too long has its own error.
         let has_few_ports = |spec: &&ServiceSpec| spec.ports.len() <= limits::MAX_SPEC_LIST_ENTRIES;
@@ -105,9 +220,19 @@ pub(super) fn deploy(
         let resolved = resolved.filter(|_| !with.errors.borrow().iter().any(is_invalid));
         let new = resolved
             .clone()
-            .map(|spec| updated_service(state, request, old, spec, now_ms));
+            .map(|spec| updated_service(state, request, old, spec, context.now_ms));
         let new = with.collect(new.transpose())?.flatten();
-        problems.extend(take_problems(&with, &requested.name));
+        // The scheduler's explanation must not describe a volume or a port of another stack.
+        let check_ownership = |new: Service| {
+            let change = if old.is_some() {
+                replace(new.clone())
+            } else {
+                create(new.clone())
+            };
+            ownership::check_changes(state, context.access, &[change]).map(|()| new)
+        };
+        let new = with.collect(new.map(check_ownership).transpose())?.flatten();
+        problems.extend(take_problems(with, &requested.name));
         problems.truncate(MAX_PROBLEMS);
         let Some((new, spec)) = new.zip(resolved) else {
             continue;
@@ -132,7 +257,7 @@ pub(super) fn deploy(
             written.push((Some(old), revision::remove(old)));
         } else if let Some(kept) = current_spec(old) {
             with.collect(check_port_conflicts(state, specs.iter(), kept, &[]))?;
-            problems.extend(take_problems(&with, &kept.name));
+            problems.extend(take_problems(with, &kept.name));
             specs.push(kept.clone());
         }
         changes.push(StackChange {
@@ -146,14 +271,7 @@ pub(super) fn deploy(
         other_stacks(state, &request.stack),
         &specs,
     ))?;
-    problems.extend(take_problems(&with, ""));
-    problems.truncate(MAX_PROBLEMS);
-    let plan = build_plan(state, with.networks, written);
-    Ok(StackDeploymentPlan {
-        plan,
-        changes,
-        problems,
-    })
+    Ok((changes, written))
 }
 
 /// Returns the existing service `old`, or a new service, with `spec` as its newest version.
@@ -196,17 +314,14 @@ pub(super) fn to_problem(service: &str, status: &Status) -> StackProblem {
     }
 }
 
-/// Returns a plan that creates `networks` and creates or replaces each service.
-fn build_plan(
+/// Adds to `plan` the creation or replacement of each service.
+fn add_services(
     state: &State,
-    networks: Vec<Network>,
-    services: Vec<(Option<&Service>, Service)>,
+    mut plan: PlannedTransaction,
+    services: Vec<WrittenService<'_>>,
 ) -> PlannedTransaction {
-    let mut plan = networks
-        .into_iter()
-        .fold(PlannedTransaction::default(), PlannedTransaction::create);
     // Trim the version history if the services would not otherwise fit in one transaction.
-    let bytes: usize = services.iter().map(|(_, new)| new.encoded_len()).sum();
+    let bytes = encoded_len(&plan) + services.iter().map(|(_, new)| new.encoded_len()).sum::<usize>();
     for (old, mut new) in services {
         if bytes > limits::MAX_TRANSACTION_BYTES / 2 {
             let needed = in_use(state, &new);
@@ -220,31 +335,29 @@ fn build_plan(
     plan
 }
 
-/// Returns the networks to create: those that have the stack's prefix, are used by its services, and do not
-/// exist yet.
-fn missing_networks(
-    state: &State,
-    request: &DeployStackRequest,
-    with: &SpecResolutionContext,
-) -> Result<Vec<Network>, Status> {
-    let stack_prefix = format!("{}_", request.stack);
-    let named = request.services.iter().flat_map(|spec| &spec.networks);
-    let names = named
-        .map(|network| &*network.name)
-        .filter(|name| name.starts_with(&stack_prefix));
-    let missing: BTreeSet<&str> = names
-        .filter(|name| state.named::<Network>(name).is_none())
-        .collect();
-    let new_network = |name: &str| {
-        with.collect(super::networks::check_name(name))?;
-        Ok(Network {
-            id: derived_id(&request.request_id, &format!("network {name}")).to_vec(),
-            name: name.to_owned(),
-            stack: request.stack.clone(),
-            ..Default::default()
-        })
-    };
-    missing.into_iter().map(new_network).collect()
+/// Checks that a plan fits in one transaction.
+fn check_size(plan: &PlannedTransaction) -> Result<(), Status> {
+    match encoded_len(plan) {
+        bytes if bytes <= MAX_PLAN_BYTES => Ok(()),
+        bytes => Err(Code::OverLimit.to_status(
+            format!("the changed services, secrets and configs have {bytes} bytes, and one deployment can commit {MAX_PLAN_BYTES}"),
+            "store large values with `bulkhead secret create` or `bulkhead config create`, and declare them with 'external: true'",
+        )),
+    }
+}
+
+/// Returns an upper bound of the size of a plan in a transaction.
+fn encoded_len(plan: &PlannedTransaction) -> usize {
+    const FRAMING_BYTES: usize = 4;
+    let changes = plan.changes.iter().map(|change| change.encoded_len());
+    let preconditions = plan
+        .preconditions
+        .iter()
+        .map(|precondition| precondition.encoded_len());
+    changes
+        .chain(preconditions)
+        .map(|bytes| bytes + FRAMING_BYTES)
+        .sum()
 }
 
 /// Returns the specs of all services that do not belong to `stack`.
@@ -263,217 +376,4 @@ pub(super) fn derived_id(request: &[u8], what: &str) -> [u8; 16] {
     *digest
         .first_chunk()
         .expect("a SHA-256 digest has at least 16 bytes")
-}
-
-#[cfg(test)]
-mod tests {
-    use bulkhead_proto::wire::{BindMount, NetworkMember, PublishedPort};
-
-    use super::super::object::find;
-    use super::super::testing::{apply_plan, assert_error, image, service, state};
-    use super::*;
-
-    fn spec(name: &str, networks: &[&str]) -> ServiceSpec {
-        let network = |name: &&str| NetworkMember {
-            name: (*name).into(),
-            ..Default::default()
-        };
-        ServiceSpec {
-            name: format!("shop_{name}"),
-            stack: "shop".into(),
-            replicas: 1,
-            image_name: "web:1".into(),
-            networks: networks.iter().map(network).collect(),
-            ..Default::default()
-        }
-    }
-
-    fn request(id: u8, services: Vec<ServiceSpec>) -> DeployStackRequest {
-        DeployStackRequest {
-            request_id: vec![id; 16],
-            stack: "shop".into(),
-            services,
-            ..Default::default()
-        }
-    }
-
-    /// Returns a short description of each change of a deployment: the service name and the action.
-    fn summarize(deployment: &StackDeploymentPlan) -> Vec<String> {
-        let one = |change: &StackChange| {
-            let spec = change
-                .after
-                .as_ref()
-                .or(change.before.as_ref())
-                .expect("a change has an old or a new spec");
-            let word = match (&change.before, &change.after) {
-                (None, _) => "new",
-                (_, None) if change.orphaned => "stays",
-                (_, None) => "goes",
-                _ if change.replaces_tasks => "replaced",
-                _ => "changed",
-            };
-            format!("{} {word}", spec.name.trim_start_matches("shop_"))
-        };
-        deployment.changes.iter().map(one).collect()
-    }
-
-    #[test]
-    fn deploying_an_unchanged_stack_does_not_restart_a_restarted_service_again() {
-        let mut state = state([image(1, "web:1")]);
-        let restarted = ServiceSpec {
-            force_update: 1,
-            ..spec("web", &[])
-        };
-        let first = request(5, vec![restarted]);
-        let deployment = deploy(&state, &first, 7).expect("the stack is valid");
-        apply_plan(&mut state, &first.request_id, deployment.plan);
-        let again = deploy(&state, &request(6, vec![spec("web", &[])]), 8).expect("the stack is valid");
-        assert!(again.changes.is_empty());
-    }
-
-    #[test]
-    fn stack_deploy_applies_changes_and_is_idempotent() {
-        let mut state = state([image(1, "web:1"), image(2, "web:2")]);
-        let first = request(
-            5,
-            vec![spec("web", &["shop_default"]), spec("db", &["shop_default"])],
-        );
-        let deployment = deploy(&state, &first, 7).expect("a good stack");
-        assert_eq!(summarize(&deployment), ["web new", "db new"]);
-        apply_plan(&mut state, &first.request_id, deployment.plan);
-        assert_eq!(
-            find::<Network>(&state, "shop_default").expect("created").stack,
-            "shop"
-        );
-        let again = deploy(&state, &request(6, first.services.clone()), 8).expect("the same");
-        assert!(again.plan.changes.is_empty() && again.changes.is_empty());
-
-        let mut scaled = first.services.clone();
-        scaled[0].replicas = 3;
-        scaled[1].image_name = "web:2".into();
-        assert_eq!(
-            summarize(&deploy(&state, &request(6, scaled), 8).expect("good")),
-            ["web changed", "db replaced"]
-        );
-        let fewer = request(6, vec![first.services[0].clone()]);
-        assert_eq!(summarize(&deploy(&state, &fewer, 8).expect("good")), ["db stays"]);
-        let prune = DeployStackRequest { prune: true, ..fewer };
-        assert_eq!(summarize(&deploy(&state, &prune, 8).expect("good")), ["db goes"]);
-        let retried = DeployStackRequest {
-            if_index: 1,
-            ..first.clone()
-        };
-        assert!(
-            deploy(&state, &retried, 8).is_ok(),
-            "a retry does not conflict with its own changes"
-        );
-        let late = DeployStackRequest { if_index: 1, ..prune };
-        assert_error(
-            &deploy(&state, &late, 8).expect_err("it changed"),
-            Code::Conflict,
-            "stack shop",
-            "inspect it again",
-        );
-    }
-
-    #[test]
-    fn dry_run_reports_every_problem_of_every_service() {
-        let ports = vec![PublishedPort {
-            host: 80,
-            target: 80,
-            ..Default::default()
-        }];
-        let directory = |path: &str| BindMount {
-            source: path.into(),
-            path: path.into(),
-            read_only: true,
-        };
-        let services = vec![
-            ServiceSpec {
-                replicas: limits::MAX_REPLICAS + 1,
-                ports: ports.clone(),
-                bind_mounts: vec![directory("/srv/a"), directory("/srv/b")],
-                ..spec("a", &["nowhere"])
-            },
-            ServiceSpec {
-                ports,
-                ..spec("b", &[])
-            },
-            spec("c", &[]),
-        ];
-        let dry_run = DeployStackRequest {
-            dry_run: true,
-            ..request(5, services)
-        };
-        let deployment = deploy(&state([]), &dry_run, 7).expect("problems are part of the result");
-        let problems = deployment.problems.iter();
-        let found: Vec<_> = problems
-            .map(|problem| (&*problem.service, &*problem.code))
-            .collect();
-        let expected = [
-            ("shop_a", Code::BadField),
-            ("shop_a", Code::UnknownReference),
-            ("shop_a", Code::Denied),
-            ("shop_a", Code::Denied),
-            ("shop_b", Code::InUse),
-        ];
-        assert_eq!(found, expected.map(|(service, code)| (service, code.as_str())));
-        assert_eq!(
-            deployment.problems[3].hint,
-            "bulkhead grant create bind-mount /srv/b --stack shop --read-only"
-        );
-        assert_eq!(summarize(&deployment), ["c new"]);
-    }
-
-    #[test]
-    fn stack_deploy_is_rejected_entirely_if_one_service_is_invalid() {
-        let state = state([
-            image(1, "web:1"),
-            service(9, "other", 1, |spec| {
-                spec.ports = vec![PublishedPort {
-                    host: 80,
-                    target: 80,
-                    ..Default::default()
-                }];
-                spec.image_id = vec![1; 16];
-            }),
-        ]);
-        let port = |name: &str, host| ServiceSpec {
-            ports: vec![PublishedPort {
-                host,
-                target: 80,
-                ..Default::default()
-            }],
-            ..spec(name, &[])
-        };
-        for (services, code, part) in [
-            (
-                vec![port("a", 81), port("b", 81)],
-                Code::InUse,
-                "shop_a already publishes port 81",
-            ),
-            (
-                vec![port("a", 80)],
-                Code::InUse,
-                "other already publishes port 80",
-            ),
-            (
-                vec![spec("a", &["nowhere"])],
-                Code::UnknownReference,
-                "no network 'nowhere'",
-            ),
-            (vec![spec("a", &[]), spec("a", &[])], Code::BadField, "twice"),
-            (
-                vec![ServiceSpec {
-                    stack: "x".into(),
-                    ..spec("a", &[])
-                }],
-                Code::BadField,
-                "does not belong to this stack",
-            ),
-        ] {
-            let status = deploy(&state, &request(5, services), 7).expect_err(part);
-            assert_error(&status, code, part, "");
-        }
-    }
 }

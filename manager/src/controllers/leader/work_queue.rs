@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bulkhead_proto::grant::HostAccess;
-use bulkhead_proto::wire::{Cluster, DesiredState, Grant, Kind, Node, Service, Task, Volume};
+use bulkhead_proto::wire::{Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, Task, Volume};
 use bulkhead_raft::state::{ObjectDifference, ObjectKey, State, StateObject as _, current_spec};
 
 use crate::auth::ownership::shared_with;
@@ -53,6 +53,8 @@ struct PendingChanges {
     capacity_changed: bool,
     /// Whether a network may have lost its last service, so that unused networks must be looked for.
     networks_changed: bool,
+    /// Whether a secret or config from a stack file may have lost its last user.
+    values_released: bool,
     /// Whether a grant (a service's permission to use a host resource) was added or removed since the last
     /// plan.
     grants_changed: bool,
@@ -96,6 +98,9 @@ impl WorkQueue {
         }
         if std::mem::take(&mut self.changes.networks_changed) {
             plan.append(orchestrator::delete_unused_networks(state));
+        }
+        if std::mem::take(&mut self.changes.values_released) {
+            plan.append(orchestrator::delete_unused_values(state));
         }
         if std::mem::take(&mut self.changes.rotation_due) {
             let old = self.changes.replaced_values.iter().copied();
@@ -143,6 +148,7 @@ impl WorkQueue {
             .mark_services_dirty(std::mem::take(&mut self.planned));
         self.changes.has_new_pending = true;
         self.changes.networks_changed = true;
+        self.changes.values_released = true;
         self.changes.grants_changed = true;
         self.changes.rotation_due = true;
     }
@@ -271,6 +277,14 @@ impl PendingChanges {
             let networks =
                 |service: Option<&'a Service>| service.and_then(current_spec).map(|spec| &spec.networks);
             self.networks_changed |= networks(old) != networks(new);
+            let versions =
+                |service: Option<&'a Service>| service.into_iter().flat_map(|service| &service.versions);
+            self.values_released |=
+                versions(old).any(|old| versions(new).all(|new| new.number != old.number));
+        } else if let Some((_, None)) = difference.of::<Secret>() {
+            self.values_released = true; // it may have been the predecessor of an unused value
+        } else if let Some((_, None)) = difference.of::<Config>() {
+            self.values_released = true;
         } else if difference.of::<Volume>().is_some() {
             self.capacity_changed = true;
         } else if difference.of::<Grant>().is_some() {

@@ -1,9 +1,9 @@
-//! Garbage collection by the leader: expired join tokens and grants, and stack networks without services.
+//! Garbage collection by the leader: expired join tokens and grants, and the objects of stacks that no service uses.
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Grant, Network, Service};
-use bulkhead_raft::state::State;
+use bulkhead_proto::wire::{Config, Grant, Network, Secret, Service};
+use bulkhead_raft::state::{State, StateObject};
 
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 
@@ -31,6 +31,22 @@ pub(crate) fn delete_unused_networks(state: &State) -> ControllerPlan {
         .filter(|network| !network.stack.is_empty() && !network.keep_unused);
     let unused = stack_networks.filter(|network| state.users_of::<Service>(*network).next().is_none());
     unused.map(AtomicChangeSet::deleting).collect()
+}
+
+/// Deletes the secrets and configs from stack files that no service uses anymore. The next deployment would store them
+/// again.
+pub(crate) fn delete_unused_values(state: &State) -> ControllerPlan {
+    /// Plans the deletion of a current value, unless a service or an older value refers to it.
+    fn delete_if_unused<T: StateObject>(state: &State, value: &T) -> Option<AtomicChangeSet> {
+        let is_used =
+            state.users_of::<Service>(value).next().is_some() || state.users_of::<T>(value).next().is_some();
+        (value.name().is_some() && !is_used).then(|| AtomicChangeSet::deleting(value))
+    }
+    let secrets = state.all::<Secret>().filter(|secret| secret.from_stack_file);
+    let configs = state.all::<Config>().filter(|config| config.from_stack_file);
+    let secrets = secrets.filter_map(|secret| delete_if_unused(state, secret));
+    let configs = configs.filter_map(|config| delete_if_unused(state, config));
+    secrets.chain(configs).collect()
 }
 
 #[cfg(test)]

@@ -1,0 +1,63 @@
+//! Uploads the local files of services. The files of one service form an image that is named after its content.
+
+use bulkhead_proto::stack_name::stored_image_name;
+use bulkhead_proto::wire::Image;
+
+use super::LoadedStack;
+use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
+use crate::commands::image::{self, PackedImage};
+use crate::error::{CliError, Code};
+
+/// The local files of a service, which the cluster does not have yet.
+pub(super) struct MissingUpload {
+    /// The position of the service in the stack.
+    service: usize,
+    name: String,
+    image: PackedImage,
+}
+
+impl LoadedStack {
+    /// Adds the image with its local files to each service's spec, or records that the cluster does not have it.
+    pub(super) async fn find_uploads(&mut self, connection: &mut ApiConnection) -> Result<(), CliError> {
+        for (service, layer) in std::mem::take(&mut self.layers).into_iter().enumerate() {
+            // A layer that cannot be built is a problem of the stack, which is reported with the others.
+            let Ok(Some(layer)) = layer else { continue };
+            let image = image::pack_layer(&layer)?;
+            let spec = &mut self.specs.services[service];
+            let digest: String = image.manifest.hex().chars().take(12).collect();
+            let name = format!("{}-files:{digest}", spec.name.replace('_', "/"));
+            match connection
+                .get::<Image>(&stored_image_name(&self.name, &name))
+                .await
+            {
+                Ok(stored) => spec.files_id = stored.id,
+                Err(error) if error.code() != Code::NotFound => return Err(error),
+                Err(_) => self.missing_uploads.push(MissingUpload { service, name, image }),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns one line of the plan for each upload.
+    pub(super) fn describe_uploads(&self) -> Vec<String> {
+        let describe = |upload: &MissingUpload| {
+            let service = &self.specs.services[upload.service].name;
+            format!(
+                "+ image {}: the local files of {service}",
+                stored_image_name(&self.name, &upload.name)
+            )
+        };
+        self.missing_uploads.iter().map(describe).collect()
+    }
+
+    /// Sends the missing uploads to the cluster as staged images, and adds them to their services' specs.
+    pub(super) async fn stage_uploads(&mut self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+        for upload in std::mem::take(&mut self.missing_uploads) {
+            let id = image::store(app, &upload.image, self.staged_image(&upload.name)).await?;
+            self.specs.services[upload.service].files_id.clone_from(&id);
+            self.staged_image_ids.push(id);
+        }
+        Ok(())
+    }
+}
