@@ -22,6 +22,7 @@ mod impostor;
 mod mesh_client;
 mod operators;
 mod other_ports;
+mod other_stacks;
 mod raft;
 mod revoked_tasks;
 mod rogue_worker;

@@ -263,6 +263,11 @@ impl TestCluster {
         pack_probe(&self.cli_command()?, &probe.to_string_lossy(), tag).await
     }
 
+    /// Returns the path of one of the binaries that the cluster was started from.
+    pub fn binary(&self, name: &str) -> anyhow::Result<PathBuf> {
+        self.config.binary(name)
+    }
+
     pub fn admin(&self) -> anyhow::Result<&UserCredentials> {
         self.admin.as_ref().context("the cluster is not initialized yet")
     }

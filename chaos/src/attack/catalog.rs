@@ -9,6 +9,7 @@ use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
 use super::{
+    other_stacks,
     audit_log, call_floods, cli_responses, credentials, demoted_manager, host, impostor, operators,
     unauthenticated, workers,
 };
@@ -410,6 +411,38 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: Coded(Code::AuditQuota),
         slow: false,
         run: |fixture| audit_log::flood_the_log(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "foreign-secret-overwrite",
+        attack: "gives the name of another stack's secret to a value of its own",
+        capabilities: "a stack file that an admin deploys",
+        expected: Coded(Code::OtherOwner),
+        slow: false,
+        run: |fixture| other_stacks::overwrite_secret(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "foreign-secret-mount",
+        attack: "mounts a stack's secret by its id",
+        capabilities: "the key of another stack's deployer",
+        expected: Coded(Code::UnknownReference),
+        slow: false,
+        run: |fixture| other_stacks::mount_secret(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "foreign-image-copy",
+        attack: "creates an image from the digest of a stack's image",
+        capabilities: "the key of another stack's deployer",
+        expected: Coded(Code::NotFound),
+        slow: false,
+        run: |fixture| other_stacks::copy_image(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "cluster-tag-takeover",
+        attack: "stores an image under a name that every stack resolves",
+        capabilities: "the key of a stack's deployer",
+        expected: Coded(Code::Denied),
+        slow: false,
+        run: |fixture| other_stacks::move_tag(fixture).boxed_local(),
     },
     AttackCase {
         name: "socket-symlink",

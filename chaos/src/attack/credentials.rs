@@ -149,7 +149,7 @@ pub(super) async fn revoked_stream(fixture: &mut AttackFixture) -> AttackResult 
 }
 
 /// Creates the attacker's user, and returns its client after a first successful call.
-async fn log_in(fixture: &AttackFixture, request: CreateUserRequest) -> anyhow::Result<Control> {
+pub(super) async fn log_in(fixture: &AttackFixture, request: CreateUserRequest) -> anyhow::Result<Control> {
     let user = fixture
         .cluster
         .admin()?

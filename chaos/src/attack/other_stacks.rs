@@ -1,0 +1,120 @@
+//! Attacks by one stack on the objects of the stack `victim`.
+
+use anyhow::Context as _;
+use bulkhead_harness::client::{Control, new_id, new_user, secret};
+use bulkhead_proto::wire::{
+    CreateImageRequest, CreateSecretRequest, CreateServiceRequest, DeployStackRequest, Image, Kind, ListRequest,
+    RoleBinding, SecretReference, ServiceSpec, StackValue, UserRole,
+};
+use tonic::Status;
+
+use super::credentials::log_in;
+use super::fixture::AttackFixture;
+use super::{AttackOutcome, AttackResult};
+
+/// Runs an attack in which a stack file gives the name of another stack's secret to a value of its own.
+pub(super) async fn overwrite_secret(fixture: &mut AttackFixture) -> AttackResult {
+    let mut admin = fixture.control(0)?;
+    let victim = create_victim_secret(&mut admin).await?;
+    let planted = StackValue {
+        name: victim.name,
+        value: b"planted".to_vec(),
+        ..Default::default()
+    };
+    let deployment = DeployStackRequest {
+        request_id: new_id()?,
+        stack: "thief".into(),
+        secrets: vec![planted],
+        ..Default::default()
+    };
+    Ok(outcome(admin.deploy_stack(deployment).await, "replaced the secret of another stack"))
+}
+
+/// Runs an attack in which a deployer gives its service another stack's secret, which it selects by id.
+pub(super) async fn mount_secret(fixture: &mut AttackFixture) -> AttackResult {
+    fixture.cluster.pack_probe("probe:1").await?;
+    let victim = create_victim_secret(&mut fixture.control(0)?).await?;
+    let mut attacker = log_in_as_deployer(fixture, "reader").await?;
+    let request = |secrets: Vec<SecretReference>| {
+        anyhow::Ok(CreateServiceRequest {
+            request_id: new_id()?,
+            service_id: new_id()?,
+            spec: Some(ServiceSpec {
+                name: format!("reader_app{}", secrets.len()),
+                stack: "reader".into(),
+                image_name: "probe:1".into(),
+                secrets,
+                ..Default::default()
+            }),
+        })
+    };
+    attacker.create_service(request(Vec::new())?).await?;
+    let stolen = SecretReference {
+        secret_id: victim.secret_id,
+        name: "stolen".into(),
+        ..Default::default()
+    };
+    let created = attacker.create_service(request(vec![stolen])?).await;
+    Ok(outcome(created, "gave its service the secret of another stack"))
+}
+
+/// Runs an attack in which a deployer creates an image of its own from the digest of another stack's image.
+pub(super) async fn copy_image(fixture: &mut AttackFixture) -> AttackResult {
+    let probe = fixture.cluster.binary("bulkhead-probe")?;
+    let pack = ["image", "pack", &probe.to_string_lossy(), "--stack", "victim", "-t", "private:1"];
+    fixture.cluster.bulkhead(&pack).await?;
+    let mut attacker = log_in_as_deployer(fixture, "copier").await?;
+    let public = image_request(fixture, "probe:1", "copier").await?;
+    attacker.create_image(public).await?;
+    let private = image_request(fixture, "victim//private:1", "copier").await?;
+    Ok(outcome(attacker.create_image(private).await, "copied the image of another stack"))
+}
+
+/// Runs an attack in which a deployer stores an image under a name that every stack resolves.
+pub(super) async fn move_tag(fixture: &mut AttackFixture) -> AttackResult {
+    let mut attacker = log_in_as_deployer(fixture, "tagger").await?;
+    let own = image_request(fixture, "probe:1", "tagger").await?;
+    attacker.create_image(own).await?;
+    let common = image_request(fixture, "probe:1", "").await?;
+    Ok(outcome(attacker.create_image(common).await, "stored an image for the whole cluster"))
+}
+
+async fn create_victim_secret(admin: &mut Control) -> anyhow::Result<CreateSecretRequest> {
+    let mut request = secret(b"real".to_vec())?;
+    (request.name, request.stack) = (format!("victim_{}", request.name), "victim".into());
+    admin.create_secret(request.clone()).await?;
+    Ok(request)
+}
+
+/// Creates a deployer of `stack` that has the name of the stack, and returns its client.
+async fn log_in_as_deployer(fixture: &AttackFixture, stack: &str) -> anyhow::Result<Control> {
+    log_in(fixture, new_user(stack, RoleBinding::new(UserRole::Deployer, stack))?).await
+}
+
+/// Returns a request that stores the content of the image `source` as `nginx:1` in `stack`.
+async fn image_request(fixture: &mut AttackFixture, source: &str, stack: &str) -> anyhow::Result<CreateImageRequest> {
+    fixture.cluster.pack_probe("probe:1").await?;
+    let list = ListRequest {
+        selector: source.into(),
+        ..ListRequest::of(Kind::Image)
+    };
+    let found = fixture.control(0)?.list_objects(list).await?.into_inner();
+    let image = found.objects.iter().find_map(|item| item.of::<Image>());
+    let image = image.context("the manager returned no image")?;
+    Ok(CreateImageRequest {
+        request_id: new_id()?,
+        image_id: new_id()?,
+        name: "nginx:1".into(),
+        manifest_digest: image.manifest_digest.clone(),
+        manifest_size: image.manifest_size,
+        stack: stack.into(),
+        ..Default::default()
+    })
+}
+
+fn outcome<T>(response: Result<T, Status>, effect: &str) -> AttackOutcome {
+    match response {
+        Ok(_) => AttackOutcome::Succeeded(effect.to_owned()),
+        Err(status) => AttackOutcome::Blocked(status.into()),
+    }
+}
