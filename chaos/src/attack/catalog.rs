@@ -9,9 +9,8 @@ use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
 use super::{
-    other_stacks,
     audit_log, call_floods, cli_responses, credentials, demoted_manager, host, impostor, operators,
-    unauthenticated, workers,
+    other_stacks, unauthenticated, workers,
 };
 use super::{false_addresses, other_ports, revoked_tasks};
 

@@ -3,8 +3,8 @@
 use anyhow::Context as _;
 use bulkhead_harness::client::{Control, new_id, new_user, secret};
 use bulkhead_proto::wire::{
-    CreateImageRequest, CreateSecretRequest, CreateServiceRequest, DeployStackRequest, Image, Kind, ListRequest,
-    RoleBinding, SecretReference, ServiceSpec, StackValue, UserRole,
+    CreateImageRequest, CreateSecretRequest, CreateServiceRequest, DeployStackRequest, Image, Kind,
+    ListRequest, RoleBinding, SecretReference, ServiceSpec, StackValue, UserRole,
 };
 use tonic::Status;
 
@@ -27,7 +27,10 @@ pub(super) async fn overwrite_secret(fixture: &mut AttackFixture) -> AttackResul
         secrets: vec![planted],
         ..Default::default()
     };
-    Ok(outcome(admin.deploy_stack(deployment).await, "replaced the secret of another stack"))
+    Ok(outcome(
+        admin.deploy_stack(deployment).await,
+        "replaced the secret of another stack",
+    ))
 }
 
 /// Runs an attack in which a deployer gives its service another stack's secret, which it selects by id.
@@ -61,13 +64,24 @@ pub(super) async fn mount_secret(fixture: &mut AttackFixture) -> AttackResult {
 /// Runs an attack in which a deployer creates an image of its own from the digest of another stack's image.
 pub(super) async fn copy_image(fixture: &mut AttackFixture) -> AttackResult {
     let probe = fixture.cluster.binary("bulkhead-probe")?;
-    let pack = ["image", "pack", &probe.to_string_lossy(), "--stack", "victim", "-t", "private:1"];
+    let pack = [
+        "image",
+        "pack",
+        &probe.to_string_lossy(),
+        "--stack",
+        "victim",
+        "-t",
+        "private:1",
+    ];
     fixture.cluster.bulkhead(&pack).await?;
     let mut attacker = log_in_as_deployer(fixture, "copier").await?;
     let public = image_request(fixture, "probe:1", "copier").await?;
     attacker.create_image(public).await?;
     let private = image_request(fixture, "victim//private:1", "copier").await?;
-    Ok(outcome(attacker.create_image(private).await, "copied the image of another stack"))
+    Ok(outcome(
+        attacker.create_image(private).await,
+        "copied the image of another stack",
+    ))
 }
 
 /// Runs an attack in which a deployer stores an image under a name that every stack resolves.
@@ -76,7 +90,10 @@ pub(super) async fn move_tag(fixture: &mut AttackFixture) -> AttackResult {
     let own = image_request(fixture, "probe:1", "tagger").await?;
     attacker.create_image(own).await?;
     let common = image_request(fixture, "probe:1", "").await?;
-    Ok(outcome(attacker.create_image(common).await, "stored an image for the whole cluster"))
+    Ok(outcome(
+        attacker.create_image(common).await,
+        "stored an image for the whole cluster",
+    ))
 }
 
 async fn create_victim_secret(admin: &mut Control) -> anyhow::Result<CreateSecretRequest> {
@@ -88,11 +105,19 @@ async fn create_victim_secret(admin: &mut Control) -> anyhow::Result<CreateSecre
 
 /// Creates a deployer of `stack` that has the name of the stack, and returns its client.
 async fn log_in_as_deployer(fixture: &AttackFixture, stack: &str) -> anyhow::Result<Control> {
-    log_in(fixture, new_user(stack, RoleBinding::new(UserRole::Deployer, stack))?).await
+    log_in(
+        fixture,
+        new_user(stack, RoleBinding::new(UserRole::Deployer, stack))?,
+    )
+    .await
 }
 
 /// Returns a request that stores the content of the image `source` as `nginx:1` in `stack`.
-async fn image_request(fixture: &mut AttackFixture, source: &str, stack: &str) -> anyhow::Result<CreateImageRequest> {
+async fn image_request(
+    fixture: &mut AttackFixture,
+    source: &str,
+    stack: &str,
+) -> anyhow::Result<CreateImageRequest> {
     fixture.cluster.pack_probe("probe:1").await?;
     let list = ListRequest {
         selector: source.into(),
