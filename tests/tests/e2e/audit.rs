@@ -1,7 +1,9 @@
 //! Every manager's audit log records each operation on identities and secrets exactly once, and is
 //! tamper-evident.
 
-use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
+use std::os::unix::fs::PermissionsExt as _;
+
+use bulkhead_tests::{OutputFollower, SpawnedManager, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
 /// Returns a join token with this cluster's root digest and an unknown secret.
@@ -169,4 +171,53 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
     cluster
         .run("audit --object colour/red")
         .assert_usage_error("--object");
+}
+
+#[test]
+fn auditor_follows_the_log_and_forwarding_resumes_without_gaps_after_a_restart() {
+    if !may_run() {
+        return;
+    }
+    // The manager runs as its own user. It cannot write to the sink until the directory is opened up.
+    let sink = tempfile::tempdir_in("/tmp").expect("a directory");
+    let set_mode =
+        |mode| std::fs::set_permissions(sink.path(), std::fs::Permissions::from_mode(mode)).expect("ours");
+    let file = sink.path().join("audit.jsonl");
+    let cluster = TestCluster::empty();
+    set_mode(0o500);
+    cluster.ok(&format!(
+        "dev up --managers 1 --workers 1 --send-audit file:{}",
+        file.display()
+    ));
+    cluster.add_user("eye", "--role auditor");
+    let mut follower = OutputFollower::start(&mut cluster.command("--context eye audit --follow"));
+    follower.wait_for_line("user/eye");
+    cluster.secret("before", b"x");
+    follower.wait_for_line("secret/before");
+
+    let until_forwarded = || {
+        let last = cluster.json("--context eye audit --verify")["last"]
+            .as_u64()
+            .expect("a number");
+        eventually("the sink has every record", || {
+            let lines = std::fs::read_to_string(&file).map_err(|error| error.to_string())?;
+            let records = lines
+                .lines()
+                .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+            let numbers: Vec<u64> = records.filter_map(|record| record["sequence"].as_u64()).collect();
+            let is_complete = (1..=last).all(|number| numbers.contains(&number));
+            is_complete.then(|| numbers.clone()).ok_or(format!("{numbers:?}"))
+        })
+    };
+    set_mode(0o777);
+    until_forwarded();
+    // The manager saves its checkpoint before it sends another record.
+    cluster.secret("checkpoint", b"x");
+    until_forwarded();
+    cluster.ok("dev kill manager-1");
+    cluster.ok("dev start manager-1");
+    cluster.until("manager-1", "ready");
+    cluster.secret("after", b"x");
+    let first_records = until_forwarded().into_iter().filter(|number| *number == 1);
+    assert_eq!(first_records.count(), 1, "forwarding starts over after a restart");
 }
