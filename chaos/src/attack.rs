@@ -17,6 +17,7 @@ mod demoted_manager;
 mod denial;
 mod false_addresses;
 mod fixture;
+mod floods;
 mod host;
 mod impostor;
 mod mesh_client;

@@ -9,7 +9,7 @@ use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
 use super::{
-    audit_log, call_floods, cli_responses, credentials, demoted_manager, host, impostor, operators,
+    audit_log, call_floods, cli_responses, credentials, demoted_manager, floods, host, impostor, operators,
     other_stacks, unauthenticated, workers,
 };
 use super::{false_addresses, other_ports, revoked_tasks};
@@ -466,5 +466,45 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: AttackRejection::Ignored,
         slow: true,
         run: |fixture| demoted_manager::resists_demotion(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "mesh-port-flood",
+        attack: "keeps 700 silent connections open to a worker's mesh port",
+        capabilities: NETWORK_ACCESS,
+        expected: AttackRejection::Closed,
+        slow: true,
+        run: |fixture| floods::mesh_port(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "unread-http2-responses",
+        attack: "requests 2,048 endless responses over HTTP/2, and reads none of them",
+        capabilities: NETWORK_ACCESS,
+        expected: AttackRejection::RateLimited,
+        slow: true,
+        run: |fixture| floods::unread_responses(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "published-port-flood",
+        attack: "opens more idle connections to a published port than the proxy has descriptors for",
+        capabilities: NETWORK_ACCESS,
+        expected: AttackRejection::Closed,
+        slow: true,
+        run: |fixture| floods::published_port(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "task-connection-flood",
+        attack: "opens connections to its upstream until the proxy has no descriptors left",
+        capabilities: "code in a task",
+        expected: AttackRejection::Closed,
+        slow: true,
+        run: |fixture| floods::task_connections(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "tunnel-stream-flood",
+        attack: "opens more streams in a tunnel than the other node's proxy has descriptors for",
+        capabilities: "the key of a task",
+        expected: AttackRejection::Closed,
+        slow: true,
+        run: |fixture| floods::tunnel_streams(fixture).boxed_local(),
     },
 ];

@@ -29,7 +29,7 @@ const OTHER_PORT: u16 = 22;
 pub(super) struct MeshClient {
     svid: SpiffeCredentials,
     issuers: TrustedWorkloadIssuers,
-    victim: TaskId,
+    pub(super) victim: TaskId,
     host: String,
 }
 
