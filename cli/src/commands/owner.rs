@@ -2,12 +2,11 @@
 
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::stack_name;
-use bulkhead_proto::wire::GetCurrentUserRequest;
 use clap::Args;
 
 use crate::app::CliInvocation;
 use crate::args::parsers;
-use crate::client::connection::{ApiConnection, Control};
+use crate::client::connection::ApiConnection;
 use crate::error::CliError;
 
 /// The flag that names the owner of a new object.
@@ -38,7 +37,7 @@ impl OwnerArgs {
     pub(crate) async fn image_stack(&self, connection: &mut ApiConnection) -> Result<String, CliError> {
         match &self.stack {
             Some(stack) => Ok(stack.clone()),
-            None => Ok(only_stack(&current_access(connection).await?)),
+            None => Ok(only_stack(&connection.access().await?)),
         }
     }
 
@@ -62,16 +61,6 @@ impl OwnerArgs {
             stack,
         })
     }
-}
-
-/// Returns the permissions of the user of this connection.
-pub(crate) async fn current_access(connection: &mut ApiConnection) -> Result<UserAccess, CliError> {
-    let user = connection.query(
-        "current user",
-        GetCurrentUserRequest {},
-        Control::get_current_user,
-    );
-    user.await.map(|user| UserAccess::new(&user.name, &user.bindings))
 }
 
 /// Returns the stack that a user may deploy to, if there is exactly one. Otherwise returns an empty name.

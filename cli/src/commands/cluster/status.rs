@@ -1,6 +1,7 @@
 //! `cluster status`: shows the state of the cluster on one screen.
 
 use bulkhead_identity::keys::recovery_key::fingerprint;
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus};
 use serde_json::{Value, json};
 
@@ -22,23 +23,20 @@ const MAX_LISTED_NAMES: usize = 10;
 pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
-    // A stale manager serves no other request.
-    let nodes: Vec<Node> = if status.stale {
-        Vec::new()
-    } else {
-        connection.all().await?
-    };
+    // A stale manager serves no other request, and a user with a role such as `metrics` may not list nodes.
+    let lists_nodes = !status.stale && connection.access().await?.allows_anywhere(Permission::Read);
+    let nodes: Vec<Node> = if lists_nodes { connection.all().await? } else { Vec::new() };
     let machines = ClusterHost::group(&nodes);
     let now = text::now_ms();
     app.show(
         || format_text(&status, &machines, now),
         || {
             let mut json = json(&status);
-            json["nodes"] = json!((!status.stale).then_some(machines.len()));
-            json["nodes_ready"] = json!((!status.stale).then_some(count_ready(&machines)));
+            json["nodes"] = json!(lists_nodes.then_some(machines.len()));
+            json["nodes_ready"] = json!(lists_nodes.then_some(count_ready(&machines)));
             let versions = ClusterVersions::of(&machines);
             json["versions"] = versions.json();
-            json["upgrade_in_progress"] = json!((!status.stale).then_some(versions.is_upgrade_in_progress()));
+            json["upgrade_in_progress"] = json!(lists_nodes.then_some(versions.is_upgrade_in_progress()));
             json["attention"] = attention_items(&status, &machines, now).into();
             json
         },
@@ -58,6 +56,8 @@ fn format_text(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> St
         out.push("managers   NO QUORUM: the responding manager has no contact with a majority; its data may be outdated".into());
     } else {
         out.push(format!("managers   {}", managers(status)));
+    }
+    if !machines.is_empty() {
         out.push(format!(
             "nodes      {} of {} ready",
             count_ready(machines),
@@ -400,7 +400,6 @@ mod tests {
         let want = "\
 cluster    aaaaaaaaaaaaaaaaaaaaaaaaaa
 managers   2 of 3 reachable; can lose none
-nodes      0 of 0 ready
 tasks      3 running, 0 pending
 
 Needs attention:

@@ -10,7 +10,6 @@ use clap::Args;
 use super::exchange::{TransferredImage, describe_move, digest, find_stored, pull};
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
-use crate::commands::owner::current_access;
 use crate::error::{CliError, Code};
 use crate::output::{ProgressDisplay, ProgressKind, text};
 
@@ -200,7 +199,7 @@ async fn apply_policy(
         .is_some_and(|stored| stored.stack == request.stack);
     if !is_own
         && !request.stack.is_empty()
-        && current_access(connection).await?.allows(Permission::Deploy, "")
+        && connection.access().await?.allows(Permission::Deploy, "")
     {
         request.stack.clear();
     }
