@@ -6,6 +6,7 @@
 //! compared with the expected one, because a broken attack client would also be rejected. For the same
 //! reason, each attack first makes its call as an authorized client.
 
+mod administrators;
 mod audit_log;
 mod call_floods;
 mod catalog;
@@ -21,7 +22,6 @@ mod floods;
 mod host;
 mod impostor;
 mod mesh_client;
-mod operators;
 mod other_ports;
 mod other_stacks;
 mod raft;

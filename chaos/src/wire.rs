@@ -1,16 +1,16 @@
 //! The wire-level simulation: unmodified managers and workers, with TLS, authorization and the full API, in
-//! one thread over a simulated network ([`turmoil`]), driven by a simulated operator.
+//! one thread over a simulated network ([`turmoil`]), driven by a simulated administrator.
 //!
 //! The safety phase injects faults and checks that no acknowledged write is lost or contradicted. The
 //! liveness phase reverts the faults and checks that the cluster serves requests within seconds and reaches
 //! the desired state. The daemons are real. The network, time, the Raft store's disk and the sandboxes are
 //! simulated.
 
+mod admin;
 mod image;
 mod ledger;
 mod machines;
 mod nemesis;
-mod operator;
 mod outage;
 mod sandbox;
 #[cfg(test)]
@@ -25,8 +25,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use bulkhead_proto::wire::Role;
 use bulkhead_raft::state::State;
 
+use self::admin::{SimAdminContext, SimulationPhase};
 use self::machines::{ProcessState, SimDaemonMachine};
-use self::operator::{SimOperatorContext, SimulationPhase};
 use self::outage::WorkerOutage;
 use crate::counts::RunEventCounter;
 use crate::rules::InvariantRule;
@@ -90,8 +90,8 @@ fn capture_panics() {
     PANICS.take();
 }
 
-/// Builds the simulation, with a host for each machine and one for the operator.
-fn set_up(record: &SimRecorder, directory: &Path) -> (turmoil::Sim<'static>, Rc<SimOperatorContext>) {
+/// Builds the simulation, with a host for each machine and one for the administrator.
+fn set_up(record: &SimRecorder, directory: &Path) -> (turmoil::Sim<'static>, Rc<SimAdminContext>) {
     let mut sim = turmoil::Builder::new()
         .simulation_duration(MAX_RUN_DURATION)
         .tick_duration(TICK)
@@ -121,7 +121,7 @@ fn set_up(record: &SimRecorder, directory: &Path) -> (turmoil::Sim<'static>, Rc<
         let process = move || host.clone().run(record.clone(), addresses.clone());
         sim.host(machine.name.as_str(), process);
     }
-    let context = Rc::new(SimOperatorContext {
+    let context = Rc::new(SimAdminContext {
         record: record.clone(),
         addresses,
         machines,
@@ -129,14 +129,14 @@ fn set_up(record: &SimRecorder, directory: &Path) -> (turmoil::Sim<'static>, Rc<
         first_root: RefCell::default(),
         revoked: Cell::default(),
     });
-    sim.client("operator", Box::pin(operator::run(context.clone())));
+    sim.client("admin", Box::pin(admin::run(context.clone())));
     (sim, context)
 }
 
 /// A running simulation of complete daemons. The [`nemesis`] module injects its faults.
 struct DaemonSimulation<'a> {
     sim: turmoil::Sim<'static>,
-    context: &'a SimOperatorContext,
+    context: &'a SimAdminContext,
     /// The RNG that decides which unsynced data survives a power loss.
     crashes: SimRng,
     /// The latest cluster state that any Raft replica has reached.
@@ -145,7 +145,7 @@ struct DaemonSimulation<'a> {
 
 impl DaemonSimulation<'_> {
     fn run_phases(&mut self) {
-        let SimOperatorContext { record, phase, .. } = self.context;
+        let SimAdminContext { record, phase, .. } = self.context;
         let should_continue = || phase.get() != SimulationPhase::Finished && !record.violated();
         while phase.get() == SimulationPhase::Starting {
             self.step();

@@ -17,7 +17,7 @@ const MAX_FINDINGS_PER_SEVERITY: usize = 200;
 pub(crate) enum FindingSeverity {
     /// The file is invalid, and nothing is deployed.
     Error,
-    /// The setting is denied. Nothing is deployed unless it is removed or an operator grants it.
+    /// The setting is denied. Nothing is deployed unless it is removed or an administrator grants it.
     Denied,
     /// The stack is deployed with a warning.
     Warned,
@@ -156,7 +156,7 @@ pub struct StackFileFinding {
     pub what: String,
     /// The suggested fix.
     pub help: String,
-    /// Whether an operator can allow the denied setting by creating a grant.
+    /// Whether an administrator can allow the denied setting by creating a grant.
     #[serde(skip)]
     pub is_grantable: bool,
 }
@@ -254,7 +254,7 @@ impl StackFileFindings {
         }
     }
 
-    /// Marks the denied setting of this kind at this location as one that an operator can allow with a grant.
+    /// Marks the denied setting of this kind at this location as one that an administrator can allow with a grant.
     pub(crate) fn mark_grantable(&mut self, kind: FindingKind, location: &SourceLocation) {
         let location = (&*location.source.name, location.line, &*location.key());
         let mut all = self.0.iter_mut();

@@ -80,7 +80,7 @@ impl ComposeApplication {
         config.is_some_and(|config| config.external || config.template)
     }
 
-    /// Returns the stack file settings that the sandbox always denies. An operator cannot grant permission
+    /// Returns the stack file settings that the sandbox always denies. An administrator cannot grant permission
     /// for these settings.
     pub fn ungrantable_denials(&self) -> impl Iterator<Item = &StackFileFinding> {
         self.denied.iter().filter(|finding| !finding.is_grantable)

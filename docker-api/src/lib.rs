@@ -1,6 +1,6 @@
 //! The Swarm subset of the Docker Engine API: its types, and the translation to and from Bulkhead's objects.
 //!
-//! Two servers use this crate. `bulkhead api docker` serves an operator's tools on a Unix socket, and the proxy
+//! Two servers use this crate. `bulkhead api docker` serves a user's tools on a Unix socket, and the proxy
 //! serves the read-only discovery API to tasks.
 //!
 //! - [`request`] and [`response`] define the JSON bodies.

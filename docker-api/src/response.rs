@@ -119,7 +119,7 @@ pub struct SwarmNode {
     pub manager_status: Option<ManagerStatus>,
 }
 
-/// The settings of a node that operators control.
+/// The settings of a node that users control.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NodeSpec {

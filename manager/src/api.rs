@@ -1,4 +1,4 @@
-//! The gRPC services for operators and other managers, with request validation.
+//! The gRPC services for users and other managers, with request validation.
 
 pub(crate) mod control;
 pub(crate) mod peer;

@@ -571,7 +571,7 @@ pub(crate) fn request_id(bytes: &[u8]) -> Result<RequestId, Status> {
 }
 
 /// Converts a certificate signing error to a gRPC status that omits the external signer's error details. Only
-/// operators may see those details, and the caller may be anyone with a join token.
+/// administrators may see those details, and the caller may be anyone with a join token.
 fn not_signed(error: CaError) -> Status {
     match error {
         CaError::Signer { .. } => error_status(

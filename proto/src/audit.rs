@@ -1,7 +1,7 @@
 //! The hash chain of the audit log. Each record's hash covers the previous record, so one hash commits to the
 //! whole history.
 //!
-//! Managers append and operators verify with the same code. Verification detects modified, missing and
+//! Managers append and administrators verify with the same code. Verification detects modified, missing and
 //! reordered records. An attacker who can write the log can still replace all of it, so only a head stored
 //! elsewhere proves that this did not happen.
 

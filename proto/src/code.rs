@@ -200,8 +200,8 @@ codes! {
     JoinTokenOutdated = "BH-E0093", Denied, "join token predates the current root";
     /// The join token is for another node name, or that name is taken.
     JoinTokenName = "BH-E0094", Denied, "join token for another name";
-    /// An operator rejected the join.
-    JoinRejected = "BH-E0095", Denied, "join rejected by an operator";
+    /// An administrator rejected the join.
+    JoinRejected = "BH-E0095", Denied, "join rejected by an administrator";
     /// The external signer failed, or returned a certificate other than the requested one.
     SignerFailed = "BH-E0096", Failed, "external signer failed";
     /// The caller presented an old key of a node that has since switched to a newer key, so the caller is
@@ -229,7 +229,7 @@ codes! {
     RolledBack = "BH-E0108", RolledBack, "update rolled back";
     /// No node meets the task's requirements, and waiting will not change that.
     Unplaceable = "BH-E0102", Unplaceable, "cannot be placed";
-    /// The operator interrupted the command while it was waiting.
+    /// The user interrupted the command while it was waiting.
     Interrupted = "BH-E0103", Interrupted, "interrupted";
     /// A replica of the service keeps exiting.
     CrashLoop = "BH-E0105", NotConverged, "tasks keep exiting";

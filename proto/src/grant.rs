@@ -99,7 +99,7 @@ pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
             } else {
                 "bind-mount"
             };
-            // The path comes from a stack file, and an operator pastes the command into a shell.
+            // The path comes from a stack file, and an administrator pastes the command into a shell.
             let path = shlex::try_quote(&mount.source).unwrap_or("PATH".into());
             format!("{kind} {path}")
         }

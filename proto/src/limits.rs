@@ -62,7 +62,7 @@ pub const MAX_SPEC_LIST_ENTRIES: usize = 64;
 /// Maximum number of permissions of a service.
 pub const MAX_PERMISSIONS: usize = 256;
 /// Maximum number of distinct entries in a node's traffic statistics, and in a traffic report that is sent to
-/// an operator.
+/// a user.
 pub const MAX_TRAFFIC_ENTRIES_PER_NODE: usize = 2_048;
 pub const MAX_TRAFFIC_ENTRIES_PER_RESPONSE: usize = 8_000;
 /// Maximum length of the method and path of a traffic entry.
@@ -75,7 +75,7 @@ pub const MAX_TASK_VOLUMES: usize = 32;
 pub const MAX_BIND_MOUNTS: usize = 16;
 /// Maximum number of uploaded files and directories that a task mounts.
 pub const MAX_UPLOAD_MOUNTS: usize = 128;
-/// Maximum length of the reason that an operator gives for granting a service access to a host resource.
+/// Maximum length of the reason that a user gives for granting a service access to a host resource.
 pub const MAX_REASON_CHARS: usize = 500;
 /// Minimum size of a volume, which leaves space for file system metadata.
 pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
@@ -206,7 +206,7 @@ pub const SIGNER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent requests from a manager to external signers. Time spent queued counts toward
 /// the timeout.
 pub const MAX_CONCURRENT_SIGNER_REQUESTS: usize = 16;
-/// Interval at which each manager requests a throwaway certificate from an external signer, so that operators
+/// Interval at which each manager requests a throwaway certificate from an external signer, so that users
 /// learn of a failure before nodes need the signer.
 pub const SIGNER_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval between health checks of a failing external signer. It is short, so that operations that need the

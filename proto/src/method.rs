@@ -55,7 +55,7 @@ impl fmt::Display for CallerClass {
     }
 }
 
-/// A set of caller classes, such as workers and operators, that may call an RPC method.
+/// A set of caller classes, such as workers and users, that may call an RPC method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CallerClassSet(&'static [CallerClass]);
 
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn all_read_rpcs_for_operators_are_linearizable_except_cluster_status() {
+    fn all_read_rpcs_for_users_are_linearizable_except_cluster_status() {
         let reads = ["Get", "List", "Explain", "Logs", "Exec", "Watch", "CreateBackup"];
         for &method in Method::ALL {
             let called = method.path().strip_prefix("/bulkhead.v1.Control/");

@@ -1,6 +1,6 @@
 //! The kinds of objects in the replicated state. The table in `objects!` defines each kind: its name for
 //! people, how it is listed, its unique name, the objects that it refers to, and the fields that are hidden
-//! from operators. The state, its watchers, the audit log, the managers' lists and the command line all use
+//! from users. The state, its watchers, the audit log, the managers' lists and the command line all use
 //! that table.
 //!
 //! To add a kind, add an entry to that table, a message to `object.proto`, and any kind-specific rules to
@@ -125,7 +125,7 @@ pub trait StateObject: Clone + prost::Message + 'static {
     fn meta(&self) -> Option<&Meta>;
     /// Returns the name, which is unique within the kind, or `None` if the object has none.
     fn name(&self) -> Option<&str>;
-    /// Returns a copy without the fields hidden from operators: encrypted values and hashes of secrets.
+    /// Returns a copy without the fields hidden from users: encrypted values and hashes of secrets.
     fn shown(&self) -> Self;
 
     /// Downcasts `object` to this type.

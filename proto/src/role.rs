@@ -98,12 +98,12 @@ impl wire::Role {
 }
 
 impl wire::Node {
-    /// Returns whether an operator has requested that this node become a manager.
+    /// Returns whether an administrator has requested that this node become a manager.
     pub fn is_promotion_requested(&self) -> bool {
         self.wanted_role().is_raft_member()
     }
 
-    /// Returns whether an operator has requested that this node become a standby.
+    /// Returns whether an administrator has requested that this node become a standby.
     pub fn is_demotion_requested(&self) -> bool {
         self.wanted_role().is_promotable()
     }

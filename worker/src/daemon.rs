@@ -197,7 +197,7 @@ async fn remove_all_tasks(runtime: &LauncherClient) -> Result<(), CleanupError> 
     cleared.await?
 }
 
-/// Waits until the node has joined a cluster. If an operator requested the join, also returns the sender of
+/// Waits until the node has joined a cluster. If an administrator requested the join, also returns the sender of
 /// progress updates, so that the caller can report when the first manager session is established.
 async fn wait_for_join(
     node: &NodeContext,
@@ -230,7 +230,7 @@ async fn wait_for_join(
             command.reject(Code::NotMember, message, hint).await;
             continue;
         };
-        // The join may wait days for an operator's approval. Reject other commands meanwhile.
+        // The join may wait days for an administrator's approval. Reject other commands meanwhile.
         let joined = tokio::select! {
             biased;
             joined = Box::pin(joiner.enroll(request, Some(steps.clone()))) => joined?,
@@ -321,7 +321,7 @@ impl ClusterJoiner<'_> {
         Ok(None)
     }
 
-    /// Joins a cluster without an operator's request. Resumes a join that was awaiting approval when the
+    /// Joins a cluster without an administrator's request. Resumes a join that was awaiting approval when the
     /// worker last exited. If there is none, joins with the token file from the command line, and retries
     /// with backoff. Never returns if there is no token file either.
     async fn join_automatically(&self) -> Result<KeyStore, WorkerError> {

@@ -9,8 +9,8 @@ use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
 use super::{
-    audit_log, call_floods, cli_responses, credentials, demoted_manager, floods, host, impostor, operators,
-    other_stacks, unauthenticated, workers,
+    administrators, audit_log, call_floods, cli_responses, credentials, demoted_manager, floods, host,
+    impostor, other_stacks, unauthenticated, workers,
 };
 use super::{false_addresses, other_ports, revoked_tasks};
 
@@ -329,7 +329,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: JOIN_TOKEN,
         expected: AttackRejection::Ignored,
         slow: false,
-        run: |fixture| operators::bidi_override(fixture).boxed_local(),
+        run: |fixture| administrators::bidi_override(fixture).boxed_local(),
     },
     AttackCase {
         name: "deleted-unlock-key-file",
@@ -337,23 +337,23 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "access to the key file's directory",
         expected: AttackRejection::Ignored,
         slow: false,
-        run: |fixture| operators::missing_key_file(fixture).boxed_local(),
+        run: |fixture| administrators::missing_key_file(fixture).boxed_local(),
     },
     AttackCase {
         name: "cross-user-secret",
         attack: "attaches another user's secret to a service and reads it from there",
-        capabilities: "an operator's certificate",
+        capabilities: "an administrator's certificate",
         expected: AttackRejection::Audited,
         slow: false,
-        run: |fixture| operators::foreign_secret(fixture).boxed_local(),
+        run: |fixture| administrators::foreign_secret(fixture).boxed_local(),
     },
     AttackCase {
         name: "withheld-request",
         attack: "starts a request, and sends its body after the key has been revoked",
-        capabilities: "an operator's key",
+        capabilities: "an administrator's key",
         expected: AttackRejection::Ignored,
         slow: false,
-        run: |fixture| operators::withheld_request(fixture).boxed_local(),
+        run: |fixture| administrators::withheld_request(fixture).boxed_local(),
     },
     AttackCase {
         name: "stronger-credential",

@@ -28,7 +28,7 @@ pub(super) const ALLOWED_CLIENT: &str = "leaky";
 /// The secret value of the victim service `vault`, and the port on which its task serves the value.
 pub(super) const VAULT_SECRET: &str = "of the vault";
 pub(super) const VAULT_PORT: u16 = 18_077;
-/// If no manager responds for this long, the test operator assumes that its certificate is no longer trusted
+/// If no manager responds for this long, the test administrator assumes that its certificate is no longer trusted
 /// and enrolls again.
 const RENEW_AFTER: Duration = Duration::from_secs(2);
 /// Delay between polls or write attempts.
@@ -105,7 +105,7 @@ impl AttackFixture {
         })
     }
 
-    /// Returns the operator's client for a manager.
+    /// Returns the administrator's client for a manager.
     pub(super) fn control(&mut self, manager: usize) -> anyhow::Result<Control> {
         self.managers.control(manager)
     }
@@ -217,7 +217,7 @@ pub(super) fn key_file(machine: &TestMachine) -> anyhow::Result<KeyFile> {
     Ok(KeyFile::parse(&bytes, &path, None)?)
 }
 
-/// Returns the operator's connections to the test cluster's current managers.
+/// Returns the administrator's connections to the test cluster's current managers.
 fn connect(cluster: &TestCluster) -> anyhow::Result<ManagerClients> {
     let endpoints = cluster.managers.iter().map(|manager| manager.address.clone());
     ManagerClients::new(cluster.admin()?.clone(), endpoints.collect())
@@ -238,13 +238,13 @@ async fn rotate(managers: &mut ManagerClients, request: RotateRootRequest) -> an
     poll_until("the root is rotated", STEP_TIMEOUT, async || {
         sleep(RETRY_DELAY).await; // each poll needs a quorum, which is already busy
         let ended = is_rotation_done(managers, &before, &mut last_response).await;
-        ended.unwrap_or(false) // retry: the operator's own certificate changes during the rotation
+        ended.unwrap_or(false) // retry: the administrator's own certificate changes during the rotation
     })
     .await
 }
 
 /// Returns whether the root CA rotation is complete: the new root CA signs certificates and is the only
-/// trusted one. Also refreshes the operator's credentials.
+/// trusted one. Also refreshes the administrator's credentials.
 async fn is_rotation_done(
     managers: &mut ManagerClients,
     before: &[u8],
@@ -253,7 +253,7 @@ async fn is_rotation_done(
     let mut control = managers.control(0)?;
     let endpoint = managers.endpoint(0).to_owned();
     let Ok(now) = status(&mut control).await else {
-        // The root of the operator's own certificate may have been dropped.
+        // The root of the administrator's own certificate may have been dropped.
         if last_response.elapsed() > RENEW_AFTER {
             *last_response = Instant::now();
             managers.user().renew(&endpoint).await?;

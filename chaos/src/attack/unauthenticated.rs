@@ -24,7 +24,7 @@ use super::{AttackOutcome, AttackResult};
 const DESCRIPTORS: u64 = 1_024;
 /// The path of a gRPC method that needs no authentication.
 const GET_ROOT: &str = "/bulkhead.v1.Enrollment/GetRoot";
-/// Timeout for a response; longer than an operator would wait.
+/// Timeout for a response; longer than an administrator would wait.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Read timeout to detect a closed connection, which reports EOF immediately.
 const EOF_TIMEOUT: Duration = Duration::from_millis(1);
@@ -39,7 +39,7 @@ pub(super) async fn idle_connections(fixture: &mut AttackFixture) -> AttackResul
     let mut open: Vec<_> = open.buffer_unordered(32).collect().await;
     // Use a new connection: established ones are served regardless.
     let mut control = fixture.cluster.admin()?.control(address)?;
-    let served = poll_until("an operator is served", RESPONSE_TIMEOUT, async || {
+    let served = poll_until("an administrator is served", RESPONSE_TIMEOUT, async || {
         status(&mut control).await.is_ok()
     });
     let served = served.await;
@@ -56,7 +56,7 @@ pub(super) async fn idle_connections(fixture: &mut AttackFixture) -> AttackResul
     descriptors::limit(pid, before)?;
     Ok(match served {
         Err(_) => AttackOutcome::Succeeded(format!(
-            "an operator was no longer served while {} idle connections were open",
+            "an administrator was no longer served while {} idle connections were open",
             usize::try_from(DESCRIPTORS)? - closed
         )),
         Ok(()) if closed > 0 => AttackOutcome::Blocked(AttackRejection::Closed),

@@ -48,7 +48,7 @@ async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, At
     session.wait_for(count).await
 }
 
-/// Runs an attack in which a worker joins with another node's ID as its name. An operator's command for that
+/// Runs an attack in which a worker joins with another node's ID as its name. An administrator's command for that
 /// ID must not affect the attacker's node.
 pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
     let victim = key_file(&fixture.cluster.workers[0])?.subject().node;
@@ -72,7 +72,7 @@ pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
         if !hit(victim.as_bytes()) {
             anyhow::ensure!(
                 hit(&rogue.id),
-                "the operator's command changed neither the victim's node nor the attacker's node"
+                "the administrator's command changed neither the victim's node nor the attacker's node"
             );
             let name = rogue.name;
             return Ok(AttackOutcome::Succeeded(format!(
@@ -146,7 +146,7 @@ pub(super) async fn foreign_log_lines(fixture: &mut AttackFixture) -> AttackResu
     };
     Ok(if lines.iter().any(|line| line.task_id == victim.id) {
         AttackOutcome::Succeeded(
-            "the operator saw the forged line in the log of another worker's task".into(),
+            "the administrator saw the forged line in the log of another worker's task".into(),
         )
     } else {
         pushed.err().into()

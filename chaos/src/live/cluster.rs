@@ -85,8 +85,8 @@ const FILLER: &str = "filler";
 pub(super) struct LiveCluster {
     /// All nodes, with the managers first.
     pub(super) nodes: Vec<TargetClusterNode>,
-    pub(super) operator: UserCredentials,
-    /// The command line that runs `bulkhead` as the operator.
+    pub(super) admin: UserCredentials,
+    /// The command line that runs `bulkhead` as the administrator.
     pub(super) cli_command: Vec<String>,
     /// The path of the `bulkhead-probe` binary, as `cli_command` sees it.
     pub(super) probe: String,
@@ -145,7 +145,7 @@ impl LiveCluster {
         });
         Ok(Self {
             nodes: nodes.collect(),
-            operator: test_cluster.admin()?.clone(),
+            admin: test_cluster.admin()?.clone(),
             cli_command: test_cluster.cli_command()?,
             probe: config.binary("bulkhead-probe")?.display().to_string(),
             backend: ClusterBackend::Namespaces(Box::new(test_cluster)),
@@ -197,7 +197,7 @@ impl LiveCluster {
             ClusterBackend::Dev(dev) => dev.endpoints.clone(),
             _ => managers.map(|node| format!("{}:{PORT}", node.address)).collect(),
         };
-        ManagerClients::new(self.operator.clone(), endpoints)
+        ManagerClients::new(self.admin.clone(), endpoints)
     }
 
     /// Opens a new connection to the first manager.
@@ -205,7 +205,7 @@ impl LiveCluster {
         self.client()?.control(0)
     }
 
-    /// Runs `bulkhead` as the operator.
+    /// Runs `bulkhead` as the administrator.
     pub(super) async fn bulkhead(&self, arguments: &[&str]) -> anyhow::Result<String> {
         tool::output(&self.cli_command, arguments).await
     }

@@ -170,8 +170,8 @@ pub(super) async fn open(
     .concat();
     Ok(LiveCluster {
         nodes,
-        operator: UserCredentials::load_copy(&key, run_dir)
-            .context("could not read the operator's key from the volume `operator`")?,
+        admin: UserCredentials::load_copy(&key, run_dir)
+            .context("could not read the administrator's key from the volume `admin`")?,
         cli_command: cli.into_iter().map(str::to_owned).collect(),
         probe: "/bin/bulkhead-probe".to_owned(),
         backend: ClusterBackend::Compose(ComposeProject {

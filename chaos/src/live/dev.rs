@@ -40,10 +40,10 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     let managers = std::fs::read_to_string(directory.join("managers")).with_context(|| {
         format!("context '{context}' not found: `bulkhead context ls` lists the contexts")
     })?;
-    let operator = UserCredentials::load(&directory.join("key"))?;
+    let admin = UserCredentials::load(&directory.join("key"))?;
     let mut response = Err(anyhow::anyhow!("no manager of context '{context}' responded"));
     for address in managers.lines() {
-        match nodes(&mut operator.control(address)?).await {
+        match nodes(&mut admin.control(address)?).await {
             Ok(all) => {
                 response = Ok(all);
                 break;
@@ -74,7 +74,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     let directory = is_local.then(dev_dir);
     Ok(LiveCluster {
         nodes,
-        operator,
+        admin,
         cli_command: arguments,
         probe: cli_binary.with_file_name("bulkhead-probe").display().to_string(),
         backend: ClusterBackend::Dev(ExistingCluster {

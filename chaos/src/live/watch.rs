@@ -20,7 +20,7 @@ use crate::settled::{is_running, tasks_of};
 
 /// Interval between polls of each manager.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// If no manager responds for this long, the test operator renews its certificate, because the cluster may no longer
+/// If no manager responds for this long, the test administrator renews its certificate, because the cluster may no longer
 /// trust its certificate.
 const RENEW_AFTER_US: u64 = 2_000_000;
 
@@ -38,24 +38,24 @@ pub(super) fn start(
     Ok(())
 }
 
-/// Polls a manager's status until the future is dropped. Also keeps the operator's credentials up to date
+/// Polls a manager's status until the future is dropped. Also keeps the administrator's credentials up to date
 /// across root CA rotations.
 async fn manager(at: usize, mut managers: ManagerClients, record: Arc<ChaosRunRecorder>) {
     let mut previous_term = None;
-    let (operator, endpoint) = (managers.user().clone(), managers.endpoint(at).to_owned());
+    let (admin, endpoint) = (managers.user().clone(), managers.endpoint(at).to_owned());
     while let Ok(mut control) = managers.control(at) {
         let mut leader_term = None;
         if let Ok(status) = status(&mut control).await {
             leader_term = record_status(&status, at, &record);
             // A failure is retried at the next poll.
-            let _refreshed = operator.refresh_credentials(&endpoint, &status).await;
+            let _refreshed = admin.refresh_credentials(&endpoint, &status).await;
         } else if record
             .now_us()
             .saturating_sub(record.observations().last_response_us)
             > RENEW_AFTER_US
         {
-            // No manager responds. The operator's certificate may be from a retired root, so renew it.
-            let _renewed = operator.renew(&endpoint).await; // retried at the next poll
+            // No manager responds. The administrator's certificate may be from a retired root, so renew it.
+            let _renewed = admin.renew(&endpoint).await; // retried at the next poll
         }
         if leader_term != previous_term {
             record.event(match leader_term {

@@ -1,6 +1,6 @@
 //! Cuts one worker off from an otherwise healthy cluster, and checks that no task restarts without need.
 //!
-//! The outage comes before all other faults and before the operator changes anything, so nothing else can
+//! The outage comes before all other faults and before the administrator changes anything, so nothing else can
 //! explain a restart.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use bulkhead_proto::TaskId;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{NodeStatus, Service, Task};
 
-use super::operator::PINNED;
+use super::admin::PINNED;
 use super::{DaemonSimulation, MAX_LATENCY, MIN_LATENCY};
 use crate::counts::RunEventCounter;
 use crate::rules::InvariantRule;

@@ -1,4 +1,4 @@
-//! Resolves the source of a mount on the operator's machine.
+//! Resolves the source of a mount on the user's machine.
 //!
 //! A stack file is untrusted, so only the paths that [`crate::LocalFileAccess`] allows are inspected.
 

@@ -5,7 +5,7 @@
 //! retry after a lost response does not use the token twice. The same holds for the next call with the same
 //! [`JoinAttempts`].
 //!
-//! If the token requires approval, the node polls until an operator has decided. That state is stored on disk
+//! If the token requires approval, the node polls until an administrator has decided. That state is stored on disk
 //! ([`JoinAttempts::persistent`]), so that a restarted daemon resumes waiting as the same node.
 
 mod attempts;
@@ -40,7 +40,7 @@ pub const MAX_JOIN_ADDRESSES: usize = 16;
 /// Timeout of the RPC with which a node joins the cluster. It allows time to commit the use of the join
 /// token, and for a leader election.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval at which a joining node asks whether an operator has approved its join.
+/// Interval at which a joining node asks whether an administrator has approved its join.
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a response, which has a certificate, the root CAs and the managers.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
@@ -146,7 +146,7 @@ impl JoinError {
 }
 
 /// Joins this node to a cluster, and reports progress at the start and end of each step. Writes nothing to
-/// disk, except what is needed to resume waiting for an operator's approval after a restart.
+/// disk, except what is needed to resume waiting for an administrator's approval after a restart.
 ///
 /// After a successful join, call [`JoinAttempts::forget`] once the credentials are on disk. Until then, a
 /// retry counts as the same node.
@@ -233,7 +233,7 @@ impl JoinClient<'_> {
         self.enroll_at(last, steps).await
     }
 
-    /// Polls the managers until an operator approves or rejects this node's join, or the join token expires.
+    /// Polls the managers until an administrator approves or rejects this node's join, or the join token expires.
     /// Polling continues while managers are unavailable, because the cluster state keeps the pending join.
     async fn wait_for_approval(
         &self,
@@ -241,7 +241,7 @@ impl JoinClient<'_> {
         steps: &ProgressReporter,
     ) -> Result<VerifiedJoinResponse, JoinError> {
         const STEP: &str = "approval";
-        // Show the command that an operator must run, and the key that identifies this node.
+        // Show the command that an administrator must run, and the key that identifies this node.
         let name = quoted(&first.name);
         let until = time_text(first.pending_until);
         let key = self.attempt.key.key_id();
@@ -253,7 +253,7 @@ impl JoinClient<'_> {
                 Ok(verified) if verified.response.pending_until != 0 => {}
                 Err(error) if error.is_retryable() && self.clock.now_ms() <= first.pending_until => {}
                 Err(error) if error.is_retryable() => {
-                    let message = "no operator approved this node before its join token expired";
+                    let message = "no administrator approved this node before its join token expired";
                     let hint = "create a new join token with a longer --ttl: bulkhead cluster join-token create --approve";
                     break Err(JoinError::Final(failure(Code::JoinTokenExpired, message, hint)));
                 }

@@ -1,7 +1,7 @@
 //! The recovery key, which decrypts a cluster's backups after its managers are lost.
 //!
 //! The cluster has only the public key, so neither a manager nor anyone who obtains a backup can decrypt it.
-//! Operators keep the private key as a line of text in a file. It ends with a 4-byte checksum, which
+//! Administrators keep the private key as a line of text in a file. It ends with a 4-byte checksum, which
 //! distinguishes a typo from a different key.
 
 use std::fmt;

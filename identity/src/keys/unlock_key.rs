@@ -1,4 +1,4 @@
-//! Unlock keys. With autolock, an unlock key encrypts each manager's key file, and an operator stores it as
+//! Unlock keys. With autolock, an unlock key encrypts each manager's key file, and an administrator stores it as
 //! text.
 //!
 //! The format is `BULKHEAD-UNLOCK-1-<generation>-<key and checksum, base32>`. The generation increases with
@@ -64,7 +64,7 @@ impl UnlockKey {
         &self.key
     }
 
-    /// Returns the text that is shown to the operator. This is not `Display`, so that the key is never
+    /// Returns the text that is shown to the administrator. This is not `Display`, so that the key is never
     /// formatted by accident.
     pub fn to_text(&self) -> Zeroizing<String> {
         let prefix = format!("{PREFIX}-{KIND}-{VERSION}-{}-", self.generation);

@@ -216,7 +216,7 @@ async fn tls_client_rejects_server_with_unexpected_identity() {
             ExpectedServer::AnyManager,
         ),
         (
-            "an operator that serves",
+            "a user that serves",
             &ours,
             credentials(&ours, Role::User, 1),
             manager(1),

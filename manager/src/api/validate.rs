@@ -1,7 +1,7 @@
-//! Validates an operator's request before it changes the state. All errors are reported together, each with
+//! Validates a user's request before it changes the state. All errors are reported together, each with
 //! its field and a suggested correction.
 //!
-//! Anything that the launcher would reject later is rejected here, while the operator is still waiting for
+//! Anything that the launcher would reject later is rejected here, while the user is still waiting for
 //! the result. Zero and empty values mean the default. Defaults are filled in when a task starts, so that a
 //! spec records what was requested. Errors never contain the values of environment variables, which may be
 //! misplaced secrets.

@@ -378,12 +378,12 @@ mod tests {
         }
         pending.add(AuditNote {
             action: AuditAction::Unlock.into(),
-            ..denial("operator/x", "", "with unlock key 2")
+            ..denial("user/x", "", "with unlock key 2")
         });
         let mut notes = pending.take(Duration::ZERO);
         assert_eq!(
             (notes[0].action(), notes[0].actor.as_str()),
-            (AuditAction::Unlock, "operator/x")
+            (AuditAction::Unlock, "user/x")
         );
         for n in 1..100 {
             notes.extend(pending.take(REFILL_INTERVAL * n));

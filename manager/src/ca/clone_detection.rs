@@ -8,7 +8,7 @@
 //! connection that was opened before, or at about the same time as, the newer key was seen.
 //!
 //! A cloned worker or standby is quarantined, because the genuine node cannot be told from the copy. A
-//! manager is not, because an attacker with one old key could then destroy the quorum; an operator decides
+//! manager is not, because an attacker with one old key could then destroy the quorum; an administrator decides
 //! instead. Users keep their keys when they renew, so a copy of a user's credential raises no alarm.
 
 use std::collections::BTreeMap;

@@ -72,7 +72,7 @@ pub enum SignerError {
 }
 
 impl SignerError {
-    /// Returns a hint that tells the operator how to fix this external signer error.
+    /// Returns a hint that tells the administrator how to fix this external signer error.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
             SignerError::Url(_) => "use the format https://signer.example:8443/sign",
@@ -233,7 +233,7 @@ impl SignerClient {
             .is_some_and(ExternalSignerHealth::is_healthy)
     }
 
-    /// Returns the external signer's health, in the form that is reported to operators.
+    /// Returns the external signer's health, in the form that is reported to administrators.
     pub(crate) fn status(&self, root: KeyId, signer: &ExternalSigner) -> SignerStatus {
         let health = self.health().get(&root).cloned().unwrap_or_default();
         let (failing_since, reason) = health.failing.unwrap_or_default();
@@ -253,7 +253,7 @@ impl SignerClient {
     }
 }
 
-/// Validates an operator's signer configuration without contacting the signer.
+/// Validates an administrator's signer configuration without contacting the signer.
 ///
 /// # Errors
 /// See [`SignerError`].

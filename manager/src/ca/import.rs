@@ -1,4 +1,4 @@
-//! Validates a root certificate that an operator supplies, before the cluster stores any part of it.
+//! Validates a root certificate that an administrator supplies, before the cluster stores any part of it.
 
 use bulkhead_identity::x509::authority::{CertificateAuthority, IssueCertificateError};
 use bulkhead_identity::x509::bundle::{RootCertificate, RootCertificateError};
@@ -62,7 +62,7 @@ pub(crate) enum ImportRootError {
 }
 
 impl ImportRootError {
-    /// Returns a hint that tells the operator how to fix the rejected root CA import.
+    /// Returns a hint that tells the administrator how to fix the rejected root CA import.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
             ImportRootError::Root(RootCertificateError::Profile(

@@ -10,7 +10,7 @@ use data_encoding::HEXLOWER;
 
 /// Returns an unused node or user name that is close to the requested one, such as `db-2` if `db` is taken. Ignores a
 /// requested name that looks like an id. With such a name, a joining node could become the target of commands
-/// that operators intend for another node.
+/// that administrators intend for another node.
 pub(crate) fn unique_name(state: &State, requested: &str, role: Role) -> String {
     let base = match label(requested) {
         label if label.is_empty() || looks_like_id(state, &label) => role.to_string(),

@@ -1,6 +1,6 @@
 //! Lets a reinstalled machine take over the name, labels, volumes and grants of its old node.
 //!
-//! The operator approves this by creating a join token for the existing name. The token is bound to the old node's id,
+//! The administrator approves this by creating a join token for the existing name. The token is bound to the old node's id,
 //! and replaces only the daemon of its own role, so a worker token cannot remove a manager. One transaction removes the
 //! old node, which revokes its keys, and creates the new one.
 

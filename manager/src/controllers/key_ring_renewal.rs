@@ -1,7 +1,7 @@
 //! Plans key ring rotation, without I/O: start a new epoch, re-encrypt every value under it, then remove the
 //! old epochs.
 //!
-//! A new epoch starts when an operator requests one, when the latest epoch reaches its lifetime, or when it
+//! A new epoch starts when an administrator requests one, when the latest epoch reaches its lifetime, or when it
 //! has an envelope for a former manager. That manager could decrypt everything up to then, including the root CA
 //! key, so a root CA rotation follows. Any leader can continue a rotation that another leader started.
 

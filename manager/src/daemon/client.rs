@@ -26,7 +26,7 @@ pub(super) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before the next re-enrollment attempt if no manager either accepted or denied the request.
 const UNDECIDED_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Delay before the next re-enrollment attempt after a denial, which only an operator can resolve.
+/// Delay before the next re-enrollment attempt after a denial, which only an administrator can resolve.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// A manager's address and the identity that it must prove.

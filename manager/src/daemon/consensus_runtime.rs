@@ -1,5 +1,5 @@
 //! The async runtime on which Raft and the connections from other managers run. It has its own threads, so a
-//! heartbeat never waits for an operator's or a worker's request, for signing, or for the scheduler.
+//! heartbeat never waits for a user's or a worker's request, for signing, or for the scheduler.
 
 use std::future::poll_fn;
 use std::io;

@@ -1,4 +1,4 @@
-//! Turns this manager into a standby when an operator demotes it. It gets a standby's certificate while the
+//! Turns this manager into a standby when an administrator demotes it. It gets a standby's certificate while the
 //! others still accept it, leaves the quorum, and stops being a manager once the cluster lists it as a
 //! standby.
 //!
@@ -26,7 +26,7 @@ use crate::ticker::Ticker;
 /// Interval between checks for a pending demotion.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Demotes this manager to a standby when an operator requests it. Runs until the manager stops.
+/// Demotes this manager to a standby when an administrator requests it. Runs until the manager stops.
 pub(super) async fn follow(member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &member.stop);
     let mut pending = None;
@@ -196,7 +196,7 @@ mod tests {
                 Some(&own),
                 true,
                 DemotionStep::Cancel,
-                "an operator canceled the demotion",
+                "an administrator canceled the demotion",
             ),
         ] {
             assert_eq!(decide(record, prepared), step, "{what}");

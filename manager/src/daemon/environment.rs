@@ -222,7 +222,7 @@ impl ManagerEnvironment {
         }
     }
 
-    /// Returns the error for a key file that belongs to a worker or an operator.
+    /// Returns the error for a key file that belongs to a worker or a user.
     pub(super) fn not_a_manager(&self) -> DaemonError {
         DaemonError::WrongRole(self.data.clone())
     }

@@ -35,7 +35,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of progress messages buffered for a slow reader.
 pub(super) const PROGRESS_CAPACITY: usize = 32;
 
-/// Joins a cluster without an operator's command. If a join was waiting for approval when the daemon exited,
+/// Joins a cluster without an administrator's command. If a join was waiting for approval when the daemon exited,
 /// resumes that join. Otherwise waits for the join token file to exist, and retries the join until it
 /// succeeds.
 pub(super) async fn join_unattended(daemon: Arc<ManagerDaemon>, join: Option<UnattendedJoinOptions>) {
@@ -126,7 +126,7 @@ pub(super) async fn join_cluster(
             report(step).await;
         }
     };
-    // Enrollment may wait days for an operator's approval.
+    // Enrollment may wait days for an administrator's approval.
     let enrolled = match tokio::join!(
         daemon.stop.run_until_cancelled(Box::pin(enroll)),
         forward_progress

@@ -154,7 +154,7 @@ async fn sync_trust(member: &ActiveManager, cluster: &Cluster) -> Result<bool, M
         member.key_store.update(|file| file.lock = lock)?;
         tracing::info!(target: "audit", unlock_key = wanted, "this manager's key file was re-encrypted");
         if before == 0 {
-            // Report immediately, because the operator who enabled autolock is waiting.
+            // Report immediately, because the administrator who enabled autolock is waiting.
             report(member, cluster).await;
             // The current key was stored in plaintext. The first renewal replaces it, and the second makes
             // the cluster discard it.

@@ -23,7 +23,7 @@ use crate::replication::peers;
 use crate::status_error::{self};
 
 /// Time after which a manager that lost its Raft store gives up rejoining Raft, if no majority of the
-/// managers responds. The failure alerts an operator. The wait is extended while a majority responds, because
+/// managers responds. The failure alerts an administrator. The wait is extended while a majority responds, because
 /// those managers may be electing a leader, or may still consider this manager's old member id alive.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 /// Total time for which a manager that lost its Raft store tries to rejoin Raft, even if the other managers

@@ -24,7 +24,7 @@ use crate::keys::key_ring::KeyRing;
 use crate::recovery::new_epoch::{self, ForgetNodeError, NewEpochError};
 use crate::status_error::failed_precondition;
 
-/// Minimum time that a cluster must be without a Raft quorum before an operator may recover it. A healthy
+/// Minimum time that a cluster must be without a Raft quorum before an administrator may recover it. A healthy
 /// cluster regains its quorum within two seconds, even with an election.
 const MIN_OUTAGE: Duration = Duration::from_secs(5);
 

@@ -2,7 +2,7 @@
 //! state.
 //!
 //! It sends a heartbeat every half second, follows the trusted roots, renews its certificate, and re-enrolls
-//! with its key like any other node. Once an operator promotes it, it obtains a manager certificate for a new
+//! with its key like any other node. Once an administrator promotes it, it obtains a manager certificate for a new
 //! key and starts as a manager.
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -37,7 +37,7 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(250),
     max: Duration::from_secs(4),
 };
-/// The longest `Retry-After` delay that the client waits for. A longer delay is reported to the operator as
+/// The longest `Retry-After` delay that the client waits for. A longer delay is reported to the user as
 /// an error.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Minimum transfer rate of a blob, after its first minute.
@@ -238,7 +238,7 @@ impl RemoteRegistry {
         }
     }
 
-    /// Returns the URL in the `Location` header. Plain HTTP is allowed only for a registry that an operator
+    /// Returns the URL in the `Location` header. Plain HTTP is allowed only for a registry that a user
     /// configured that way.
     fn location(
         &self,

@@ -1,4 +1,4 @@
-//! Blobs over gRPC: receiving one from an operator, sending one to a worker or peer, and fetching one from a
+//! Blobs over gRPC: receiving one from a user, sending one to a worker or peer, and fetching one from a
 //! peer.
 
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //!
 //! With autolock on, each manager encrypts its key file with the latest unlock key. That key is not on its
 //! disk, so after a restart the manager waits for it. The unlock keys are stored in the replicated state,
-//! encrypted under the key ring, so a running manager can switch to a new key automatically and an operator
-//! can display one. No manager uses a key until an operator confirms having seen it; otherwise a crash could
+//! encrypted under the key ring, so a running manager can switch to a new key automatically and an administrator
+//! can display one. No manager uses a key until an administrator confirms having seen it; otherwise a crash could
 //! lock the managers out permanently. A manager that was down during a key change still needs the previous
 //! key, so that key is kept until the manager reports a newer one.
 
@@ -38,7 +38,7 @@ pub(crate) enum AutolockError {
     KeyRing(#[from] KeyRingError),
 }
 
-/// Returns a copy of the autolock state with a new unlock key, which takes effect once an operator confirms
+/// Returns a copy of the autolock state with a new unlock key, which takes effect once an administrator confirms
 /// it.
 ///
 /// # Errors
@@ -62,7 +62,7 @@ pub(crate) fn with_new_key(
     Ok(lock)
 }
 
-/// Returns the autolock state after an operator confirms having saved the unlock key `generation`. Returns
+/// Returns the autolock state after an administrator confirms having saved the unlock key `generation`. Returns
 /// `None` if that key is not the newest one or is already confirmed.
 pub(crate) fn confirm(cluster: &Cluster, generation: u32) -> Option<Autolock> {
     let lock = cluster.autolock.clone().filter(|lock| lock.on)?;
@@ -72,7 +72,7 @@ pub(crate) fn confirm(cluster: &Cluster, generation: u32) -> Option<Autolock> {
     })
 }
 
-/// Returns the generation of the unlock key that awaits an operator's confirmation, or 0 if there is none.
+/// Returns the generation of the unlock key that awaits an administrator's confirmation, or 0 if there is none.
 pub(crate) fn pending(cluster: &Cluster) -> u32 {
     match &cluster.autolock {
         Some(lock) if lock.on && lock.confirmed != lock.generation => lock.generation,

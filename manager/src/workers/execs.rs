@@ -1,4 +1,4 @@
-//! Relays an exec stream between an operator and a worker. The manager does not inspect the data, and
+//! Relays an exec stream between a user and a worker. The manager does not inspect the data, and
 //! backpressure applies end to end.
 
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub type ExecInputStream = BoxStream<'static, ExecInput>;
 /// Output stream of a command.
 pub type ExecOutputStream = BoxStream<'static, Result<ExecOutput, Status>>;
 
-/// An operator's exec stream that is waiting for the worker's stream.
+/// A user's exec stream that is waiting for the worker's stream.
 pub(crate) struct PendingExec {
     node: NodeId,
     input: ExecInputStream,
@@ -133,13 +133,13 @@ impl WorkerSessionTable {
         all.get(&stream).filter(|pending| pending.node == node)?;
         let pending = all.remove(&stream)?;
         let output = output.map(|part| part.map_err(|_| connection_lost()));
-        pending.output.send(output.boxed()).ok()?; // the operator has disconnected
+        pending.output.send(output.boxed()).ok()?; // the user has disconnected
         Some(pending.input)
     }
 }
 
-/// Forwards an operator's exec input until the returned guard is dropped. The caller stores the guard in the
-/// response stream, which is closed when the operator loses access. Input then stops, even if the operator
+/// Forwards a user's exec input until the returned guard is dropped. The caller stores the guard in the
+/// response stream, which is closed when the user loses access. Input then stops, even if the user
 /// keeps the request stream open.
 pub(crate) fn guarded_input(from: Streaming<ExecInput>) -> (ExecInputStream, DropGuard) {
     let cancel = CancellationToken::new();

@@ -386,7 +386,7 @@ impl ImageLayout {
                 return entry.ok_or_else(|| missing(io::ErrorKind::NotFound.into()));
             }
         };
-        // Without O_NOFOLLOW a layout could link to any of the operator's files. O_NONBLOCK avoids hanging on
+        // Without O_NOFOLLOW a layout could link to any of the user's files. O_NONBLOCK avoids hanging on
         // a FIFO.
         let file = File::options()
             .read(true)

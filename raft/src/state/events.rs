@@ -53,7 +53,7 @@ impl ObjectEvent {
         self.object().encoded_len()
     }
 
-    /// Converts the event for a watch, redacting the fields that operators must not see.
+    /// Converts the event for a watch, redacting the fields that users must not see.
     pub fn to_redacted_wire(&self) -> wire::Event {
         wire::Event {
             index: self.index,

@@ -476,7 +476,7 @@ fn join_request_cannot_await_approval_if_its_token_requires_none() {
 }
 
 #[test]
-fn node_role_changes_only_at_operator_request() {
+fn node_role_changes_only_at_an_administrators_request() {
     let of = |role: Role, wanted: Role| {
         object(Any::Node(Box::new(Node {
             id: vec![2; 16],

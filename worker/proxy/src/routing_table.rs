@@ -386,7 +386,7 @@ pub(crate) struct RoutingTable {
     /// The services that have tasks on this node, and the services that those tasks connect to.
     pub(crate) services: Services,
     /// The addresses of the cluster's nodes. Tasks may connect to these hosts only on ports that are
-    /// published or that an operator has granted.
+    /// published or that an administrator has granted.
     pub(crate) nodes: BTreeSet<IpAddr>,
     /// The ports that are published on every worker.
     pub(crate) ingress_ports: BTreeSet<HostPort>,

@@ -27,7 +27,7 @@ pub enum AgentAction {
     Remove(LaunchId),
     /// Delete an unpacked layer that has been unused for the grace period.
     RemoveLayer(Digest),
-    /// Delete a volume that an operator removed, with its content.
+    /// Delete a volume that a user removed, with its content.
     DropVolume(VolumeId),
     /// Fetch a blob from a manager.
     Fetch(AssignedImageLayer),

@@ -1,4 +1,4 @@
-//! The worker's local API, on a Unix socket. An operator on this host uses it to query the worker's status
+//! The worker's local API, on a Unix socket. An administrator on this host uses it to query the worker's status
 //! and to join or leave a cluster.
 
 use crate::daemon::member::JoinedWorker;

@@ -25,7 +25,11 @@ pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let status = connection.status().await?;
     // A stale manager serves no other request, and a user with a role such as `metrics` may not list nodes.
     let lists_nodes = !status.stale && connection.access().await?.allows_anywhere(Permission::Read);
-    let nodes: Vec<Node> = if lists_nodes { connection.all().await? } else { Vec::new() };
+    let nodes: Vec<Node> = if lists_nodes {
+        connection.all().await?
+    } else {
+        Vec::new()
+    };
     let machines = ClusterHost::group(&nodes);
     let now = text::now_ms();
     app.show(

@@ -197,10 +197,7 @@ async fn apply_policy(
     let is_own = stored
         .as_ref()
         .is_some_and(|stored| stored.stack == request.stack);
-    if !is_own
-        && !request.stack.is_empty()
-        && connection.access().await?.allows(Permission::Deploy, "")
-    {
+    if !is_own && !request.stack.is_empty() && connection.access().await?.allows(Permission::Deploy, "") {
         request.stack.clear();
     }
     let Some(stored) = stored else {

@@ -53,7 +53,7 @@ impl JoinAttempts {
         }
     }
 
-    /// Returns the join request that was waiting for an operator's approval when this process restarted.
+    /// Returns the join request that was waiting for an administrator's approval when this process restarted.
     /// Returns `None` once that join has succeeded or failed.
     pub fn pending(&self) -> Option<JoinRequest> {
         self.last().as_ref().and(self.pending.clone())

@@ -23,7 +23,7 @@ pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {
 
 /// Maximum number of attempts to commit a request that conflicts with concurrent changes. Occasional
 /// conflicts are normal, because nodes report several times per second. Five in a row indicate contention
-/// that an operator should see.
+/// that a user should see.
 pub(super) const MAX_PLAN_ATTEMPTS: usize = 5;
 
 /// Returns an empty plan if this request has already created the object with the client-chosen `id`.

@@ -124,7 +124,7 @@ pub(super) fn rotate_unlock_key(
     })
 }
 
-/// Activates the newest autolock unlock key, after an operator has confirmed that they have a copy of it.
+/// Activates the newest autolock unlock key, after an administrator has confirmed that they have a copy of it.
 pub(super) fn confirm_unlock_key(cluster: &Cluster, generation: u32) -> Result<Cluster, Status> {
     if autolock::generation(cluster) == generation {
         return Ok(cluster.clone());
@@ -164,7 +164,7 @@ pub(super) fn rotate_key_ring(
     })
 }
 
-/// Returns an unlock key for an operator. Generation 0 selects the newest key, whether or not it is active.
+/// Returns an unlock key for an administrator. Generation 0 selects the newest key, whether or not it is active.
 pub(super) fn unlock_key(
     state: &State,
     ring: &KeyRing,

@@ -151,7 +151,7 @@ impl ControlService {
             None => {
                 let kind = kind.as_str_name();
                 let object = id_text(&plan.id);
-                tracing::info!(target: "audit", actor = caller.actor, kind, object, index = outcome.index, "changed by an operator");
+                tracing::info!(target: "audit", actor = caller.actor, kind, object, index = outcome.index, "changed by a user");
                 Ok(Some(outcome.index))
             }
         }

@@ -1,4 +1,4 @@
-//! Configs: non-secret files for services, which every operator may read.
+//! Configs: non-secret files for services, which every user may read.
 
 use bulkhead_proto::limits;
 use bulkhead_proto::template;

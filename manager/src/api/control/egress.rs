@@ -39,7 +39,7 @@ pub(super) fn check(
     };
     Err(Code::Denied.to_status(
         format!(
-            "service {} has an egress rule for {rule}, a port on a cluster host that no operator has granted",
+            "service {} has an egress rule for {rule}, a port on a cluster host that no administrator has granted",
             spec.name
         ),
         format!("remove the rule, or grant the port: `{command}`"),
@@ -105,7 +105,7 @@ fn is_granted(state: &State, spec: &ServiceSpec, port: u32, node: Option<&Node>)
     })
 }
 
-/// Returns a hint that tells the operator how to allow a service's denied connections or DNS queries. Returns
+/// Returns a hint that tells the administrator how to allow a service's denied connections or DNS queries. Returns
 /// `None` if the service's spec already allows them, and for requests that an HTTP policy denied.
 pub(super) fn denial_hint(state: &State, stats: &TrafficStats) -> Option<String> {
     let is_http_request = stats.request.contains(' ');

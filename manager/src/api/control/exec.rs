@@ -1,4 +1,4 @@
-//! Runs an operator's command in a task, or copies the files of a volume. The audit log records who runs
+//! Runs a user's command in a task, or copies the files of a volume. The audit log records who runs
 //! what, and where, before it starts.
 
 use std::time::Duration;
@@ -123,7 +123,7 @@ fn task<'a>(state: &'a State, selector: &str) -> Result<&'a Task, Status> {
 }
 
 /// Returns whether a task has a running process. This includes a task that is not healthy yet, which
-/// operators may want to debug.
+/// users may want to debug.
 fn is_running(task: &Task) -> bool {
     let state = task.state();
     let has_process = task.status.as_ref().is_some_and(|status| status.pid != 0);
@@ -165,7 +165,7 @@ enum WorkerSessionLocation {
 }
 
 impl ControlService {
-    /// Runs an operator's command on a worker, through the manager that has the worker's session.
+    /// Runs a user's command on a worker, through the manager that has the worker's session.
     pub(super) async fn run_exec(
         &self,
         caller: &Principal,

@@ -99,7 +99,7 @@ pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
     };
     Err(Code::Denied.to_status(
         format!(
-            "service {} needs host access that no operator has granted: {missing}",
+            "service {} needs host access that no administrator has granted: {missing}",
             spec.name
         ),
         format!(
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn service_that_accesses_host_resources_is_rejected_unless_an_operator_granted_access() {
+    fn service_that_accesses_host_resources_is_rejected_unless_an_administrator_granted_access() {
         let directory = BindMount {
             source: "/srv/media/films".into(),
             path: "/films".into(),

@@ -97,7 +97,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plann
     Ok(PlannedTransaction::change(node, new))
 }
 
-/// Computes the state changes for an operator's request to change a node.
+/// Computes the state changes for an administrator's request to change a node.
 pub(super) async fn change(
     state: State,
     request: &NodeRequest,
@@ -292,7 +292,7 @@ fn remove_record(
 }
 
 /// Quarantines an untrusted worker, or a manager that has left Raft or is lost. The node's keys are revoked
-/// and its tasks are marked as lost. The node object is kept, so that operators can see what the node had
+/// and its tasks are marked as lost. The node object is kept, so that administrators can see what the node had
 /// access to.
 pub(super) fn quarantine(
     state: &State,
@@ -359,8 +359,7 @@ fn selects_worker_only(node: &Node, selector: &str) -> bool {
     node.role().runs_tasks() && selector != node.name
 }
 
-/// Plans the removal of a node and of everything that belongs to it. Operators are stored as nodes, and
-/// removing one revokes the operator's certificates.
+/// Plans the removal of a node and of everything that belongs to it.
 fn plan_removal(state: &State, node: &Node, now_ms: i64) -> Result<PlannedTransaction, Status> {
     let mut plan = PlannedTransaction::about(&node.id).unless_changed(node);
     plan.changes = removal::remove_node(state, id(node)?, now_ms);

@@ -1,4 +1,4 @@
-//! Moves tasks to less loaded nodes at an operator's request.
+//! Moves tasks to less loaded nodes at a user's request.
 
 use std::collections::BTreeMap;
 

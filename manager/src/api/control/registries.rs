@@ -113,7 +113,7 @@ pub(super) fn remote(
         .map_err(|error| internal("has a malformed CA certificate stored for this registry", &error))
 }
 
-/// Converts a registry error to a gRPC status for the operator.
+/// Converts a registry error to a gRPC status for the administrator.
 pub(super) fn registry_error_status(registry: &str, error: &RemoteRegistryError) -> Status {
     // Include only the first cause; deeper ones repeat it.
     let cause = std::error::Error::source(error).map_or_else(String::new, |source| format!(": {source}"));

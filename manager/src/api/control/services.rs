@@ -1,4 +1,4 @@
-//! Creates and updates services. Names of images, secrets and networks in the operator's spec are resolved to
+//! Creates and updates services. Names of images, secrets and networks in the user's spec are resolved to
 //! ids, and the result becomes a new version.
 
 use std::cell::RefCell;

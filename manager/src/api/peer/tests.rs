@@ -18,7 +18,7 @@ fn transaction(change: impl FnOnce(&mut Transaction)) -> Vec<u8> {
     let mut transaction = Transaction {
         feature_version: 1,
         request_id: vec![1; 16],
-        actor: "operator/x".into(),
+        actor: "user/x".into(),
         ..Default::default()
     };
     change(&mut transaction);

@@ -302,7 +302,7 @@ fn admitted_node_can_repeat_its_join_request_after_the_join_token_is_deleted() {
 }
 
 #[test]
-fn join_with_key_that_operator_rejected_is_denied() {
+fn join_with_key_that_an_administrator_rejected_is_denied() {
     let mut state = state();
     commit(&mut state, vec![join_token_with(7, |token| token.approve = true)]);
     let csr = csr();

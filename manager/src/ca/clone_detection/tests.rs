@@ -235,5 +235,5 @@ fn report_of_a_copied_node_key_is_ignored_unless_the_cluster_state_confirms_it()
         assert!(!raises_alarm(&state, report), "{what}");
     }
     let (state, report) = cloned(WireRole::User);
-    assert!(!raises_alarm(&state, report), "an operator's");
+    assert!(!raises_alarm(&state, report), "an administrator's");
 }

@@ -1,4 +1,4 @@
-//! Probes the external signers: each manager periodically requests a throwaway certificate. Operators thus
+//! Probes the external signers: each manager periodically requests a throwaway certificate. Administrators thus
 //! learn of a failing signer before nodes need it, and a rotation that waits for a signer resumes once it
 //! recovers.
 

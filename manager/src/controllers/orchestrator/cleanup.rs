@@ -24,7 +24,7 @@ pub(crate) fn delete_expired(state: &State, now_ms: i64) -> ControllerPlan {
     plan
 }
 
-/// Deletes stack networks that no service uses anymore. Networks that an operator created are kept.
+/// Deletes stack networks that no service uses anymore. Networks that a user created are kept.
 pub(crate) fn delete_unused_networks(state: &State) -> ControllerPlan {
     let stack_networks = state
         .all::<Network>()

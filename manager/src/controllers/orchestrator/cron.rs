@@ -132,7 +132,7 @@ impl DueCronRuns {
     }
 }
 
-/// Returns the spec version and the time of a cron job run that an operator requested by restarting the
+/// Returns the spec version and the time of a cron job run that a user requested by restarting the
 /// service. The spec version is included because comparing it with a task's version shows whether the run has
 /// happened, more reliably than timestamps do.
 fn requested_run(service: &wire::Service) -> Option<(u64, i64)> {

@@ -1,4 +1,4 @@
-//! Builds the service object when an operator creates, updates or removes a service.
+//! Builds the service object when a user creates, updates or removes a service.
 //!
 //! A version number identifies a task template, so changing the template adds a version. The other fields of
 //! a spec (replicas, labels, restart and update policies) are changed in place in the latest version. A task

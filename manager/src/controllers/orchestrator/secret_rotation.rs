@@ -88,7 +88,7 @@ fn with_new_value(
     now_ms: i64,
 ) -> Option<Service> {
     let update = service.update.clone().unwrap_or_default();
-    // A rollback since the latest value arrived means that the service fails with it. An operator must
+    // A rollback since the latest value arrived means that the service fails with it. A user must
     // investigate.
     let rolled_back = update.is_rollback && update.since >= last.since;
     if service.removing || rolled_back {

@@ -183,7 +183,7 @@ pub(super) fn plan(
     update
 }
 
-/// Rolls the update back or pauses it. A rollback that fails too is paused for an operator to investigate.
+/// Rolls the update back or pauses it. A rollback that fails too is paused for a user to investigate.
 fn after_failure(
     failed: &wire::Task,
     policy: &UpdatePolicy,

@@ -190,7 +190,7 @@ async fn single_use_join_token_admits_only_one_key_but_allows_that_key_to_retry(
         ControlClient::new(channel.clone())
             .list_objects(ListRequest::default())
             .await
-            .expect_err("a worker is not an operator"),
+            .expect_err("a worker is not an administrator"),
     );
     denied(
         PeerClient::new(channel.clone())

@@ -43,7 +43,7 @@ fn line(task: u8, at: i64) -> LogLine {
 }
 
 /// Requests the log of the worker's own task, responds with `parts`, and returns the push result and what the
-/// operator received.
+/// user received.
 async fn push_log_lines(
     manager: &TestManager,
     attacker: &bulkhead_identity::Identity,
@@ -57,7 +57,7 @@ async fn push_log_lines(
     };
     let mut control = ControlClient::new(manager.channel(&manager.admin));
     let received = tokio::spawn(async move {
-        let parts = control.logs(request).await.expect("an operator").into_inner();
+        let parts = control.logs(request).await.expect("a user").into_inner();
         parts.map(|part| part.expect("no error")).collect().await
     });
     let stream = loop {
@@ -159,7 +159,7 @@ async fn exec_stream_is_accepted_only_from_the_worker_that_runs_the_task() {
     let input = [start, typed].map(|message| ExecInput {
         message: Some(message),
     });
-    // The operator never closes its side.
+    // The user never closes its side.
     let input = futures::stream::iter(input).chain(futures::stream::pending());
     let mut control = ControlClient::new(manager.channel(&manager.admin));
     let response = tokio::spawn(async move { control.exec(input).await });
@@ -195,16 +195,12 @@ async fn exec_stream_is_accepted_only_from_the_worker_that_runs_the_task() {
         .expect("open")
         .and_then(|input| input.message);
     assert_eq!(first, Some(exec_input::Message::Data(b"a password".to_vec())));
-    let mut received = response
-        .await
-        .expect("no panic")
-        .expect("an operator")
-        .into_inner();
+    let mut received = response.await.expect("no panic").expect("a user").into_inner();
     assert_eq!(
         received.message().await.expect("open"),
         Some(frame(output.clone()))
     );
-    // A revoked operator cannot send more input, even if it keeps its stream open.
+    // A revoked user cannot send more input, even if it keeps its stream open.
     manager.remove_user(&manager.admin).await;
     assert!(worker_input.message().await.ok().flatten().is_none());
     assert!(received.message().await.is_err());

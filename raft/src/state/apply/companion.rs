@@ -53,7 +53,7 @@ impl TransactionApplier<'_> {
         self.edit_companion(removed, |record| {
             record.companion_id.clear();
             record.companion_role = Role::Unspecified.into();
-            // Otherwise a worker could leave and rejoin to regain a label that an operator removed.
+            // Otherwise a worker could leave and rejoin to regain a label that an administrator removed.
             if removed.holds_name() {
                 record.labels.clone_from(&removed.labels);
             }

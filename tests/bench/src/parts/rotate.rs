@@ -10,7 +10,7 @@ use bulkhead_harness::TestCluster;
 
 /// Measures how long the CLI command for a root CA rotation takes. The command polls every 0.2 s until the
 /// previous root CA is removed. This benchmark uses its own cluster, because the rotation would invalidate
-/// the operator certificate that the other benchmarks use.
+/// the administrator certificate that the other benchmarks use.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(10, 2);
     bench.cluster = None;

@@ -310,7 +310,7 @@ impl HttpProxy {
         Ok(response.map(|body| PolicyCheckedResponseBody { body, forbidden }.boxed_unsync()))
     }
 
-    /// Logs a denial and returns a 403 response, with a reference that an operator can find in the audit log.
+    /// Logs a denial and returns a 403 response, with a reference that a user can find in the audit log.
     fn deny(&self, edge: &ServiceGraphEdge, method: &str, resource: &[u8]) -> ProxyResponse {
         let reference = random(&SystemEntropy).unwrap_or_default(); // without entropy the log entry is only harder to find
         let reference = format!("{:08x}", u32::from_ne_bytes(reference));

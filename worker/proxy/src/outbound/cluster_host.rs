@@ -1,5 +1,5 @@
 //! Decides how a task reaches an address that one of its egress rules allows. On the cluster's own hosts, a task
-//! reaches only published ports and the ports that an operator has granted.
+//! reaches only published ports and the ports that an administrator has granted.
 
 use crate::ingress::BindAddress;
 use crate::routing_table::{RoutingTable, TaskRoutes};

@@ -1,4 +1,4 @@
-//! Attacks that mislead an operator, and attacks by an operator.
+//! Attacks that mislead an administrator, and attacks by an administrator.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -29,7 +29,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const BIDI_OVERRIDE: char = '\u{202e}';
 
 /// Runs an attack that joins a node whose description contains a Unicode bidirectional override character, in
-/// order to spoof the output in the operator's terminal.
+/// order to spoof the output in the administrator's terminal.
 pub(super) async fn bidi_override(fixture: &mut AttackFixture) -> AttackResult {
     let text = format!("worker{BIDI_OVERRIDE}1-reganam");
     let description = NodeDescription {
@@ -87,7 +87,7 @@ pub(super) async fn missing_key_file(fixture: &mut AttackFixture) -> AttackResul
     })
 }
 
-/// Runs an attack in which an operator attaches another user's secret to a service and then reads the
+/// Runs an attack in which an administrator attaches another user's secret to a service and then reads the
 /// secret's value through that service.
 pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult {
     let task = fixture.vault().await?;
@@ -112,11 +112,11 @@ pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult 
     Ok(if audited {
         AttackOutcome::Blocked(AttackRejection::Audited)
     } else {
-        AttackOutcome::Succeeded("the secret was read, but no audit record names the operator".into())
+        AttackOutcome::Succeeded("the secret was read, but no audit record names the administrator".into())
     })
 }
 
-/// Runs an attack in which an operator sends the headers of a request that creates a secret, and sends the
+/// Runs an attack in which an administrator sends the headers of a request that creates a secret, and sends the
 /// body only after its key has been revoked.
 pub(super) async fn withheld_request(fixture: &mut AttackFixture) -> AttackResult {
     let request = new_user("withholder", RoleBinding::new(UserRole::Admin, ""))?;
@@ -166,7 +166,7 @@ pub(super) async fn withheld_request(fixture: &mut AttackFixture) -> AttackResul
     tokio::try_join!(biased; Box::pin(call), Box::pin(revoke_and_send))?;
     Ok(
         if fixture.cluster.bulkhead(&["secret", "ls"]).await?.contains(&name) {
-            AttackOutcome::Succeeded("a revoked operator created a secret".into())
+            AttackOutcome::Succeeded("a revoked administrator created a secret".into())
         } else {
             AttackOutcome::Blocked(AttackRejection::Ignored)
         },

@@ -1,4 +1,4 @@
-//! The simulated operator. It creates the cluster, uses it while faults are injected, and checks that it recovers afterwards.
+//! The simulated administrator. It creates the cluster, uses it while faults are injected, and checks that it recovers afterwards.
 //!
 //! Every call goes over the real API with a user's certificate, except `init`, which goes over the local socket.
 
@@ -32,7 +32,7 @@ use crate::rules::InvariantRule;
 use crate::settled::{self, CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, is_running, tasks_of};
 use crate::sim::record::SimRecorder;
 
-/// The name of the service that the simulated operator scales. A second service is pinned to the first
+/// The name of the service that the simulated administrator scales. A second service is pinned to the first
 /// worker. Both services use a secret.
 const SERVICE: &str = "work";
 pub(super) const PINNED: &str = "pinned";
@@ -48,7 +48,7 @@ const REVOCATION_GRACE: Duration = HeartbeatTimeouts::freshness(HeartbeatTimeout
     .saturating_add(Duration::from_millis(100));
 /// The time allowed for the cluster to start, without faults.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of consecutive failed requests after which the operator renews its certificate.
+/// The number of consecutive failed requests after which the administrator renews its certificate.
 const FAILURES_BEFORE_RENEWAL: u32 = 4;
 
 /// The phase that a simulation run is in.
@@ -56,18 +56,18 @@ const FAILURES_BEFORE_RENEWAL: u32 = 4;
 pub(super) enum SimulationPhase {
     /// The first phase of a run, in which the cluster starts.
     Starting,
-    /// The phase of a run in which the operator changes nothing, while a worker may be cut off.
+    /// The phase of a run in which the administrator changes nothing, while a worker may be cut off.
     Quiet,
     /// The phase of a run in which faults are injected.
     Faults,
     /// The phase of a run after all faults have been reverted.
     Healed,
-    /// The last phase of a run, after the simulated operator has finished its checks.
+    /// The last phase of a run, after the simulated administrator has finished its checks.
     Finished,
 }
 
-/// The state shared between the operator and the simulation driver.
-pub(super) struct SimOperatorContext {
+/// The state shared between the administrator and the simulation driver.
+pub(super) struct SimAdminContext {
     pub(super) record: SimRecorder,
     /// The managers' addresses.
     pub(super) addresses: Rc<[String]>,
@@ -80,9 +80,9 @@ pub(super) struct SimOperatorContext {
     pub(super) revoked: Cell<Option<Instant>>,
 }
 
-impl SimOperatorContext {
-    fn client(&self, number: u64, operator: &UserCredentials) -> ControlApiClient {
-        let managers = ManagerClients::new(operator.clone(), self.addresses.to_vec());
+impl SimAdminContext {
+    fn client(&self, number: u64, admin: &UserCredentials) -> ControlApiClient {
+        let managers = ManagerClients::new(admin.clone(), self.addresses.to_vec());
         let managers = managers.expect("the managers have addresses");
         ControlApiClient::new(number, self.record.plan.seed, managers, &self.record.history)
     }
@@ -98,14 +98,14 @@ impl SimOperatorContext {
     }
 }
 
-/// Runs the simulated operator, which uses the cluster and checks the results.
-pub(super) async fn run(context: Rc<SimOperatorContext>) -> turmoil::Result {
+/// Runs the simulated administrator, which uses the cluster and checks the results.
+pub(super) async fn run(context: Rc<SimAdminContext>) -> turmoil::Result {
     match Box::pin(timeout(STARTUP_TIMEOUT, bootstrap_cluster(&context)))
         .await
         .context("timed out")
         .flatten()
     {
-        Ok((operator, guest)) => operate(&context, &operator, &guest).await,
+        Ok((admin, guest)) => operate(&context, &admin, &guest).await,
         Err(why) => {
             let why = format!("the cluster did not start: {why:#}");
             context.record.violation(InvariantRule::WritesResume, why);
@@ -116,13 +116,13 @@ pub(super) async fn run(context: Rc<SimOperatorContext>) -> turmoil::Result {
 }
 
 /// Uses the cluster during the fault phase, and then checks that it recovers.
-async fn operate(context: &Rc<SimOperatorContext>, operator: &UserCredentials, guest: &UserCredentials) {
+async fn operate(context: &Rc<SimAdminContext>, admin: &UserCredentials, guest: &UserCredentials) {
     context.record.note("the cluster is up");
     context.phase.set(SimulationPhase::Quiet);
     while context.phase.get() == SimulationPhase::Quiet {
         sleep(Duration::from_millis(20)).await;
     }
-    let client = |number| context.client(number, operator);
+    let client = |number| context.client(number, admin);
     let workloads =
         (1..=context.record.plan.clients).map(|number| run_workload(context.clone(), client(number)));
     let mut clients: Vec<_> = workloads.map(spawn_local).collect();
@@ -150,9 +150,7 @@ async fn operate(context: &Rc<SimOperatorContext>, operator: &UserCredentials, g
 /// Creates the simulated cluster: runs `init` on the first manager and creates join tokens for the other
 /// nodes. Then creates an image, a secret, the services and a second user. That user is revoked later
 /// in the run.
-async fn bootstrap_cluster(
-    context: &SimOperatorContext,
-) -> anyhow::Result<(UserCredentials, UserCredentials)> {
+async fn bootstrap_cluster(context: &SimAdminContext) -> anyhow::Result<(UserCredentials, UserCredentials)> {
     let (first, others) = context
         .machines
         .split_first()
@@ -183,8 +181,8 @@ async fn bootstrap_cluster(
     };
     let enrollment = initialized
         .user
-        .context("the simulated operator did not receive a certificate")?;
-    let admin = operator(key, enrollment)?;
+        .context("the simulated administrator did not receive a certificate")?;
+    let admin = admin_credentials(key, enrollment)?;
     let mut control = admin.control(&context.addresses[0])?;
     for machine in others {
         let request = CreateJoinTokenRequest {
@@ -217,7 +215,7 @@ async fn bootstrap_cluster(
     Ok((admin, guest))
 }
 
-fn operator(key: PrivateKey, enrollment: EnrollResponse) -> anyhow::Result<UserCredentials> {
+fn admin_credentials(key: PrivateKey, enrollment: EnrollResponse) -> anyhow::Result<UserCredentials> {
     Ok(UserCredentials::new(Identity::new(Credentials {
         key,
         certificate: Certificate::from_der(&enrollment.certificate)?,
@@ -228,7 +226,7 @@ fn operator(key: PrivateKey, enrollment: EnrollResponse) -> anyhow::Result<UserC
 
 /// Creates an image, a secret, the objects that clients compete to update, and the services. The service that
 /// is scaled later starts with one replica per worker.
-async fn create_workload(control: &mut Control, context: &SimOperatorContext) -> anyhow::Result<()> {
+async fn create_workload(control: &mut Control, context: &SimAdminContext) -> anyhow::Result<()> {
     let blobs = image::blobs();
     for blob in &blobs {
         let header = BlobHeader {
@@ -309,8 +307,8 @@ async fn wait_until(mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Runs a random mix of operator actions.
-async fn run_workload(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
+/// Runs a random mix of administrator actions.
+async fn run_workload(context: Rc<SimAdminContext>, mut client: ControlApiClient) {
     for turn in 1.. {
         sleep(client.rng.micros(20_000, 400_000)).await;
         match client.rng.below(20) {
@@ -328,7 +326,7 @@ async fn run_workload(context: Rc<SimOperatorContext>, mut client: ControlApiCli
 }
 
 /// Sets a random replica count that always fits on two workers.
-async fn scale(context: &SimOperatorContext, client: &mut ControlApiClient) {
+async fn scale(context: &SimAdminContext, client: &mut ControlApiClient) {
     let Some((mut spec, version, _)) = client.read_service(SERVICE).await else {
         return;
     };
@@ -340,7 +338,7 @@ async fn scale(context: &SimOperatorContext, client: &mut ControlApiClient) {
 }
 
 /// Drains a random worker until the end of the fault phase.
-async fn drain(context: &SimOperatorContext, client: &mut ControlApiClient) {
+async fn drain(context: &SimAdminContext, client: &mut ControlApiClient) {
     let workers: Vec<&str> = context.workers().map(|machine| machine.name.as_str()).collect();
     if let Some(worker) = client.rng.pick(&workers)
         && client.set_availability(worker, Availability::Drain).await
@@ -351,7 +349,7 @@ async fn drain(context: &SimOperatorContext, client: &mut ControlApiClient) {
 }
 
 /// Rotates the root CA up to twice, at random times.
-async fn rotate(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
+async fn rotate(context: Rc<SimAdminContext>, mut client: ControlApiClient) {
     for _ in 0..client.rng.below(3) {
         context.random_delay(&client).await;
         if client.rotate().await {
@@ -361,7 +359,7 @@ async fn rotate(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     }
 }
 
-/// Keeps the operator's trust bundle and certificate up to date for all clients, as the CLI does. Also recovers
+/// Keeps the administrator's trust bundle and certificate up to date for all clients, as the CLI does. Also recovers
 /// from a missed root CA rotation.
 async fn refresh_credentials(mut client: ControlApiClient) {
     let mut failures = 0;
@@ -371,18 +369,18 @@ async fn refresh_credentials(mut client: ControlApiClient) {
         let Ok(mut control) = client.managers.control(at) else {
             return;
         };
-        let operator = client.managers.user();
+        let admin = client.managers.user();
         let endpoint = client.managers.endpoint(at);
         // A failure is retried in the next iteration.
         let _refreshed = match timeout(RPC_TIMEOUT, status(&mut control)).await {
             Ok(Ok(status)) => {
                 failures = 0;
-                operator.refresh_credentials(endpoint, &status).await
+                admin.refresh_credentials(endpoint, &status).await
             }
             Ok(Err(_)) | Err(_) => {
                 failures += 1;
                 match failures % FAILURES_BEFORE_RENEWAL {
-                    0 => operator.renew(endpoint).await,
+                    0 => admin.renew(endpoint).await,
                     _ => Ok(()),
                 }
             }
@@ -391,7 +389,7 @@ async fn refresh_credentials(mut client: ControlApiClient) {
 }
 
 /// Revokes the second user, [`GUEST`], at a random time.
-async fn revoke(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
+async fn revoke(context: Rc<SimAdminContext>, mut client: ControlApiClient) {
     context.random_delay(&client).await;
     let Ok(request_id) = new_id() else { return };
     let request = RemoveRequest {
@@ -411,7 +409,7 @@ async fn revoke(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
 
 /// Repeatedly sends requests as the user [`GUEST`], whose key is revoked during the simulation. Checks
 /// that the requests are denied after the revocation.
-async fn probe_as_guest(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
+async fn probe_as_guest(context: Rc<SimAdminContext>, mut client: ControlApiClient) {
     let mut denied = false;
     loop {
         sleep(client.rng.micros(20_000, 200_000)).await;
@@ -439,7 +437,7 @@ async fn probe_as_guest(context: Rc<SimOperatorContext>, mut client: ControlApiC
 }
 
 /// Checks that a write succeeds soon after all faults are reverted.
-async fn check_write_recovery(context: &SimOperatorContext, client: &mut ControlApiClient) {
+async fn check_write_recovery(context: &SimAdminContext, client: &mut ControlApiClient) {
     let served = timeout(WRITE_RECOVERY_TIMEOUT, async {
         while !client.write().await {
             sleep(Duration::from_millis(20)).await;
@@ -456,7 +454,7 @@ async fn check_write_recovery(context: &SimOperatorContext, client: &mut Control
 
 /// Checks that the simulated cluster has converged. The running tasks must match the desired state, every
 /// task must have its secret, all nodes must have rejoined, and only one root CA may remain.
-async fn check_convergence(context: &SimOperatorContext, client: &mut ControlApiClient) {
+async fn check_convergence(context: &SimAdminContext, client: &mut ControlApiClient) {
     let mut last = Err((InvariantRule::WritesResume, "no manager responds".to_owned()));
     let settled = timeout(CONVERGENCE_TIMEOUT, async {
         sleep(Duration::from_secs(1)).await; // let in-flight requests finish first
@@ -483,7 +481,7 @@ async fn check_convergence(context: &SimOperatorContext, client: &mut ControlApi
 
 /// Returns the first difference between the actual and the desired state as an error.
 async fn check_desired_state(
-    context: &SimOperatorContext,
+    context: &SimAdminContext,
     client: &mut ControlApiClient,
 ) -> Result<(), (InvariantRule, String)> {
     let differs = |why: String| Err((InvariantRule::DesiredTasksRunning, why));
