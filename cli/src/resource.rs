@@ -3,6 +3,7 @@
 use std::marker::PhantomData;
 
 use bulkhead_proto::object::{ObjectKindInfo, StateObject};
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{Label, ListItem, ListRequest, RemoveRequest, object::Object as Any};
 use clap::Args;
 use serde_json::{Value, json};
@@ -198,9 +199,18 @@ pub(crate) async fn prune<T: StateObject>(
     Ok(())
 }
 
-/// Returns the objects of a kind that no service uses.
-pub(crate) async fn unused<T: StateObject>(connection: &mut ApiConnection) -> Result<Vec<T>, CliError> {
+/// Returns the objects of a kind that no service uses, and that the user may remove. `stack` returns an object's owner.
+pub(crate) async fn unused<T: StateObject>(
+    connection: &mut ApiConnection,
+    stack: fn(&T) -> &str,
+) -> Result<Vec<T>, CliError> {
+    let access = connection.access().await?;
     let all = connection.list(ListRequest::of(T::KIND)).await?;
     let unused = all.iter().filter(|item| item.services.is_empty());
-    Ok(unused.filter_map(ListItem::of).cloned().collect())
+    let is_removable = |object: &&T| access.allows(Permission::Deploy, stack(object));
+    Ok(unused
+        .filter_map(ListItem::of::<T>)
+        .filter(is_removable)
+        .cloned()
+        .collect())
 }

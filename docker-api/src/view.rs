@@ -341,7 +341,7 @@ fn secret(secret: &wire::Secret) -> SwarmSecret {
         meta: meta(secret),
         spec: SecretSpec {
             name: secret.name.clone(),
-            labels: labels(&secret.labels, ""),
+            labels: labels(&secret.labels, &secret.stack),
         },
     }
 }
@@ -352,7 +352,7 @@ pub fn config(config: &wire::Config) -> SwarmConfig {
         meta: meta(config),
         spec: ConfigSpec {
             name: config.name.clone(),
-            labels: labels(&config.labels, ""),
+            labels: labels(&config.labels, &config.stack),
             data: base64::engine::general_purpose::STANDARD.encode(&config.value),
         },
     }
@@ -366,7 +366,7 @@ pub fn volume(volume: &wire::Volume) -> DockerVolume {
         scope: "global",
         mountpoint: "",
         options: EmptyJsonObject {},
-        labels: labels(&volume.labels, ""),
+        labels: labels(&volume.labels, &volume.stack),
         created_at: meta(volume).created_at,
     }
 }

@@ -4,7 +4,9 @@
 //! of a stack is stored as `shop//web:1`. No image reference contains `//`, so a stack's image can never take the
 //! name of another image.
 
+use crate::object::noun;
 use crate::selector::validate_name;
+use crate::wire::Kind;
 
 const IMAGE_SEPARATOR: &str = "//";
 
@@ -37,6 +39,13 @@ pub fn split_image_name(name: &str) -> (&str, &str) {
     name.split_once(IMAGE_SEPARATOR).unwrap_or(("", name))
 }
 
+/// Returns the CLI command with which the owner of an object shares it with `stack`.
+pub fn share_command(kind: Kind, name: &str, stack: &str) -> String {
+    // The names come from a stack file, and a user pastes the command into a shell.
+    let [name, stack] = [name, stack].map(|text| shlex::try_quote(text).unwrap_or("NAME".into()));
+    format!("bulkhead stack share {} {name} --with {stack}", noun(kind))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -53,6 +62,12 @@ mod tests {
         ] {
             assert_eq!(prefix(name), stack, "{name}");
         }
+    }
+
+    #[test]
+    fn share_command_quotes_shell_syntax_in_a_name() {
+        let command = share_command(Kind::Secret, "a; reboot", "shop");
+        assert_eq!(command, "bulkhead stack share secret 'a; reboot' --with shop");
     }
 
     #[test]

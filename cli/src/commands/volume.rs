@@ -176,7 +176,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
         }
         VolumeCommand::Prune => {
             let mut connection = app.connect()?;
-            let mut unused: Vec<Volume> = resource::unused(&mut connection).await?;
+            let mut unused = resource::unused::<Volume>(&mut connection, |volume| &volume.stack).await?;
             unused.retain(|volume| !volume.removing);
             unused.sort_by_key(|volume| volume.name.clone());
             resource::prune(app, &mut connection, &unused, " and all their data").await

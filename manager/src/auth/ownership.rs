@@ -12,7 +12,7 @@ use bulkhead_proto::wire::{Kind, Service, Stack, User};
 use bulkhead_raft::state::{State, current_spec};
 
 pub(crate) use changes::{check_changes, other_owner_error};
-pub(crate) use consent::{check_consent, is_used_by, share_command, withheld_object};
+pub(crate) use consent::{check_consent, is_used_by, withheld_object};
 
 /// Returns the stack that owns `object`, which is `""` for an object of no stack. Returns `None` for the kinds that
 /// belong to the cluster, such as nodes and grants. A task belongs to the stack of its service.

@@ -141,7 +141,7 @@ pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> R
         }
         ImageCommand::Prune => {
             let mut connection = app.connect()?;
-            let unused: Vec<Image> = resource::unused(&mut connection).await?;
+            let unused = resource::unused::<Image>(&mut connection, |image| &image.stack).await?;
             resource::prune(app, &mut connection, &unused, "").await
         }
     }

@@ -8,6 +8,7 @@ use bulkhead_compose::value::mount::SLOT;
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::{ResourceDefinition, StackFileFinding, render_warnings};
 use bulkhead_proto::object::StateObject;
+use bulkhead_proto::stack_name;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{Config, Secret, ServiceSpec, StackChange, StackProblem, Volume};
 
@@ -187,12 +188,18 @@ impl LoadedStack {
         let secrets = specs()
             .flat_map(|spec| &spec.secrets)
             .map(|secret| &secret.source);
-        problems.extend(missing_external::<Secret>(connection, secrets, &self.application.secrets).await?);
+        problems.extend(
+            missing_external::<Secret>(connection, &self.name, secrets, &self.application.secrets).await?,
+        );
         let configs = specs().flat_map(|spec| &spec.configs).map(|config| &config.name);
-        problems.extend(missing_external::<Config>(connection, configs, &self.application.configs).await?);
+        problems.extend(
+            missing_external::<Config>(connection, &self.name, configs, &self.application.configs).await?,
+        );
         // A task would create a missing volume, and start without its data.
         let volumes = specs().flat_map(|spec| &spec.volumes).map(|mount| &mount.source);
-        problems.extend(missing_external::<Volume>(connection, volumes, &self.application.volumes).await?);
+        problems.extend(
+            missing_external::<Volume>(connection, &self.name, volumes, &self.application.volumes).await?,
+        );
         for (name, policy) in self.images_to_pull(wanted) {
             // With these policies, nothing is pulled, and the image must be in the cluster.
             if matches!(policy, Some(PullPolicy::Never | PullPolicy::Build)) {
@@ -220,6 +227,7 @@ impl LoadedStack {
 /// exist in the cluster.
 async fn missing_external<T: StateObject + Default>(
     connection: &mut ApiConnection,
+    stack: &str,
     used: impl Iterator<Item = &String>,
     defined: &BTreeMap<String, ResourceDefinition>,
 ) -> Result<Vec<Problem>, CliError> {
@@ -238,7 +246,10 @@ async fn missing_external<T: StateObject + Default>(
             Err(error) if error.code() == Code::NotFound => {
                 let (subject, reason) = (format!("{noun} {name}"), "it is external, but not in the cluster");
                 let quoted = shlex::try_quote(name).unwrap_or("NAME".into());
-                let command = format!("bulkhead {noun} create {quoted}{arguments}");
+                // A user cannot tell an object of another owner from a missing one.
+                let share = stack_name::share_command(T::KIND, name, stack);
+                let command =
+                    format!("bulkhead {noun} create {quoted}{arguments}  # or, if it exists: {share}");
                 problems.push(Problem::new(Code::UnknownReference, &subject, reason, &command));
             }
             Err(error) => return Err(error),

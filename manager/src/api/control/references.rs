@@ -11,7 +11,7 @@ use bulkhead_raft::state::{ObjectKey, State};
 use tonic::Status;
 
 use super::object::{StateObject, find_any, id_text, untagged};
-use crate::auth::ownership::{check_consent, owner_stack, share_command};
+use crate::auth::ownership::{check_consent, owner_stack};
 
 /// Finds the object that a service of `stack` refers to by its name, its id or a prefix of its id. Fails with
 /// [`Code::UnknownReference`] if there is none, and with [`Code::NotShared`] if its owner has not consented.
@@ -76,7 +76,7 @@ fn missing_error<T: StateObject>(stack: &str, selector: &str) -> Status {
     let verb = if T::KIND == Image::KIND { "load" } else { "create" };
     let mut hint = format!("create the {noun} first with `bulkhead {noun} {verb}`, or correct its name");
     if !stack.is_empty() {
-        let command = share_command(T::KIND, selector, stack);
+        let command = stack_name::share_command(T::KIND, selector, stack);
         hint += &format!("; if it belongs to someone else, its owner must run `{command}`");
     }
     Code::UnknownReference.to_status(

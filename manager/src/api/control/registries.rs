@@ -2,6 +2,7 @@
 //! is never sent to a worker.
 
 use bulkhead_oci::ImageReference;
+use bulkhead_proto::stack_name::share_command;
 use bulkhead_proto::wire::{Cluster, Kind, Registry, Secret, SetRegistryRequest};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
@@ -11,7 +12,6 @@ use zeroize::Zeroizing;
 use super::change::{PlannedTransaction, new_id};
 use super::object::StateObject;
 use super::{check, secrets};
-use crate::auth::ownership::share_command;
 use crate::images::registry_client::{RegistryCredentials, RemoteRegistry, RemoteRegistryError};
 use crate::keys::key_ring::KeyRing;
 use crate::status_error::{error_status, internal};

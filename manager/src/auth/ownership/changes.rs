@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::object::noun;
 use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::stack_name::share_command;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{Change, Kind, Service, ServiceSpec, VolumeMount};
@@ -14,7 +15,7 @@ use bulkhead_raft::state::{ObjectKey, State, StateObject as _, current_spec};
 use tonic::Status;
 
 use super::consent::{mounted_volumes, not_shared_error, references};
-use super::{is_shared_with, owner_stack, recorded_owner, reserving_stack, share_command};
+use super::{is_shared_with, owner_stack, recorded_owner, reserving_stack};
 use crate::controllers::scheduler::SLOT_PLACEHOLDER;
 use crate::queries::find_foreign_port;
 

@@ -4,6 +4,7 @@
 //! stack can create it.
 
 use bulkhead_proto::object::noun;
+use bulkhead_proto::stack_name::share_command;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{Kind, NetworkMember, Service, ServiceSpec, VolumeMount};
 use bulkhead_proto::{Code, stack_name};
@@ -118,11 +119,6 @@ pub(crate) fn is_used_by(state: &State, object: &Any, stack: &str) -> bool {
         })
     };
     state.services().any(uses_object)
-}
-
-/// Returns the command with which the owner of an object shares it with `stack`.
-pub(crate) fn share_command(kind: Kind, name: &str, stack: &str) -> String {
-    format!("bulkhead stack share {} {name} --with {stack}", noun(kind))
 }
 
 /// Returns the error for an object that `stack` may not use. It does not reveal whether the object exists.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint, SecretExposure};
 use bulkhead_proto::object::noun;
+use bulkhead_proto::stack_name::share_command;
 use bulkhead_proto::{platform, policy, wire};
 use bulkhead_raft::state::State;
 
@@ -14,7 +15,7 @@ use super::filter_reason::FilterReason;
 use super::grants::{self, HostAccessRequest};
 use super::node_info::{Id, NodeEquivalenceClass, NodeInfo};
 use super::volumes::VolumeConstraint;
-use crate::auth::ownership::{share_command, withheld_object};
+use crate::auth::ownership::withheld_object;
 
 /// The requirements that a service's task places on a node.
 #[derive(Debug, Clone)]

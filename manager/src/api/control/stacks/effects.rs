@@ -26,7 +26,9 @@ pub(super) fn uses(spec: &ServiceSpec, key: ObjectKey) -> bool {
 
 /// Returns the networks of `stack`, and the secrets and configs from its stack file, that no service uses after `changes`.
 pub(super) fn removals(state: &State, stack: &str, changes: &[StackChange]) -> Vec<StackObjectChange> {
-    let networks = state.all::<Network>().filter(|network| network.stack == stack);
+    let networks = state
+        .all::<Network>()
+        .filter(|network| network.stack == stack && !network.keep_unused);
     let secrets = state
         .all::<Secret>()
         .filter(|secret| secret.from_stack_file && secret.stack == stack);
