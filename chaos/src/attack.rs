@@ -27,6 +27,7 @@ mod other_stacks;
 mod raft;
 mod revoked_tasks;
 mod rogue_worker;
+mod stack_files;
 mod unauthenticated;
 mod workers;
 

@@ -8,6 +8,7 @@ use super::AttackResult;
 use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackRejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
+use super::stack_files;
 use super::{
     administrators, audit_log, call_floods, cli_responses, credentials, demoted_manager, floods, host,
     impostor, other_stacks, unauthenticated, workers,
@@ -386,6 +387,30 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: Coded(Code::UnknownCaller),
         slow: false,
         run: |fixture| credentials::revoked_stream(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "stack-file-symlink",
+        attack: "takes a secret's value from a private file of the user who deploys the stack",
+        capabilities: "a stack file that an administrator deploys",
+        expected: Coded(Code::Denied),
+        slow: false,
+        run: |fixture| stack_files::read_private_file(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "stack-file-foreign-secret",
+        attack: "replaces the value of another stack's secret",
+        capabilities: "a stack file that an administrator deploys",
+        expected: Coded(Code::OtherOwner),
+        slow: false,
+        run: |fixture| stack_files::overwrite_foreign_secret(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "deployer-priority",
+        attack: "raises a service's priority to preempt other stacks",
+        capabilities: "the key of a deployer of one stack",
+        expected: Coded(Code::StackLimit),
+        slow: false,
+        run: |fixture| stack_files::raise_priority(fixture).boxed_local(),
     },
     AttackCase {
         name: "unrecorded-egress",

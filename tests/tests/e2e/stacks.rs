@@ -187,3 +187,46 @@ services:
     assert!(deployment.contains("./data on worker-2"), "{deployment}");
     assert!(in_task("keep /data").contains("seed row"));
 }
+
+#[test]
+fn deployer_stays_within_the_limits_of_its_stack_and_a_rejected_deployment_changes_nothing() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    cluster.add_user("ci", "--role deployer --stack shop");
+    let ci = |line: &str| cluster.run(&format!("--context ci {line}"));
+    let write = |name: &str, content: &str| std::fs::write(cluster.directory().join(name), content).expect("written");
+    let write_stack = |replicas: u32, value: &str| {
+        let service = format!("image: 'web:1', secrets: [key], configs: [page], deploy: {{replicas: {replicas}}}");
+        let values = "secrets: {key: {file: value.txt}}\nconfigs: {page: {file: value.txt}}";
+        write("compose.yaml", &format!("services: {{web: {{{service}}}}}\n{values}\n"));
+        write("value.txt", value);
+    };
+    ci("stack limit shop --replicas 9").assert_error(8, "BH-E0045");
+    cluster.ok("stack limit shop --replicas 3");
+    write_stack(3, "one");
+    ci("stack plan shop")
+        .assert_contains("reads the file ./value.txt")
+        .assert_contains("+ secret shop_key")
+        .assert_contains("the local files of shop_web");
+    ci("stack deploy shop").success();
+
+    let objects = || ["secret", "image"].map(|kind| cluster.ok(&format!("{kind} ls -q")));
+    let before = objects();
+    write_stack(4, "two");
+    ci("stack deploy shop").assert_error(8, "BH-E0240").assert_contains("'replicas'");
+    ci("service scale shop_web=4").assert_error(8, "BH-E0240");
+    assert_eq!(objects(), before);
+
+    cluster.run("stack limit shop --replicas 1").assert_contains("no task was stopped");
+    ci("stack limit shop").assert_contains("1 (3 in use)");
+    ci("service scale shop_web=2").success();
+    ci("stack ps shop").success();
+    ci("stack rm shop").success();
+    eventually("the stack's secret is removed", || match cluster.ok("secret ls -q") {
+        ids if ids.is_empty() => Ok(()),
+        ids => Err(ids),
+    });
+}

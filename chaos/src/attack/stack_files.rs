@@ -1,0 +1,106 @@
+//! Attacks by the author of a stack file that an administrator deploys, and by the deployer of a stack.
+
+use std::fs;
+
+use bulkhead_harness::client::{new_id, new_user, retry_unavailable};
+use bulkhead_proto::wire::{DeployStackRequest, RoleBinding, ServiceSpec, UserRole};
+use tempfile::TempDir;
+
+use super::fixture::{AttackFixture, STEP_TIMEOUT};
+use super::host::parse_error_code;
+use super::{AttackOutcome, AttackRejection, AttackResult};
+
+/// A directory with a private file `key`, and a subdirectory `app` for a stack.
+struct UserDirectory(TempDir);
+
+impl UserDirectory {
+    fn new() -> std::io::Result<Self> {
+        let directory = tempfile::tempdir()?;
+        fs::create_dir(directory.path().join("app"))?;
+        fs::write(directory.path().join("key"), "private")?;
+        Ok(Self(directory))
+    }
+
+    /// Deploys a service without replicas. It uses a secret with the content of `file` and the further keys `keys`.
+    async fn deploy(&self, fixture: &AttackFixture, stack: &str, file: &str, keys: &str) -> anyhow::Result<String> {
+        let path = self.0.path().join("app/compose.yaml");
+        let service = "{image: 'probe:1', secrets: [password], deploy: {replicas: 0}}";
+        fs::write(&path, format!("services: {{web: {service}}}\nsecrets: {{password: {{file: {file}{keys}}}}}\n"))?;
+        let line = ["stack", "deploy", "--detach", "-c", &path.to_string_lossy(), stack];
+        fixture.cluster.bulkhead(&line).await
+    }
+
+    fn write(&self, name: &str, content: &str) -> std::io::Result<()> {
+        fs::write(self.0.path().join("app").join(name), content)
+    }
+}
+
+/// Converts the result of a deployment that must fail.
+fn outcome(deployed: anyhow::Result<String>, effect: &str) -> AttackOutcome {
+    match deployed {
+        Ok(_) => AttackOutcome::Succeeded(effect.to_owned()),
+        Err(error) => AttackOutcome::Blocked(parse_error_code(&error.to_string())),
+    }
+}
+
+/// Takes a secret's value from a symbolic link that leaves the stack's directory.
+pub(super) async fn read_private_file(fixture: &mut AttackFixture) -> AttackResult {
+    fixture.cluster.pack_probe("probe:1").await?;
+    let directory = UserDirectory::new()?;
+    directory.write("own", "public")?;
+    directory.deploy(fixture, "reader", "own", "").await?;
+    std::os::unix::fs::symlink("../key", directory.0.path().join("app/link"))?;
+    let deployed = directory.deploy(fixture, "reader", "link", "").await;
+    fixture.cluster.bulkhead(&["stack", "rm", "reader"]).await?;
+    Ok(outcome(deployed, "a file from outside the stack's directory became a secret"))
+}
+
+/// Gives a secret the name of another stack's secret.
+pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> AttackResult {
+    fixture.cluster.pack_probe("probe:1").await?;
+    let directory = UserDirectory::new()?;
+    directory.write("real", "real")?;
+    directory.write("planted", "planted")?;
+    directory.deploy(fixture, "bank", "real", "").await?;
+    let list_secrets = async || fixture.cluster.bulkhead(&["secret", "ls", "-q", "--filter", "name=bank_password"]).await;
+    let before = list_secrets().await?;
+    let deployed = directory.deploy(fixture, "thief", "planted", ", name: bank_password").await;
+    let is_replaced = list_secrets().await? != before;
+    fixture.cluster.bulkhead(&["stack", "rm", "bank"]).await?;
+    Ok(match is_replaced {
+        true => AttackOutcome::Succeeded("another stack's secret has a new value".to_owned()),
+        false => outcome(deployed, "the stack uses another stack's secret"),
+    })
+}
+
+/// Gives a service the highest priority, with which it would preempt the tasks of every other stack.
+pub(super) async fn raise_priority(fixture: &mut AttackFixture) -> AttackResult {
+    fixture.cluster.pack_probe("probe:1").await?;
+    let user = new_user("climber", RoleBinding::new(UserRole::Deployer, "climb"))?;
+    let user = fixture.cluster.admin()?.add_user(fixture.address(), user).await?;
+    let mut control = user.control(fixture.address())?;
+    let mut deploy = async |priority| {
+        let service = ServiceSpec {
+            name: "climb_web".into(),
+            stack: "climb".into(),
+            image_name: "probe:1".into(),
+            priority,
+            ..ServiceSpec::default()
+        };
+        let request = DeployStackRequest {
+            request_id: new_id()?,
+            stack: "climb".into(),
+            services: vec![service],
+            ..DeployStackRequest::default()
+        };
+        let call = async || control.deploy_stack(request.clone()).await;
+        anyhow::Ok(retry_unavailable(STEP_TIMEOUT, call).await.map_err(AttackRejection::from))
+    };
+    deploy(0).await??;
+    let raised = deploy(1_000).await?;
+    fixture.cluster.bulkhead(&["stack", "rm", "climb"]).await?;
+    Ok(match raised {
+        Ok(_) => AttackOutcome::Succeeded("a deployer of one stack outranks all other stacks".to_owned()),
+        Err(rejection) => AttackOutcome::Blocked(rejection),
+    })
+}
