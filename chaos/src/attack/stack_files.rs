@@ -22,11 +22,27 @@ impl UserDirectory {
     }
 
     /// Deploys a service without replicas. It uses a secret with the content of `file` and the further keys `keys`.
-    async fn deploy(&self, fixture: &AttackFixture, stack: &str, file: &str, keys: &str) -> anyhow::Result<String> {
+    async fn deploy(
+        &self,
+        fixture: &AttackFixture,
+        stack: &str,
+        file: &str,
+        keys: &str,
+    ) -> anyhow::Result<String> {
         let path = self.0.path().join("app/compose.yaml");
         let service = "{image: 'probe:1', secrets: [password], deploy: {replicas: 0}}";
-        fs::write(&path, format!("services: {{web: {service}}}\nsecrets: {{password: {{file: {file}{keys}}}}}\n"))?;
-        let line = ["stack", "deploy", "--detach", "-c", &path.to_string_lossy(), stack];
+        fs::write(
+            &path,
+            format!("services: {{web: {service}}}\nsecrets: {{password: {{file: {file}{keys}}}}}\n"),
+        )?;
+        let line = [
+            "stack",
+            "deploy",
+            "--detach",
+            "-c",
+            &path.to_string_lossy(),
+            stack,
+        ];
         fixture.cluster.bulkhead(&line).await
     }
 
@@ -52,7 +68,10 @@ pub(super) async fn read_private_file(fixture: &mut AttackFixture) -> AttackResu
     std::os::unix::fs::symlink("../key", directory.0.path().join("app/link"))?;
     let deployed = directory.deploy(fixture, "reader", "link", "").await;
     fixture.cluster.bulkhead(&["stack", "rm", "reader"]).await?;
-    Ok(outcome(deployed, "a file from outside the stack's directory became a secret"))
+    Ok(outcome(
+        deployed,
+        "a file from outside the stack's directory became a secret",
+    ))
 }
 
 /// Gives a secret the name of another stack's secret.
@@ -62,9 +81,16 @@ pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> Att
     directory.write("real", "real")?;
     directory.write("planted", "planted")?;
     directory.deploy(fixture, "bank", "real", "").await?;
-    let list_secrets = async || fixture.cluster.bulkhead(&["secret", "ls", "-q", "--filter", "name=bank_password"]).await;
+    let list_secrets = async || {
+        fixture
+            .cluster
+            .bulkhead(&["secret", "ls", "-q", "--filter", "name=bank_password"])
+            .await
+    };
     let before = list_secrets().await?;
-    let deployed = directory.deploy(fixture, "thief", "planted", ", name: bank_password").await;
+    let deployed = directory
+        .deploy(fixture, "thief", "planted", ", name: bank_password")
+        .await;
     let is_replaced = list_secrets().await? != before;
     fixture.cluster.bulkhead(&["stack", "rm", "bank"]).await?;
     Ok(match is_replaced {
@@ -94,7 +120,11 @@ pub(super) async fn raise_priority(fixture: &mut AttackFixture) -> AttackResult 
             ..DeployStackRequest::default()
         };
         let call = async || control.deploy_stack(request.clone()).await;
-        anyhow::Ok(retry_unavailable(STEP_TIMEOUT, call).await.map_err(AttackRejection::from))
+        anyhow::Ok(
+            retry_unavailable(STEP_TIMEOUT, call)
+                .await
+                .map_err(AttackRejection::from),
+        )
     };
     deploy(0).await??;
     let raised = deploy(1_000).await?;

@@ -197,11 +197,16 @@ fn deployer_stays_within_the_limits_of_its_stack_and_a_rejected_deployment_chang
     cluster.pack("web:1");
     cluster.add_user("ci", "--role deployer --stack shop");
     let ci = |line: &str| cluster.run(&format!("--context ci {line}"));
-    let write = |name: &str, content: &str| std::fs::write(cluster.directory().join(name), content).expect("written");
+    let write =
+        |name: &str, content: &str| std::fs::write(cluster.directory().join(name), content).expect("written");
     let write_stack = |replicas: u32, value: &str| {
-        let service = format!("image: 'web:1', secrets: [key], configs: [page], deploy: {{replicas: {replicas}}}");
+        let service =
+            format!("image: 'web:1', secrets: [key], configs: [page], deploy: {{replicas: {replicas}}}");
         let values = "secrets: {key: {file: value.txt}}\nconfigs: {page: {file: value.txt}}";
-        write("compose.yaml", &format!("services: {{web: {{{service}}}}}\n{values}\n"));
+        write(
+            "compose.yaml",
+            &format!("services: {{web: {{{service}}}}}\n{values}\n"),
+        );
         write("value.txt", value);
     };
     ci("stack limit shop --replicas 9").assert_error(8, "BH-E0045");
@@ -216,17 +221,23 @@ fn deployer_stays_within_the_limits_of_its_stack_and_a_rejected_deployment_chang
     let objects = || ["secret", "image"].map(|kind| cluster.ok(&format!("{kind} ls -q")));
     let before = objects();
     write_stack(4, "two");
-    ci("stack deploy shop").assert_error(8, "BH-E0240").assert_contains("'replicas'");
+    ci("stack deploy shop")
+        .assert_error(8, "BH-E0240")
+        .assert_contains("'replicas'");
     ci("service scale shop_web=4").assert_error(8, "BH-E0240");
     assert_eq!(objects(), before);
 
-    cluster.run("stack limit shop --replicas 1").assert_contains("no task was stopped");
+    cluster
+        .run("stack limit shop --replicas 1")
+        .assert_contains("no task was stopped");
     ci("stack limit shop").assert_contains("1 (3 in use)");
     ci("service scale shop_web=2").success();
     ci("stack ps shop").success();
     ci("stack rm shop").success();
-    eventually("the stack's secret is removed", || match cluster.ok("secret ls -q") {
-        ids if ids.is_empty() => Ok(()),
-        ids => Err(ids),
+    eventually("the stack's secret is removed", || {
+        match cluster.ok("secret ls -q") {
+            ids if ids.is_empty() => Ok(()),
+            ids => Err(ids),
+        }
     });
 }
