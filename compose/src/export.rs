@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::json::{is_empty, without_empty};
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::key::exported;
+use crate::schema::policy;
 use crate::schema::service::SERVICE;
 use crate::value::mount::SLOT;
 use crate::value::quantity::nonzero;
@@ -48,9 +49,8 @@ fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static st
     let all = [
         (!spec.files_id.is_empty()).then_some("files that were uploaded with its stack file"),
         has_calls.then_some("its upstreams and allowed clients (--upstream, --allow-from)"),
-        spec.policy
-            .as_ref()
-            .map(|_| "its policy ('bulkhead policy show')"),
+        (spec.policy.is_some() && policy::export(spec).is_none())
+            .then_some("its policy ('bulkhead policy show')"),
         spec.workload_api.then_some("the Workload API (--workload-api)"),
         (spec.sandbox != 0).then_some("its sandbox (--sandbox)"),
         has_tls.then_some("certificates of its ports (--secret NAME,tls=PORT)"),
@@ -109,6 +109,7 @@ impl StackExporter<'_> {
         service["x-allow-from"] = clients
             .filter_map(|client| client.strip_prefix(&self.prefix))
             .collect();
+        service["x-policy"] = policy::export(spec).into();
         service["volumes"] = self.volumes(spec);
         service["configs"] = spec.configs.iter().map(|config| self.config(config)).collect();
         service["secrets"] = self.secrets(spec);
@@ -265,6 +266,7 @@ services:
     configs: [{source: conf, target: /etc/conf}]
     x-egress: ["api.example.com:443"]
     x-allow-from: ["db:80", job]
+    x-policy: [{method: GET, resource: /metrics, port: 81, allow: [db, "@outside"]}]
     x-cluster-api: true
     x-priority: -5
     x-pack: true

@@ -6,6 +6,7 @@ mod environment;
 mod host_access;
 mod mount;
 mod names;
+pub(crate) mod policy;
 mod port;
 
 pub(crate) mod build;

@@ -1,6 +1,7 @@
 //! Converts the services of a stack file to cluster specs. This adds everything that depends on the stack's
 //! name, its networks and volumes, and the other services. A note records each deviation from the file.
 
+use bulkhead_proto::policy;
 use bulkhead_proto::selector;
 use bulkhead_proto::wire::{DependencyState, RestartCondition, ServiceSpec, TmpfsMount, UploadMount};
 use serde_json::Value;
@@ -125,8 +126,12 @@ fn spec(
     for link in &mut spec.upstreams {
         link.service = member_name(stack, &link.service);
     }
-    for client in &mut spec.allow_from {
-        let (name, port) = client.split_at(bulkhead_proto::policy::client_name(client).len());
+    let permissions = spec.policy.iter_mut().flat_map(|policy| &mut policy.permissions);
+    let clients = permissions
+        .flat_map(|permission| &mut permission.allow)
+        .chain(&mut spec.allow_from);
+    for client in clients.filter(|client| client.as_str() != policy::EXTERNAL_CLIENT) {
+        let (name, port) = client.split_at(policy::client_name(client).len());
         *client = member_name(stack, name) + port;
     }
     networks(stack, application, service, &mut spec);

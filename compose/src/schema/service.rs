@@ -148,6 +148,8 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     .export(|object| object.spec.egress.iter().map(value::egress_text).collect()),
     SchemaKey::custom("x-allow-from", names::allow_from)
         .note("limits other services in its networks to some of its ports, like web:5432"),
+    SchemaKey::custom("x-policy", super::policy::read)
+        .note("limits clients to some requests: a list of permissions with method, resource, port and allow"),
     SchemaKey::<ServiceBuilder>::field(
         "x-schedule",
         Text(|object| &mut object.spec.schedule.get_or_insert_default().cron),
