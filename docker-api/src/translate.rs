@@ -132,7 +132,7 @@ fn apply_differences(current: &ServiceSpec, before: &ServiceSpec, after: &Servic
             image_name, image_id, image_digest,
             // Docker's API cannot express these.
             files_id, sandbox, upstreams, allow_from, egress, policy, workload_api, cluster_api, depends_on,
-            schedule, priority, pack, default_limit, platform, uploads, domainname,
+            schedule, priority, pack, default_limit, platform, uploads, domainname, definition, allow_exec,
         ],
     }
 }

@@ -517,7 +517,10 @@ pub fn task_template(spec: &wire::ServiceSpec) -> wire::ServiceSpec {
         networks: network.into_iter().collect(),
         ..Default::default()
     };
-    with_task_template(&nothing, spec)
+    wire::ServiceSpec {
+        definition: Vec::new(), // it only describes the other fields
+        ..with_task_template(&nothing, spec)
+    }
 }
 
 /// Returns the rollback target: the newest version with a different task template.

@@ -6,12 +6,14 @@
 //! - [`TrustedRepository`] verifies metadata from a pinned root, and looks up targets.
 //! - [`RepositoryEditor`] prepares a [`MetadataChange`], which key holders then sign.
 //! - [`publish()`] checks a signed change, and adds a new snapshot and timestamp.
+//! - [`ServiceDefinition`] is what key holders sign about a service.
 //! - [`path`] and [`role`] define the names of targets and roles.
 //!
 //! [The Update Framework]: https://theupdateframework.github.io/specification/latest/
 
 mod change;
 mod crypto;
+mod definition;
 mod document;
 mod editor;
 mod error;
@@ -26,6 +28,7 @@ mod source;
 mod tests;
 
 pub use change::{ChangedFile, MetadataChange, SignatureRequirement};
+pub use definition::{ContentDigests, DefinitionError, DefinitionSalt, ServiceDefinition};
 pub use document::{Delegation, RootDocument, Target, TargetsDocument};
 pub use editor::RepositoryEditor;
 pub use error::TrustError;

@@ -68,6 +68,7 @@ pub(crate) fn spec_json(spec: &ServiceSpec) -> Value {
         "egress": list(&spec.egress, egress_text),
         "workload_api": spec.workload_api,
         "cluster_api": spec.cluster_api,
+        "allow_exec": spec.allow_exec,
         "policy": spec.policy.as_ref().map(|access| json!({ "audit": access.audit, "permissions": policy_file::json(&access.permissions) })),
         "networks": list(&spec.networks, |network| json!({ "name": network.name, "aliases": network.aliases })),
         "host_network": spec.host_network,

@@ -172,6 +172,8 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         "lets it read services, tasks, nodes and networks through the Docker API at \
          tcp://cluster.internal:2375",
     ),
+    SchemaKey::<ServiceBuilder>::field("x-allow-exec", Bool(|object| &mut object.spec.allow_exec))
+        .note("at the trust level services, allows exec, cp into its tasks and imports into its volumes"),
     SchemaKey::custom("privileged", privileged).denied("every task runs in a sandbox"),
     SchemaKey::custom("cap_add", cap_add)
         .denied("except those that tasks already have by default")

@@ -84,6 +84,8 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         schedule: _,
         priority: _,
         pack: _,
+        definition: _,
+        allow_exec: _,
     } = spec;
     let mounts = volumes
         .iter()

@@ -177,6 +177,9 @@ impl<'a> InboundRules<'a> {
             configs: _,
             bind_mounts: _,
             host_network: _,
+            // The worker checks these before it starts a task or a command.
+            definition: _,
+            allow_exec: _,
         } = spec;
         Self {
             allow_from,

@@ -242,6 +242,9 @@ impl TaskRoutes {
             configs: _,
             bind_mounts: _,
             host_network: _,
+            // The worker checks these before it starts a task or a command.
+            definition: _,
+            allow_exec: _,
         } = spec;
         let mut all_upstreams = upstreams.clone();
         all_upstreams.extend(network_upstreams(service, services));

@@ -164,6 +164,9 @@ impl TaskAssignment {
             configs: _,
             bind_mounts: _,
             host_network: _,
+            // The worker checks these before it starts a task or a command.
+            definition: _,
+            allow_exec: _,
         } = &self.spec;
         wire::ServiceSpec {
             ports: ports.clone(),

@@ -96,6 +96,9 @@ pub fn task_spec(
         image_name: _,
         image_digest: _,
         stack: _,
+        // The worker checks these before it starts a task or a command.
+        definition: _,
+        allow_exec: _,
     } = spec;
     let user = or_default(user.clone(), image.config.user.clone());
     let sandbox = match spec.sandbox() {

@@ -77,6 +77,10 @@ pub(crate) struct CreateServiceArgs {
     /// services, tasks, nodes and networks. For reverse proxies and monitoring
     #[arg(long)]
     cluster_api: bool,
+    /// At the trust level 'services', allow 'exec', 'cp' into its tasks and 'volume import'. A manager can then run
+    /// unsigned code in the service
+    #[arg(long)]
+    allow_exec: bool,
     /// Allow connections to external hosts: api.example.com:443, '*.debian.org:443', 10.1.2.0/24:5432, or
     /// 'any'. All others are denied
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
@@ -231,6 +235,9 @@ pub(crate) struct SpecChangeArgs {
     /// Expose the read-only Docker API; see --cluster-api of 'service create'
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cluster_api: Option<bool>,
+    /// Allow 'exec' at the trust level 'services'; see --allow-exec of 'service create'
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    allow_exec: Option<bool>,
     /// Allow connections to an external destination
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
     egress_add: Vec<Egress>,
@@ -301,6 +308,7 @@ impl CreateServiceArgs {
             egress: self.egress,
             workload_api: self.workload_api,
             cluster_api: self.cluster_api,
+            allow_exec: self.allow_exec,
             ..defaults()
         };
         for path in &self.env_file {
@@ -340,6 +348,7 @@ impl SpecChangeArgs {
         spec.force_update += u64::from(self.force);
         spec.workload_api = self.workload_api.unwrap_or(spec.workload_api);
         spec.cluster_api = self.cluster_api.unwrap_or(spec.cluster_api);
+        spec.allow_exec = self.allow_exec.unwrap_or(spec.allow_exec);
         self.remove_settings(spec)?;
         self.settings.apply(spec);
         add(&mut spec.spread, &self.placement_pref_add);

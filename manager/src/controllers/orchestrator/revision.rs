@@ -62,7 +62,8 @@ pub fn revise(
             }
             let retried = paused && old == spec;
             if task_template(&old) == task_template(&spec) && !retried {
-                newest.spec = Some(spec);
+                newest.spec = Some(spec.clone());
+                share_definition(&mut service, &spec);
                 return Ok(service);
             }
             newest.spec = Some(old);
@@ -80,6 +81,17 @@ pub fn revise(
         ..Default::default()
     });
     Ok(service)
+}
+
+/// Gives the definition of `spec` to the older versions with the same task template, which tasks may still use after a
+/// rollback.
+fn share_definition(service: &mut wire::Service, spec: &wire::ServiceSpec) {
+    let specs = service.versions.iter_mut().flat_map(|version| &mut version.spec);
+    for older in specs.filter(|older| older.definition != spec.definition) {
+        if task_template(older) == task_template(spec) {
+            older.definition.clone_from(&spec.definition);
+        }
+    }
 }
 
 /// Sets `now_ms` as the time from which the spec's new cron schedule applies.

@@ -1,0 +1,221 @@
+//! Service definitions: the bytes that key holders sign at the level `services`.
+//!
+//! A definition has every field of a service's spec, unless the field is listed as free. It refers to the image, the
+//! uploaded files and the configs by their digests. It has the file names of secrets and the names of volumes, but not
+//! their contents. A task starts only if its spec equals the definition in every field that is not free.
+
+#[cfg(test)]
+mod tests;
+
+use bulkhead_proto::wire::{self, ConfigReference, Sandbox, SecretReference, ServiceSpec};
+use bulkhead_proto::{Digest, limits};
+use prost::Message as _;
+
+use crate::document::Target;
+use crate::path;
+
+/// A random value in each definition. Without it, the digest in the metadata would confirm a guess of a service's
+/// environment variables.
+pub type DefinitionSalt = [u8; 16];
+
+/// The digests of the content that a spec refers to only by its id.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContentDigests {
+    /// The manifest digest of the image with the service's uploaded files.
+    pub files: Option<Digest>,
+    /// The digest of each config's value, in the order of the spec.
+    pub configs: Vec<Digest>,
+}
+
+/// A parsed service definition. Whether key holders have signed it is a separate question.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ServiceDefinition {
+    bytes: Vec<u8>,
+    spec: ServiceSpec,
+    content: ContentDigests,
+}
+
+/// The reason why a definition is not valid for a service.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DefinitionError {
+    /// The spec has no definition.
+    #[error("it has no signed definition")]
+    Missing,
+    /// The bytes are not a definition, or have a field that this release does not know.
+    #[error("its definition is malformed, or was written by a newer release")]
+    Malformed,
+    /// The spec or its content differs from the definition.
+    #[error("its field '{field}' differs from its signed definition")]
+    Differs {
+        /// The name of the field in `ServiceSpec`.
+        field: &'static str,
+    },
+}
+
+impl ServiceDefinition {
+    /// Creates the definition of `spec`, whose `image_digest` must be set.
+    pub fn new(spec: &ServiceSpec, content: ContentDigests, salt: DefinitionSalt) -> Self {
+        let spec = signed_fields(spec);
+        let digest_bytes = |digest: &Digest| digest.as_bytes().to_vec();
+        let message = wire::ServiceDefinition {
+            salt: salt.to_vec(),
+            spec: Some(spec.clone()),
+            files_digest: content.files.as_ref().map(digest_bytes).unwrap_or_default(),
+            config_digests: content.configs.iter().map(digest_bytes).collect(),
+        };
+        let bytes = message.encode_to_vec();
+        Self { bytes, spec, content }
+    }
+
+    /// Parses the bytes of a definition.
+    ///
+    /// # Errors
+    /// Fails if there are none, or if they contain anything that this release would not enforce.
+    pub fn parse(bytes: &[u8]) -> Result<Self, DefinitionError> {
+        if bytes.is_empty() {
+            return Err(DefinitionError::Missing);
+        }
+        let decode = || {
+            let message = wire::ServiceDefinition::decode(bytes).ok()?;
+            let digest = |bytes: &[u8]| bytes.try_into().ok().map(Digest::from_bytes);
+            let content = ContentDigests {
+                files: match &message.files_digest[..] {
+                    [] => None,
+                    bytes => Some(digest(bytes)?),
+                },
+                configs: message
+                    .config_digests
+                    .iter()
+                    .map(|bytes| digest(bytes))
+                    .collect::<Option<_>>()?,
+            };
+            let spec = message.spec.as_ref()?;
+            let is_complete =
+                digest(&spec.image_digest).is_some() && spec.configs.len() == content.configs.len();
+            let salt = message.salt[..].try_into().ok()?;
+            is_complete.then(|| Self::new(spec, content, salt))
+        };
+        // Decoding drops unknown fields, so encoding the result again gives the same bytes only if there were none.
+        let decoded = (bytes.len() <= limits::MAX_SPEC_BYTES).then(decode).flatten();
+        decoded
+            .filter(|definition| definition.bytes == bytes)
+            .ok_or(DefinitionError::Malformed)
+    }
+
+    /// Returns the definition that `spec` carries.
+    ///
+    /// # Errors
+    /// Fails if the spec has none, or differs from it. The caller still has to check the [content](Self::content).
+    pub fn of_spec(spec: &ServiceSpec) -> Result<Self, DefinitionError> {
+        let definition = Self::parse(&spec.definition)?;
+        definition.check_spec(spec)?;
+        Ok(definition)
+    }
+
+    /// Checks that `spec` equals the definition in every field that is not free.
+    ///
+    /// # Errors
+    /// Names the first field that differs.
+    pub fn check_spec(&self, spec: &ServiceSpec) -> Result<(), DefinitionError> {
+        // A spec refers to its files by an id, which is free.
+        if spec.files_id.is_empty() != self.content.files.is_none() {
+            return Err(DefinitionError::Differs { field: "files_id" });
+        }
+        let mut actual = signed_fields(spec);
+        // The limits of a stack may select the stricter sandbox for a service that names none.
+        if self.spec.sandbox() == Sandbox::Unspecified && actual.sandbox() == Sandbox::Restricted {
+            actual.sandbox = self.spec.sandbox;
+        }
+        first_difference(&self.spec, &actual).map_or(Ok(()), |field| Err(DefinitionError::Differs { field }))
+    }
+
+    /// Checks that the files and configs of a service have the digests that the definition lists.
+    ///
+    /// # Errors
+    /// Names the field whose content differs.
+    pub fn check_content(&self, actual: &ContentDigests) -> Result<(), DefinitionError> {
+        if actual.files != self.content.files {
+            Err(DefinitionError::Differs { field: "files_id" })
+        } else if actual.configs != self.content.configs {
+            Err(DefinitionError::Differs { field: "configs" })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the signed fields of the service's spec. The free fields are empty.
+    pub fn spec(&self) -> &ServiceSpec {
+        &self.spec
+    }
+
+    /// Returns the digests of the service's files and configs.
+    pub fn content(&self) -> &ContentDigests {
+        &self.content
+    }
+
+    /// Returns the bytes that are signed, for `ServiceSpec.definition`.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the size and the digest of the definition.
+    pub fn target(&self) -> Target {
+        Target::of(&self.bytes)
+    }
+
+    /// Returns the path under which the repository lists the definition.
+    pub fn path(&self) -> String {
+        path::service_definition(&self.spec.stack, &self.spec.name, self.target().digest)
+    }
+}
+
+/// Divides the fields of `ServiceSpec`. The pattern names every field, so a new one does not compile until it is listed.
+macro_rules! fields {
+    (signed: [$($signed:ident),* $(,)?], free: [$($free:ident),* $(,)?] $(,)?) => {
+        fn without_free_fields(spec: &ServiceSpec) -> ServiceSpec {
+            let ServiceSpec { $($signed,)* $($free: _,)* } = spec.clone();
+            ServiceSpec { $($signed,)* $($free: Default::default(),)* }
+        }
+
+        fn first_difference(left: &ServiceSpec, right: &ServiceSpec) -> Option<&'static str> {
+            let differences = [$((stringify!($signed), left.$signed != right.$signed)),*];
+            differences.into_iter().find(|(_, differs)| *differs).map(|(field, _)| field)
+        }
+    };
+}
+
+fields! {
+    signed: [
+        name, stack, image_name, image_digest, platform, command, arguments, environment, user, groups, working_dir,
+        init, health, stop_signal, stop_grace_ms, secrets, configs, uploads, volumes, tmpfs, bind_mounts, shm_bytes,
+        sandbox, read_only, capabilities_added, capabilities_dropped, ulimits, sysctls, limit, allow_exec, hostname,
+        domainname, extra_hosts, dns, dns_search, dns_options, ports, upstreams, egress, host_network, workload_api,
+        cluster_api,
+    ],
+    free: [
+        // How many tasks run, where and when. A manager can stop, move and rerun a signed service in any case.
+        replicas, global, max_replicas_per_node, constraints, spread, pack, priority, reservation, resources, restart,
+        update, rollback, force_update, depends_on, schedule, labels,
+        // Who may connect. A manager is the CA, so it can pose as any client in any case.
+        networks, allow_from, policy,
+        // The managers set these. The definition has the digests of the content that the ids refer to.
+        image_id, files_id, default_limit, definition,
+    ],
+}
+
+/// Returns the part of `spec` that a definition contains.
+fn signed_fields(spec: &ServiceSpec) -> ServiceSpec {
+    let mut signed = without_free_fields(spec);
+    // A secret gets a new id when it is rotated.
+    for SecretReference {
+        secret_id, source, ..
+    } in &mut signed.secrets
+    {
+        secret_id.clear();
+        source.clear();
+    }
+    for ConfigReference { config_id, .. } in &mut signed.configs {
+        config_id.clear();
+    }
+    signed
+}

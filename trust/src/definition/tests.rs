@@ -1,0 +1,114 @@
+use bulkhead_proto::wire::{BindMount, HealthCheck, RestartPolicy, VolumeMount};
+
+use super::*;
+
+fn content() -> ContentDigests {
+    ContentDigests {
+        files: Some(Digest::of(b"files")),
+        configs: vec![Digest::of(b"config")],
+    }
+}
+
+/// Returns a spec that carries its definition.
+fn signed_spec() -> ServiceSpec {
+    let mut spec = ServiceSpec {
+        name: "shop_web".into(),
+        stack: "shop".into(),
+        image_digest: vec![1; 32],
+        files_id: vec![2; 16],
+        secrets: vec![SecretReference::default()],
+        configs: vec![ConfigReference::default()],
+        ..ServiceSpec::default()
+    };
+    spec.definition = ServiceDefinition::new(&spec, content(), [7; 16])
+        .as_bytes()
+        .to_vec();
+    spec
+}
+
+type SpecEdit = fn(&mut ServiceSpec);
+
+fn check(edit: SpecEdit) -> Result<(), DefinitionError> {
+    let mut spec = signed_spec();
+    edit(&mut spec);
+    ServiceDefinition::of_spec(&spec).map(drop)
+}
+
+#[test]
+fn change_to_what_a_task_runs_is_rejected_and_names_the_field() {
+    let edits: [(&str, SpecEdit); 13] = [
+        ("name", |spec| spec.name = "shop_db".into()),
+        ("image_digest", |spec| spec.image_digest = vec![3; 32]),
+        ("command", |spec| spec.command.push("sh".into())),
+        ("arguments", |spec| spec.arguments.push("-c".into())),
+        ("environment", |spec| {
+            spec.environment.push("BASH_ENV=$(id)".into())
+        }),
+        ("health", |spec| spec.health = Some(HealthCheck::default())),
+        ("secrets", |spec| spec.secrets[0].path = "/etc/profile".into()),
+        ("configs", |spec| spec.configs[0].template = true),
+        ("files_id", |spec| spec.files_id.clear()),
+        ("volumes", |spec| spec.volumes.push(VolumeMount::default())),
+        ("bind_mounts", |spec| spec.bind_mounts.push(BindMount::default())),
+        ("sandbox", |spec| spec.set_sandbox(Sandbox::Baseline)),
+        ("allow_exec", |spec| spec.allow_exec = true),
+    ];
+    for (field, edit) in edits {
+        assert_eq!(check(edit), Err(DefinitionError::Differs { field }));
+    }
+}
+
+#[test]
+fn scaling_restarting_and_rotating_a_secret_keep_the_definition_valid() {
+    let edits: [SpecEdit; 5] = [
+        |spec| spec.replicas = 9,
+        |spec| spec.force_update += 1,
+        |spec| spec.restart = Some(RestartPolicy::default()),
+        |spec| spec.secrets[0].secret_id = vec![9; 16],
+        |spec| spec.set_sandbox(Sandbox::Restricted),
+    ];
+    for edit in edits {
+        assert_eq!(check(edit), Ok(()));
+    }
+}
+
+#[test]
+fn other_files_or_config_content_is_rejected() {
+    let definition = ServiceDefinition::of_spec(&signed_spec()).expect("a valid definition");
+    assert_eq!(definition.check_content(&content()), Ok(()));
+    let other = Digest::of(b"other");
+    let (mut files, mut configs) = (content(), content());
+    (files.files, configs.configs[0]) = (Some(other), other);
+    for (field, actual) in [("files_id", files), ("configs", configs)] {
+        assert_eq!(
+            definition.check_content(&actual),
+            Err(DefinitionError::Differs { field })
+        );
+    }
+}
+
+#[test]
+fn definition_with_an_unknown_or_free_field_is_rejected() {
+    let bytes = signed_spec().definition;
+    let mut with_replicas = wire::ServiceDefinition::decode(&bytes[..]).expect("a definition");
+    with_replicas.spec.as_mut().expect("a spec").replicas = 1;
+    let unknown_field_15 = [&bytes[..], &[0x78, 0x01]].concat();
+    for malformed in [
+        with_replicas.encode_to_vec(),
+        unknown_field_15,
+        bytes[..bytes.len() - 1].to_vec(),
+    ] {
+        assert_eq!(
+            ServiceDefinition::parse(&malformed),
+            Err(DefinitionError::Malformed)
+        );
+    }
+    assert_eq!(ServiceDefinition::parse(&[]), Err(DefinitionError::Missing));
+}
+
+#[test]
+fn salt_changes_the_digest_of_a_definition() {
+    let paths = [[1; 16], [2; 16]].map(|salt| ServiceDefinition::new(&signed_spec(), content(), salt).path());
+    assert_ne!(paths[0], paths[1]);
+    assert!(paths[0].starts_with("stacks/shop/services/shop_web/@sha256:"));
+}
