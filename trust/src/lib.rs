@@ -7,11 +7,13 @@
 //! - [`RepositoryEditor`] prepares a [`MetadataChange`], which key holders then sign.
 //! - [`publish()`] checks a signed change, and adds a new snapshot and timestamp.
 //! - [`ServiceDefinition`] is what key holders sign about a service.
+//! - [`cosign`] verifies the signatures of publishers.
 //! - [`path`] and [`role`] define the names of targets and roles.
 //!
 //! [The Update Framework]: https://theupdateframework.github.io/specification/latest/
 
 mod change;
+pub mod cosign;
 mod crypto;
 mod definition;
 mod document;

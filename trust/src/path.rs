@@ -54,6 +54,22 @@ pub fn cluster_patterns() -> Vec<String> {
 /// # Errors
 /// Fails if `repositories` has a tag, a digest or any other wildcard.
 pub fn repository_patterns(repositories: &str) -> Result<Vec<String>, ImageReferenceError> {
+    let pattern = repository_pattern(repositories)?;
+    Ok(["", "*"]
+        .map(|stack| format!("{}images/{pattern}/*", prefix(stack)))
+        .into())
+}
+
+/// Returns whether `repositories`, in the syntax of [`repository_patterns`], includes the repository of `image`.
+pub fn includes_repository(repositories: &str, image: &ImageReference) -> bool {
+    let name = repository(image);
+    repository_pattern(repositories).is_ok_and(|pattern| match pattern.strip_suffix('*') {
+        Some(stem) => name.starts_with(stem),
+        None => name == pattern,
+    })
+}
+
+fn repository_pattern(repositories: &str) -> Result<String, ImageReferenceError> {
     // A letter stands in for the wildcard, so that patterns and names are normalized by the same parser.
     let stem = repositories.strip_suffix('*');
     let name = stem.map_or_else(|| repositories.to_owned(), |stem| format!("{stem}x"));
@@ -64,9 +80,7 @@ pub fn repository_patterns(repositories: &str) -> Result<Vec<String>, ImageRefer
     if stem.is_some() {
         pattern.replace_range(pattern.len() - 1.., "*");
     }
-    Ok(["", "*"]
-        .map(|stack| format!("{}images/{pattern}/*", prefix(stack)))
-        .into())
+    Ok(pattern)
 }
 
 fn prefix(stack: &str) -> String {

@@ -1,0 +1,203 @@
+//! Verifies the signatures that cosign makes with a key pair, in both of its formats.
+//!
+//! | format | made by | found in the registry at | signed bytes |
+//! |---|---|---|---|
+//! | simple signing | cosign 2, skopeo, podman | the tag `sha256-HEX.sig` | a JSON document with the name and the digest |
+//! | bundle | cosign 3 | the referrers API, or else the tag `sha256-HEX` | a DSSE envelope with an in-toto statement |
+//!
+//! Only the signed bytes count. Media types and annotations come from the registry, and only tell where to look.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use bulkhead_oci::{ContentDescriptor, ImageReference};
+use bulkhead_proto::wire::{Image, ImageSignature, ImageSignatureFormat};
+use bulkhead_proto::{Digest, stack_name};
+use data_encoding::BASE64;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::{PublicKey, PublisherRule, TrustPolicy, path};
+
+/// Maximum size of a blob that holds a signature. A bundle with a transparency log entry has about 6 KB.
+pub const MAX_SIGNATURE_BLOB_BYTES: usize = 64 << 10;
+/// Maximum size of the signed bytes, which the cluster stores with the image.
+const MAX_PAYLOAD_BYTES: usize = 8 << 10;
+/// Maximum number of signatures that are read from one manifest or one bundle.
+const MAX_SIGNATURES: usize = 32;
+
+const SIMPLE_SIGNING_MEDIA_TYPE: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
+const SIMPLE_SIGNING_TYPE: &str = "cosign container image signature";
+const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
+/// The start of the media type of every version of a bundle.
+const BUNDLE_MEDIA_TYPE: &str = "application/vnd.dev.sigstore.bundle";
+const IN_TOTO_PAYLOAD_TYPE: &str = "application/vnd.in-toto+json";
+/// The predicate of `cosign sign`. A statement with another predicate is an attestation, which says something about an
+/// image, such as the result of a scan, and does not approve it.
+const SIGNATURE_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
+
+/// Returns the tag of the manifest that lists the simple signing signatures of `digest`.
+pub fn signature_tag(digest: Digest) -> String {
+    format!("{}.sig", referrers_tag(digest))
+}
+
+/// Returns the tag that replaces the referrers API in a registry without it (OCI distribution specification 1.1,
+/// "Referrers Tag Schema").
+pub fn referrers_tag(digest: Digest) -> String {
+    format!("sha256-{}", digest.hex())
+}
+
+/// A layer of a manifest that may hold signatures.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignatureLayer {
+    /// The digest of the layer's blob.
+    pub digest: Digest,
+    /// The signature of a simple signing layer. It is `None` for a bundle, which contains its signatures.
+    detached_signature: Option<Vec<u8>>,
+}
+
+impl SignatureLayer {
+    /// Returns the layers of a manifest that may hold signatures, newest first. Any other document has none.
+    pub fn list(manifest: &[u8]) -> Vec<Self> {
+        #[derive(Deserialize)]
+        struct Manifest {
+            layers: Vec<AnnotatedLayer>,
+        }
+        #[derive(Deserialize)]
+        struct AnnotatedLayer {
+            #[serde(flatten)]
+            descriptor: ContentDescriptor,
+            #[serde(default)]
+            annotations: BTreeMap<String, String>,
+        }
+        let parse = |AnnotatedLayer {
+                         descriptor,
+                         annotations,
+                     }: AnnotatedLayer| {
+            let detached_signature = match descriptor.media_type.as_str() {
+                _ if descriptor.size > MAX_SIGNATURE_BLOB_BYTES as u64 => return None,
+                SIMPLE_SIGNING_MEDIA_TYPE => Some(decode(annotations.get(SIGNATURE_ANNOTATION)?)?),
+                media_type if media_type.starts_with(BUNDLE_MEDIA_TYPE) => None,
+                _ => return None,
+            };
+            Some(Self {
+                digest: descriptor.digest.parse().ok()?,
+                detached_signature,
+            })
+        };
+        let layers = serde_json::from_slice(manifest)
+            .map_or_else(|_| Vec::new(), |manifest: Manifest| manifest.layers);
+        layers
+            .into_iter()
+            .rev()
+            .filter_map(parse)
+            .take(MAX_SIGNATURES)
+            .collect()
+    }
+
+    /// Returns the signatures in this layer, without verifying them. `blob` is the content of the layer.
+    pub fn signatures(&self, blob: &[u8]) -> Vec<ImageSignature> {
+        match &self.detached_signature {
+            Some(signature) => vec![ImageSignature {
+                format: ImageSignatureFormat::SimpleSigning.into(),
+                payload: blob.to_vec(),
+                signature: signature.clone(),
+            }],
+            None => bundle_signatures(blob).unwrap_or_default(),
+        }
+    }
+}
+
+fn bundle_signatures(bundle: &[u8]) -> Option<Vec<ImageSignature>> {
+    let bundle: Value = serde_json::from_slice(bundle).ok()?;
+    let envelope = &bundle["dsseEnvelope"];
+    let payload = decode(envelope["payload"].as_str()?)?;
+    let entries = envelope["signatures"].as_array()?.iter().take(MAX_SIGNATURES);
+    let signatures = entries.filter_map(|entry| decode(entry["sig"].as_str()?));
+    let with_payload = |signature| ImageSignature {
+        format: ImageSignatureFormat::Bundle.into(),
+        payload: payload.clone(),
+        signature,
+    };
+    Some(signatures.map(with_payload).collect())
+}
+
+fn decode(base64: &str) -> Option<Vec<u8>> {
+    BASE64.decode(base64.as_bytes()).ok()
+}
+
+/// Returns whether `signature` is a signature by `key` of the manifest or index `digest` in the repository of `image`.
+pub fn verifies(signature: &ImageSignature, key: &PublicKey, image: &ImageReference, digest: Digest) -> bool {
+    let payload = &signature.payload;
+    if payload.len() > MAX_PAYLOAD_BYTES {
+        return false;
+    }
+    let document = || serde_json::from_slice::<Value>(payload).unwrap_or_default();
+    match signature.format() {
+        ImageSignatureFormat::SimpleSigning => {
+            key.verifies(payload, &signature.signature) && is_simple_signing_of(&document(), image, digest)
+        }
+        ImageSignatureFormat::Bundle => {
+            key.verifies(&dsse_message(payload), &signature.signature) && is_statement_of(&document(), digest)
+        }
+        ImageSignatureFormat::Unspecified => false,
+    }
+}
+
+/// Returns the bytes that the signature of a DSSE envelope covers (DSSE protocol 1.0, "PAE").
+fn dsse_message(payload: &[u8]) -> Vec<u8> {
+    let header = format!(
+        "DSSEv1 {} {IN_TOTO_PAYLOAD_TYPE} {} ",
+        IN_TOTO_PAYLOAD_TYPE.len(),
+        payload.len()
+    );
+    [header.as_bytes(), payload].concat()
+}
+
+fn is_simple_signing_of(document: &Value, image: &ImageReference, digest: Digest) -> bool {
+    let critical = &document["critical"];
+    let signed_name = critical["identity"]["docker-reference"].as_str();
+    let signed_name = signed_name.and_then(|name| name.parse::<ImageReference>().ok());
+    // A mirror has another host, and may put a prefix before the repository.
+    let is_same_repository = |signed: ImageReference| {
+        let repository = signed
+            .repository
+            .strip_prefix("library/")
+            .unwrap_or(&signed.repository);
+        format!("/{}", image.repository).ends_with(&format!("/{repository}"))
+    };
+    critical["type"] == SIMPLE_SIGNING_TYPE
+        && critical["image"]["docker-manifest-digest"] == digest.to_string()
+        && signed_name.is_some_and(is_same_repository)
+}
+
+fn is_statement_of(statement: &Value, digest: Digest) -> bool {
+    let mut subjects = statement["subject"].as_array().into_iter().flatten();
+    statement["predicateType"] == SIGNATURE_PREDICATE
+        && subjects.any(|subject| subject["digest"]["sha256"] == digest.hex())
+}
+
+/// Returns the publisher rules whose repositories include `image`.
+pub fn rules_for<'a>(policy: &'a TrustPolicy, image: &ImageReference) -> Vec<&'a PublisherRule> {
+    let rules = policy.publishers.iter();
+    rules
+        .filter(|rule| path::includes_repository(&rule.repositories, image))
+        .collect()
+}
+
+/// Returns a rule whose publisher has signed a stored image: its manifest or index, or the manifests of all its platforms.
+pub fn publisher_of<'a>(policy: &'a TrustPolicy, image: &Image) -> Option<&'a PublisherRule> {
+    let reference: ImageReference = stack_name::split_image_name(&image.name).1.parse().ok()?;
+    rules_for(policy, &reference).into_iter().find(|rule| {
+        let is_signed = |part: &Image| {
+            let digest = part.manifest_digest[..].try_into().map(Digest::from_bytes);
+            digest.is_ok_and(|digest| {
+                let mut signatures = image.signatures.iter();
+                signatures.any(|signature| verifies(signature, &rule.key, &reference, digest))
+            })
+        };
+        is_signed(image) || (!image.manifests.is_empty() && image.manifests.iter().all(is_signed))
+    })
+}

@@ -1,0 +1,162 @@
+//! The files in this directory were recorded from cosign 3.0.4 and docker-registry 2.8.2.
+
+use super::*;
+use crate::Signer as _;
+use crate::tests::signer;
+
+const NAME: &str = "127.0.0.1:5000/acme/web:1";
+const DIGEST: &str = "sha256:c0961e5f915e0a1246329642339891de589ec845ae7afde51740f6cfc70b2879";
+
+fn key() -> PublicKey {
+    PublicKey::from_pem(include_str!("cosign.pub")).expect("a P-256 key")
+}
+
+fn digest() -> Digest {
+    DIGEST.parse().expect("a digest")
+}
+
+fn recorded(manifest: &[u8], blob: &[u8]) -> ImageSignature {
+    let layer = SignatureLayer::list(manifest).pop().expect("a layer");
+    assert_eq!(layer.digest, Digest::of(blob));
+    layer.signatures(blob).pop().expect("a signature")
+}
+
+fn simple_signing() -> ImageSignature {
+    recorded(
+        include_bytes!("legacy-manifest.json"),
+        include_bytes!("legacy-payload.json"),
+    )
+}
+
+fn bundle() -> ImageSignature {
+    recorded(
+        include_bytes!("bundle-manifest.json"),
+        include_bytes!("bundle.json"),
+    )
+}
+
+fn is_accepted(signature: &ImageSignature, name: &str) -> bool {
+    verifies(signature, &key(), &name.parse().expect("a reference"), digest())
+}
+
+fn policy(repositories: &str) -> TrustPolicy {
+    TrustPolicy {
+        publishers: vec![PublisherRule {
+            repositories: repositories.into(),
+            key: key(),
+        }],
+        ..TrustPolicy::default()
+    }
+}
+
+#[test]
+fn signature_in_either_format_verifies_only_with_its_key_digest_and_payload() {
+    let image = NAME.parse().expect("a reference");
+    for signature in [simple_signing(), bundle()] {
+        assert!(is_accepted(&signature, NAME), "{signature:?}");
+        assert!(!verifies(&signature, signer(1).public_key(), &image, digest()));
+        assert!(!verifies(
+            &signature,
+            &key(),
+            &image,
+            Digest::of(b"another image")
+        ));
+        let mut changed = signature.clone();
+        changed.payload.push(b' ');
+        assert!(!is_accepted(&changed, NAME));
+    }
+}
+
+#[test]
+fn attestation_by_the_trusted_key_is_not_a_signature() {
+    // The manifest's annotation even claims the predicate of a signature.
+    let attestation = recorded(
+        include_bytes!("attestation-manifest.json"),
+        include_bytes!("attestation.json"),
+    );
+    assert!(key().verifies(&dsse_message(&attestation.payload), &attestation.signature));
+    assert!(!is_accepted(&attestation, NAME));
+}
+
+#[test]
+fn simple_signing_signature_covers_its_repository_and_mirrors_of_it() {
+    for (name, expected) in [
+        ("mirror.example/acme/web:2", true),
+        ("mirror.example/cache/acme/web", true),
+        ("127.0.0.1:5000/acme/db:1", false),
+        ("127.0.0.1:5000/notacme/web:1", false),
+    ] {
+        assert_eq!(is_accepted(&simple_signing(), name), expected, "{name}");
+    }
+}
+
+#[test]
+fn malformed_or_oversized_signature_layers_are_skipped() {
+    let manifest = include_str!("bundle-manifest.json");
+    for document in [
+        "",
+        "[]",
+        r#"{"layers":[{}]}"#,
+        &manifest.replace(r#""size":647"#, r#""size":1000000"#),
+    ] {
+        assert_eq!(SignatureLayer::list(document.as_bytes()), [], "{document}");
+    }
+    let layer = SignatureLayer::list(manifest.as_bytes()).pop().expect("a layer");
+    for bundle in [
+        "",
+        "{}",
+        r#"{"dsseEnvelope":{"payload":"?","signatures":[{"sig":""}]}}"#,
+    ] {
+        assert_eq!(layer.signatures(bundle.as_bytes()), [], "{bundle}");
+    }
+}
+
+#[test]
+fn every_spelling_of_a_repository_meets_the_same_publisher_rule() {
+    for (repositories, name, expected) in [
+        ("nginx", "docker.io/library/nginx:1", true),
+        ("docker.io/library/nginx", "nginx", true),
+        ("nginx", "index.docker.io/nginx", true),
+        ("nginx", "nginx-extra", false),
+        (
+            "registry.example/acme/*",
+            "REGISTRY.example:443/acme/team/web",
+            true,
+        ),
+        ("registry.example/acme/*", "registry.example/acme-evil/web", false),
+        ("registry.example/acme/*", "registry.example.evil/acme/web", false),
+    ] {
+        let policy = policy(repositories);
+        let rules = rules_for(&policy, &name.parse().expect("a reference"));
+        assert_eq!(rules.len(), usize::from(expected), "{repositories} and {name}");
+    }
+}
+
+#[test]
+fn stored_image_has_a_publisher_only_if_its_root_or_all_its_platforms_are_signed() {
+    let part = |digest: Digest| Image {
+        manifest_digest: digest.as_bytes().to_vec(),
+        ..Image::default()
+    };
+    let unsigned = Digest::of(b"unsigned");
+    for (root, platforms, expected) in [
+        (digest(), vec![], true),
+        (digest(), vec![unsigned], true),
+        (unsigned, vec![digest()], true),
+        (unsigned, vec![digest(), unsigned], false),
+        (unsigned, vec![], false),
+    ] {
+        let image = Image {
+            name: format!("shop//{NAME}"),
+            signatures: vec![bundle()],
+            manifests: platforms.iter().copied().map(part).collect(),
+            ..part(root)
+        };
+        assert_eq!(
+            publisher_of(&policy("127.0.0.1:5000/acme/*"), &image).is_some(),
+            expected,
+            "{platforms:?}"
+        );
+        assert_eq!(publisher_of(&policy("127.0.0.1:5000/other/*"), &image), None);
+    }
+}
