@@ -6,12 +6,14 @@
 //! - [`TrustedRepository`] verifies metadata from a pinned root, and looks up targets.
 //! - [`RepositoryEditor`] prepares a [`MetadataChange`], which key holders then sign.
 //! - [`publish()`] checks a signed change, and adds a new snapshot and timestamp.
+//! - [`check_image`] decides whether an image may run.
 //! - [`ServiceDefinition`] is what key holders sign about a service.
 //! - [`cosign`] verifies the signatures of publishers.
 //! - [`path`] and [`role`] define the names of targets and roles.
 //!
 //! [The Update Framework]: https://theupdateframework.github.io/specification/latest/
 
+mod admission;
 mod change;
 pub mod cosign;
 mod crypto;
@@ -29,6 +31,7 @@ mod source;
 #[cfg(test)]
 mod tests;
 
+pub use admission::{AdmissionDenial, Freshness, SignedContent, check_image};
 pub use change::{ChangedFile, MetadataChange, SignatureRequirement};
 pub use definition::{ContentDigests, DefinitionError, DefinitionSalt, ServiceDefinition};
 pub use document::{Delegation, RootDocument, Target, TargetsDocument};

@@ -1,0 +1,248 @@
+//! Decides whether signed content may run. Managers and workers apply the same rules, and differ only in how they
+//! treat expired metadata.
+
+use bulkhead_oci::ImageReference;
+use bulkhead_proto::text::printable;
+use bulkhead_proto::{Digest, stack_name, wire};
+
+use crate::document::format_time;
+use crate::{ExpiryCheck, MetadataSource, TrustError, TrustLevel, TrustedRepository, VerifiedTarget, path};
+
+/// How recent the metadata that lists some content must be. Times are milliseconds since the Unix epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Freshness {
+    /// The metadata has not expired at this time. Managers require this for new content.
+    Current(i64),
+    /// The policy's grace period after the expiry has not ended at this time. Workers require this for new content.
+    WithinGrace(i64),
+    /// The expiry does not matter, because the content was accepted before.
+    Any,
+}
+
+/// The reason why an image or a service definition must not run. `subject` names it, such as `image web:1`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AdmissionDenial {
+    /// No role that may sign the content lists it.
+    #[error("{subject} ({digest}) is not signed, which the trust level '{level}' requires")]
+    Unsigned {
+        subject: String,
+        digest: Digest,
+        level: TrustLevel,
+        /// The command that signs the content.
+        command: String,
+    },
+    /// The policy revokes the digest.
+    #[error("{subject} ({digest}) is revoked by the trust policy")]
+    Revoked { subject: String, digest: Digest },
+    /// The metadata that lists the content has expired.
+    #[error("{subject} cannot be verified: the metadata of role {role} is stale since {}", format_time(*expired_at_ms))]
+    Stale {
+        subject: String,
+        role: String,
+        expired_at_ms: i64,
+    },
+    /// The image has no valid name or digest, so no role can list it.
+    #[error("the image '{0}' has no valid name or digest")]
+    InvalidImage(String),
+    /// The metadata itself is invalid or incomplete.
+    #[error(transparent)]
+    Metadata(#[from] TrustError),
+}
+
+impl AdmissionDenial {
+    /// Returns what an administrator or key holder can do about the denial.
+    pub fn hint(&self) -> String {
+        match self {
+            Self::Unsigned { command, .. } => format!("a key holder can sign it with `{command}`"),
+            Self::Revoked { digest, .. } => {
+                format!("use another version, or run `bulkhead trust revoke {digest} --undo`")
+            }
+            Self::Stale { .. } => "a key holder can renew it with `bulkhead trust renew`".to_owned(),
+            Self::InvalidImage(_) => "store the image again under a name such as web:1".to_owned(),
+            Self::Metadata(_) => "`bulkhead trust status` shows the state of the metadata".to_owned(),
+        }
+    }
+}
+
+/// Something that the repository must list before it may run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignedContent {
+    /// The path under which it must be listed.
+    pub path: String,
+    /// The digest that the entry must have.
+    pub digest: Digest,
+    /// Its description in a denial, such as `image web:1`.
+    pub subject: String,
+    /// The command that signs it.
+    pub command: String,
+}
+
+impl SignedContent {
+    /// Describes an image by its stack, its stored name, and the digest of its index or its only manifest.
+    ///
+    /// # Errors
+    /// Fails if the name or the digest is invalid.
+    pub fn of_image(image: &wire::Image) -> Result<Self, AdmissionDenial> {
+        let name = stack_name::split_image_name(&image.name).1;
+        let invalid = || AdmissionDenial::InvalidImage(printable(name));
+        let reference: ImageReference = name.parse().map_err(|_| invalid())?;
+        let digest = Digest::from_bytes(image.manifest_digest[..].try_into().map_err(|_| invalid())?);
+        let flag = match image.stack.as_str() {
+            "" => String::new(),
+            stack => format!(" --stack {}", printable(stack)),
+        };
+        Ok(Self {
+            path: path::image_digest(&image.stack, &reference, digest),
+            digest,
+            subject: format!("image {name}"),
+            command: format!("bulkhead trust sign {name}{flag}"),
+        })
+    }
+
+    /// Checks that `repository`, which must have been refreshed, allows the content to run. Returns its entry.
+    ///
+    /// # Errors
+    /// Names the rule that denies the content.
+    pub fn check(
+        &self,
+        repository: &mut TrustedRepository,
+        source: &dyn MetadataSource,
+        freshness: Freshness,
+    ) -> Result<VerifiedTarget, AdmissionDenial> {
+        let (subject, digest) = (self.subject.clone(), self.digest);
+        let policy = repository.policy()?;
+        if policy.revoked.contains(&digest.to_string()) {
+            return Err(AdmissionDenial::Revoked { subject, digest });
+        }
+        let found = repository.find(&self.path, source, ExpiryCheck::Skip)?;
+        let Some(entry) = found.filter(|entry| entry.target().is_some_and(|target| target.digest == digest))
+        else {
+            return Err(AdmissionDenial::Unsigned {
+                subject,
+                digest,
+                level: policy.level,
+                command: self.command.clone(),
+            });
+        };
+        let grace_ms = i64::from(policy.grace_period_seconds) * 1_000;
+        let is_stale = match freshness {
+            Freshness::Current(now_ms) => now_ms > entry.expires_at_ms,
+            Freshness::WithinGrace(now_ms) => now_ms > entry.expires_at_ms.saturating_add(grace_ms),
+            Freshness::Any => false,
+        };
+        if is_stale {
+            return Err(AdmissionDenial::Stale {
+                subject,
+                role: entry.first_to_expire,
+                expired_at_ms: entry.expires_at_ms,
+            });
+        }
+        Ok(entry)
+    }
+}
+
+/// Checks that an image may run: its name and digest are listed, the digest is not revoked, and the metadata is
+/// recent enough. Returns the entry that lists it.
+///
+/// # Errors
+/// Names the rule that denies the image.
+pub fn check_image(
+    repository: &mut TrustedRepository,
+    source: &dyn MetadataSource,
+    image: &wire::Image,
+    freshness: Freshness,
+) -> Result<VerifiedTarget, AdmissionDenial> {
+    SignedContent::of_image(image)?.check(repository, source, freshness)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{DAY, NOW, TestRepository};
+    use crate::{Target, TrustPolicy, role};
+
+    fn image(name: &str, manifest: &[u8]) -> wire::Image {
+        wire::Image {
+            name: name.into(),
+            manifest_digest: Digest::of(manifest).as_bytes().to_vec(),
+            ..Default::default()
+        }
+    }
+
+    /// Returns a repository that lists the image `web:1`.
+    fn repository() -> TestRepository {
+        let mut repository = TestRepository::new();
+        let path = SignedContent::of_image(&image("web:1", b"web"))
+            .expect("valid")
+            .path;
+        let signed = repository.change(&[0], |editor| {
+            editor.add_target(role::CLUSTER, &path, Target::of(b"web"))
+        });
+        signed.expect("published");
+        repository
+    }
+
+    fn check(
+        repository: &TestRepository,
+        image: &wire::Image,
+        freshness: Freshness,
+    ) -> Result<(), AdmissionDenial> {
+        check_image(&mut repository.client(), &repository.files, image, freshness).map(drop)
+    }
+
+    #[test]
+    fn image_is_denied_unless_its_digest_is_listed_under_its_own_repository_and_stack() {
+        let repository = repository();
+        assert_eq!(
+            check(&repository, &image("web:2", b"web"), Freshness::Any),
+            Ok(())
+        );
+        let of_stack = wire::Image {
+            stack: "shop".into(),
+            ..image("web:1", b"web")
+        };
+        for other in [image("web:1", b"other"), image("db:1", b"web"), of_stack] {
+            let result = check(&repository, &other, Freshness::Any);
+            assert!(
+                matches!(result, Err(AdmissionDenial::Unsigned { .. })),
+                "{result:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn expired_metadata_is_accepted_during_the_grace_period_and_for_content_that_was_accepted_before() {
+        let (repository, web) = (repository(), image("web:1", b"web"));
+        for (freshness, is_stale) in [
+            (Freshness::Current(NOW), false),
+            (Freshness::Current(NOW + 2 * DAY), true),
+            (Freshness::WithinGrace(NOW + 30 * DAY), false),
+            (Freshness::WithinGrace(NOW + 32 * DAY), true),
+            (Freshness::Any, false),
+        ] {
+            let result = check(&repository, &web, freshness);
+            assert_eq!(
+                matches!(result, Err(AdmissionDenial::Stale { .. })),
+                is_stale,
+                "{freshness:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn revoked_image_is_denied_even_if_it_was_accepted_before() {
+        let mut repository = repository();
+        let policy = TrustPolicy {
+            revoked: [Digest::of(b"web").to_string()].into(),
+            ..TrustPolicy::default()
+        };
+        repository
+            .change(&[0], |editor| editor.set_policy(&policy))
+            .expect("published");
+        let result = check(&repository, &image("web:1", b"web"), Freshness::Any);
+        assert!(
+            matches!(result, Err(AdmissionDenial::Revoked { .. })),
+            "{result:?}"
+        );
+    }
+}
