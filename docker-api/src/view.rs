@@ -81,7 +81,9 @@ pub fn object(
         | StoredObject::Registry(_)
         | StoredObject::Stack(_)
         | StoredObject::User(_)
-        | StoredObject::Grant(_) => None,
+        | StoredObject::Grant(_)
+        | StoredObject::TrustFile(_)
+        | StoredObject::PendingTrustChange(_) => None,
     }
 }
 

@@ -19,6 +19,7 @@ pub mod status_error;
 #[cfg(test)]
 mod testing;
 mod ticker;
+mod trust;
 pub mod workers;
 
 pub use context::ManagerContext;

@@ -269,6 +269,8 @@ codes! {
     AuditBroken = "BH-E0140", Failed, "audit log does not verify";
     /// The user has caused too many audit records; nothing was changed.
     AuditQuota = "BH-E0270", Denied, "audit quota exceeded";
+    /// A change to the trust metadata is malformed, has expired, or would leave a role that clients cannot verify.
+    TrustChangeRejected = "BH-E0300", Failed, "trust change rejected";
     /// A bug in this binary or in the cluster.
     Internal = "BH-E0150", Failed, "internal error";
 }

@@ -120,6 +120,7 @@ impl Method {
                 | Method::ControlCreateBackup
                 | Method::ControlListObjects
                 | Method::ControlGetExposure
+                | Method::ControlGetTrustMetadata
                 | Method::ControlExplain
                 | Method::ControlGetTrafficStats
                 | Method::ControlLogs

@@ -533,6 +533,7 @@ pub fn rollback_target(service: &wire::Service) -> Option<&wire::ServiceVersion>
 fn hide_keys(cluster: &mut wire::Cluster) {
     cluster.root_key = None;
     cluster.key_ring.clear();
+    cluster.trust_keys.clear();
     cluster.root_history.clear(); // too long for lists
     cluster
         .autolock

@@ -98,6 +98,31 @@ impl MetadataChange {
         Ok(signed)
     }
 
+    /// Adds the valid signatures of `other`, which must have the same documents. `requirements` are those of `other`.
+    pub fn copy_signatures(
+        &mut self,
+        other: &Self,
+        requirements: &[SignatureRequirement],
+    ) -> Result<(), TrustError> {
+        for SignatureRequirement {
+            role: name,
+            signed_by,
+            ..
+        } in requirements
+        {
+            let (Some(ours), Some(theirs)) = (self.files.get_mut(name), other.files.get(name)) else {
+                return Err(TrustError::missing(name));
+            };
+            let mut envelope = Envelope::parse(name, &ours.content)?;
+            let signed = Envelope::parse(name, &theirs.content)?;
+            for key in signed_by {
+                envelope.copy_signature(&signed, key);
+            }
+            ours.content = envelope.to_bytes();
+        }
+        Ok(())
+    }
+
     /// Returns whether both changes have the same documents, so that they can differ only in their signatures.
     pub fn has_same_documents(&self, other: &Self) -> bool {
         let same = |(name, file): (&String, &ChangedFile)| {

@@ -33,6 +33,14 @@ pub(crate) struct DocumentHeader {
 }
 
 impl DocumentHeader {
+    /// Returns the expiry in milliseconds since the Unix epoch.
+    pub(crate) fn expires_at_ms(&self, role: &str) -> Result<i64, TrustError> {
+        let expires = self.expires.parse::<tuf_jiff::Timestamp>();
+        Ok(expires
+            .map_err(|error| TrustError::malformed(role, error))?
+            .as_millisecond())
+    }
+
     /// Returns the header for the next version of `role`.
     ///
     /// Except for the root, the version is the time in milliseconds. It therefore keeps rising after a restore from a backup.
@@ -98,6 +106,19 @@ impl Envelope {
         Ok(())
     }
 
+    /// Copies the signature of `key` from `other`, and replaces an earlier one of the same key.
+    pub(crate) fn copy_signature(&mut self, other: &Self, key: &PublicKey) {
+        if let Some(copied) = other
+            .signatures
+            .iter()
+            .find(|signature| signature.keyid == key.id())
+        {
+            self.signatures.retain(|signature| signature.keyid != key.id());
+            self.signatures.push(copied.clone());
+            self.signatures.sort_by(|a, b| a.keyid.cmp(&b.keyid));
+        }
+    }
+
     /// Returns those of `keys` that have validly signed the document.
     pub(crate) fn signed_by(&self, role: &str, keys: &[PublicKey]) -> Result<Vec<PublicKey>, TrustError> {
         let message = self.signed_bytes(role)?;
@@ -127,6 +148,11 @@ impl Envelope {
 /// Parses the document of a metadata file without verifying it.
 pub(crate) fn parse_document<T: DeserializeOwned>(role: &str, file: &[u8]) -> Result<T, TrustError> {
     Envelope::parse(role, file)?.document(role)
+}
+
+/// Returns the expiry of a metadata file in milliseconds since the Unix epoch, without verifying the file.
+pub fn parse_expiry(role: &str, file: &[u8]) -> Result<i64, TrustError> {
+    parse_document::<DocumentHeader>(role, file)?.expires_at_ms(role)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

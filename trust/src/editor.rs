@@ -150,6 +150,18 @@ impl<'a> RepositoryEditor<'a> {
         Ok(())
     }
 
+    /// Replaces the keys of a delegated role or a hash bin in its delegator, without a new version of the role itself. The
+    /// role's current signatures must therefore satisfy `signers`.
+    pub fn set_delegation_signers(&mut self, role: &str, signers: &RoleSigners) -> Result<(), TrustError> {
+        check_signers(role, signers)?;
+        let delegator = self.edit(role::delegator_of(role))?;
+        let mut delegations = delegator.delegations();
+        let delegation = delegations.iter_mut().find(|delegation| delegation.role == role);
+        delegation.ok_or_else(|| TrustError::missing(role))?.signers = signers.clone();
+        delegator.set_delegations(&delegations);
+        Ok(())
+    }
+
     /// Removes the delegation to `role`, so that nothing that it lists counts as signed.
     pub fn remove_delegation(&mut self, role: &str) -> Result<(), TrustError> {
         self.roles.retain(|name, _| role::without_hash_bin(name) != role);

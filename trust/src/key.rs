@@ -162,6 +162,11 @@ impl Ed25519Signer {
             PublicKey::from_ed25519(pair.public_key().as_ref()).expect("a derived public key is valid");
         Self { pair, public }
     }
+
+    /// Returns the 32 bytes of the public key, as [`PublicKey::from_ed25519`] takes them.
+    pub fn public_key_bytes(&self) -> &[u8] {
+        self.pair.public_key().as_ref()
+    }
 }
 
 impl Signer for Ed25519Signer {

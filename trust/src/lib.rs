@@ -34,7 +34,7 @@ mod tests;
 pub use admission::{AdmissionDenial, Freshness, SignedContent, check_image};
 pub use change::{ChangedFile, MetadataChange, SignatureRequirement};
 pub use definition::{ContentDigests, DefinitionError, DefinitionSalt, ServiceDefinition};
-pub use document::{Delegation, RootDocument, Target, TargetsDocument};
+pub use document::{Delegation, RootDocument, Target, TargetsDocument, parse_expiry};
 pub use editor::RepositoryEditor;
 pub use error::TrustError;
 pub use key::{Ed25519Signer, PublicKey, RoleSigners, Signer};

@@ -361,13 +361,9 @@ impl TrustedRepository {
         let delegator_file = self.role_file(role::delegator_of(role), source)?;
         let signers = signers_in(role, &delegator_file)?;
         let header: DocumentHeader = envelope.document(role)?;
-        let expires: Timestamp = header
-            .expires
-            .parse()
-            .map_err(|error| TrustError::malformed(role, error))?;
         Ok(RoleStatus {
             version: header.version,
-            expires_at_ms: expires.as_millisecond(),
+            expires_at_ms: header.expires_at_ms(role)?,
             signed_by: envelope.signed_by(role, &signers.keys)?,
             signers,
         })

@@ -52,6 +52,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod traffic;
+mod trust;
 mod users;
 mod values;
 mod volume_replacement;
@@ -195,6 +196,7 @@ impl Service for ControlService {
         if !caller.access.allows(Permission::Read, "") {
             status.signers.clear();
         }
+        status.trust = Some(crate::trust::warnings(&self.state(), &caller.access, self.now()));
         Ok(Response::new(users::with_expiries(
             status,
             &self.state(),
@@ -571,6 +573,24 @@ impl Service for ControlService {
         let decide = |state| std::future::ready(set(&state));
         let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Registry, decide);
         changed.await.map(Response::new)
+    }
+
+    async fn get_trust_metadata(
+        &self,
+        request: Request<wire::GetTrustMetadataRequest>,
+    ) -> ControlResult<wire::GetTrustMetadataResponse> {
+        let (caller, request) = split(request)?;
+        trust::metadata(&self.state(), &self.context.key_ring, &caller.access, &request).map(Response::new)
+    }
+
+    async fn change_trust(
+        &self,
+        request: Request<wire::ChangeTrustRequest>,
+    ) -> ControlResult<wire::ChangeTrustResponse> {
+        let (caller, request) = split(request)?;
+        self.submit_trust_change(&caller, request)
+            .await
+            .map(Response::new)
     }
 
     type LogsStream = BoxStream<'static, Result<wire::LogsResponse, Status>>;

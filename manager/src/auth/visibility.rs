@@ -8,6 +8,7 @@ use bulkhead_proto::wire::{Cluster, Meta, Node, RoleBinding, Service, Task, User
 use bulkhead_raft::state::{ObjectFilter, State, current_spec};
 
 use super::ownership::{owner_stack, shared_with};
+use crate::trust::may_read_role;
 
 /// Returns the part of `state` that a user with `access` may read. An administrator gets the state itself.
 pub(crate) fn view(state: State, access: &UserAccess) -> State {
@@ -75,6 +76,10 @@ impl ObjectFilter for UserFilter {
             Any::Secret(_) | Any::Config(_) | Any::Volume(_) | Any::Network(_) | Any::Registry(_) => {
                 is_own() || is_shared()
             }
+            Any::TrustFile(file) => may_read_role(&self.0, &file.name),
+            Any::PendingTrustChange(change) => {
+                change.files.iter().all(|file| may_read_role(&self.0, &file.role))
+            }
             Any::Stack(stack) => self.reads(&stack.name),
             Any::Grant(grant) => {
                 let service = state.named::<Service>(&grant.service).and_then(current_spec);
@@ -119,7 +124,7 @@ impl ObjectFilter for UserFilter {
             Any::Image(image) => image.shared_with.retain(is_readable),
             Any::Registry(registry) => registry.shared_with.retain(is_readable),
             Any::Service(_) | Any::Task(_) | Any::Stack(_) | Any::Grant(_) => {}
-            Any::JoinToken(_) | Any::User(_) => {}
+            Any::JoinToken(_) | Any::User(_) | Any::TrustFile(_) | Any::PendingTrustChange(_) => {}
         }
         if let Some(meta) = object.meta().cloned() {
             object.set_meta(Meta {

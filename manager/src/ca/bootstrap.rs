@@ -14,6 +14,7 @@ use bulkhead_raft::state::{FEATURE_VERSION, State, StateObject as _, create};
 use super::{CaError, CertificateValidity, issue_locally, names, node_template};
 use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring::{KeyRing, KeyRingError};
+use crate::trust::{TrustKeyError, create_repository};
 
 /// The first manager and admin of a new or restored cluster.
 #[derive(Debug)]
@@ -69,6 +70,8 @@ pub(crate) enum BootstrapError {
     Autolock(#[from] AutolockError),
     #[error(transparent)]
     Certificate(#[from] CaError),
+    #[error(transparent)]
+    Trust(#[from] TrustKeyError),
 }
 
 impl InitialMembers {
@@ -107,8 +110,13 @@ impl InitialMembers {
             lock.confirmed = lock.generation;
             cluster.autolock = Some(lock);
         }
+        let trust_files = create_repository(&mut cluster, ring, now_ms)?;
         let members = self.records(&State::default(), &cluster, now_ms)?.into_iter();
-        Ok([create(cluster)].into_iter().chain(members.map(create)).collect())
+        Ok([create(cluster)]
+            .into_iter()
+            .chain(members.map(create))
+            .chain(trust_files.into_iter().map(create))
+            .collect())
     }
 
     /// Returns the objects of the first manager and admin, with names that are free in `state`.

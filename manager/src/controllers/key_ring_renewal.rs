@@ -97,6 +97,9 @@ pub(crate) fn next_step(
         RenewalAction::StartEpoch { exposed } => {
             new.key_ring = ring.with_next_epoch(cluster, &envelope_recipients(state), now)?;
             new.root_exposed |= exposed;
+            if exposed && !new.trust_keys.is_empty() {
+                crate::trust::add_key(&mut new, ring)?;
+            }
             "starting a new key ring epoch"
         }
         RenewalAction::Reseal => {
@@ -187,7 +190,8 @@ fn old_in_cluster(cluster: &mut Cluster, newest: u32) -> impl Iterator<Item = &m
     let unlock_keys = cluster.autolock.iter_mut().flat_map(|lock| &mut lock.keys);
     let all = roots
         .chain(unlock_keys.map(|unlock_key| &mut unlock_key.key))
-        .flatten();
+        .flatten()
+        .chain(&mut cluster.trust_keys);
     all.filter(move |sealed| sealed.epoch < newest)
 }
 
@@ -384,5 +388,19 @@ mod tests {
             let opened = ring(3).open(cluster(&state), object, secret.value.as_ref().expect("a value"));
             assert_eq!(opened, Err(KeyRingError::NoEnvelope(2)));
         }
+    }
+
+    #[test]
+    fn removal_of_a_manager_adds_a_trust_key_and_the_old_one_is_reencrypted() {
+        let mut state = state(0);
+        let mut with_key = cluster(&state).clone();
+        crate::trust::add_key(&mut with_key, &ring(1)).expect("encrypted");
+        let removal = bulkhead_raft::state::delete(&manager(2));
+        commit(&mut state, Vec::new(), vec![replace(with_key), removal]);
+        while let Some((step, _)) = next_step(&ring(1), &state, NOW).expect("planned") {
+            commit(&mut state, step.preconditions, step.changes);
+        }
+        let epochs: Vec<u32> = cluster(&state).trust_keys.iter().map(|key| key.epoch).collect();
+        assert_eq!(epochs, [2, 2]);
     }
 }

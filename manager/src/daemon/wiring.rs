@@ -173,6 +173,10 @@ impl ManagerComponents {
         tasks.spawn("orchestration", leader::run(context(), stop()));
         let maintenance = leader::run_maintenance(context(), self.ca.clone(), stop());
         tasks.spawn("root rotation and key ring", maintenance);
+        tasks.spawn(
+            "trust metadata",
+            crate::trust::maintenance::run(context(), stop()),
+        );
         tasks.spawn("membership", raft_membership::run(context(), stop()));
         tasks.spawn(
             "clock offset recording",

@@ -57,8 +57,10 @@ impl Kind {
     const fn permissions(self) -> (RequiredPermission, RequiredPermission) {
         match self {
             Kind::Service | Kind::Task | Kind::Image | Kind::Network => (READ, DEPLOY),
-            Kind::Secret | Kind::Config | Kind::Volume => (READ, DEPLOY),
-            Kind::Cluster | Kind::Node | Kind::Registry | Kind::Grant | Kind::Stack => (READ, ADMIN),
+            Kind::Secret | Kind::Config | Kind::Volume | Kind::PendingTrustChange => (READ, DEPLOY),
+            Kind::Cluster | Kind::Node | Kind::Registry | Kind::Grant | Kind::Stack | Kind::TrustFile => {
+                (READ, ADMIN)
+            }
             Kind::JoinToken | Kind::User | Kind::Unspecified => (ADMIN, ADMIN),
         }
     }
@@ -119,6 +121,8 @@ impl Method {
             },
             M::ControlGetCurrentUser => users(RequiredPermission::None, B::READ),
             M::ControlListObjects => users(READ, B::READ),
+            M::ControlGetTrustMetadata => users(READ, B::READ),
+            M::ControlChangeTrust => users(DEPLOY, B::SCAN),
             M::ControlWatch => users(READ, B::STREAM),
             M::ControlExplain | M::ControlGetExposure => users(READ, B::SCAN),
             M::ControlGetTrafficStats => users(ReadOrMetrics, B::SCAN),

@@ -2,7 +2,7 @@
 
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus};
+use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus, TrustWarnings};
 use serde_json::{Value, json};
 
 use super::ca;
@@ -157,6 +157,7 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
             text::relative_time(expires, now)
         ));
     }
+    items.extend(status.trust.iter().flat_map(|trust| trust_warnings(trust, now)));
     // Only an administrator gets the list of all users that expire soon.
     let users = match &status.expiring_users[..] {
         [] => status.caller.as_slice(),
@@ -210,6 +211,34 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
             .is_some_and(|node| node.role().is_raft_member())
     }) {
         items.push("managers also run tasks, and root on a manager controls the cluster; 'bulkhead node drain' moves the tasks".into());
+    }
+    items
+}
+
+/// Returns the warnings about the trust metadata.
+fn trust_warnings(trust: &TrustWarnings, now: i64) -> Vec<String> {
+    let mut items = Vec::new();
+    for role in trust.expiring.iter().take(MAX_LISTED_NAMES) {
+        let verb = if role.expires_at > now {
+            "expires"
+        } else {
+            "expired"
+        };
+        let when = text::relative_time(role.expires_at, now);
+        items.push(format!(
+            "the trust metadata of role {} {verb} {when}; run 'bulkhead trust renew'",
+            role.role
+        ));
+    }
+    if trust.manager_key_exposed {
+        items.push(
+            "a former manager knows the managers' signing key; run 'bulkhead trust rotate managers'".into(),
+        );
+    }
+    for name in trust.workers_behind.iter().take(MAX_LISTED_NAMES) {
+        items.push(format!(
+            "worker {name} has not accepted the newest trust root; see its log"
+        ));
     }
     items
 }

@@ -31,10 +31,11 @@ pub(super) fn remove(
         }
         .plan(state)),
         Any::Node(node) => nodes::remove(state, node, request, raft, now_ms),
-        object @ (Any::Cluster(_) | Any::Task(_)) => Err(Code::Invalid.to_status(
+        object @ (Any::Cluster(_) | Any::Task(_) | Any::TrustFile(_)) => Err(Code::Invalid.to_status(
             format!("a {} cannot be removed directly", what.noun),
             match object {
                 Any::Task(_) => "scale or remove its service instead",
+                Any::TrustFile(_) => "`bulkhead trust` changes the repository",
                 _ => "`bulkhead cluster leave` removes a node from it",
             },
         )),

@@ -18,6 +18,7 @@ use super::consent::{mounted_volumes, not_shared_error, references};
 use super::{is_shared_with, owner_stack, recorded_owner, reserving_stack};
 use crate::controllers::scheduler::SLOT_PLACEHOLDER;
 use crate::queries::find_foreign_port;
+use crate::trust::check_may_change_role;
 
 /// Checks that the user with `access` may make these changes to `state`:
 ///
@@ -43,9 +44,14 @@ pub(crate) fn check_changes(state: &State, access: &UserAccess, changes: &[Chang
 
 /// Checks that the user with `access` may change or remove `object`.
 fn check_may_change(state: &State, access: &UserAccess, object: &Any) -> Result<(), Status> {
-    match owner_stack(state, object) {
-        Some(stack) => access.require(Permission::Deploy, stack),
-        None => access.require(Permission::Admin, ""),
+    match (object, owner_stack(state, object)) {
+        (Any::TrustFile(file), _) => check_may_change_role(access, &file.name),
+        (Any::PendingTrustChange(change), _) => change
+            .files
+            .iter()
+            .try_for_each(|file| check_may_change_role(access, &file.role)),
+        (_, Some(stack)) => access.require(Permission::Deploy, stack),
+        (_, None) => access.require(Permission::Admin, ""),
     }
 }
 

@@ -74,6 +74,14 @@ pub(super) async fn about_stack(
                 selector: new_name
             })
         }
+        Method::ControlChangeTrust => call!(ChangeTrustRequest {
+            request_id: new_id(),
+            change_id: new_id(),
+            files: [wire::ChangedTrustFile {
+                role: bulkhead_trust::role::for_stack(stack),
+                ..Default::default()
+            }]
+        }),
         Method::ControlShareObject => call!(ShareObjectRequest {
             request_id: new_id(),
             kind: Kind::Config,

@@ -21,6 +21,11 @@ pub(super) fn is_routine_creation(kind: Kind) -> bool {
     kind == Kind::Volume
 }
 
+/// Returns whether the managers rewrite this trust file with every change of another, which has its own record.
+pub(super) fn is_routine_trust_file(name: &str) -> bool {
+    matches!(name, "snapshot" | "timestamp")
+}
+
 /// Returns the fields of `object` that nodes routinely change.
 pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
     let common: FieldNames = match object {
@@ -43,6 +48,8 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
         // The placement of tasks.
         Any::Volume(_) => &["node_id", "has_data"],
         Any::Image(_) => &["unused_since"],
+        // Renewals, and the pruning of the entries of removed images.
+        Any::TrustFile(_) => &["content", "expires_at"],
         _ => &[],
     };
     // Only a manager's address is configured. Another node's address comes from its connection.

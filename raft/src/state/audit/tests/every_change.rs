@@ -64,6 +64,11 @@ fn new_object(kind: Kind) -> Object {
     let decode = |fields: &[u8]| Object::decode(&field(number, fields)[..]).expect("an object");
     match kind {
         Kind::Task => test_task(90, None).into_object(),
+        Kind::PendingTrustChange => bulkhead_proto::wire::PendingTrustChange {
+            id: id(90),
+            ..Default::default()
+        }
+        .into_object(),
         Kind::JoinToken => JoinToken {
             id: id(90),
             ..test_join_token()

@@ -1,0 +1,205 @@
+//! The cluster's TUF repository, which decides what may run.
+//!
+//! Each metadata file is an object in the replicated state. Every publication rewrites the timestamp, so a
+//! precondition on that one object orders all changes. [`ManagerKeys`] signs, [`submission`] handles the changes of
+//! key holders, and [`maintenance`] is the leader's upkeep.
+
+mod keys;
+pub(crate) mod maintenance;
+pub(crate) mod submission;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use bulkhead_oci::ImageReference;
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::{ExpiringTrustRole, Image, Node, TrustFile, TrustWarnings};
+use bulkhead_proto::{Code, Digest, stack_name};
+use bulkhead_raft::state::State;
+use bulkhead_trust::{
+    ExpiryCheck, MetadataFiles, MetadataRequest, MetadataSource, RollbackCheck, Target, TargetsDocument,
+    TrustError, TrustLevel, TrustedRepository, path, role,
+};
+use bytes::Bytes;
+use tonic::Status;
+
+pub(crate) use self::keys::{ManagerKeys, TrustKeyError, add_key, create_repository};
+
+/// Time before the expiry of a role from which the cluster status warns about it.
+const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 86_400);
+/// Maximum number of roles, and of workers, that the cluster status names.
+const MAX_WARNINGS: usize = 100;
+
+/// The metadata files in a state, including those that a user's view hides.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StoredMetadata<'a>(pub(crate) &'a State);
+
+impl MetadataSource for StoredMetadata<'_> {
+    fn read(&self, request: MetadataRequest<'_>) -> Result<Option<Bytes>, TrustError> {
+        Ok(file(self.0, &request.file_name()).map(|file| Bytes::copy_from_slice(&file.content)))
+    }
+}
+
+/// Returns a metadata file. `name` is `VERSION.root` for a root, and otherwise the name of the role.
+pub(crate) fn file<'a>(state: &'a State, name: &str) -> Option<&'a TrustFile> {
+    state.unrestricted().named(name)
+}
+
+/// Returns the version of the newest root, or 0 if the cluster has no repository yet.
+pub(crate) fn root_version(state: &State) -> u64 {
+    let versions =
+        (1..u64::MAX).take_while(|&version| file(state, &MetadataFiles::root_name(version)).is_some());
+    versions.last().unwrap_or(0)
+}
+
+/// Returns the current file of a role.
+fn current_file<'a>(state: &'a State, role: &str) -> Option<&'a TrustFile> {
+    match role {
+        role::ROOT => file(state, &MetadataFiles::root_name(root_version(state))),
+        role => file(state, role),
+    }
+}
+
+/// Returns the role that the file `name` belongs to.
+pub(crate) fn role_of_file(name: &str) -> &str {
+    if name.starts_with(|first: char| first.is_ascii_digit()) {
+        role::ROOT
+    } else {
+        name
+    }
+}
+
+/// Verifies the top-level roles in `state`, which may have expired. Returns `None` if the cluster has no
+/// repository yet.
+pub(crate) fn open(state: &State) -> Result<Option<TrustedRepository>, TrustError> {
+    let Some(root) = current_file(state, role::ROOT) else {
+        return Ok(None);
+    };
+    // Each root was verified from its predecessor before it was committed.
+    let root = Bytes::copy_from_slice(&root.content);
+    let mut repository = TrustedRepository::from_root(root, RollbackCheck::Snapshot)?;
+    repository.refresh(&StoredMetadata(state), ExpiryCheck::Skip)?;
+    Ok(Some(repository))
+}
+
+/// The entries with which the repository lists an image.
+#[derive(Debug)]
+pub(crate) struct ImagePaths {
+    /// The path that allows the image to run.
+    pub(crate) digest: String,
+    /// The path that says what its tag stands for, or `None` if it was pulled by digest.
+    pub(crate) tag: Option<String>,
+    /// The value of both entries.
+    pub(crate) target: Target,
+}
+
+/// Returns the entries for a stored image, or `None` if its name is not an image reference.
+pub(crate) fn image_paths(image: &Image) -> Option<ImagePaths> {
+    let reference: ImageReference = stack_name::split_image_name(&image.name).1.parse().ok()?;
+    let digest = Digest::from_bytes(image.manifest_digest.as_slice().try_into().ok()?);
+    Some(ImagePaths {
+        digest: path::image_digest(&image.stack, &reference, digest),
+        tag: reference
+            .digest
+            .is_none()
+            .then(|| path::image_tag(&image.stack, &reference)),
+        target: Target {
+            digest,
+            size: image.manifest_size,
+        },
+    })
+}
+
+/// Returns whether a user may read the entries of a role. Only a stack's own roles are limited to its names.
+pub(crate) fn may_read_role(access: &UserAccess, role: &str) -> bool {
+    access.allows(Permission::Read, role::stack_of(role).unwrap_or(""))
+}
+
+/// Checks that a user may submit a new version of a role. It also needs the signatures of the role's keys.
+pub(crate) fn check_may_change_role(access: &UserAccess, role: &str) -> Result<(), Status> {
+    match (role::stack_of(role), role::without_hash_bin(role)) {
+        (Some(stack), _) => access.require(Permission::Deploy, stack),
+        (None, role::CLUSTER) => access.require(Permission::Deploy, ""),
+        // The managers write these two with every change.
+        (None, role::SNAPSHOT | role::TIMESTAMP) => access.require_anywhere(Permission::Deploy),
+        (None, _) => access.require(Permission::Admin, ""),
+    }
+}
+
+/// Converts an error from editing or publishing metadata to a gRPC status.
+pub(crate) fn trust_error_status(error: &TrustError) -> Status {
+    match error {
+        TrustError::Conflict { .. } => Code::Conflict.to_status(
+            error.to_string(),
+            "run the command again to sign the current version",
+        ),
+        TrustError::Expired { .. } => Code::TrustChangeRejected.to_status(
+            error.to_string(),
+            "sign a new version with `bulkhead trust renew`",
+        ),
+        _ => Code::TrustChangeRejected.to_status(
+            error.to_string(),
+            "`bulkhead trust status` shows the roles and their keys",
+        ),
+    }
+}
+
+/// Returns the warnings about the repository for a user's cluster status. Clients poll the status, so this verifies
+/// no signature.
+pub(crate) fn warnings(state: &State, access: &UserAccess, now_ms: i64) -> TrustWarnings {
+    let newest_root = root_version(state);
+    let newest_root_name = MetadataFiles::root_name(newest_root);
+    let mut expiring: Vec<ExpiringTrustRole> = Vec::new();
+    for file in state.unrestricted().all::<TrustFile>() {
+        let name = role::without_hash_bin(role_of_file(&file.name));
+        let warns_from = match name {
+            role::ROOT if file.name != newest_root_name => continue,
+            // They are valid for less than the warning period, and the leader renews them.
+            role::SNAPSHOT | role::TIMESTAMP => file.expires_at,
+            _ => file.expires_at.saturating_sub(millis(EXPIRY_WARNING)),
+        };
+        if now_ms >= warns_from && may_read_role(access, name) {
+            expiring.push(ExpiringTrustRole {
+                role: name.to_owned(),
+                expires_at: file.expires_at,
+            });
+        }
+    }
+    // The earliest of its hash bins stands for a role.
+    expiring.sort_by(|a, b| (&a.role, a.expires_at).cmp(&(&b.role, b.expires_at)));
+    expiring.dedup_by(|later, earlier| later.role == earlier.role);
+    expiring.truncate(MAX_WARNINGS);
+    if !access.allows(Permission::Read, "") {
+        return TrustWarnings {
+            expiring,
+            ..Default::default()
+        };
+    }
+    let is_behind = |node: &&Node| {
+        let version = node
+            .description
+            .as_ref()
+            .map_or(0, |description| description.trust_root_version);
+        (1..newest_root).contains(&version)
+    };
+    let behind = state.nodes().filter(is_behind).take(MAX_WARNINGS);
+    TrustWarnings {
+        expiring,
+        manager_key_exposed: needs_manual_key_rotation(state),
+        workers_behind: behind.map(|node| node.name.clone()).collect(),
+    }
+}
+
+/// Returns whether the repository still uses a key that a former manager knows, and only key holders can replace it.
+fn needs_manual_key_rotation(state: &State) -> bool {
+    let level = || {
+        let targets = TargetsDocument::parse(role::TARGETS, &file(state, role::TARGETS)?.content).ok()?;
+        Some(targets.policy().ok()?.level)
+    };
+    let has_old_key = state
+        .cluster()
+        .is_some_and(|cluster| cluster.trust_keys.len() > 1);
+    has_old_key && level() != Some(TrustLevel::Pinned)
+}

@@ -1,0 +1,191 @@
+//! The managers' signing keys, and the transactions that publish metadata with them.
+//!
+//! The keys are in the cluster object, encrypted with the key ring. There is normally one. When a manager leaves,
+//! a new one is added, and the old one is kept until no role lists it.
+
+use bulkhead_proto::Digest;
+use bulkhead_proto::wire::{Cluster, TrustFile};
+use bulkhead_raft::state::State;
+use bulkhead_trust::{
+    Ed25519Signer, MetadataChange, MetadataFiles, PublicKey, RepositoryEditor, RoleSigners, RootDocument,
+    SignatureRequirement, Signer as _, TrustError, TrustedRepository, parse_expiry, publish, role,
+};
+
+use super::{StoredMetadata, file, role_of_file};
+use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
+use crate::plan::AtomicChangeSet;
+
+/// An error from signing with the managers' keys.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TrustKeyError {
+    /// This manager cannot decrypt or encrypt the keys.
+    #[error(transparent)]
+    KeyRing(#[from] KeyRingError),
+    /// The metadata is invalid.
+    #[error(transparent)]
+    Metadata(#[from] TrustError),
+}
+
+/// The managers' decrypted signing keys.
+#[derive(Debug)]
+pub(crate) struct ManagerKeys {
+    /// The keys that a former manager knows, oldest first.
+    exposed: Vec<Ed25519Signer>,
+    newest: Ed25519Signer,
+}
+
+/// Generates a key for the managers, and adds it to the cluster object.
+pub(crate) fn add_key(cluster: &mut Cluster, ring: &KeyRing) -> Result<(), KeyRingError> {
+    let seed = ring.seal_new_key(cluster)?;
+    cluster.trust_keys.push(seed);
+    Ok(())
+}
+
+/// Adds a key to `cluster`, and returns the files of a new repository in which that key holds every role.
+pub(crate) fn create_repository(
+    cluster: &mut Cluster,
+    ring: &KeyRing,
+    now_ms: i64,
+) -> Result<Vec<TrustFile>, TrustKeyError> {
+    add_key(cluster, ring)?;
+    let keys = ManagerKeys::of_cluster(cluster, ring)?;
+    Ok(to_objects(bulkhead_trust::create_repository(
+        &keys.newest,
+        now_ms,
+    )?)?)
+}
+
+impl ManagerKeys {
+    /// Decrypts the keys in `state`.
+    ///
+    /// # Errors
+    /// Fails if the cluster has no repository, or this manager cannot decrypt the keys.
+    pub(crate) fn open(state: &State, ring: &KeyRing) -> Result<Self, KeyRingError> {
+        Self::of_cluster(state.unrestricted().cluster().ok_or(KeyRingError::Empty)?, ring)
+    }
+
+    fn of_cluster(cluster: &Cluster, ring: &KeyRing) -> Result<Self, KeyRingError> {
+        let mut keys = Vec::new();
+        for sealed in &cluster.trust_keys {
+            let seed = ring.open(cluster, cluster_object_key(cluster)?, sealed)?;
+            let seed: &[u8; 32] = seed
+                .as_slice()
+                .try_into()
+                .map_err(|_| KeyRingError::Decrypt(sealed.epoch))?;
+            keys.push(Ed25519Signer::from_seed(seed));
+        }
+        let newest = keys.pop().ok_or(KeyRingError::Empty)?;
+        Ok(Self {
+            exposed: keys,
+            newest,
+        })
+    }
+
+    /// Returns the key that the managers should sign with.
+    pub(crate) fn newest(&self) -> &Ed25519Signer {
+        &self.newest
+    }
+
+    /// Returns all keys, in the order of `Cluster.trust_keys`.
+    pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = &Ed25519Signer> {
+        self.exposed.iter().chain([&self.newest])
+    }
+
+    /// Returns whether `key` is one of the managers' keys.
+    pub(super) fn contains(&self, key: &PublicKey) -> bool {
+        self.all().any(|own| own.public_key() == key)
+    }
+
+    /// Returns whether `key` is a key of the managers that a former manager knows.
+    pub(super) fn is_exposed(&self, key: &PublicKey) -> bool {
+        self.exposed.iter().any(|own| own.public_key() == key)
+    }
+
+    /// Returns whether the managers alone can sign a role with these signers.
+    pub(crate) fn can_sign(&self, signers: &RoleSigners) -> bool {
+        signers.keys.iter().filter(|key| self.contains(key)).count() >= signers.threshold
+    }
+
+    /// Returns the transaction that publishes an edit with the managers' signatures. `repository` must have been
+    /// opened from `state`. An empty edit renews the timestamp.
+    ///
+    /// # Errors
+    /// Fails if the edit fails, or changes a role that the managers cannot sign.
+    pub(crate) fn sign_edit(
+        &self,
+        state: &State,
+        repository: &mut TrustedRepository,
+        now_ms: i64,
+        edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
+    ) -> Result<AtomicChangeSet, TrustError> {
+        let source = StoredMetadata(state);
+        let mut editor = RepositoryEditor::new(repository, &source);
+        edit(&mut editor)?;
+        let mut change = editor.finish(now_ms);
+        let requirements = change.requirements(repository, &source)?;
+        self.sign(&mut change, &requirements)?;
+        self.publish(state, repository, &change, now_ms)
+    }
+
+    /// Signs the files for which `requirements` lists a key of the managers.
+    pub(super) fn sign(
+        &self,
+        change: &mut MetadataChange,
+        requirements: &[SignatureRequirement],
+    ) -> Result<(), TrustError> {
+        self.all()
+            .try_for_each(|key| change.sign(requirements, key).map(drop))
+    }
+
+    /// Verifies a signed change, and returns the transaction that stores it with a new snapshot and timestamp.
+    pub(super) fn publish(
+        &self,
+        state: &State,
+        repository: &mut TrustedRepository,
+        change: &MetadataChange,
+        now_ms: i64,
+    ) -> Result<AtomicChangeSet, TrustError> {
+        let source = StoredMetadata(state);
+        let root = match change.files.get(role::ROOT) {
+            Some(new) => new.content.clone(),
+            None => repository.role_file(role::ROOT, &source)?,
+        };
+        let online = RootDocument::parse(&root)?.signers(role::TIMESTAMP);
+        let is_listed =
+            |key: &&Ed25519Signer| online.iter().any(|online| online.keys.contains(key.public_key()));
+        let signer = self.all().rfind(is_listed).ok_or_else(|| TrustError::Malformed {
+            role: role::ROOT.to_owned(),
+            reason: "it must list the managers' key for the timestamp and the snapshot".to_owned(),
+        })?;
+        let mut step = AtomicChangeSet::default();
+        unless_published(&mut step, state);
+        for new in to_objects(publish(repository, &source, change, signer, now_ms)?)? {
+            match file(state, &new.name) {
+                Some(_) => step.replace(new),
+                None => step.create(new),
+            }
+        }
+        Ok(step)
+    }
+}
+
+/// Adds the precondition that no metadata has been published since `state`.
+pub(super) fn unless_published(step: &mut AtomicChangeSet, state: &State) {
+    if let Some(timestamp) = file(state, role::TIMESTAMP) {
+        step.unless_changed(timestamp);
+    }
+}
+
+fn to_objects(files: MetadataFiles) -> Result<Vec<TrustFile>, TrustError> {
+    let mut objects = Vec::new();
+    for (name, content) in files.0 {
+        objects.push(TrustFile {
+            meta: None,
+            id: Digest::of(name.as_bytes()).as_bytes()[..16].to_vec(),
+            expires_at: parse_expiry(role_of_file(&name), &content)?,
+            content: content.to_vec(),
+            name,
+        });
+    }
+    Ok(objects)
+}

@@ -1,0 +1,443 @@
+//! The leader's upkeep of the repository. It creates the repository, renews every role that the managers can sign,
+//! replaces a key that a former manager knows, and keeps the managers' list of images in step with the image store.
+//!
+//! Each step is one transaction, and is computed from the state alone, so any leader can continue.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_platform::environment::{blocking, millis};
+use bulkhead_platform::error::error_chain;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{Cluster, Image, Outcome, PendingTrustChange, RejectionCode, Service, TrustFile};
+use bulkhead_raft::state::{State, StateObject};
+use bulkhead_trust::{
+    RepositoryEditor, RoleSigners, RoleStatus, Signer as _, Target, TargetsDocument, TrustError, TrustLevel,
+    TrustedRepository, role,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::keys::unless_published;
+use super::{
+    ManagerKeys, StoredMetadata, TrustKeyError, create_repository, file, image_paths, open, role_of_file,
+    submission,
+};
+use crate::context::ManagerContext;
+use crate::keys::key_ring::KeyRing;
+use crate::plan::AtomicChangeSet;
+use crate::ticker::Ticker;
+
+/// Interval at which a manager checks whether it has become the leader, or the cluster object has changed.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which the leader otherwise looks for due steps, which verifies every role that the managers sign.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Size of the files above which one transaction renews no further role.
+const RENEWAL_BATCH_BYTES: usize = 256 << 10;
+/// Maximum number of entries that one transaction adds or removes. Each may rewrite a file of 50 KB.
+const MAX_ENTRY_CHANGES: usize = 16;
+/// Time after which a change that lacks signatures is dropped.
+const PENDING_CHANGE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
+
+const TOP_LEVEL_ROLES: [&str; 4] = [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP];
+
+/// A transaction, with a description for the log.
+type MaintenanceStep = (AtomicChangeSet, &'static str);
+
+/// Commits the due steps while this manager is the leader, until `stop` is canceled.
+pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
+    let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
+    let mut last_check = None;
+    while ticker.next().await {
+        let Some(term) = context.leading() else {
+            continue;
+        };
+        let cluster_version = context.replica.state().cluster().map(StateObject::version);
+        let check = Some((term, cluster_version, context.now_ms() / millis(CHECK_INTERVAL)));
+        if check != last_check && commit_next_step(&context, term).await == StepOutcome::NothingToCommit {
+            last_check = check;
+        }
+    }
+}
+
+/// Whether the leader has to look for a step again.
+#[derive(Debug, PartialEq, Eq)]
+enum StepOutcome {
+    /// A step was proposed. It may have had a conflict, or another step may follow it.
+    Proposed,
+    /// No step is due, or the due step cannot succeed now.
+    NothingToCommit,
+}
+
+async fn commit_next_step(context: &ManagerContext, term: u64) -> StepOutcome {
+    let (state, ring, now_ms) = (
+        context.replica.state(),
+        context.key_ring.clone(),
+        context.now_ms(),
+    );
+    let (step, description) = match blocking(move || next_step(&state, &ring, now_ms)).await {
+        Ok(Ok(Some(step))) => step,
+        Ok(Ok(None)) | Err(_) => return StepOutcome::NothingToCommit,
+        Ok(Err(error)) => {
+            tracing::error!(
+                error = error_chain(&error),
+                "this manager cannot maintain the trust metadata"
+            );
+            return StepOutcome::NothingToCommit;
+        }
+    };
+    match context.proposer.propose_in_term(term, step).await {
+        Ok(Outcome {
+            index,
+            rejection: None,
+        }) => {
+            tracing::info!(index, "{description}");
+            context.replica.wait_applied(index).await;
+        }
+        Ok(Outcome {
+            rejection: Some(rejection),
+            ..
+        }) if rejection.code() != RejectionCode::Stale => {
+            tracing::warn!(
+                detail = rejection.detail,
+                "a change of the trust metadata was rejected"
+            );
+            return StepOutcome::NothingToCommit;
+        }
+        Ok(_) => tracing::debug!("the trust metadata was changed concurrently; will retry"),
+        Err(error) => tracing::debug!(%error, "failed to propose a change of the trust metadata; will retry"),
+    }
+    StepOutcome::Proposed
+}
+
+/// Returns the most urgent step that is due.
+pub(super) fn next_step(
+    state: &State,
+    ring: &KeyRing,
+    now_ms: i64,
+) -> Result<Option<MaintenanceStep>, TrustKeyError> {
+    let Some(cluster) = state.cluster() else {
+        return Ok(None);
+    };
+    let Some(repository) = open(state)? else {
+        let mut new = cluster.clone();
+        let files = create_repository(&mut new, ring, now_ms)?;
+        let mut step = AtomicChangeSet::replacing(cluster, new);
+        for file in files {
+            step.create(file);
+        }
+        return Ok(Some((step, "created the trust repository")));
+    };
+    let mut planner = MaintenancePlanner {
+        state,
+        cluster,
+        repository,
+        keys: ManagerKeys::open(state, ring)?,
+        now_ms,
+    };
+    Ok(planner.next_step()?)
+}
+
+struct MaintenancePlanner<'a> {
+    state: &'a State,
+    cluster: &'a Cluster,
+    repository: TrustedRepository,
+    keys: ManagerKeys,
+    now_ms: i64,
+}
+
+impl MaintenancePlanner<'_> {
+    fn next_step(&mut self) -> Result<Option<MaintenanceStep>, TrustError> {
+        // The top-level roles come first, so that no problem in a delegated role can let them expire.
+        let mut top_level = BTreeMap::new();
+        for name in TOP_LEVEL_ROLES {
+            top_level.insert(name.to_owned(), self.status(name)?);
+        }
+        if let Some(step) = self.renew(&top_level)? {
+            return Ok(Some((step, "renewed the top-level trust metadata")));
+        }
+        if let Some(step) = self.rotate_root(&top_level[role::ROOT])? {
+            return Ok(Some((step, "replaced the managers' key in the trust root")));
+        }
+        let delegated = self.delegated_roles()?;
+        if let Some(step) = self.renew(&delegated)? {
+            return Ok(Some((step, "renewed the delegated trust metadata")));
+        }
+        if let Some(step) = self.rotate_delegations(&top_level[role::TARGETS], &delegated)? {
+            return Ok(Some((step, "replacing the managers' key in the delegated roles")));
+        }
+        if let Some(step) = self.update_images(&delegated)? {
+            return Ok(Some((step, "updated the images that the managers have signed")));
+        }
+        let in_use = top_level.values().chain(delegated.values());
+        let step = self.remove_unused(&in_use.map(|status| &status.signers).collect::<Vec<_>>());
+        Ok(step.map(|step| (step, "removed unused trust metadata, pending changes or keys")))
+    }
+
+    fn status(&mut self, name: &str) -> Result<RoleStatus, TrustError> {
+        self.repository.role_status(name, &StoredMetadata(self.state))
+    }
+
+    fn sign(
+        &mut self,
+        edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
+    ) -> Result<Option<AtomicChangeSet>, TrustError> {
+        self.keys
+            .sign_edit(self.state, &mut self.repository, self.now_ms, edit)
+            .map(Some)
+    }
+
+    /// Returns the delegated roles that list a key of the managers, with their hash bins.
+    fn delegated_roles(&mut self) -> Result<BTreeMap<String, RoleStatus>, TrustError> {
+        let source = StoredMetadata(self.state);
+        let mut editor = RepositoryEditor::new(&mut self.repository, &source);
+        let mut names = Vec::new();
+        for delegation in editor.document(role::TARGETS)?.delegations() {
+            if delegation.signers.keys.iter().any(|key| self.keys.contains(key)) {
+                names.extend(editor.role_tree(&delegation.role)?);
+            }
+        }
+        names
+            .into_iter()
+            .map(|name| self.status(&name).map(|status| (name, status)))
+            .collect()
+    }
+
+    /// Signs new versions of those `roles` that are due and that the managers can sign.
+    fn renew(&mut self, roles: &BTreeMap<String, RoleStatus>) -> Result<Option<AtomicChangeSet>, TrustError> {
+        // Workers may have accepted later versions than a restored state has. A version is the time of its signature.
+        // The root has a counter instead, and workers forget their snapshot after a restore.
+        let recovered_at_ms = self
+            .cluster
+            .reenroll_until
+            .saturating_sub(millis(limits::RECOVERY_GRACE));
+        let lowest_version = u64::try_from(recovered_at_ms)
+            .ok()
+            .filter(|_| recovered_at_ms <= self.now_ms);
+        let is_due = |(name, status): &(&String, &RoleStatus)| {
+            let predates_recovery = !matches!(name.as_str(), role::ROOT | role::SNAPSHOT)
+                && status.version < lowest_version.unwrap_or(0);
+            self.keys.can_sign(&status.signers)
+                && (predates_recovery || role::is_due_for_renewal(name, status.expires_at_ms, self.now_ms))
+        };
+        let due = self.batch(roles.iter().filter(is_due).map(|(name, _)| name.as_str()));
+        if due.is_empty() {
+            return Ok(None);
+        }
+        let mut edited = due
+            .into_iter()
+            .filter(|name| !matches!(*name, role::SNAPSHOT | role::TIMESTAMP));
+        self.sign(|editor| edited.try_for_each(|name| editor.renew(name)))
+    }
+
+    /// Returns as many of the roles as one transaction can hold.
+    fn batch<'r>(&self, roles: impl Iterator<Item = &'r str>) -> Vec<&'r str> {
+        let mut bytes = 0;
+        let has_room = |name: &&str| {
+            let has_room = bytes <= RENEWAL_BATCH_BYTES;
+            bytes += file(self.state, name).map_or(0, |file| file.content.len());
+            has_room
+        };
+        roles.take_while(has_room).collect()
+    }
+
+    /// Gives the top-level roles to the newest key, if the managers alone hold the root with an exposed key.
+    fn rotate_root(&mut self, root: &RoleStatus) -> Result<Option<AtomicChangeSet>, TrustError> {
+        // After a restore, a key holder may still submit the root that followed the backup. Workers that have
+        // accepted that root would never accept another one with the same version.
+        let is_recovering = self.now_ms < self.cluster.reenroll_until;
+        if is_recovering || !root.signers.keys.iter().all(|key| self.keys.is_exposed(key)) {
+            return Ok(None);
+        }
+        let newest = RoleSigners::any_of([self.keys.newest().public_key().clone()]);
+        self.sign(|editor| {
+            TOP_LEVEL_ROLES
+                .iter()
+                .try_for_each(|name| editor.set_top_level_signers(name, &newest))
+        })
+    }
+
+    /// Moves the delegated roles to the newest key, once that key holds `targets`. All hash bins together may exceed
+    /// a transaction, so each role moves in three steps: its delegator adds the key, the key signs the role, and its
+    /// delegator removes the exposed key.
+    fn rotate_delegations(
+        &mut self,
+        targets: &RoleStatus,
+        roles: &BTreeMap<String, RoleStatus>,
+    ) -> Result<Option<AtomicChangeSet>, TrustError> {
+        let newest = self.keys.newest().public_key().clone();
+        if targets.signers != RoleSigners::any_of([newest.clone()]) {
+            return Ok(None);
+        }
+        let (mut new_signers, mut unsigned) = (Vec::new(), Vec::new());
+        for (name, status) in roles {
+            let mut signers = status.signers.clone();
+            if !self.keys.can_sign(&signers) || !signers.keys.iter().any(|key| self.keys.is_exposed(key)) {
+                continue;
+            }
+            if !signers.keys.contains(&newest) {
+                signers.keys.push(newest.clone());
+            } else if status.signed_by.contains(&newest) {
+                signers.keys.retain(|key| !self.keys.is_exposed(key));
+            } else {
+                unsigned.push(name.as_str());
+                continue;
+            }
+            new_signers.push((name, signers));
+        }
+        if new_signers.is_empty() && unsigned.is_empty() {
+            return Ok(None);
+        }
+        let unsigned = self.batch(unsigned.into_iter());
+        self.sign(|editor| {
+            unsigned.iter().try_for_each(|name| editor.renew(name))?;
+            new_signers
+                .iter()
+                .try_for_each(|(name, signers)| editor.set_delegation_signers(name, signers))
+        })
+    }
+
+    /// Removes the entries of images that the cluster no longer stores. At `pinned`, also lists the images of services
+    /// that were created before the repository.
+    fn update_images(
+        &mut self,
+        roles: &BTreeMap<String, RoleStatus>,
+    ) -> Result<Option<AtomicChangeSet>, TrustError> {
+        let (state, source) = (self.state, StoredMetadata(self.state));
+        let mut stored = BTreeSet::new();
+        for paths in state.all::<Image>().filter_map(image_paths) {
+            let digest = paths.target.digest;
+            stored.extend(
+                paths
+                    .tag
+                    .into_iter()
+                    .chain([paths.digest])
+                    .map(|path| (path, digest)),
+            );
+        }
+        let (mut listed, mut gone) = (BTreeSet::new(), Vec::new());
+        for (name, _) in roles
+            .iter()
+            .filter(|(_, status)| self.keys.can_sign(&status.signers))
+        {
+            let document = TargetsDocument::parse(name, &self.repository.role_file(name, &source)?)?;
+            for (path, target) in document.targets().filter(|(path, _)| is_image_path(path)) {
+                listed.insert(path.to_owned());
+                if !stored.contains(&(path.to_owned(), target.digest)) {
+                    gone.push((role::without_hash_bin(name), path.to_owned()));
+                }
+            }
+        }
+        let holds_cluster_role = roles
+            .get(role::CLUSTER)
+            .is_some_and(|status| self.keys.can_sign(&status.signers));
+        let pins_images = holds_cluster_role && self.repository.policy()?.level == TrustLevel::Pinned;
+        let mut missing = if pins_images {
+            entries_in_use(state)
+        } else {
+            BTreeMap::new()
+        };
+        missing.retain(|path, _| !listed.contains(path));
+        if missing.is_empty() && gone.is_empty() {
+            return Ok(None);
+        }
+        gone.truncate(MAX_ENTRY_CHANGES.saturating_sub(missing.len()));
+        self.sign(|editor| {
+            for (name, path) in gone {
+                // An entry outside of its hash bin would otherwise make this step due forever.
+                if !editor.remove_target(name, &path)? {
+                    return Err(TrustError::NotDelegated {
+                        role: name.to_owned(),
+                        path,
+                    });
+                }
+            }
+            let mut added = missing.iter().take(MAX_ENTRY_CHANGES);
+            added.try_for_each(|(path, target)| editor.add_target(role::CLUSTER, path, *target))
+        })
+    }
+
+    /// Removes the files of roles that are no longer delegated, the pending changes that are too old or outdated, and
+    /// the exposed keys that none of `signers` includes.
+    fn remove_unused(&mut self, signers: &[&RoleSigners]) -> Option<AtomicChangeSet> {
+        let state = self.state;
+        let mut step = AtomicChangeSet::default();
+        unless_published(&mut step, state);
+        let mut delegates = BTreeMap::new();
+        for stored in state.all::<TrustFile>() {
+            let name = role_of_file(&stored.name);
+            let delegator = role::delegator_of(name);
+            if delegator != role::ROOT {
+                let delegates = delegates
+                    .entry(delegator)
+                    .or_insert_with(|| delegates_of(state, delegator));
+                if !delegates.contains(name) {
+                    step.delete(stored);
+                }
+            }
+        }
+        for pending in state.all::<PendingTrustChange>() {
+            let age_ms = self
+                .now_ms
+                .saturating_sub(pending.meta.as_ref().map_or(0, |meta| meta.created_at));
+            let change = submission::from_wire(&pending.files);
+            if age_ms > millis(PENDING_CHANGE_LIFETIME)
+                || submission::outdated_role(state, &mut self.repository, &change).is_some()
+            {
+                step.delete(pending);
+            }
+        }
+        step.changes.truncate(limits::MAX_CHANGES - 1);
+        let mut cluster = self.cluster.clone();
+        let mut is_needed = self.keys.all().map(|key| {
+            let key = key.public_key();
+            !self.keys.is_exposed(key) || signers.iter().any(|signers| signers.keys.contains(key))
+        });
+        cluster.trust_keys.retain(|_| is_needed.next() != Some(false));
+        if cluster != *self.cluster {
+            step.unless_changed(self.cluster);
+            step.replace(cluster);
+        }
+        step.if_any()
+    }
+}
+
+fn is_image_path(path: &str) -> bool {
+    let in_stack = path
+        .strip_prefix("stacks/")
+        .and_then(|rest| Some(rest.split_once('/')?.1));
+    in_stack.unwrap_or(path).starts_with("images/")
+}
+
+/// Returns the entries that allow the images of all retained specs.
+fn entries_in_use(state: &State) -> BTreeMap<String, Target> {
+    let versions = state.all::<Service>().flat_map(|service| &service.versions);
+    let ids: BTreeSet<&Vec<u8>> = versions
+        .filter_map(|version| Some(&version.spec.as_ref()?.image_id))
+        .collect();
+    let mut entries = BTreeMap::new();
+    for image in ids.into_iter().filter_map(|id| state.by_id::<Image>(id)) {
+        if let Some(paths) = image_paths(image) {
+            let tag = paths.tag.filter(|_| !image.superseded);
+            entries.extend(
+                tag.into_iter()
+                    .chain([paths.digest])
+                    .map(|path| (path, paths.target)),
+            );
+        }
+    }
+    entries
+}
+
+/// Returns the roles that the stored file of `delegator` delegates to.
+fn delegates_of(state: &State, delegator: &str) -> BTreeSet<String> {
+    let document =
+        file(state, delegator).and_then(|file| TargetsDocument::parse(delegator, &file.content).ok());
+    let delegations = document
+        .map(|document| document.delegations())
+        .unwrap_or_default();
+    delegations
+        .into_iter()
+        .map(|delegation| delegation.role)
+        .collect()
+}

@@ -1,0 +1,252 @@
+//! Tests of the leader's upkeep.
+
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{Service, ServiceSpec, ServiceVersion};
+use bulkhead_raft::state::{create, delete};
+
+use super::*;
+
+fn image() -> Image {
+    Image {
+        id: vec![1; 16],
+        name: "web:1".into(),
+        manifest_digest: vec![7; 32],
+        ..Default::default()
+    }
+}
+
+fn service() -> Service {
+    let spec = ServiceSpec {
+        name: "web".into(),
+        image_id: image().id,
+        ..Default::default()
+    };
+    Service {
+        id: vec![2; 16],
+        versions: vec![ServiceVersion {
+            number: 1,
+            spec: Some(spec),
+            ..Default::default()
+        }],
+        ..Default::default()
+    }
+}
+
+fn add_new_key(cluster: &mut TestCluster) {
+    cluster.edit_cluster(|cluster, ring| add_key(cluster, ring).expect("encrypted"));
+}
+
+fn expiring_roles(cluster: &TestCluster, access: &UserAccess) -> Vec<String> {
+    let expiring = warnings(&cluster.state, access, cluster.now_ms).expiring;
+    expiring.into_iter().map(|expiring| expiring.role).collect()
+}
+
+#[test]
+fn new_cluster_has_a_repository_that_needs_no_step_until_the_timestamp_is_due() {
+    let mut cluster = TestCluster::new();
+    assert_eq!((cluster.is_signed(PATH), cluster.maintain()), (Ok(false), 0));
+    let snapshot = file(&cluster.state, role::SNAPSHOT).cloned();
+    cluster.now_ms += DAY / 3;
+    assert_eq!(cluster.maintain(), 1);
+    assert_eq!(file(&cluster.state, role::SNAPSHOT).cloned(), snapshot);
+}
+
+#[test]
+fn cluster_without_a_repository_gets_one_that_lists_the_images_of_its_services() {
+    let mut cluster = TestCluster::new();
+    let files = cluster.state.all::<TrustFile>().map(delete).collect();
+    cluster.commit_changes(files);
+    cluster.edit_cluster(|cluster, _| cluster.trust_keys.clear());
+    cluster.commit_changes(vec![create(image()), create(service())]);
+    cluster.maintain();
+    let paths = image_paths(&image()).expect("a valid name");
+    assert_eq!(cluster.is_signed(&paths.digest), Ok(true));
+    assert_eq!(cluster.is_signed(&paths.tag.expect("a tag")), Ok(true));
+}
+
+#[test]
+fn entries_are_removed_with_their_image_and_other_content_is_kept() {
+    let mut cluster = TestCluster::new();
+    let paths = image_paths(&image()).expect("a valid name");
+    cluster.sign_as_managers(add_path);
+    cluster.commit_changes(vec![create(image()), create(service())]);
+    cluster.maintain();
+    cluster.commit_changes(vec![delete(&service())]);
+    assert_eq!(cluster.maintain(), 0, "an unused image stays pinned");
+    cluster.commit_changes(vec![delete(&image())]);
+    cluster.maintain();
+    assert_eq!(
+        (cluster.is_signed(&paths.digest), cluster.is_signed(PATH)),
+        (Ok(false), Ok(true))
+    );
+}
+
+#[test]
+fn cluster_that_was_off_for_40_days_or_until_every_role_expired_recovers_unattended() {
+    for days in [40, 1_000] {
+        let mut cluster = TestCluster::new();
+        cluster.sign_as_managers(add_path);
+        cluster.now_ms += days * DAY;
+        assert!(matches!(cluster.is_signed(PATH), Err(TrustError::Expired { .. })));
+        cluster.maintain();
+        assert_eq!(cluster.is_signed(PATH), Ok(true), "{days}");
+        assert!(expiring_roles(&cluster, &admin()).is_empty());
+    }
+}
+
+#[test]
+fn status_warns_30_days_before_a_role_of_key_holders_expires_and_they_can_renew_it_afterwards() {
+    let mut cluster = TestCluster::new();
+    cluster.sign_as_managers(add_path);
+    cluster.move_to_key_holders();
+    cluster.now_ms += 59 * DAY;
+    cluster.maintain();
+    assert!(expiring_roles(&cluster, &admin()).is_empty());
+    cluster.now_ms += 2 * DAY;
+    cluster.maintain();
+    assert_eq!(expiring_roles(&cluster, &admin()), ["cluster", "stack-shop"]);
+    assert_eq!(expiring_roles(&cluster, &deployer("shop")), ["stack-shop"]);
+
+    cluster.now_ms += 1_000 * DAY;
+    cluster.maintain();
+    let expired = expiring_roles(&cluster, &admin());
+    assert_eq!(expired, ["cluster", "root", "stack-shop", "targets"]);
+    let renewal = cluster.request(&[1, 2, 4], |editor| {
+        expired.iter().try_for_each(|name| editor.renew(name))
+    });
+    assert_eq!(cluster.submit(&admin(), &renewal), Ok(true));
+    assert_eq!(cluster.is_signed(PATH), Ok(true));
+}
+
+#[test]
+fn exposed_key_is_replaced_in_every_role_and_hash_bin_while_the_managers_hold_the_root() {
+    let mut cluster = TestCluster::new();
+    cluster.sign_as_managers(|editor| {
+        let mut paths = (0..300).map(|number| format!("services/web/@{number}"));
+        paths.try_for_each(|path| editor.add_target(role::CLUSTER, &path, Target::of(b"content")))
+    });
+    let mut worker = cluster.new_client();
+    assert_eq!(cluster.is_signed_for(&mut worker, PATH), Ok(true));
+    let exposed = cluster.keys().newest().public_key().clone();
+    add_new_key(&mut cluster);
+    while let Some((step, description)) =
+        crate::trust::maintenance::next_step(&cluster.state, &cluster.ring, cluster.now_ms)
+            .expect("valid metadata")
+    {
+        cluster.commit(step);
+        assert_eq!(
+            cluster.is_signed_for(&mut worker, PATH),
+            Ok(true),
+            "{description}"
+        );
+    }
+    assert!(!cluster.keys().contains(&exposed));
+    let mut repository = cluster.repository();
+    for stored in cluster.state.all::<TrustFile>() {
+        let status = repository.role_status(role_of_file(&stored.name), &StoredMetadata(&cluster.state));
+        assert!(
+            !status.expect("a valid role").signers.keys.contains(&exposed),
+            "{}",
+            stored.name
+        );
+    }
+}
+
+#[test]
+fn exposed_key_is_reported_until_the_key_holders_replace_it() {
+    let mut cluster = TestCluster::new();
+    cluster.move_to_key_holders();
+    add_new_key(&mut cluster);
+    cluster.now_ms += 2 * DAY;
+    cluster.maintain();
+    let is_reported =
+        |cluster: &TestCluster| warnings(&cluster.state, &admin(), cluster.now_ms).manager_key_exposed;
+    assert!(is_reported(&cluster));
+    assert_eq!(
+        cluster.is_signed(PATH),
+        Ok(false),
+        "the old key keeps renewing the timestamp"
+    );
+
+    let newest = RoleSigners::any_of([cluster.keys().newest().public_key().clone()]);
+    let rotation = cluster.request(&[1, 2], |editor| {
+        editor.set_top_level_signers(role::SNAPSHOT, &newest)?;
+        editor.set_top_level_signers(role::TIMESTAMP, &newest)?;
+        editor.delegate(
+            role::PUBLISHERS,
+            &newest,
+            path::repository_patterns("acme/*").expect("a pattern"),
+        )
+    });
+    assert_eq!(cluster.submit(&admin(), &rotation), Ok(true));
+    cluster.maintain();
+    assert!(!is_reported(&cluster));
+    assert_eq!(cluster.is_signed(PATH), Ok(false));
+}
+
+#[test]
+fn worker_with_newer_metadata_than_the_backup_accepts_the_restored_repository() {
+    let mut cluster = TestCluster::new();
+    cluster.sign_as_managers(add_path);
+    let backup = cluster.state.clone();
+    cluster.now_ms += 1_000;
+    cluster.sign_as_managers(|editor| {
+        editor.add_target(role::CLUSTER, "services/later/@1", Target::of(b"later"))
+    });
+    let mut worker = cluster.new_client();
+    assert_eq!(cluster.is_signed_for(&mut worker, PATH), Ok(true));
+
+    cluster.state = backup;
+    cluster.now_ms += 1_000;
+    assert!(matches!(
+        cluster.is_signed_for(&mut worker.clone(), PATH),
+        Err(TrustError::Rollback { .. })
+    ));
+    let reenroll_until = cluster.now_ms + millis(limits::RECOVERY_GRACE);
+    cluster.edit_cluster(|cluster, _| cluster.reenroll_until = reenroll_until);
+    add_new_key(&mut cluster);
+    cluster.maintain();
+    assert_eq!(cluster.is_signed_for(&mut worker, PATH), Ok(true));
+    assert_eq!(
+        root_version(&cluster.state),
+        1,
+        "key holders may still submit a later root"
+    );
+    cluster.now_ms = reenroll_until;
+    cluster.maintain();
+    assert_eq!(
+        (
+            root_version(&cluster.state),
+            cluster.is_signed_for(&mut worker, PATH)
+        ),
+        (2, Ok(true))
+    );
+}
+
+#[test]
+fn file_of_a_role_is_removed_with_its_delegation() {
+    let mut cluster = TestCluster::new();
+    cluster.move_to_key_holders();
+    let removal = cluster.request(&[1, 2], |editor| editor.remove_delegation("stack-shop"));
+    assert_eq!(cluster.submit(&admin(), &removal), Ok(true));
+    cluster.maintain();
+    assert!(file(&cluster.state, "stack-shop").is_none() && file(&cluster.state, role::CLUSTER).is_some());
+}
+
+#[test]
+fn renewals_are_not_audited_but_a_new_root_is() {
+    let mut cluster = TestCluster::new();
+    let before = cluster.state.audit().head().sequence;
+    cluster.now_ms += 100 * DAY;
+    assert!(cluster.maintain() > 0);
+    assert_eq!(cluster.state.audit().head().sequence, before);
+    cluster.now_ms += 100 * DAY;
+    cluster.maintain();
+    let recorded: Vec<&str> = cluster
+        .state
+        .audit()
+        .since(before)
+        .map(|record| record.name.as_str())
+        .collect();
+    assert_eq!(recorded, ["2.root"]);
+}

@@ -1,0 +1,143 @@
+//! Tests of the changes that users submit.
+
+use bulkhead_proto::wire::PendingTrustChange;
+
+use super::*;
+
+const SHOP_PATH: &str = "stacks/shop/services/web/@1";
+
+fn pending_count(cluster: &TestCluster) -> usize {
+    cluster.state.all::<PendingTrustChange>().count()
+}
+
+fn cluster_of_key_holders() -> TestCluster {
+    let mut cluster = TestCluster::new();
+    cluster.move_to_key_holders();
+    cluster
+}
+
+fn add_shop_path(editor: &mut RepositoryEditor<'_>) -> Result<(), TrustError> {
+    editor.add_target("stack-shop", SHOP_PATH, Target::of(b"content"))
+}
+
+#[test]
+fn change_is_pending_until_a_second_key_holder_signs_it() {
+    let mut cluster = cluster_of_key_holders();
+    let [first, second] = [1, 3].map(|number| cluster.request(&[number], add_path));
+    for _retry in 0..2 {
+        assert_eq!(cluster.submit(&admin(), &first), Ok(false));
+    }
+    let unsigned = cluster.request(&[], add_path);
+    assert_eq!(
+        cluster.submit(&admin(), &unsigned),
+        Ok(false),
+        "it removes no signature"
+    );
+    assert_eq!((pending_count(&cluster), cluster.is_signed(PATH)), (1, Ok(false)));
+    for _retry in 0..2 {
+        assert_eq!(cluster.submit(&admin(), &second), Ok(true));
+    }
+    assert_eq!((pending_count(&cluster), cluster.is_signed(PATH)), (0, Ok(true)));
+}
+
+#[test]
+fn other_documents_cannot_replace_a_pending_change_or_a_newer_version() {
+    let mut cluster = cluster_of_key_holders();
+    let other =
+        |editor: &mut RepositoryEditor<'_>| editor.add_target(role::CLUSTER, PATH, Target::of(b"other"));
+    let (pending, mut complete) = (cluster.request(&[1], add_path), cluster.request(&[2, 3], other));
+    assert_eq!(cluster.submit(&admin(), &pending), Ok(false));
+    assert_eq!(cluster.submit(&admin(), &complete), Err(Code::Conflict));
+    complete.change_id = vec![2; 16];
+    assert_eq!(cluster.submit(&admin(), &complete), Ok(true));
+    assert_eq!(cluster.submit(&admin(), &pending), Err(Code::Conflict));
+    cluster.maintain();
+    assert_eq!(pending_count(&cluster), 0, "the leader drops an outdated change");
+}
+
+#[test]
+fn pending_changes_are_limited_for_each_stack_and_expire() {
+    let mut cluster = cluster_of_key_holders();
+    let mut request = cluster.request(&[], add_shop_path);
+    let results: Vec<_> = (1..=9)
+        .map(|number| {
+            request.change_id = vec![number; 16];
+            cluster.submit(&deployer("shop"), &request)
+        })
+        .collect();
+    assert_eq!(results[7..], [Ok(false), Err(Code::OverLimit)]);
+    let mut of_admin = cluster.request(&[1], add_path);
+    of_admin.change_id = vec![99; 16];
+    assert_eq!(cluster.submit(&admin(), &of_admin), Ok(false));
+    cluster.now_ms += 31 * DAY;
+    cluster.maintain();
+    assert_eq!(pending_count(&cluster), 0);
+}
+
+#[test]
+fn deployer_changes_only_the_role_of_its_stack_within_fixed_names() {
+    let mut cluster = cluster_of_key_holders();
+    let own = cluster.request(&[4], add_shop_path);
+    assert_eq!(cluster.submit(&deployer("billing"), &own), Err(Code::Denied));
+    for denied in [
+        cluster.request(&[1, 2], add_path),
+        cluster.request(&[1, 2], |editor| editor.renew(role::TARGETS)),
+        cluster.request(&[1, 2], |editor| editor.renew(role::ROOT)),
+    ] {
+        assert_eq!(cluster.submit(&deployer("shop"), &denied), Err(Code::Denied));
+    }
+    for name in ["stack-shop.extra", "stack-shop.a.b"] {
+        let mut renamed = own.clone();
+        renamed.files[0].role = name.into();
+        assert_eq!(cluster.submit(&deployer("shop"), &renamed), Err(Code::OverLimit));
+    }
+    assert_eq!(cluster.submit(&deployer("shop"), &own), Ok(true));
+    assert_eq!(cluster.is_signed(SHOP_PATH), Ok(true));
+    assert!(
+        may_read_role(&deployer("shop"), "stack-shop.a") && !may_read_role(&deployer("shop"), role::CLUSTER)
+    );
+}
+
+#[test]
+fn managers_sign_only_for_an_admin_while_they_hold_the_root() {
+    let mut cluster = TestCluster::new();
+    let request = cluster.request(&[], add_path);
+    assert_eq!(cluster.submit(&deployer(""), &request), Ok(false));
+    assert_eq!(cluster.submit(&admin(), &request), Ok(true));
+}
+
+#[test]
+fn admin_cannot_make_the_managers_sign_a_new_entry_once_key_holders_have_the_root() {
+    const IMAGE: &str = "images/docker.io/acme+web/@1";
+    let mut cluster = cluster_of_key_holders();
+    let add_image =
+        |editor: &mut RepositoryEditor<'_>| editor.add_target(role::PUBLISHERS, IMAGE, Target::of(b"image"));
+    let new_entry = cluster.request(&[], add_image);
+    assert_eq!(
+        (cluster.submit(&admin(), &new_entry), cluster.is_signed(IMAGE)),
+        (Ok(false), Ok(false))
+    );
+
+    cluster.sign_as_managers(add_image);
+    let mut renewal = cluster.request(&[], |editor| editor.renew(role::PUBLISHERS));
+    renewal.change_id = vec![2; 16];
+    assert_eq!(
+        (cluster.submit(&admin(), &renewal), cluster.is_signed(IMAGE)),
+        (Ok(true), Ok(true))
+    );
+}
+
+#[test]
+fn root_that_takes_the_timestamp_away_from_the_managers_is_rejected() {
+    let mut cluster = cluster_of_key_holders();
+    for name in [role::TIMESTAMP, role::SNAPSHOT] {
+        let request = cluster.request(&[1, 2], |editor| {
+            editor.set_top_level_signers(name, &key_holders(&[1], 1))
+        });
+        assert_eq!(
+            cluster.submit(&admin(), &request),
+            Err(Code::TrustChangeRejected),
+            "{name}"
+        );
+    }
+}
