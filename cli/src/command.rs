@@ -17,8 +17,8 @@ use crate::app::{CliInvocation, GlobalOptions};
 use crate::args::environment;
 use crate::commands::{
     audit, auth, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host,
-    image, login, network, node, object, policy, registry, secret, service, stack, task, traffic, user,
-    volume,
+    image, login, network, node, object, policy, registry, secret, service, stack, task, traffic, trust,
+    user, volume,
 };
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 
@@ -112,6 +112,8 @@ enum RootCommand {
     /// Manage logins to image registries
     #[command(subcommand)]
     Registry(registry::RegistryCommand),
+    /// Manage the keys and signatures that decide what may run
+    Trust(trust::TrustArgs),
     /// Manage users and their roles
     #[command(subcommand)]
     User(user::UserCommand),
@@ -214,6 +216,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Volume(subcommand) => volume::run(subcommand, app).await?,
         RootCommand::Image(subcommand) => image::run(subcommand, app).await?,
         RootCommand::Registry(subcommand) => registry::run(subcommand, app).await?,
+        RootCommand::Trust(options) => return trust::run(options, app).await,
         RootCommand::User(subcommand) => Box::pin(user::run(subcommand, app)).await?,
         RootCommand::Login(options) => Box::pin(login::run(options, app)).await?,
         RootCommand::Auth(subcommand) => return auth::run(subcommand, app).await,

@@ -28,5 +28,6 @@ pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod task;
 pub(crate) mod traffic;
+pub(crate) mod trust;
 pub(crate) mod user;
 pub(crate) mod volume;

@@ -14,6 +14,7 @@ mod commands;
 mod error;
 mod output;
 mod resource;
+mod trust;
 mod view;
 
 pub use error::{CliError, Code, Exit};

@@ -265,6 +265,12 @@ codes! {
     BadCredential = "BH-E0211", Denied, "invalid credential";
     /// The passphrase of a key file is missing, invalid or wrong.
     Passphrase = "BH-E0212", Denied, "missing or wrong passphrase";
+    /// The trust metadata from a manager does not verify against the CLI's pin.
+    UnverifiedMetadata = "BH-E0310", Denied, "trust metadata does not verify";
+    /// This machine has no key that can sign the change.
+    NoSigningKey = "BH-E0311", Denied, "no signing key";
+    /// A change to the trust metadata is pending until other key holders sign it.
+    SignaturesMissing = "BH-E0312", NotConverged, "waiting for more signatures";
     /// The audit log failed verification.
     AuditBroken = "BH-E0140", Failed, "audit log does not verify";
     /// The user has caused too many audit records; nothing was changed.

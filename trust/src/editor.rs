@@ -51,6 +51,29 @@ impl<'a> RepositoryEditor<'a> {
         }
     }
 
+    /// Returns the keys of a top-level role or of a role that `targets` delegates to, with the edits so far. Returns `None`
+    /// if there is no such role.
+    pub fn signers(&mut self, role: &str) -> Result<Option<RoleSigners>, TrustError> {
+        if role::delegator_of(role) != role::ROOT {
+            let mut delegations = self.delegations(role::TARGETS)?.into_iter();
+            return Ok(delegations
+                .find(|delegation| delegation.role == role)
+                .map(|delegation| delegation.signers));
+        }
+        Ok(match &self.root {
+            Some(edited) => edited.signers(role),
+            None => RootDocument::parse(&self.repository.role_file(role::ROOT, self.source)?)?.signers(role),
+        })
+    }
+
+    /// Returns the content that `role` or its hash bin lists at `path`, regardless of other roles.
+    pub fn target(&mut self, role: &str, path: &str) -> Result<Option<Target>, TrustError> {
+        let bin = self.bin_for(role, path)?;
+        let document = self.document(&bin)?;
+        let entry = document.targets().find(|(listed, _)| *listed == path);
+        Ok(entry.map(|(_, target)| target))
+    }
+
     /// Returns `role` and all roles that it delegates to, directly or indirectly.
     pub fn role_tree(&mut self, role: &str) -> Result<Vec<String>, TrustError> {
         let mut roles = vec![role.to_owned()];

@@ -9,6 +9,10 @@ use std::process::Command;
 pub(crate) const CREDENTIAL_VARIABLE: &str = "BULKHEAD_CREDENTIAL";
 /// The start of a credential in text form. Secret scanners can search for it.
 pub(crate) const CREDENTIAL_PREFIX: &str = "BULKHEAD-CREDENTIAL-1-";
+/// The variable that holds the signing key of a pipeline.
+pub(crate) const SIGNING_KEY_VARIABLE: &str = "BULKHEAD_SIGNING_KEY";
+/// The start of a signing key in text form.
+pub(crate) const SIGNING_KEY_PREFIX: &str = "BULKHEAD-SIGNING-KEY-1-";
 /// The variable that holds the passphrase of a key file.
 pub(crate) const PASSPHRASE_VARIABLE: &str = "BULKHEAD_PASSPHRASE";
 /// The variable that holds the path of a file with that passphrase.
@@ -29,6 +33,8 @@ pub struct ProcessEnvironment {
     pub stdin_terminal: bool,
     /// Whether the CLI may prompt for a passphrase on the controlling terminal.
     pub may_prompt: bool,
+    /// The signing keys to use in addition to those in the configuration directory.
+    pub signing_key_files: Vec<PathBuf>,
 }
 
 impl ProcessEnvironment {
@@ -46,6 +52,7 @@ impl ProcessEnvironment {
             stderr_terminal: std::io::stderr().is_terminal() && !dumb,
             stdin_terminal: std::io::stdin().is_terminal(),
             may_prompt: true,
+            signing_key_files: Vec::new(),
         }
     }
 }
@@ -73,10 +80,18 @@ pub(crate) fn child_command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Returns whether a variable holds a passphrase or a credential. A CI job often has its credential under a second name.
+/// Returns whether a variable holds a passphrase, a signing key or a credential. A CI job often has its credential under a second name.
 fn is_secret(name: &OsStr, value: &OsStr) -> bool {
-    let names = [CREDENTIAL_VARIABLE, PASSPHRASE_VARIABLE, PASSPHRASE_FILE_VARIABLE];
-    names.iter().any(|secret| name == *secret) || value.to_string_lossy().contains(CREDENTIAL_PREFIX)
+    let names = [
+        CREDENTIAL_VARIABLE,
+        SIGNING_KEY_VARIABLE,
+        PASSPHRASE_VARIABLE,
+        PASSPHRASE_FILE_VARIABLE,
+    ];
+    let value = value.to_string_lossy();
+    names.iter().any(|secret| name == *secret)
+        || value.contains(CREDENTIAL_PREFIX)
+        || value.contains(SIGNING_KEY_PREFIX)
 }
 
 /// Returns the user's data directory (`$XDG_DATA_HOME`).
@@ -107,6 +122,7 @@ mod tests {
                 "{\"staging\": \"BULKHEAD-CREDENTIAL-1-abc\"}",
                 true,
             ),
+            ("SHOP_KEY", "BULKHEAD-SIGNING-KEY-1-abc", true),
             ("BULKHEAD_CONTEXT", "production", false),
         ] {
             assert_eq!(is_secret(name.as_ref(), value.as_ref()), expected, "{name}");

@@ -157,6 +157,11 @@ impl ApiConnection {
         }
     }
 
+    /// Returns the user's credential, or `None` for a local socket.
+    pub(crate) fn credential(&self) -> Option<Arc<ClientCredential>> {
+        self.credential.clone()
+    }
+
     /// Returns a client for the local API of the daemon at the socket.
     pub(crate) fn local(&self) -> LocalClient<Channel> {
         LocalClient::new(self.endpoints[0].channel.clone())

@@ -178,7 +178,7 @@ pub(crate) fn reorder(saved: &[String], responder: usize, members: &[String]) ->
 }
 
 /// Replaces a file atomically, readable only by its owner.
-fn replace(directory: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
+pub(crate) fn replace(directory: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
     let path = directory.join(name);
     let write = || -> std::io::Result<()> {
         let mut file = tempfile::NamedTempFile::new_in(directory)?;

@@ -12,8 +12,9 @@ use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::user::{needs_renewal, renew};
 use bulkhead_identity::{Credentials, Identity};
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::{ClusterStatus, ManagerAddress, UserExpiry};
+use bulkhead_proto::{ClusterId, limits};
+use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use zeroize::Zeroizing;
@@ -36,6 +37,8 @@ pub(crate) struct ClientCredential {
     identity: Identity,
     /// The context that stores the credential, or `None` if it came from the environment.
     context: Option<CliContext>,
+    /// The root of the trust repository that `BULKHEAD_CREDENTIAL` pins.
+    trust_root: Option<Bytes>,
     /// The warnings that have not been printed yet.
     warnings: Mutex<BTreeSet<String>>,
 }
@@ -43,23 +46,34 @@ pub(crate) struct ClientCredential {
 impl ClientCredential {
     /// Reads the credential of a context. `may_prompt` allows a prompt for its passphrase.
     pub(crate) fn from_context(context: CliContext, may_prompt: bool) -> Result<Self, CliError> {
-        let file = context.read_key(|| Passphrase::existing(&context.name, may_prompt))?;
+        let file =
+            context.read_key(|| Passphrase::existing(&format!("context {}", context.name), may_prompt))?;
         Self::new(file, Some(context))
     }
 
-    /// Parses the output of [`encode`]. An error never quotes the text.
+    /// Parses the output of [`Self::to_text`]. An error never quotes the text.
     pub(crate) fn from_text(text: &[u8]) -> Result<Self, CliError> {
         let invalid =
             |reason: &str| CliError::new(Code::BadCredential, CREDENTIAL_VARIABLE, reason, EXPORT_HINT);
         let encoded = text.trim_ascii().strip_prefix(CREDENTIAL_PREFIX.as_bytes());
         let encoded =
             encoded.ok_or_else(|| invalid(&format!("the value does not start with {CREDENTIAL_PREFIX}")))?;
-        let bytes = base32_lower().decode(encoded).ok().map(Zeroizing::new);
-        let file = bytes.and_then(|bytes| KeyFile::parse(&bytes, Path::new(CREDENTIAL_VARIABLE), None).ok());
-        Self::new(
-            file.ok_or_else(|| invalid("the value is truncated or mistyped"))?,
-            None,
-        )
+        let damaged = || invalid("the value is truncated or mistyped");
+        let mut parts = encoded
+            .splitn(2, |&byte| byte == b'-')
+            .map(|part| base32_lower().decode(part));
+        let bytes = Zeroizing::new(parts.next().and_then(Result::ok).ok_or_else(damaged)?);
+        let file = KeyFile::parse(&bytes, Path::new(CREDENTIAL_VARIABLE), None).map_err(|_| damaged())?;
+        let trust_root = parts.next().transpose().map_err(|_| damaged())?;
+        Ok(Self {
+            trust_root: trust_root.map(Bytes::from),
+            ..Self::new(file, None)?
+        })
+    }
+
+    /// Returns the credential of a login that is not stored.
+    pub(crate) fn in_memory(file: KeyFile) -> Result<Self, CliError> {
+        Self::new(file, None)
     }
 
     fn new(stored: KeyFile, context: Option<CliContext>) -> Result<Self, CliError> {
@@ -68,17 +82,43 @@ impl ClientCredential {
             identity: identity.or_cli_error(Code::BadCredential, "credential", "log in again")?,
             stored,
             context,
+            trust_root: None,
             warnings: Mutex::default(),
         })
     }
 
-    /// Returns the credential with its current certificate, as the value for `BULKHEAD_CREDENTIAL`.
-    pub(crate) fn to_text(&self, addresses: Vec<String>) -> Result<Zeroizing<String>, CliError> {
-        encode(KeyFile {
+    /// Returns the credential with its current certificate and without its passphrase as one word, the value for
+    /// `BULKHEAD_CREDENTIAL`.
+    pub(crate) fn to_text(
+        &self,
+        addresses: Vec<String>,
+        trust_root: Option<&Bytes>,
+    ) -> Result<Zeroizing<String>, CliError> {
+        let file = KeyFile {
             credentials: self.identity.current(),
             managers: managers_at(addresses),
+            lock: None,
             ..self.stored.clone()
-        })
+        };
+        let bytes = file
+            .encode()
+            .or_cli_error(Code::Internal, "credential", "try again")?;
+        let root = trust_root.map(|root| format!("-{}", base32_lower().encode(root)));
+        let encoded = base32_lower().encode(&bytes);
+        Ok(Zeroizing::new(format!(
+            "{CREDENTIAL_PREFIX}{encoded}{}",
+            root.unwrap_or_default()
+        )))
+    }
+
+    /// Returns the root of the trust repository that `BULKHEAD_CREDENTIAL` pins.
+    pub(crate) fn trust_root(&self) -> Option<&Bytes> {
+        self.trust_root.as_ref()
+    }
+
+    /// Returns the cluster that issued the credential.
+    pub(crate) fn cluster_id(&self) -> ClusterId {
+        self.stored.subject().cluster
     }
 
     /// Returns the name of the context that stores the credential.
@@ -173,7 +213,8 @@ impl ClientCredential {
         Ok(())
     }
 
-    fn warn(&self, warning: String) {
+    /// Records a warning, which is printed when the command ends.
+    pub(crate) fn warn(&self, warning: String) {
         self.warnings
             .lock()
             .expect("no holder of the lock panics")
@@ -184,15 +225,6 @@ impl ClientCredential {
     pub(crate) fn take_warnings(&self) -> BTreeSet<String> {
         std::mem::take(&mut *self.warnings.lock().expect("no holder of the lock panics"))
     }
-}
-
-/// Encodes a key file without its passphrase as one word, the value for `BULKHEAD_CREDENTIAL`.
-pub(crate) fn encode(file: KeyFile) -> Result<Zeroizing<String>, CliError> {
-    let bytes = KeyFile { lock: None, ..file }.encode();
-    let bytes = bytes.or_cli_error(Code::Internal, "credential", "try again")?;
-    Ok(Zeroizing::new(
-        CREDENTIAL_PREFIX.to_owned() + &base32_lower().encode(&bytes),
-    ))
 }
 
 /// Returns a list of managers of which only the addresses are known.
@@ -230,11 +262,16 @@ mod tests {
 
     #[test]
     fn exported_credential_is_one_word_and_a_damaged_one_is_rejected_without_being_quoted() {
-        let text = encode(key_file_of(login(new_key()))).expect("a credential");
+        let credential = ClientCredential::in_memory(key_file_of(login(new_key()))).expect("a credential");
+        let root = Bytes::from_static(b"root");
+        let text = credential
+            .to_text(vec!["127.0.0.1:1".into()], Some(&root))
+            .expect("a credential");
         assert!(bulkhead_proto::text::is_alphanumeric_or(&text, "-"));
         let parsed = ClientCredential::from_text(format!("{}\n", *text).as_bytes()).expect("it is valid");
         assert_eq!(parsed.managers(), Ok(vec!["127.0.0.1:1".to_owned()]));
-        for damaged in ["", &text[1..], &text[..text.len() - 8]] {
+        assert_eq!(parsed.trust_root(), Some(&root));
+        for damaged in ["", &text[1..], &text[..text.len() - 16]] {
             let error = ClientCredential::from_text(damaged.as_bytes()).expect_err("it is damaged");
             assert_eq!(error.code(), Code::BadCredential);
             assert!(!error.to_string().contains(&text[40..60]));

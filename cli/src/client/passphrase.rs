@@ -1,4 +1,4 @@
-//! Passphrases for the key file of a context.
+//! Passphrases for the key file of a context and for signing keys.
 //!
 //! Argon2id derives a key from the passphrase, and that key encrypts the private key in the same way as a manager's
 //! unlock key does.
@@ -26,11 +26,11 @@ const KEY_BYTES: usize = 32;
 pub(crate) struct Passphrase(Zeroizing<Vec<u8>>);
 
 impl Passphrase {
-    /// Returns the passphrase of an existing key file, from the environment or else from a prompt.
-    pub(crate) fn existing(context: &str, may_prompt: bool) -> Result<Self, CliError> {
+    /// Returns the passphrase of an existing key file, from the environment or else from a prompt that names `key`.
+    pub(crate) fn existing(key: &str, may_prompt: bool) -> Result<Self, CliError> {
         match Self::from_environment()? {
             Some(passphrase) => Ok(passphrase),
-            None if may_prompt => Self::prompt(&format!("Passphrase of context {context}: ")),
+            None if may_prompt => Self::prompt(&format!("Passphrase of {key}: ")),
             None => Err(missing()),
         }
     }
@@ -59,7 +59,7 @@ impl Passphrase {
     }
 
     /// Creates a passphrase from a line of input, without its line break.
-    pub(super) fn new(line: &[u8]) -> Result<Self, CliError> {
+    pub(crate) fn new(line: &[u8]) -> Result<Self, CliError> {
         let bytes = line.strip_suffix(b"\n").unwrap_or(line);
         if bytes.is_empty() || line.len() > MAX_PASSPHRASE_BYTES {
             let help = format!("use a passphrase of 1 to {MAX_PASSPHRASE_BYTES} bytes");
@@ -75,20 +75,24 @@ impl Passphrase {
     /// Derives the key that encrypts a key file of `user`. The salt is the IDs of the cluster and the user, which are
     /// random and do not change when a certificate is renewed.
     pub(super) fn derive_key(&self, user: CertificateSubject) -> UnlockKey {
-        let salt = [&user.cluster.as_bytes()[..], &user.node.as_bytes()[..]].concat();
+        self.derive_key_with_salt(&[&user.cluster.as_bytes()[..], &user.node.as_bytes()[..]].concat())
+    }
+
+    /// Derives an encryption key. `salt` must be unique and have at least 16 bytes.
+    pub(crate) fn derive_key_with_salt(&self, salt: &[u8]) -> UnlockKey {
         let params =
             Params::new(MEMORY_KIB, PASSES, LANES, Some(KEY_BYTES)).expect("the parameters are valid");
         let memory = vec![Block::default(); params.block_count()];
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
-            .hash_password_into_with_memory(&self.0, &salt, &mut key[..], memory)
+            .hash_password_into_with_memory(&self.0, salt, &mut key[..], memory)
             .expect("the passphrase and the salt have valid lengths");
         UnlockKey::from_bytes(PARAMETERS_VERSION, &key[..]).expect("the key has the right length")
     }
 }
 
 /// Returns the error for a passphrase that cannot be used.
-pub(super) fn invalid(reason: &str, help: &str) -> CliError {
+pub(crate) fn invalid(reason: &str, help: &str) -> CliError {
     CliError::new(Code::Passphrase, "passphrase", reason, help)
 }
 

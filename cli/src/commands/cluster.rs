@@ -30,6 +30,7 @@ use crate::output::text;
 
 pub(crate) use join::read_join_token;
 pub(crate) use join_token::JoinToken;
+pub(crate) use status::trust_warnings;
 
 /// Timeout for `cluster init`. The manager generates two keys, commits one Raft entry and opens a listener.
 /// Most of the time is spent on disk writes.

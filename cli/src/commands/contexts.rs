@@ -1,6 +1,7 @@
 //! `context`: selects the cluster that commands use.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Subcommand;
 use serde_json::json;
@@ -8,10 +9,13 @@ use serde_json::json;
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::client::context::{self, CliContext};
+use crate::client::credential::ClientCredential;
 use crate::client::key::KeyFileSummary;
 use crate::client::passphrase::Passphrase;
-use crate::error::CliError;
+use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::trust::pin::TrustPin;
+use crate::trust::remote::RemoteRepository;
 
 /// Subcommands of `context`.
 #[derive(Debug, Subcommand)]
@@ -80,14 +84,8 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
         }
         ContextCommand::Export => {
             let credential = app.credential()?;
-            let mut connection = ApiConnection::with_credential(credential.clone())?;
-            // The request also renews the certificate and the roots.
-            let members = connection.status().await?.members;
-            let members = Vec::from_iter(members.into_iter().map(|member| member.address));
-            let mut addresses = connection.addresses();
-            addresses.retain(|address| !members.contains(address));
-            addresses.extend(members.into_iter().filter(|address| !address.is_empty()));
-            app.print(&format!("{}\n", *credential.to_text(addresses)?))?;
+            let pin = TrustPin::of_credential(&app.environment.config, &credential)?;
+            Box::pin(export(app, credential, pin)).await?;
         }
         ContextCommand::Passphrase {
             name,
@@ -95,7 +93,8 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
             remove,
         } => {
             let context = contexts.find(Some(&name))?;
-            let file = context.read_key(|| Passphrase::existing(&name, app.environment.may_prompt))?;
+            let file = context
+                .read_key(|| Passphrase::existing(&format!("context {name}"), app.environment.may_prompt))?;
             let passphrase = match new_passphrase_file {
                 Some(path) => Some(Passphrase::from_file(&path)?),
                 None if remove => None,
@@ -120,6 +119,27 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
         }
     }
     Ok(())
+}
+
+/// Prints a credential as a value for `BULKHEAD_CREDENTIAL`, with the current certificate, addresses and trust root.
+pub(super) async fn export(
+    app: &mut CliInvocation<'_>,
+    credential: Arc<ClientCredential>,
+    pin: TrustPin,
+) -> Result<(), CliError> {
+    let mut connection = ApiConnection::with_credential(credential.clone())?;
+    let members = connection.status().await?.members;
+    let members = Vec::from_iter(members.into_iter().map(|member| member.address));
+    let mut addresses = connection.addresses();
+    addresses.retain(|address| !members.contains(address));
+    addresses.extend(members.into_iter().filter(|address| !address.is_empty()));
+    let remote = match Box::pin(RemoteRepository::open_with(connection, pin)).await {
+        // A user with a role such as `backup` cannot read the trust metadata, and signs nothing.
+        Err(error) if matches!(error.code(), Code::Denied | Code::NotReady) => None,
+        remote => Some(remote?),
+    };
+    let trust_root = remote.as_ref().and_then(RemoteRepository::key_holders_root);
+    app.print(&format!("{}\n", *credential.to_text(addresses, trust_root)?))
 }
 
 /// Builds the row of a context. A context with an unreadable key is still listed, so that it can be removed.

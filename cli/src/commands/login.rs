@@ -1,6 +1,7 @@
 //! `login`: exchanges a one-time login token for a credential. The private key is generated here and is never sent.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_identity::user::{UserLogin, login};
@@ -10,11 +11,13 @@ use clap::Args;
 
 use crate::app::CliInvocation;
 use crate::args::input;
-use crate::client::credential::{encode, managers_at};
+use crate::client::credential::{ClientCredential, managers_at};
 use crate::client::key::key_file_of;
 use crate::client::passphrase::Passphrase;
 use crate::commands::cluster::parse_advertise_address;
+use crate::commands::contexts;
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
+use crate::trust::pin::TrustPin;
 
 /// Flags of `login`.
 #[derive(Debug, Args)]
@@ -44,7 +47,10 @@ pub(crate) async fn run(args: LoginArgs, app: &mut CliInvocation<'_>) -> Result<
     };
     if args.export {
         let login = exchange(&token, args.manager).await?;
-        return app.print(&format!("{}\n", *encode(key_file_of(login))?));
+        let credential = Arc::new(ClientCredential::in_memory(key_file_of(login))?);
+        // If this machine has verified the cluster's trust root before, the credential gets a successor of that root.
+        let pin = TrustPin::load(&app.environment.config, &credential.cluster_id().to_string())?;
+        return Box::pin(contexts::export(app, credential, pin.read_only())).await;
     }
     let passphrase = if args.passphrase {
         Some(Passphrase::from_environment()?.map_or_else(Passphrase::prompt_for_new, Ok)?)

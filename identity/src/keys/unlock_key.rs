@@ -76,12 +76,7 @@ impl UnlockKey {
     ///
     /// # Errors
     /// Fails if `entropy` fails.
-    pub(crate) fn seal(
-        &self,
-        context: &[u8],
-        msg: &[u8],
-        entropy: &dyn Entropy,
-    ) -> Result<Vec<u8>, EntropyError> {
+    pub fn seal(&self, context: &[u8], msg: &[u8], entropy: &dyn Entropy) -> Result<Vec<u8>, EntropyError> {
         let nonce = random::<NONCE_BYTES>(entropy)?;
         let aad = &self.associated_data(context);
         let sealed = self.cipher().encrypt(&nonce.into(), Payload { msg, aad });
@@ -92,7 +87,7 @@ impl UnlockKey {
     ///
     /// # Errors
     /// Fails with [`DecryptError`].
-    pub(crate) fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, DecryptError> {
+    pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, DecryptError> {
         let (nonce, msg) = sealed.split_first_chunk::<NONCE_BYTES>().ok_or(DecryptError)?;
         let aad = &self.associated_data(context);
         let opened = self.cipher().decrypt(nonce.into(), Payload { msg, aad });

@@ -216,7 +216,7 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
 }
 
 /// Returns the warnings about the trust metadata.
-fn trust_warnings(trust: &TrustWarnings, now: i64) -> Vec<String> {
+pub(crate) fn trust_warnings(trust: &TrustWarnings, now: i64) -> Vec<String> {
     let mut items = Vec::new();
     for role in trust.expiring.iter().take(MAX_LISTED_NAMES) {
         let verb = if role.expires_at > now {

@@ -1,0 +1,128 @@
+//! `trust`: manages the keys and signatures that decide what may run in the cluster.
+
+mod content;
+mod export;
+mod init;
+mod pending;
+mod signers;
+mod status;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bulkhead_trust::{TrustLevel, role};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+
+use crate::app::CliInvocation;
+use crate::args::parsers::duration_in;
+use crate::error::{CliError, Exit};
+
+/// The longest grace period.
+const MAX_GRACE_PERIOD: Duration = Duration::from_secs(365 * 86_400);
+
+/// Flags of `trust`.
+#[derive(Debug, Args)]
+pub(crate) struct TrustArgs {
+    /// Also sign with this key file, such as the second root key; may be repeated
+    #[arg(long, global = true, value_name = "FILE")]
+    signing_key: Vec<PathBuf>,
+    #[command(subcommand)]
+    command: TrustCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum TrustCommand {
+    /// Take over the repository from the managers: create keys, sign what runs now, and raise the level
+    Init(init::InitTrustArgs),
+    /// Show the level, what it guarantees, the keys, the next expiry and pending changes
+    Status,
+    /// List the services that a level would deny. The exit code is 11 if there are any
+    Check {
+        /// The level to check against
+        #[arg(long, default_value = "services", value_parser = level())]
+        level: TrustLevel,
+    },
+    /// Change the level, and sign what runs now if the new level needs that
+    Level {
+        /// The new level
+        #[arg(value_parser = level())]
+        level: TrustLevel,
+        /// Time after metadata has expired for which workers still start signed tasks, like 30d [default: unchanged]
+        #[arg(long, value_name = "DURATION", value_parser = duration_in(Duration::ZERO..=MAX_GRACE_PERIOD))]
+        grace_period: Option<Duration>,
+    },
+    /// Allow images to run
+    Sign(content::SignArgs),
+    /// Deny an image or a service definition, and list the services that still run it
+    Revoke(content::RevokeArgs),
+    /// Manage the keys that may sign a role
+    #[command(subcommand)]
+    Signer(signers::SignerCommand),
+    /// Create a signing key on this machine, and print its public key for 'trust signer add'
+    Keygen,
+    /// Replace a key of a role with a new one
+    Rotate(signers::RotateArgs),
+    /// Extend the expiry of roles, also after they have expired or the cluster was restored from a backup
+    Renew {
+        /// Roles such as root, targets, cluster or stack-NAME [default: all for which this machine has a key]
+        #[arg(value_name = "ROLE", value_parser = role_name)]
+        roles: Vec<String>,
+    },
+    /// Review a pending change, and add your signature
+    Approve(pending::ApproveArgs),
+    /// Discard a pending change
+    Reject {
+        /// ID of the change, from 'trust status'
+        change: String,
+    },
+    /// Publish signatures from an offline machine, or a role that another TUF tool has signed
+    Import(pending::ImportArgs),
+    /// Print the file /etc/bulkhead/trust, with which a host pins the root and a minimum level
+    Pin,
+    /// Write the repository to a new directory, for any TUF client to read
+    Export {
+        /// The directory to create
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+}
+
+fn level() -> impl TypedValueParser<Value = TrustLevel> {
+    PossibleValuesParser::new(TrustLevel::ALL.map(TrustLevel::name))
+        .try_map(|name| TrustLevel::from_name(&name).ok_or("unknown level"))
+}
+
+/// Parses the name of a role that key holders sign.
+fn role_name(text: &str) -> Result<String, String> {
+    let is_known =
+        [role::ROOT, role::TARGETS, role::CLUSTER].contains(&text) || role::stack_of(text).is_some();
+    if is_known && role::is_valid_name(text) && role::without_hash_bin(text) == text {
+        return Ok(text.to_owned());
+    }
+    Err("expected root, targets, cluster or stack-NAME".into())
+}
+
+pub(crate) async fn run(args: TrustArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
+    app.environment.signing_key_files = args.signing_key;
+    match args.command {
+        TrustCommand::Init(args) => Box::pin(init::init(app, args)).await?,
+        TrustCommand::Status => Box::pin(status::show(app)).await?,
+        TrustCommand::Check { level } => return Box::pin(content::check(app, level)).await,
+        TrustCommand::Level { level, grace_period } => {
+            Box::pin(init::set_level(app, level, grace_period)).await?
+        }
+        TrustCommand::Sign(args) => Box::pin(content::sign(app, args)).await?,
+        TrustCommand::Revoke(args) => Box::pin(content::revoke(app, args)).await?,
+        TrustCommand::Signer(command) => Box::pin(signers::run(app, command)).await?,
+        TrustCommand::Keygen => signers::generate_key(app)?,
+        TrustCommand::Rotate(args) => Box::pin(signers::rotate(app, args)).await?,
+        TrustCommand::Renew { roles } => Box::pin(signers::renew(app, roles)).await?,
+        TrustCommand::Approve(args) => Box::pin(pending::approve(app, args)).await?,
+        TrustCommand::Reject { change } => Box::pin(pending::reject(app, &change)).await?,
+        TrustCommand::Import(args) => Box::pin(pending::import(app, args)).await?,
+        TrustCommand::Pin => Box::pin(export::print_host_file(app)).await?,
+        TrustCommand::Export { directory } => Box::pin(export::export(app, &directory)).await?,
+    }
+    Ok(Exit::Done)
+}

@@ -1,0 +1,289 @@
+//! `trust sign`, `trust revoke` and `trust check`: allow, deny and check images and service definitions.
+
+use std::collections::BTreeSet;
+
+use bulkhead_proto::Digest;
+use bulkhead_proto::wire::{Image, Service, ServiceSpec};
+use bulkhead_trust::{RepositoryEditor, ServiceDefinition, Target, TrustLevel, role};
+use clap::Args;
+use serde_json::json;
+
+use crate::app::CliInvocation;
+use crate::args::parsers::{self, image_name};
+use crate::client::connection::ApiConnection;
+use crate::commands::image;
+use crate::commands::owner::OwnerArgs;
+use crate::commands::service::signing::sign_running_services;
+use crate::commands::service::{self, newest};
+use crate::error::{CliError, Code, Exit};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::trust::{ChangeOutcome, SigningSession, image_targets};
+
+const MANAGERS_WORD: &str = "on the managers' word";
+
+/// Flags of `trust sign`.
+#[derive(Debug, Args)]
+pub(super) struct SignArgs {
+    /// Images, which are pulled if necessary. With NAME:TAG@sha256:DIGEST, you do not rely on the managers for the digest
+    #[arg(required_unless_present = "running", value_name = "IMAGE", value_parser = image_name)]
+    images: Vec<String>,
+    #[command(flatten)]
+    owner: OwnerArgs,
+    /// Sign the images and definitions of all services, on the managers' word
+    #[arg(long, conflicts_with_all = ["images", "stack"])]
+    running: bool,
+}
+
+/// Flags of `trust revoke`.
+#[derive(Debug, Args)]
+pub(super) struct RevokeArgs {
+    /// An image, a service (for its current definition), or sha256:DIGEST
+    name: String,
+    /// The stack whose image it is
+    #[arg(long, value_name = "STACK", value_parser = parsers::name)]
+    stack: Option<String>,
+    /// Also scale the services that run it to 0
+    #[arg(long)]
+    stop: bool,
+    /// Remove the revocation instead
+    #[arg(long, conflicts_with = "stop")]
+    undo: bool,
+}
+
+pub(super) async fn sign(app: &mut CliInvocation<'_>, args: SignArgs) -> Result<(), CliError> {
+    let mut session = SigningSession::open(app).await?;
+    session.require_key_holders()?;
+    if args.running {
+        let level = session.policy().level;
+        let unsigned = running_targets(app, &mut session, level).await?;
+        let targets = Vec::from_iter(
+            unsigned
+                .into_iter()
+                .map(|(path, target)| (path, target, MANAGERS_WORD.to_owned())),
+        );
+        return session.sign_targets(app, "", &targets).await;
+    }
+    let connection = &mut session.remote.connection;
+    let stack = args.owner.image_stack(connection).await?;
+    let mut targets = Vec::new();
+    for name in &args.images {
+        Box::pin(image::resolve(app, connection, &stack, name, None)).await?;
+        let image = image::find(connection, &stack, name).await?;
+        targets.extend(image_targets(&image, digest_origin(name, &image)?)?);
+    }
+    session.sign_targets(app, &stack, &targets).await?;
+    app.print(&format!("{}\n", args.images.join("\n")))
+}
+
+/// Says where the digest of the image `name` comes from. Fails if the managers returned another one than the user named.
+fn digest_origin(name: &str, image: &Image) -> Result<&'static str, CliError> {
+    match name.split_once("@sha256:") {
+        None => Ok(MANAGERS_WORD),
+        Some((_, hex)) if hex == text::hex(&image.manifest_digest) => Ok("from your command line"),
+        Some(_) => {
+            let reason = format!(
+                "the manager returned an image with the digest sha256:{}",
+                text::hex(&image.manifest_digest)
+            );
+            Err(CliError::new(
+                Code::UnexpectedResponse,
+                format!("image {name}"),
+                reason,
+                "a manager may be compromised",
+            ))
+        }
+    }
+}
+
+/// Returns what must still be signed so that all services keep running at `level`. At the level `services`, this
+/// attaches a definition to each service, which restarts no task.
+pub(super) async fn running_targets(
+    app: &mut CliInvocation<'_>,
+    session: &mut SigningSession,
+    level: TrustLevel,
+) -> Result<Vec<(String, Target)>, CliError> {
+    let connection = &mut session.remote.connection;
+    let services: Vec<Service> = connection.all().await?;
+    let used = BTreeSet::from_iter(services.iter().map(|service| newest(service).image_id));
+    let mut targets = Vec::new();
+    for image in connection
+        .all::<Image>()
+        .await?
+        .iter()
+        .filter(|image| used.contains(&image.id))
+    {
+        targets.extend(image_targets(image, MANAGERS_WORD)?);
+    }
+    if level >= TrustLevel::Services {
+        let definitions = Box::pin(sign_running_services(app, connection)).await?;
+        targets.extend(
+            definitions
+                .into_iter()
+                .map(|(_, path, target, origin)| (path, target, origin)),
+        );
+    }
+    session.unsigned(&targets).await
+}
+
+pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: RevokeArgs) -> Result<(), CliError> {
+    let mut session = SigningSession::open(app).await?;
+    session.require_key_holders()?;
+    let digest = digest_of(&mut session.remote.connection, &args).await?;
+    let edit = |editor: &mut RepositoryEditor<'_>| {
+        let mut policy = editor.document(role::TARGETS)?.policy()?;
+        if args.undo {
+            policy.revoked.remove(&digest.to_string());
+        } else {
+            policy.revoked.insert(digest.to_string());
+        }
+        editor.set_policy(&policy)
+    };
+    // A second run, for example with --stop, needs no signature.
+    let is_due = session.policy().revoked.contains(&digest.to_string()) == args.undo;
+    let description = format!("{} {digest}", if args.undo { "allow" } else { "revoke" });
+    if is_due
+        && Box::pin(session.submit(app, &description, edit)).await? != ChangeOutcome::Published
+        && !args.stop
+    {
+        return Ok(());
+    }
+    app.print(&format!("{digest}\n"))?;
+    if args.undo {
+        return Ok(());
+    }
+    let connection = &mut session.remote.connection;
+    let services: Vec<Service> = connection.all().await?;
+    for spec in services.iter().map(newest).filter(|spec| uses(spec, digest)) {
+        let name = &spec.name;
+        if spec.global {
+            app.print_stderr(&format!(
+                "the global service {name} still runs it; stop it with 'bulkhead service rm {name}'"
+            ));
+        } else if args.stop {
+            let stop = |spec: &mut ServiceSpec| {
+                spec.replicas = 0;
+                Ok(())
+            };
+            Box::pin(service::apply(connection, name, stop)).await?;
+            app.print_stderr(&format!("service {name} is scaled to 0"));
+        } else if spec.replicas > 0 {
+            app.print_stderr(&format!(
+                "service {name} still runs it; update the service, or add --stop"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn uses(spec: &ServiceSpec, digest: Digest) -> bool {
+    spec.image_digest == digest.as_bytes()
+        || (!spec.definition.is_empty() && Digest::of(&spec.definition) == digest)
+}
+
+/// Returns the digest that the argument of `trust revoke` stands for.
+async fn digest_of(connection: &mut ApiConnection, args: &RevokeArgs) -> Result<Digest, CliError> {
+    let name = args.name.as_str();
+    if let Ok(digest) = name.rsplit('@').next().unwrap_or(name).parse() {
+        return Ok(digest);
+    }
+    let image = match image::find(connection, args.stack.as_deref().unwrap_or_default(), name).await {
+        Err(error) if error.code() == Code::NotFound => None,
+        image => Some(image?),
+    };
+    let services: Vec<Service> = connection.all().await?;
+    let spec = services
+        .iter()
+        .map(newest)
+        .find(|spec| spec.name == name && !spec.definition.is_empty());
+    let (reason, help) = match (image, spec) {
+        (Some(image), None) => return Ok(image_targets(&image, "")?[0].1.digest),
+        (None, Some(spec)) => return Ok(Digest::of(&spec.definition)),
+        (Some(_), Some(spec)) => (
+            "both an image and a service have this name",
+            format!(
+                "add the image's tag, or revoke the service's definition as {}",
+                Digest::of(&spec.definition)
+            ),
+        ),
+        (None, None) => (
+            "no image and no signed service has this name",
+            "add --stack for the image of a stack, or specify sha256:DIGEST".to_owned(),
+        ),
+    };
+    Err(CliError::new(Code::NotFound, name, reason, help))
+}
+
+pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Result<Exit, CliError> {
+    let mut session = SigningSession::open(app).await?;
+    let services: Vec<Service> = session.remote.connection.all().await?;
+    let images: Vec<Image> = session.remote.connection.all().await?;
+    let mut rows = Vec::new();
+    for spec in services.iter().map(newest) {
+        let mut needed = Vec::new();
+        if let Some(image) = images.iter().find(|image| image.id == spec.image_id) {
+            let (path, target, _) = image_targets(image, "")?.swap_remove(0);
+            needed.push((format!("image {}", spec.image_name), Some((path, target))));
+        }
+        if level >= TrustLevel::Services {
+            let definition = ServiceDefinition::parse(&spec.definition).ok();
+            needed.push((
+                "its definition".to_owned(),
+                definition.map(|signed| (signed.path(), signed.target())),
+            ));
+        }
+        for (what, entry) in needed {
+            let problem = match entry {
+                Some((_, target)) if session.policy().revoked.contains(&target.digest.to_string()) => {
+                    "is revoked"
+                }
+                Some((path, target)) if session.find(&path).await? == Some(target) => {
+                    if level == TrustLevel::Pinned || session.remote.key_holders_root().is_some() {
+                        continue;
+                    }
+                    "is signed only by the managers"
+                }
+                _ => "is not signed",
+            };
+            let problem = format!("{what} {problem}");
+            rows.push(OutputTableRow {
+                id: spec.name.clone(),
+                json: json!({ "name": spec.name, "problem": problem }),
+                cells: vec![spec.name.clone(), problem],
+            });
+        }
+    }
+    if rows.is_empty() {
+        app.info(&format!("every service may run at the level {level}"));
+    }
+    let exit = if rows.is_empty() {
+        Exit::Done
+    } else {
+        Exit::Changes
+    };
+    let listing = OutputTable {
+        headers: &["SERVICE", "PROBLEM"],
+        keys: &["name"],
+        rows,
+    };
+    app.list(listing, &FilterArgs::default())?;
+    Ok(exit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_is_not_signed_if_the_manager_returns_another_digest_than_the_user_named() {
+        let (named, other) = (Digest::of(b"named"), Digest::of(b"other"));
+        let origin = |digest: Digest| {
+            let image = Image {
+                manifest_digest: digest.as_bytes().to_vec(),
+                ..Image::default()
+            };
+            digest_origin(&format!("web:1@{named}"), &image).map_err(|error| error.code())
+        };
+        assert_eq!(origin(named), Ok("from your command line"));
+        assert_eq!(origin(other), Err(Code::UnexpectedResponse));
+    }
+}

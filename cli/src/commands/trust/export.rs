@@ -1,0 +1,56 @@
+//! `trust export` and `trust pin`: write the verified metadata for other programs and for hosts.
+
+use std::path::Path;
+
+use bulkhead_trust::{RepositoryEditor, TargetsDocument, path, role};
+use serde_json::json;
+
+use crate::app::CliInvocation;
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::json_line;
+use crate::trust::SigningSession;
+
+/// Writes the repository in the layout of the TUF specification (section 6): `metadata/` and `targets/`.
+pub(super) async fn export(app: &mut CliInvocation<'_>, directory: &Path) -> Result<(), CliError> {
+    let mut session = SigningSession::open(app).await?;
+    let roles = session
+        .remote
+        .read(|repository, files| RepositoryEditor::new(repository, files).role_tree(role::TARGETS));
+    let mut roles = Box::pin(roles).await?;
+    // A role's name becomes a file name.
+    roles.retain(|name| role::is_valid_name(name));
+    let mut files = session.remote.verified_files().0;
+    let is_numbered_root = |name: &str| {
+        name.strip_suffix(".root")
+            .is_some_and(|version| version.parse::<u64>().is_ok())
+    };
+    files.retain(|name, _| {
+        roles.contains(name) || is_numbered_root(name) || role::delegator_of(name) == role::ROOT
+    });
+    let policy = TargetsDocument::parse(role::TARGETS, &files[role::TARGETS])?.policy_file();
+    let write = || {
+        let (metadata, targets) = (directory.join("metadata"), directory.join("targets"));
+        [directory, metadata.as_path(), targets.as_path()]
+            .into_iter()
+            .try_for_each(std::fs::create_dir)?;
+        for (name, content) in &files {
+            std::fs::write(metadata.join(format!("{name}.json")), content)?;
+        }
+        std::fs::write(targets.join(path::POLICY), policy.unwrap_or_default())
+    };
+    write().or_cli_error(
+        Code::Unwritable,
+        directory.display(),
+        "specify a directory that does not exist yet",
+    )?;
+    app.print(&format!("{}\n", directory.display()))
+}
+
+/// Prints the file with which a host pins the current root and level.
+pub(super) async fn print_host_file(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let session = SigningSession::open(app).await?;
+    let root = session.require_key_holders()?;
+    let file =
+        json!({ "minimum_level": session.policy().level.name(), "root": String::from_utf8_lossy(root) });
+    app.print(&json_line(&file))
+}

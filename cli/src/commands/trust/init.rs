@@ -1,0 +1,138 @@
+//! `trust init` and `trust level`: move the repository to people's keys, and choose how much must be signed.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bulkhead_trust::{PublicKey, RepositoryEditor, RoleSigners, Target, TrustError, TrustLevel, path, role};
+use clap::Args;
+
+use super::content::running_targets;
+use super::status::guarantee;
+use crate::app::CliInvocation;
+use crate::error::{CliError, Code};
+use crate::trust::keys::read_public_key;
+use crate::trust::{ChangeOutcome, SigningSession};
+
+/// Flags of `trust init`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The key files are encrypted with a passphrase from a prompt, BULKHEAD_PASSPHRASE_FILE or \
+    BULKHEAD_PASSPHRASE."
+)]
+pub(super) struct InitTrustArgs {
+    /// How much must be signed
+    #[arg(long, default_value = "services", value_parser = super::level())]
+    level: TrustLevel,
+    /// Use this public key for all roles instead of creating key files; may be repeated. One of the private keys must be
+    /// in ssh-agent
+    #[arg(long, value_name = "FILE")]
+    key: Vec<PathBuf>,
+}
+
+pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Result<(), CliError> {
+    let mut session = SigningSession::open(app).await?;
+    if session.remote.key_holders_root().is_some() {
+        let help =
+            "see 'bulkhead trust status'; 'trust level' changes the level, and 'trust rotate' replaces a key";
+        return Err(CliError::new(
+            Code::Conflict,
+            "trust init",
+            "key holders already sign this repository",
+            help,
+        ));
+    }
+    require_signing_level(args.level)?;
+    let given = args.key.iter().map(|path| read_public_key(path));
+    let given: Vec<PublicKey> = given.collect::<Result<_, _>>()?;
+    let keys = session.keys(app)?;
+    let mut key_files = Vec::new();
+    let mut signers = |purposes: &[&str]| {
+        let mut public = given.clone();
+        for purpose in purposes.iter().filter(|_| given.is_empty()) {
+            let (key, path) = keys.generate(purpose)?;
+            public.push(key);
+            key_files.push(path);
+        }
+        Ok::<_, CliError>(RoleSigners::any_of(public))
+    };
+    let root = signers(&[role::ROOT, "root-backup"])?;
+    let (targets, cluster) = (signers(&[role::TARGETS])?, signers(&[role::CLUSTER])?);
+    let running = running_targets(app, &mut session, args.level).await?;
+    app.print_stderr("You sign what runs now on the managers' word. Check the names and digests:");
+    let edit = |editor: &mut RepositoryEditor<'_>| {
+        editor.set_top_level_signers(role::ROOT, &root)?;
+        editor.set_top_level_signers(role::TARGETS, &targets)?;
+        editor.delegate(role::CLUSTER, &cluster, path::cluster_patterns())?;
+        apply_level(editor, args.level, None, &running)
+    };
+    if Box::pin(session.submit(app, "trust init", edit)).await? == ChangeOutcome::Published {
+        app.print(&format!(
+            "The level is {}: {}.\n",
+            args.level,
+            guarantee(args.level)
+        ))?;
+    }
+    match &key_files[..] {
+        [_, backup, ..] => app.print_stderr(&format!(
+            "Move the second root key to a safe place off this machine. It replaces the other keys if they are lost:\n  {}",
+            backup.display()
+        )),
+        _ if given.len() == 1 => app.print_stderr(
+            "warning: there is only one root key; add another with 'bulkhead trust signer add --role root'",
+        ),
+        _ => {}
+    }
+    Ok(())
+}
+
+pub(super) async fn set_level(
+    app: &mut CliInvocation<'_>,
+    level: TrustLevel,
+    grace_period: Option<Duration>,
+) -> Result<(), CliError> {
+    require_signing_level(level)?;
+    let mut session = SigningSession::open(app).await?;
+    session.require_key_holders()?;
+    // Only a higher level needs more signatures. Otherwise this would sign what someone else has started.
+    let running = if level > session.policy().level {
+        running_targets(app, &mut session, level).await?
+    } else {
+        Vec::new()
+    };
+    let edit = |editor: &mut RepositoryEditor<'_>| apply_level(editor, level, grace_period, &running);
+    Box::pin(session.submit(app, &format!("set the level {level}"), edit)).await?;
+    Ok(())
+}
+
+fn require_signing_level(level: TrustLevel) -> Result<(), CliError> {
+    match level {
+        TrustLevel::Images | TrustLevel::Services => Ok(()),
+        TrustLevel::Pinned => {
+            let reason = "at the level pinned the managers sign images, which they cannot do with your keys";
+            Err(CliError::new(
+                Code::BadField,
+                "level",
+                reason,
+                "choose images or services",
+            ))
+        }
+    }
+}
+
+/// Sets the level, and signs `running` in the same change, so that no running service is ever denied.
+fn apply_level(
+    editor: &mut RepositoryEditor<'_>,
+    level: TrustLevel,
+    grace_period: Option<Duration>,
+    running: &[(String, Target)],
+) -> Result<(), TrustError> {
+    let mut policy = editor.document(role::TARGETS)?.policy()?;
+    policy.level = level;
+    if let Some(period) = grace_period {
+        policy.grace_period_seconds = period.as_secs().try_into().unwrap_or(u32::MAX);
+    }
+    editor.set_policy(&policy)?;
+    running
+        .iter()
+        .try_for_each(|(path, target)| editor.add_target(role::CLUSTER, path, *target))
+}

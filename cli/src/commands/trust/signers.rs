@@ -1,0 +1,356 @@
+//! `trust signer`, `trust keygen`, `trust rotate` and `trust renew`: manage the keys and the expiry of roles.
+
+use std::path::PathBuf;
+
+use bulkhead_trust::{PublicKey, RepositoryEditor, RoleSigners, TrustError, path, role};
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::role_name;
+use crate::app::CliInvocation;
+use crate::args::parsers;
+use crate::error::{CliError, Code};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, json_line};
+use crate::trust::SigningSession;
+use crate::trust::keys::{SigningKeys, read_public_key};
+use crate::trust::remote::RemoteRepository;
+
+/// The name with which `trust rotate` selects all roles that the managers sign.
+const MANAGERS: &str = "managers";
+
+/// Subcommands of `trust signer`.
+#[derive(Debug, Subcommand)]
+pub(super) enum SignerCommand {
+    /// Add keys to a role, or change its threshold
+    Add {
+        /// Public keys: OpenSSH .pub files, PEM files, or the output of 'trust keygen'
+        #[arg(value_name = "FILE", required_unless_present_any = ["generate", "threshold"])]
+        keys: Vec<PathBuf>,
+        /// Generate a key for the pipeline of a stack, and print it as a value for BULKHEAD_SIGNING_KEY
+        #[arg(long, requires = "stack")]
+        generate: bool,
+        #[command(flatten)]
+        role: RoleArgs,
+    },
+    /// Remove keys from a role. Without its last key, a stack's role is removed, and what it signed is no longer signed
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Key IDs, from 'trust signer ls'
+        #[arg(required = true, value_name = "KEY_ID")]
+        keys: Vec<String>,
+        #[command(flatten)]
+        role: RoleArgs,
+    },
+    /// List the keys of all roles
+    #[command(visible_alias = "list")]
+    Ls(FilterArgs),
+}
+
+/// The flags that select a role and its threshold.
+#[derive(Debug, Args)]
+pub(super) struct RoleArgs {
+    /// root (signs keys), targets (signs the policy), or cluster (signs all images and services)
+    #[arg(long, default_value = role::CLUSTER, value_parser = role_name)]
+    role: String,
+    /// Use the role that signs only the images and services of this stack
+    #[arg(long, value_name = "STACK", conflicts_with = "role", value_parser = parsers::name)]
+    stack: Option<String>,
+    /// Number of keys that must sign [default: unchanged, or 1 for a new role]
+    #[arg(long, value_name = "COUNT")]
+    threshold: Option<usize>,
+}
+
+impl RoleArgs {
+    fn name(&self) -> String {
+        self.stack
+            .as_deref()
+            .map_or_else(|| self.role.clone(), role::for_stack)
+    }
+}
+
+/// Flags of `trust rotate`.
+#[derive(Debug, Args)]
+pub(super) struct RotateArgs {
+    /// root, targets, cluster, stack-NAME, or managers (for the snapshot, the timestamp and publishers)
+    #[arg(value_parser = rotated_role)]
+    role: String,
+    /// The key to replace [default: the role's only key, or else the only one that this machine has]
+    #[arg(long, value_name = "KEY_ID")]
+    replace: Option<String>,
+    /// The new public key [default: a new key file on this machine]
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    /// Generate a key for a pipeline, and print it as a value for BULKHEAD_SIGNING_KEY
+    #[arg(long, conflicts_with = "key")]
+    generate: bool,
+}
+
+fn rotated_role(text: &str) -> Result<String, String> {
+    match text {
+        MANAGERS | role::SNAPSHOT | role::TIMESTAMP | role::PUBLISHERS => Ok(MANAGERS.to_owned()),
+        text => role_name(text).map_err(|_| "expected root, targets, cluster, stack-NAME or managers".into()),
+    }
+}
+
+pub(super) async fn run(app: &mut CliInvocation<'_>, command: SignerCommand) -> Result<(), CliError> {
+    let mut session = SigningSession::open(app).await?;
+    let (args, added, removed, secret) = match command {
+        SignerCommand::Ls(filters) => return list(app, &mut session, &filters),
+        SignerCommand::Add { keys, generate, role } => {
+            let mut added: Vec<PublicKey> = keys
+                .iter()
+                .map(|path| read_public_key(path))
+                .collect::<Result<_, _>>()?;
+            let generated = generate
+                .then(|| session.keys(app)?.generate_for_pipeline())
+                .transpose()?;
+            let (public, secret) = generated.unzip();
+            added.extend(public);
+            (role, added, Vec::new(), secret)
+        }
+        SignerCommand::Rm { keys, role } => {
+            let signers = signers_of(&session, &role.name())?;
+            let removed = keys
+                .iter()
+                .map(|id| find_key(&signers, id))
+                .collect::<Result<Vec<_>, _>>()?;
+            (role, Vec::new(), removed, None)
+        }
+    };
+    change_keys(app, &mut session, &args.name(), &added, &removed, args.threshold).await?;
+    secret.map_or(Ok(()), |secret| app.print(&format!("{}\n", *secret)))
+}
+
+/// Adds and removes keys of a role. The edit starts from the role's current keys, so it never undoes a concurrent change.
+async fn change_keys(
+    app: &mut CliInvocation<'_>,
+    session: &mut SigningSession,
+    name: &str,
+    added: &[PublicKey],
+    removed: &[PublicKey],
+    threshold: Option<usize>,
+) -> Result<(), CliError> {
+    session.require_key_holders()?;
+    if let Some(key) = session.manager_key().ok().filter(|key| added.contains(key)) {
+        let reason = format!("{key} is the managers' key");
+        return Err(CliError::new(
+            Code::BadField,
+            format!("role {name}"),
+            reason,
+            "add a key that a person or a pipeline holds",
+        ));
+    }
+    let edit = |editor: &mut RepositoryEditor<'_>| {
+        let mut signers = editor.signers(name)?.unwrap_or_else(|| RoleSigners::any_of([]));
+        signers
+            .keys
+            .retain(|key| !removed.contains(key) && !added.contains(key));
+        signers.keys.extend_from_slice(added);
+        signers.threshold = threshold.unwrap_or(signers.threshold);
+        match (name, role::stack_of(name)) {
+            (_, Some(_)) if signers.keys.is_empty() => editor.remove_delegation(name),
+            (_, Some(stack)) => editor.delegate(name, &signers, path::stack_patterns(stack)),
+            (role::CLUSTER, None) => editor.delegate(name, &signers, path::cluster_patterns()),
+            (_, None) => editor.set_top_level_signers(name, &signers),
+        }
+    };
+    Box::pin(session.submit(app, &format!("change the keys of {name}"), edit)).await?;
+    Ok(())
+}
+
+fn signers_of(session: &SigningSession, name: &str) -> Result<RoleSigners, CliError> {
+    let signers = session.roles()?.into_iter().find(|(role, _)| role == name);
+    let missing = || {
+        CliError::new(
+            Code::NotFound,
+            format!("role {name}"),
+            "there is no such role",
+            "see 'bulkhead trust signer ls'",
+        )
+    };
+    Ok(signers.ok_or_else(missing)?.1)
+}
+
+fn find_key(signers: &RoleSigners, id: &str) -> Result<PublicKey, CliError> {
+    let is_match = |key: &&PublicKey| id.starts_with(&key.to_string()) && key.id().starts_with(id);
+    match Vec::from_iter(signers.keys.iter().filter(is_match))[..] {
+        [key] => Ok(key.clone()),
+        _ => {
+            let help =
+                "copy the ID from 'bulkhead trust signer ls', and select the role with --role or --stack";
+            Err(CliError::new(
+                Code::NotFound,
+                format!("key {id}"),
+                "the role has no such key",
+                help,
+            ))
+        }
+    }
+}
+
+fn list(
+    app: &mut CliInvocation<'_>,
+    session: &mut SigningSession,
+    filters: &FilterArgs,
+) -> Result<(), CliError> {
+    let (roles, manager_key) = (session.roles()?, session.manager_key().ok());
+    let keys = session.keys(app)?;
+    let mut rows = Vec::new();
+    for (name, signers) in &roles {
+        for key in &signers.keys {
+            let holder = keys
+                .location(key)
+                .or_else(|| (manager_key.as_ref() == Some(key)).then(|| MANAGERS.to_owned()));
+            let threshold = format!("{} of {}", signers.threshold, signers.keys.len());
+            rows.push(OutputTableRow {
+                id: key.id().to_owned(),
+                json: json!({ "id": key.id(), "role": name, "threshold": signers.threshold, "location": holder }),
+                cells: vec![name.clone(), app.id_cell(key.id()), threshold, holder.unwrap_or_else(|| "elsewhere".into())],
+            });
+        }
+    }
+    let listing = OutputTable {
+        headers: &["ROLE", "KEY", "THRESHOLD", "LOCATION"],
+        keys: &["id", "role"],
+        rows,
+    };
+    app.list(listing, filters)
+}
+
+pub(super) fn generate_key(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let mut keys = SigningKeys::load(&app.environment)?;
+    let (public, path) = keys.generate("key")?;
+    keys.save_generated()?;
+    app.info(&format!("the private key is in {}", path.display()));
+    app.print(&json_line(&json!(public)))
+}
+
+pub(super) async fn rotate(app: &mut CliInvocation<'_>, args: RotateArgs) -> Result<(), CliError> {
+    let mut session = SigningSession::open(app).await?;
+    session.require_key_holders()?;
+    if args.role == MANAGERS {
+        return rotate_manager_key(app, &mut session).await;
+    }
+    let signers = signers_of(&session, &args.role)?;
+    let keys = session.keys(app)?;
+    let held = Vec::from_iter(
+        signers
+            .keys
+            .iter()
+            .filter(|key| signers.keys.len() == 1 || keys.location(key).is_some()),
+    );
+    let old = match (&args.replace, &held[..]) {
+        (Some(id), _) => find_key(&signers, id)?,
+        (None, &[key]) => key.clone(),
+        (None, _) => {
+            let reason = format!("role {} has several keys", args.role);
+            return Err(CliError::new(
+                Code::BadField,
+                "--replace",
+                reason,
+                "choose one from 'bulkhead trust signer ls'",
+            ));
+        }
+    };
+    let (new, result) = match &args.key {
+        Some(path) => (read_public_key(path)?, None),
+        None if args.generate => keys
+            .generate_for_pipeline()
+            .map(|(key, secret)| (key, Some(secret)))?,
+        None => keys
+            .generate(&args.role)
+            .map(|(key, path)| (key, Some(path.display().to_string().into())))?,
+    };
+    change_keys(app, &mut session, &args.role, &[new], &[old], None).await?;
+    result.map_or(Ok(()), |text| app.print(&format!("{}\n", *text)))
+}
+
+/// Gives the roles that the managers sign to the key that they have generated to replace their current one.
+async fn rotate_manager_key(
+    app: &mut CliInvocation<'_>,
+    session: &mut SigningSession,
+) -> Result<(), CliError> {
+    let signers = RoleSigners::any_of([session.manager_key()?]);
+    if signers_of(session, role::TIMESTAMP)? == signers {
+        let help =
+            "the managers generate one when a manager is removed, or with 'bulkhead cluster key-ring rotate'";
+        return Err(CliError::new(
+            Code::NotReady,
+            "role managers",
+            "the managers have no new key",
+            help,
+        ));
+    }
+    let edit = |editor: &mut RepositoryEditor<'_>| {
+        editor.set_top_level_signers(role::SNAPSHOT, &signers)?;
+        editor.set_top_level_signers(role::TIMESTAMP, &signers)?;
+        let mut delegations = editor.document(role::TARGETS)?.delegations().into_iter();
+        match delegations.find(|delegation| delegation.role == role::PUBLISHERS) {
+            Some(publishers) => editor.delegate(role::PUBLISHERS, &signers, publishers.paths),
+            None => Ok(()),
+        }
+    };
+    Box::pin(session.submit(app, "rotate the managers' key", edit)).await?;
+    Ok(())
+}
+
+pub(super) async fn renew(app: &mut CliInvocation<'_>, mut roles: Vec<String>) -> Result<(), CliError> {
+    let mut session = match open_verified(app).await {
+        Err(error) if error.code() == Code::UnverifiedMetadata => {
+            app.print_stderr(error.reason());
+            app.confirm(
+                "Was the cluster restored from a backup? Publish the newer metadata that this machine has?",
+            )?;
+            SigningSession::new(Box::pin(RemoteRepository::open_after_restore(app)).await?)?
+        }
+        session => session?,
+    };
+    session.require_key_holders()?;
+    if roles.is_empty() {
+        let all = session.roles()?;
+        let keys = session.keys(app)?;
+        roles.extend(
+            all.into_iter()
+                .filter(|(_, signers)| keys.count_of(&signers.keys) > 0)
+                .map(|(name, _)| name),
+        );
+    }
+    if roles.is_empty() {
+        let help = "run the command where a key is; 'bulkhead trust signer ls' lists the keys";
+        return Err(CliError::new(
+            Code::NoSigningKey,
+            "trust renew",
+            "this machine has no key of any role",
+            help,
+        ));
+    }
+    // One change for each role, so that a role that waits for other key holders does not delay the others.
+    for name in &roles {
+        let edit = |editor: &mut RepositoryEditor<'_>| -> Result<(), TrustError> {
+            match name.as_str() {
+                role::ROOT | role::TARGETS => editor.renew(name),
+                _ => editor
+                    .role_tree(name)?
+                    .iter()
+                    .try_for_each(|bin| editor.renew(bin)),
+            }
+        };
+        Box::pin(session.submit(app, &format!("renew {name}"), edit)).await?;
+    }
+    Ok(())
+}
+
+/// Opens a session, and verifies every role that this machine has pinned, so that any rollback is noticed.
+async fn open_verified(app: &CliInvocation<'_>) -> Result<SigningSession, CliError> {
+    let mut session = SigningSession::open(app).await?;
+    for name in Vec::from_iter(session.remote.repository().accepted_files().keys().cloned()) {
+        let verified = session
+            .remote
+            .read(|repository, files| repository.role_file(&name, files));
+        match Box::pin(verified).await {
+            Err(error) if error.code() != Code::NotFound => return Err(error),
+            _ => {} // a role that is not found was removed
+        }
+    }
+    Ok(session)
+}

@@ -1,0 +1,194 @@
+//! `trust status`: shows what the cluster's signatures guarantee, and what needs attention.
+
+use bulkhead_proto::wire::PendingTrustChange;
+use bulkhead_trust::{RepositoryEditor, RoleSigners, TrustLevel, role};
+use serde_json::{Value, json};
+
+use super::pending::change_of;
+use crate::app::CliInvocation;
+use crate::commands::cluster::trust_warnings;
+use crate::error::{CliError, Code};
+use crate::output::{lines, table, text};
+use crate::resource;
+use crate::trust::SigningSession;
+
+/// Returns what a level guarantees.
+pub(super) fn guarantee(level: TrustLevel) -> &'static str {
+    match level {
+        TrustLevel::Pinned => {
+            "after first use, no registry, mirror or network changes what an image name means, and workers verify every \
+             byte against the signed digest"
+        }
+        TrustLevel::Images => {
+            "registry access or a user's login is not enough to bring in an image; where people's keys sign, a manager is \
+             not enough either"
+        }
+        TrustLevel::Services => {
+            "a compromised manager cannot make a worker start a program, or give it arguments, variables or files (other \
+             than secret values), that the key holders did not sign"
+        }
+    }
+}
+
+/// Returns what a level does not guarantee.
+fn limitation(level: TrustLevel) -> &'static str {
+    match level {
+        TrustLevel::Pinned => {
+            "the first pull, and attacks by a user or a manager; 'bulkhead trust init' raises the level"
+        }
+        TrustLevel::Images => {
+            "that only signed code runs: a command, a variable or a config can bring in other code"
+        }
+        TrustLevel::Services => {
+            "a compromised manager can still read and choose secrets, stop, move or rerun signed services, pose as any \
+             service, and withhold a revocation until the signatures expire"
+        }
+    }
+}
+
+struct RoleSummary {
+    name: String,
+    signers: RoleSigners,
+    /// The earliest expiry among the role and its hash bins, or 0 if this user may not read the role.
+    expires_at: i64,
+    holder: &'static str,
+}
+
+pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let mut session = SigningSession::open(app).await?;
+    let all = session.roles()?;
+    let manager_keys = all
+        .iter()
+        .find(|(name, _)| name == role::TIMESTAMP)
+        .map(|(_, signers)| signers.clone());
+    let mut roles = Vec::new();
+    for (name, signers) in all {
+        let holder = match session.keys(app)?.count_of(&signers.keys) {
+            _ if manager_keys.as_ref() == Some(&signers) => "the managers",
+            0 => "elsewhere",
+            held if held == signers.keys.len() => "this machine",
+            _ => "this machine and elsewhere",
+        };
+        let expires_at = expiry(&mut session, &name).await?;
+        roles.push(RoleSummary {
+            name,
+            signers,
+            expires_at,
+            holder,
+        });
+    }
+    let pending = pending_changes(&mut session).await?;
+    let status = session.remote.connection.status().await?;
+    let attention = trust_warnings(&status.trust.unwrap_or_default(), text::now_ms());
+    let (policy, root_version) = (session.policy(), session.remote.repository().root_version());
+    // The managers renew their own roles.
+    let manual = roles
+        .iter()
+        .filter(|role| role.expires_at != 0 && manager_keys.as_ref() != Some(&role.signers));
+    let next = manual.min_by_key(|role| role.expires_at);
+    let human = || {
+        let mut out = vec![
+            format!("level        {}", policy.level),
+            format!("guarantee    {}", guarantee(policy.level)),
+            format!("not covered  {}", limitation(policy.level)),
+            match next {
+                Some(role) => format!(
+                    "next expiry  role {}, {}; 'bulkhead trust renew' extends it",
+                    role.name,
+                    text::from_now(role.expires_at)
+                ),
+                None => "next expiry  none: the managers renew every role".to_owned(),
+            },
+        ];
+        out.extend(
+            policy
+                .publishers
+                .iter()
+                .map(|rule| format!("publisher    {}, key {}", rule.repositories, rule.key)),
+        );
+        out.extend(
+            policy
+                .revoked
+                .iter()
+                .map(|digest| format!("revoked      {digest}")),
+        );
+        out.extend(
+            pending
+                .iter()
+                .map(|(id, state)| format!("pending      {}: {state}", text::short(id))),
+        );
+        out.extend(attention.iter().map(|item| format!("attention    {item}")));
+        let row = |role: &RoleSummary| {
+            let threshold = format!("{} of {}", role.signers.threshold, role.signers.keys.len());
+            vec![
+                role.name.clone(),
+                threshold,
+                role.holder.to_owned(),
+                text::from_now(role.expires_at),
+            ]
+        };
+        lines(&out) + "\n" + &table(&["ROLE", "THRESHOLD", "KEYS", "EXPIRES"], roles.iter().map(row))
+    };
+    let json = || {
+        let role = |role: &RoleSummary| {
+            json!({
+                "name": role.name, "threshold": role.signers.threshold, "expires_at": text::time(role.expires_at),
+                "keys": Value::from_iter(role.signers.keys.iter().map(|key| key.id())),
+            })
+        };
+        json!({
+            "level": policy.level.name(), "guarantee": guarantee(policy.level), "root_version": root_version,
+            "grace_period_seconds": policy.grace_period_seconds, "revoked": policy.revoked, "attention": attention,
+            "next_expiry": text::time(next.map_or(0, |role| role.expires_at)),
+            "roles": Value::from_iter(roles.iter().map(role)),
+            "pending": Value::from_iter(pending.iter().map(|(id, state)| json!({ "id": id, "state": state }))),
+        })
+    };
+    app.show(human, json)
+}
+
+async fn expiry(session: &mut SigningSession, name: &str) -> Result<i64, CliError> {
+    let earliest = session.remote.read(|repository, files| {
+        let names = match role::delegator_of(name) {
+            role::ROOT => vec![name.to_owned()],
+            _ => RepositoryEditor::new(repository, files).role_tree(name)?,
+        };
+        names.iter().try_fold(i64::MAX, |earliest, name| {
+            Ok(earliest.min(repository.role_status(name, files)?.expires_at_ms))
+        })
+    });
+    match Box::pin(earliest).await {
+        Err(error) if error.code() == Code::NotFound => Ok(0),
+        earliest => earliest,
+    }
+}
+
+/// Returns the ID of each pending change, and which signatures it lacks.
+async fn pending_changes(session: &mut SigningSession) -> Result<Vec<(String, String)>, CliError> {
+    let mut all = Vec::new();
+    for pending in session.remote.connection.all::<PendingTrustChange>().await? {
+        let state = match session.review(&change_of(&pending)).await {
+            Ok((requirements, _)) => {
+                let unmet = requirements
+                    .iter()
+                    .filter(|requirement| !requirement.is_met())
+                    .map(|unmet| {
+                        format!(
+                            "{} has {} of {} signatures",
+                            unmet.role,
+                            unmet.signed_by.len(),
+                            unmet.signers.threshold
+                        )
+                    });
+                Vec::from_iter(unmet).join(", ")
+            }
+            Err(error) => error.reason().to_owned(),
+        };
+        let created = text::from_now(resource::created_at(&pending));
+        all.push((
+            text::id(&pending.id),
+            format!("{} ({created}); {state}", pending.description),
+        ));
+    }
+    Ok(all)
+}

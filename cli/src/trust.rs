@@ -1,0 +1,67 @@
+//! Signs changes to the cluster's TUF repository.
+//!
+//! The CLI trusts no manager when it signs. It verifies the current metadata against its pin, applies only its own
+//! change, and shows the difference before a key is used.
+
+mod agent;
+pub(crate) mod keys;
+pub(crate) mod pin;
+pub(crate) mod remote;
+pub(crate) mod review;
+mod session;
+
+use bulkhead_oci::ImageReference;
+use bulkhead_proto::wire::Image;
+use bulkhead_proto::{Digest, stack_name};
+use bulkhead_trust::{Target, TrustError, path};
+
+use crate::error::{CliError, CliResultExt as _, Code};
+pub(crate) use session::{ChangeOutcome, SigningSession, no_key};
+
+/// Returns the entries that allow an image to run and that record what its tag stands for, each with its path and with
+/// `origin`, which says where the digest came from.
+pub(crate) fn image_targets(image: &Image, origin: &str) -> Result<Vec<(String, Target, String)>, CliError> {
+    let (subject, help) = (format!("image {}", image.name), "load or pull the image again");
+    let name = stack_name::split_image_name(&image.name).1;
+    let reference = name
+        .parse::<ImageReference>()
+        .or_cli_error(Code::Invalid, &subject, help)?;
+    let digest =
+        <[u8; 32]>::try_from(&image.manifest_digest[..]).or_cli_error(Code::Invalid, &subject, help)?;
+    let target = Target {
+        digest: Digest::from_bytes(digest),
+        size: image.manifest_size,
+    };
+    let mut paths = vec![path::image_digest(&image.stack, &reference, target.digest)];
+    if reference.digest.is_none() && !image.superseded {
+        paths.push(path::image_tag(&image.stack, &reference));
+    }
+    Ok(paths
+        .into_iter()
+        .map(|path| (path, target, origin.to_owned()))
+        .collect())
+}
+
+impl From<TrustError> for CliError {
+    fn from(error: TrustError) -> Self {
+        let (code, help) = match &error {
+            TrustError::Conflict { .. } => (Code::Conflict, "run the command again"),
+            TrustError::Signing(_) => (Code::NoSigningKey, "check that ssh-agent may use the key"),
+            TrustError::InvalidKey(_) => (Code::BadField, "use an Ed25519 or P-256 key"),
+            TrustError::NotDelegated { .. } => (Code::NotFound, "'bulkhead trust signer ls' lists the roles"),
+            TrustError::Rollback { .. }
+            | TrustError::ThresholdNotMet { .. }
+            | TrustError::Mismatch { .. } => (
+                Code::UnverifiedMetadata,
+                "if the cluster was restored from a backup, run 'bulkhead trust renew'; otherwise a manager may be \
+                 compromised",
+            ),
+            TrustError::Expired { .. } => (Code::UnverifiedMetadata, "run 'bulkhead trust renew'"),
+            _ => (
+                Code::UnverifiedMetadata,
+                "see 'bulkhead trust status' and the manager's log",
+            ),
+        };
+        Self::new(code, "trust metadata", error.to_string(), help)
+    }
+}

@@ -1,0 +1,347 @@
+//! The signing keys that this machine can use: passphrase-encrypted files, the keys of `ssh-agent`, and a pipeline's key
+//! in `BULKHEAD_SIGNING_KEY`. A key is matched to a role by its public key, so no key needs to be configured.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use bulkhead_platform::environment::{SystemEntropy, random};
+use bulkhead_proto::ids::base32_lower;
+use bulkhead_trust::{Ed25519Signer, MetadataChange, PublicKey, SignatureRequirement, Signer};
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::agent::{self, AgentKey};
+use crate::args::environment::{ProcessEnvironment, SIGNING_KEY_PREFIX, SIGNING_KEY_VARIABLE};
+use crate::args::input;
+use crate::client::context::{replace, unwritable};
+use crate::client::passphrase::{self, Passphrase};
+use crate::error::{CliError, CliResultExt as _, Code};
+
+const MAX_KEY_FILE_BYTES: usize = 16 << 10;
+const EXTENSION: &str = "key";
+/// The associated data of an encrypted signing key.
+const PURPOSE: &[u8] = b"bulkhead signing key 1";
+
+type Seed = Zeroizing<[u8; 32]>;
+
+/// The content of a key file.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct EncryptedKey {
+    public_key: PublicKey,
+    /// The Ed25519 seed, encrypted under the passphrase, in base32.
+    encrypted_seed: String,
+}
+
+impl EncryptedKey {
+    fn encrypt(seed: &Seed, passphrase: &Passphrase) -> Result<Self, CliError> {
+        let public_key = Ed25519Signer::from_seed(seed).public_key().clone();
+        let sealed = passphrase.derive_key_with_salt(public_key.id().as_bytes()).seal(
+            PURPOSE,
+            &seed[..],
+            &SystemEntropy,
+        );
+        Ok(Self {
+            encrypted_seed: base32_lower().encode(&sealed.or_cli_error(
+                Code::Internal,
+                "key",
+                "try again",
+            )?),
+            public_key,
+        })
+    }
+
+    fn decrypt(&self, passphrase: &Passphrase) -> Option<Ed25519Signer> {
+        let sealed = base32_lower().decode(self.encrypted_seed.as_bytes()).ok()?;
+        let key = passphrase.derive_key_with_salt(self.public_key.id().as_bytes());
+        let seed = key.open(PURPOSE, &sealed).ok()?;
+        Some(Ed25519Signer::from_seed(seed[..].try_into().ok()?))
+    }
+}
+
+enum SigningKey {
+    Variable(Ed25519Signer),
+    Generated(Ed25519Signer),
+    Agent(AgentKey),
+    File(PathBuf, EncryptedKey),
+}
+
+impl SigningKey {
+    fn public(&self) -> &PublicKey {
+        match self {
+            Self::Variable(signer) | Self::Generated(signer) => signer.public_key(),
+            Self::Agent(key) => key.public_key(),
+            Self::File(_, key) => &key.public_key,
+        }
+    }
+}
+
+/// The keys that this machine can sign with.
+pub(crate) struct SigningKeys {
+    keys: Vec<SigningKey>,
+    directory: PathBuf,
+    /// The generated keys that are not stored yet, with their file names.
+    unsaved: Vec<(String, Seed)>,
+    /// The passphrase that was entered last. It usually decrypts the other keys too.
+    passphrase: Option<Passphrase>,
+    may_prompt: bool,
+}
+
+impl SigningKeys {
+    /// Finds the keys. No key is decrypted yet.
+    pub(crate) fn load(environment: &ProcessEnvironment) -> Result<Self, CliError> {
+        let mut keys = Vec::new();
+        if let Some(text) = std::env::var_os(SIGNING_KEY_VARIABLE) {
+            keys.push(SigningKey::Variable(parse_variable(text.as_encoded_bytes())?));
+        }
+        // SSH_AUTH_SOCK often names an agent that has exited. The error for a missing key mentions the agent.
+        let in_agent =
+            std::env::var_os("SSH_AUTH_SOCK").and_then(|socket| agent::list_keys(Path::new(&socket)).ok());
+        keys.extend(in_agent.into_iter().flatten().map(SigningKey::Agent));
+        let directory = environment.config.join("signing-keys");
+        let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
+        let mut stored = Vec::from_iter(entries.map(|entry| entry.path()));
+        stored.retain(|path| path.extension().is_some_and(|extension| extension == EXTENSION));
+        stored.sort();
+        for path in environment.signing_key_files.iter().chain(&stored) {
+            let key = serde_json::from_slice(&input::read_required(path, MAX_KEY_FILE_BYTES)?);
+            let help = "use a key file that 'bulkhead trust' has created";
+            keys.push(SigningKey::File(
+                path.clone(),
+                key.or_cli_error(Code::Unreadable, path.display(), help)?,
+            ));
+        }
+        Ok(Self {
+            keys,
+            directory,
+            unsaved: Vec::new(),
+            passphrase: None,
+            may_prompt: environment.may_prompt,
+        })
+    }
+
+    /// Returns where the private key of `public` is, or `None` if this machine does not have it.
+    pub(crate) fn location(&self, public: &PublicKey) -> Option<String> {
+        Some(match self.keys.iter().find(|key| key.public() == public)? {
+            SigningKey::Variable(_) => SIGNING_KEY_VARIABLE.to_owned(),
+            SigningKey::Generated(_) => "this command".to_owned(),
+            SigningKey::Agent(_) => "ssh-agent".to_owned(),
+            SigningKey::File(path, _) => path.display().to_string(),
+        })
+    }
+
+    /// Returns how many of `keys` this machine has.
+    pub(crate) fn count_of(&self, keys: &[PublicKey]) -> usize {
+        keys.iter().filter(|key| self.location(key).is_some()).count()
+    }
+
+    /// Returns whether `keys` includes the key in `BULKHEAD_SIGNING_KEY`.
+    pub(super) fn includes_pipeline_key(&self, keys: &[PublicKey]) -> bool {
+        let is_listed =
+            |key: &SigningKey| matches!(key, SigningKey::Variable(_)) && keys.contains(key.public());
+        self.keys.iter().any(is_listed)
+    }
+
+    /// Generates a key, which [`Self::save_generated`] stores. Returns it with the path that it will have.
+    pub(crate) fn generate(&mut self, purpose: &str) -> Result<(PublicKey, PathBuf), CliError> {
+        let (public, seed) = self.generate_in_memory()?;
+        let name = format!("{purpose}-{public}.{EXTENSION}");
+        let path = self.directory.join(&name);
+        self.unsaved.push((name, seed));
+        Ok((public, path))
+    }
+
+    /// Generates a key that is never stored. Returns it with the value for `BULKHEAD_SIGNING_KEY`.
+    pub(crate) fn generate_for_pipeline(&mut self) -> Result<(PublicKey, Zeroizing<String>), CliError> {
+        let (public, seed) = self.generate_in_memory()?;
+        Ok((
+            public,
+            Zeroizing::new(SIGNING_KEY_PREFIX.to_owned() + &base32_lower().encode(&seed[..])),
+        ))
+    }
+
+    fn generate_in_memory(&mut self) -> Result<(PublicKey, Seed), CliError> {
+        let seed =
+            Zeroizing::new(random::<32>(&SystemEntropy).or_cli_error(Code::Internal, "key", "try again")?);
+        let signer = Ed25519Signer::from_seed(&seed);
+        let public = signer.public_key().clone();
+        self.keys.push(SigningKey::Generated(signer));
+        Ok((public, seed))
+    }
+
+    /// Encrypts the generated keys and writes them to disk. This must precede the change that lists them.
+    pub(crate) fn save_generated(&mut self) -> Result<(), CliError> {
+        for (name, seed) in std::mem::take(&mut self.unsaved) {
+            let passphrase = match self.passphrase.take() {
+                Some(passphrase) => passphrase,
+                None => Passphrase::from_environment()?.map_or_else(Passphrase::prompt_for_new, Ok)?,
+            };
+            let file = serde_json::to_vec(&EncryptedKey::encrypt(&seed, &passphrase)?);
+            self.passphrase = Some(passphrase);
+            let created = DirBuilder::new()
+                .mode(0o700)
+                .recursive(true)
+                .create(&self.directory);
+            created.map_err(|error| unwritable(&self.directory, error))?;
+            replace(&self.directory, &name, &file.expect("a key can be serialized"))?;
+            let synced = std::fs::File::open(&self.directory).and_then(|directory| directory.sync_all());
+            synced.map_err(|error| unwritable(&self.directory, error))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the keys that [`Self::sign`] would use: for each requirement, as many as its threshold still needs.
+    pub(crate) fn select(&self, requirements: &[SignatureRequirement]) -> Vec<PublicKey> {
+        let mut selected: Vec<PublicKey> = Vec::new();
+        for requirement in requirements {
+            let keys = &requirement.signers.keys;
+            for key in self
+                .keys
+                .iter()
+                .map(SigningKey::public)
+                .filter(|key| keys.contains(key))
+            {
+                let has_signed =
+                    |key: &PublicKey| requirement.signed_by.contains(key) || selected.contains(key);
+                let signatures = keys.iter().filter(|key| has_signed(key)).count();
+                if signatures < requirement.signers.threshold && !has_signed(key) {
+                    selected.push(key.clone());
+                }
+            }
+        }
+        selected
+    }
+
+    /// Adds the signatures that `change` needs and that this machine can make.
+    pub(crate) fn sign(
+        &mut self,
+        change: &mut MetadataChange,
+        requirements: &[SignatureRequirement],
+    ) -> Result<(), CliError> {
+        for public in self.select(requirements) {
+            match self.keys.iter().find(|key| *key.public() == public) {
+                Some(SigningKey::Variable(signer) | SigningKey::Generated(signer)) => {
+                    change.sign(requirements, signer)?
+                }
+                Some(SigningKey::Agent(key)) => change.sign(requirements, key)?,
+                Some(SigningKey::File(path, key)) => change.sign(
+                    requirements,
+                    &unlock(path, key, &mut self.passphrase, self.may_prompt)?,
+                )?,
+                None => 0,
+            };
+        }
+        Ok(())
+    }
+}
+
+/// Decrypts a key file with the `last` passphrase, or else with one that it asks for and stores in `last`.
+fn unlock(
+    path: &Path,
+    key: &EncryptedKey,
+    last: &mut Option<Passphrase>,
+    may_prompt: bool,
+) -> Result<Ed25519Signer, CliError> {
+    if let Some(signer) = last.as_ref().and_then(|passphrase| key.decrypt(passphrase)) {
+        return Ok(signer);
+    }
+    let name = path.display().to_string();
+    let passphrase = last.insert(Passphrase::existing(&name, may_prompt)?);
+    let wrong = || passphrase::invalid(&format!("the passphrase does not decrypt {name}"), "try again");
+    key.decrypt(passphrase).ok_or_else(wrong)
+}
+
+fn parse_variable(text: &[u8]) -> Result<Ed25519Signer, CliError> {
+    let encoded = text.trim_ascii().strip_prefix(SIGNING_KEY_PREFIX.as_bytes());
+    let seed = encoded.and_then(|encoded| <[u8; 32]>::try_from(base32_lower().decode(encoded).ok()?).ok());
+    seed.map(|seed| Ed25519Signer::from_seed(&seed)).ok_or_else(|| {
+        let help = "set it to the output of 'bulkhead trust signer add --stack STACK --generate'";
+        CliError::new(
+            Code::NoSigningKey,
+            SIGNING_KEY_VARIABLE,
+            "the value is not a signing key",
+            help,
+        )
+    })
+}
+
+/// Reads a public key: an OpenSSH `.pub` file, a PEM block, or a TUF key object as `trust keygen` prints it.
+pub(crate) fn read_public_key(path: &Path) -> Result<PublicKey, CliError> {
+    let file = input::read_required(path, MAX_KEY_FILE_BYTES)?;
+    let text = String::from_utf8_lossy(&file);
+    let from_ssh =
+        || agent::parse_public_key(&BASE64.decode(text.split_whitespace().nth(1)?.as_bytes()).ok()?);
+    let key = serde_json::from_str(&text)
+        .ok()
+        .or_else(|| PublicKey::from_pem(&text).ok())
+        .or_else(from_ssh);
+    key.ok_or_else(|| {
+        let help = "use an OpenSSH or PEM public key, or the output of 'bulkhead trust keygen'";
+        CliError::new(
+            Code::BadField,
+            path.display().to_string(),
+            "it is not an Ed25519 or P-256 public key",
+            help,
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_trust::RoleSigners;
+
+    use super::*;
+
+    fn signer(number: u8) -> Ed25519Signer {
+        Ed25519Signer::from_seed(&[number; 32])
+    }
+
+    #[test]
+    fn signing_key_file_is_decrypted_only_with_its_passphrase() {
+        let passphrase = |text: &str| Passphrase::new(text.as_bytes()).expect("a passphrase");
+        let key = EncryptedKey::encrypt(&Zeroizing::new([1; 32]), &passphrase("right")).expect("a key file");
+        assert!(key.decrypt(&passphrase("wrong")).is_none());
+        let decrypted = key
+            .decrypt(&passphrase("right"))
+            .expect("the passphrase is right");
+        assert_eq!(decrypted.public_key(), signer(1).public_key());
+    }
+
+    #[test]
+    fn only_as_many_keys_are_used_as_a_threshold_still_needs() {
+        let public = |numbers: &[u8]| {
+            Vec::from_iter(numbers.iter().map(|&number| signer(number).public_key().clone()))
+        };
+        let keys = SigningKeys {
+            keys: [1, 1, 2, 9]
+                .map(|number| SigningKey::Generated(signer(number)))
+                .into(),
+            directory: PathBuf::new(),
+            unsaved: Vec::new(),
+            passphrase: None,
+            may_prompt: false,
+        };
+        for (threshold, signed_by, expected) in [
+            (1, &[][..], &[1][..]),
+            (3, &[], &[1, 2]),
+            (2, &[1], &[2]),
+            (1, &[3], &[]),
+        ] {
+            let requirement = SignatureRequirement {
+                role: "cluster".into(),
+                signers: RoleSigners {
+                    keys: public(&[1, 2, 3]),
+                    threshold,
+                },
+                signed_by: public(signed_by),
+            };
+            assert_eq!(
+                keys.select(&[requirement]),
+                public(expected),
+                "{threshold} {signed_by:?}"
+            );
+        }
+    }
+}

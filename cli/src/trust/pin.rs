@@ -1,0 +1,97 @@
+//! The trust metadata that this machine has verified for one cluster. A manager cannot replace it with another root or
+//! with older versions.
+
+use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use bulkhead_proto::limits;
+use bulkhead_trust::role;
+use bytes::Bytes;
+
+use crate::args::input;
+use crate::client::context::{replace, unwritable};
+use crate::client::credential::ClientCredential;
+use crate::error::{CliError, CliResultExt as _};
+
+const EXTENSION: &str = ".json";
+
+/// The latest verified file of each role, and each earlier root as `VERSION.root`.
+#[derive(Debug)]
+pub(crate) struct TrustPin {
+    /// The directory that stores the files, or `None` if they are kept only in memory.
+    directory: Option<PathBuf>,
+    pub(super) files: BTreeMap<String, Bytes>,
+}
+
+impl TrustPin {
+    /// Reads the pin that all contexts of a cluster share. It is empty if the cluster's metadata was never verified here.
+    pub(crate) fn load(config: &Path, cluster_id: &str) -> Result<Self, CliError> {
+        let directory = config.join("trust").join(cluster_id);
+        let mut files = BTreeMap::new();
+        let entries = match std::fs::read_dir(&directory) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            entries => Some(entries.or_unreadable(&directory)?),
+        };
+        for entry in entries.into_iter().flatten() {
+            let entry = entry.or_unreadable(&directory)?;
+            if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(EXTENSION) {
+                let content = input::read_required(&entry.path(), limits::MAX_TRUST_METADATA_BYTES)?;
+                files.insert(name.to_owned(), content.into());
+            }
+        }
+        Ok(Self {
+            directory: Some(directory),
+            files,
+        })
+    }
+
+    /// Returns the pin of a credential's cluster. For `BULKHEAD_CREDENTIAL`, that is the root that it carries.
+    pub(crate) fn of_credential(config: &Path, credential: &ClientCredential) -> Result<Self, CliError> {
+        if credential.context_name().is_some() {
+            return Self::load(config, &credential.cluster_id().to_string());
+        }
+        let root = credential
+            .trust_root()
+            .map(|root| (role::ROOT.to_owned(), root.clone()));
+        Ok(Self {
+            directory: None,
+            files: root.into_iter().collect(),
+        })
+    }
+
+    /// Returns a pin that keeps later versions only in memory.
+    pub(crate) fn read_only(self) -> Self {
+        Self {
+            directory: None,
+            ..self
+        }
+    }
+
+    /// Returns the pinned root file.
+    pub(super) fn root(&self) -> Option<&Bytes> {
+        self.files.get(role::ROOT)
+    }
+
+    /// Returns the latest file of each role, by the role's name.
+    pub(super) fn roles(&self) -> BTreeMap<String, Bytes> {
+        let mut files = self.files.clone();
+        files.retain(|name, _| role::is_valid_name(name));
+        files
+    }
+
+    /// Stores a verified file, unless it is already stored. `name` must be a valid role name or `VERSION.root`.
+    pub(super) fn store(&mut self, name: &str, content: &Bytes) -> Result<(), CliError> {
+        if self.files.get(name) == Some(content) {
+            return Ok(());
+        }
+        if let Some(directory) = &self.directory {
+            let created = DirBuilder::new().mode(0o700).recursive(true).create(directory);
+            created.map_err(|error| unwritable(directory, error))?;
+            replace(directory, &format!("{name}{EXTENSION}"), content)?;
+        }
+        self.files.insert(name.to_owned(), content.clone());
+        Ok(())
+    }
+}

@@ -1,0 +1,274 @@
+//! Reads the cluster's TUF repository from a manager, and verifies it against this machine's pin.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::wire::{ChangeTrustRequest, ChangedTrustFile, GetTrustMetadataRequest};
+use bulkhead_trust::{
+    ChangedFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RollbackCheck, RootDocument,
+    TrustError, TrustedRepository, role,
+};
+use bytes::Bytes;
+
+use super::pin::TrustPin;
+use super::review::version_of;
+use crate::app::CliInvocation;
+use crate::args::environment::CREDENTIAL_VARIABLE;
+use crate::client::connection::{ApiConnection, Control};
+use crate::error::{CliError, Code};
+use crate::output::text;
+
+/// Maximum number of attempts to read or change the repository while others change it.
+pub(super) const MAX_ATTEMPTS: usize = 8;
+
+/// The verified metadata of the selected cluster. Expired metadata is accepted, so that it can be renewed.
+pub(crate) struct RemoteRepository {
+    pub(crate) connection: ApiConnection,
+    pin: TrustPin,
+    /// The files that the managers sent. They are not verified.
+    files: MetadataFiles,
+    repository: TrustedRepository,
+    manager_key: Vec<u8>,
+}
+
+impl RemoteRepository {
+    /// Fetches and verifies the top-level roles.
+    pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Self, CliError> {
+        let mut connection = app.connect()?;
+        let pin = load_pin(app, &mut connection).await?;
+        let credential = connection
+            .credential()
+            .filter(|credential| credential.context_name().is_none());
+        let remote = Self::open_with(connection, pin).await?;
+        if let Some(credential) = credential
+            && credential.trust_root().is_none()
+            && remote.key_holders_root().is_some()
+        {
+            credential.warn(format!(
+                "{CREDENTIAL_VARIABLE} is older than 'trust init', so it pins no trust root; replace it with the output of \
+                 'bulkhead context export'"
+            ));
+        }
+        Ok(remote)
+    }
+
+    /// Like [`Self::open`], for a connection other than the selected one.
+    pub(crate) async fn open_with(mut connection: ApiConnection, pin: TrustPin) -> Result<Self, CliError> {
+        let pinned_version = pin.root().map_or(0, |root| version_of(root));
+        let (files, manager_key) = fetch(&mut connection, pinned_version, Vec::new()).await?;
+        let mut accepted = pin.roles();
+        if pin.root().is_none() {
+            let first = files.0.get(&MetadataFiles::root_name(1)).ok_or_else(|| {
+                let reason = "the cluster's leader has not created the trust repository yet";
+                CliError::new(Code::NotReady, "trust metadata", reason, "try again")
+            })?;
+            accepted = [(role::ROOT.to_owned(), first.clone())].into();
+        }
+        let mut remote = Self {
+            repository: TrustedRepository::from_accepted_files(accepted, RollbackCheck::EveryRole)?,
+            connection,
+            pin,
+            files,
+            manager_key,
+        };
+        remote.repository.refresh(&remote.files, ExpiryCheck::Skip)?;
+        remote.update_pin()?;
+        Ok(remote)
+    }
+
+    /// Publishes the pinned files that are newer than those of a cluster that was restored from a backup, and then opens
+    /// the repository. No role's version falls; only the snapshot is forgotten.
+    pub(crate) async fn open_after_restore(app: &CliInvocation<'_>) -> Result<Self, CliError> {
+        let mut connection = app.connect()?;
+        let mut pin = load_pin(app, &mut connection).await?;
+        pin.files
+            .retain(|name, _| name != role::SNAPSHOT && name != role::TIMESTAMP);
+        let mut newer = BTreeMap::new();
+        for (name, content) in pin.roles().into_iter().filter(|(name, _)| name != role::ROOT) {
+            let (restored, _) = fetch(&mut connection, u64::MAX, vec![name.clone()]).await?;
+            let base_version = restored.0.get(&name).map_or(0, |file| version_of(file));
+            if version_of(&content) > base_version {
+                newer.insert(
+                    name,
+                    ChangedFile {
+                        content,
+                        base_version,
+                    },
+                );
+            }
+        }
+        let (restored, _) = fetch(&mut connection, 0, Vec::new()).await?;
+        let restored_version =
+            (1..).take_while(|&version| restored.0.contains_key(&MetadataFiles::root_name(version)));
+        let mut base_version = restored_version.last().unwrap_or(0);
+        let description = "restore the metadata that is newer than the backup";
+        // A change holds one root. The newer roles go with the first root whose keys have signed them.
+        while let Some(content) = pin
+            .files
+            .get(&MetadataFiles::root_name(base_version + 1))
+            .cloned()
+        {
+            let root = BTreeMap::from([(
+                role::ROOT.to_owned(),
+                ChangedFile {
+                    content,
+                    base_version,
+                },
+            )]);
+            let mut change = MetadataChange { files: root };
+            if signs_targets(&change.files[role::ROOT].content, &pin) {
+                change.files.append(&mut newer);
+            }
+            send(&mut connection, &text::new_id(), &change, description).await?;
+            base_version += 1;
+        }
+        if !newer.is_empty() {
+            send(
+                &mut connection,
+                &text::new_id(),
+                &MetadataChange { files: newer },
+                description,
+            )
+            .await?;
+        }
+        Self::open_with(connection, pin).await
+    }
+
+    /// Fetches the current top-level roles and `roles`, and verifies the top-level roles.
+    pub(super) async fn refresh(&mut self, roles: Vec<String>) -> Result<(), CliError> {
+        let (files, manager_key) = fetch(&mut self.connection, self.repository.root_version(), roles).await?;
+        if files.0.get(role::SNAPSHOT) != self.files.0.get(role::SNAPSHOT) {
+            self.files.0.retain(|name, _| !role::is_valid_name(name)); // only the roots stay current
+        }
+        self.files.0.extend(files.0);
+        self.manager_key = manager_key;
+        self.repository.refresh(&self.files, ExpiryCheck::Skip)?;
+        self.update_pin()
+    }
+
+    /// Calls `read` until it has all the delegated roles that it needs, and fetches those that it lacks.
+    pub(crate) async fn read<T>(
+        &mut self,
+        read: impl Fn(&mut TrustedRepository, &MetadataFiles) -> Result<T, TrustError>,
+    ) -> Result<T, CliError> {
+        let mut requested = BTreeMap::new();
+        loop {
+            let missing = match read(&mut self.repository, &self.files) {
+                Err(TrustError::Missing { role }) => role,
+                result => {
+                    self.update_pin()?;
+                    return Ok(result?);
+                }
+            };
+            let attempts = requested.entry(missing.clone()).or_insert(0);
+            *attempts += 1;
+            self.refresh(vec![missing.clone()]).await?;
+            if *attempts > MAX_ATTEMPTS || !self.files.0.contains_key(&missing) {
+                let reason = format!("the managers did not send the role {missing}");
+                let help = "check the role's name; a user of one stack cannot read the roles of other stacks";
+                return Err(CliError::new(Code::NotFound, "trust metadata", reason, help));
+            }
+        }
+    }
+
+    /// Returns the verified top-level roles.
+    pub(crate) fn repository(&self) -> &TrustedRepository {
+        &self.repository
+    }
+
+    /// Returns the verified files that were read so far, with every root that this machine has seen.
+    pub(crate) fn verified_files(&self) -> MetadataFiles {
+        let mut files = self.repository.as_source();
+        for name in (1..=self.repository.root_version()).map(MetadataFiles::root_name) {
+            let root = self.pin.files.get(&name).or(self.files.0.get(&name)).cloned();
+            files.0.extend(root.map(|root| (name, root)));
+        }
+        files
+    }
+
+    /// Returns the key that the managers want to sign with. This is the managers' word.
+    pub(crate) fn manager_key(&self) -> Result<PublicKey, CliError> {
+        Ok(PublicKey::from_ed25519(&self.manager_key)?)
+    }
+
+    /// Returns the root once key holders have taken it over. Before that, a pin would protect nothing, because the managers
+    /// can sign any root.
+    pub(crate) fn key_holders_root(&self) -> Option<&Bytes> {
+        let file = self.repository.accepted_files().get(role::ROOT)?;
+        let root = RootDocument::parse(file).ok()?;
+        (root.signers(role::ROOT) != root.signers(role::TIMESTAMP)).then_some(file)
+    }
+
+    /// Pins the verified files.
+    fn update_pin(&mut self) -> Result<(), CliError> {
+        if self.pin.root().is_none() && self.key_holders_root().is_none() {
+            return Ok(());
+        }
+        let roots = (1..=self.repository.root_version()).map(MetadataFiles::root_name);
+        for name in roots {
+            if let (None, Some(root)) = (self.pin.files.get(&name), self.files.0.get(&name)) {
+                self.pin.store(&name, root)?;
+            }
+        }
+        for (name, content) in self.repository.accepted_files() {
+            if role::is_valid_name(name) {
+                self.pin.store(name, content)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether `root` lists the same keys for `targets` as the pinned root does.
+fn signs_targets(root: &[u8], pin: &TrustPin) -> bool {
+    let signers = |root: &[u8]| RootDocument::parse(root).ok()?.signers(role::TARGETS);
+    signers(root) == pin.root().and_then(|root| signers(root))
+}
+
+async fn load_pin(app: &CliInvocation<'_>, connection: &mut ApiConnection) -> Result<TrustPin, CliError> {
+    let config = &app.environment.config;
+    match connection.credential() {
+        Some(credential) => TrustPin::of_credential(config, &credential),
+        None => TrustPin::load(config, &text::id(&connection.status().await?.cluster_id)),
+    }
+}
+
+/// Returns the top-level roles, the roots after `root_version` and `roles`, and the managers' key.
+async fn fetch(
+    connection: &mut ApiConnection,
+    root_version: u64,
+    roles: Vec<String>,
+) -> Result<(MetadataFiles, Vec<u8>), CliError> {
+    let request = GetTrustMetadataRequest { root_version, roles };
+    let response = connection
+        .query("trust metadata", request, Control::get_trust_metadata)
+        .await?;
+    let files = response
+        .files
+        .into_iter()
+        .map(|file| (file.name, Bytes::from(file.content)));
+    Ok((MetadataFiles(files.collect()), response.manager_key))
+}
+
+/// Sends a change, and returns whether it had enough signatures to be published.
+pub(super) async fn send(
+    connection: &mut ApiConnection,
+    id: &[u8],
+    change: &MetadataChange,
+    description: &str,
+) -> Result<bool, CliError> {
+    let file = |(role, file): (&String, &ChangedFile)| ChangedTrustFile {
+        role: role.clone(),
+        content: file.content.to_vec(),
+        base_version: file.base_version,
+    };
+    let request = ChangeTrustRequest {
+        request_id: text::new_id().to_vec(),
+        change_id: id.to_vec(),
+        files: change.files.iter().map(file).collect(),
+        description: description.to_owned(),
+    };
+    Ok(connection
+        .change("trust metadata", request, Control::change_trust)
+        .await?
+        .published)
+}

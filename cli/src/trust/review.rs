@@ -1,0 +1,214 @@
+//! Describes a change to the trust metadata for the person who signs it.
+//!
+//! The description comes from the files themselves, never from the text that their author attached.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_trust::{
+    MetadataChange, MetadataSource, PublicKey, RoleSigners, RootDocument, SignatureRequirement,
+    TargetsDocument, TrustError, TrustedRepository, path, role,
+};
+use serde_json::Value;
+
+/// Whether a review also lists what a change keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReviewScope {
+    /// Only what changes. A role that gets other keys is listed completely, because those keys vouch for all of it.
+    Differences,
+    /// Everything that the new files say, for a machine that cannot tell whether the current files are the latest.
+    Everything,
+}
+
+/// What the files of one role and of its hash bins say, before and after a change.
+#[derive(Default)]
+struct RoleComparison {
+    before: BTreeSet<String>,
+    after: BTreeSet<String>,
+    expires: String,
+    has_other_keys: bool,
+}
+
+/// Returns the lines that describe a change. `origins` says, by path, where the digest of a new entry came from.
+pub(crate) fn describe(
+    change: &MetadataChange,
+    requirements: &[SignatureRequirement],
+    repository: &mut TrustedRepository,
+    source: &dyn MetadataSource,
+    scope: ReviewScope,
+    origins: &BTreeMap<String, String>,
+) -> Result<Vec<String>, TrustError> {
+    let mut roles: BTreeMap<&str, RoleComparison> = BTreeMap::new();
+    for (name, file) in &change.files {
+        let comparison = roles.entry(role::without_hash_bin(name)).or_default();
+        comparison.after.extend(statements(name, &file.content)?);
+        let expires = signed_field(&file.content, "expires");
+        let day = expires
+            .as_str()
+            .unwrap_or_default()
+            .split('T')
+            .next()
+            .unwrap_or_default();
+        comparison.expires = comparison.expires.clone().max(day.to_owned());
+        match repository.role_status(name, source) {
+            Err(TrustError::NotDelegated { .. }) => {} // the role is new
+            status => {
+                let signers = status?.signers;
+                let mut required = requirements
+                    .iter()
+                    .filter(|requirement| requirement.role == *name);
+                comparison.has_other_keys |= required.any(|requirement| requirement.signers != signers);
+                comparison
+                    .before
+                    .extend(statements(name, &repository.role_file(name, source)?)?);
+            }
+        }
+    }
+    let mut lines = Vec::new();
+    for (name, role) in roles {
+        lines.push(format!("role {name}, valid until {}:", role.expires));
+        if role.has_other_keys || scope == ReviewScope::Everything {
+            lines.extend(
+                role.before
+                    .intersection(&role.after)
+                    .map(|kept| format!("  = {kept}")),
+            );
+        }
+        lines.extend(
+            role.before
+                .difference(&role.after)
+                .map(|removed| format!("  - {removed}")),
+        );
+        lines.extend(role.after.difference(&role.before).map(|added| {
+            match added.split(' ').next().and_then(|path| origins.get(path)) {
+                Some(origin) => format!("  + {added} ({origin})"),
+                None => format!("  + {added}"),
+            }
+        }));
+    }
+    Ok(lines)
+}
+
+/// Returns one line for each thing that a metadata file allows. A line for signed content starts with its path.
+fn statements(name: &str, file: &[u8]) -> Result<Vec<String>, TrustError> {
+    if name == role::ROOT {
+        let root = RootDocument::parse(file)?;
+        let keys_of = |name: &str| {
+            root.signers(name)
+                .map(|signers| signer_statements(name, &signers))
+        };
+        let roles = [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP];
+        return Ok(roles.into_iter().filter_map(keys_of).flatten().collect());
+    }
+    let document = TargetsDocument::parse(name, file)?;
+    let mut lines = Vec::new();
+    for (path, target) in document.targets().filter(|(listed, _)| *listed != path::POLICY) {
+        let names_its_digest = path.ends_with(&format!("/@{}", target.digest));
+        lines.push(if names_its_digest {
+            path.to_owned()
+        } else {
+            format!("{path} is {}", target.digest)
+        });
+    }
+    for delegation in document.delegations() {
+        lines.extend(signer_statements(&delegation.role, &delegation.signers));
+        let paths = [delegation.paths, delegation.path_hash_prefixes].concat();
+        lines.push(format!("{} may sign {}", delegation.role, paths.join(" ")));
+    }
+    if name == role::TARGETS {
+        let policy = document.policy()?;
+        lines.push(format!("the level is {}", policy.level));
+        lines.push(format!("the grace period is {} s", policy.grace_period_seconds));
+        lines.extend(policy.revoked.iter().map(|digest| format!("{digest} is revoked")));
+        for rule in &policy.publishers {
+            lines.push(format!(
+                "the publisher of {} has key {}",
+                rule.repositories,
+                rule.key.id()
+            ));
+        }
+    }
+    Ok(lines)
+}
+
+fn signer_statements(role: &str, signers: &RoleSigners) -> Vec<String> {
+    let keys = signers
+        .keys
+        .iter()
+        .map(|key: &PublicKey| format!("{role} has key {}", key.id()));
+    keys.chain([format!("{role} has the threshold {}", signers.threshold)])
+        .collect()
+}
+
+/// Returns the version of a metadata file without verifying it, or 0 if the file is malformed.
+pub(crate) fn version_of(file: &[u8]) -> u64 {
+    signed_field(file, "version").as_u64().unwrap_or(0)
+}
+
+fn signed_field(file: &[u8], name: &str) -> Value {
+    serde_json::from_slice::<Value>(file).unwrap_or_default()["signed"][name].clone()
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_trust::{
+        Ed25519Signer, ExpiryCheck, RepositoryEditor, RollbackCheck, Signer as _, Target, TrustLevel,
+        TrustPolicy, create_repository,
+    };
+
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000_000;
+
+    fn review(
+        scope: ReviewScope,
+        edit: impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
+    ) -> Vec<String> {
+        let files = create_repository(&Ed25519Signer::from_seed(&[0; 32]), NOW).expect("a repository");
+        let root = files.0["1.root"].clone();
+        let mut repository = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
+        repository
+            .refresh(&files, ExpiryCheck::Skip)
+            .expect("valid metadata");
+        let mut editor = RepositoryEditor::new(&mut repository, &files);
+        edit(&mut editor).expect("a valid edit");
+        let change = editor.finish(NOW);
+        let requirements = change.requirements(&mut repository, &files).expect("known roles");
+        let origins = [("images/a/b/1".to_owned(), "from you".to_owned())].into();
+        describe(&change, &requirements, &mut repository, &files, scope, &origins).expect("a valid change")
+    }
+
+    #[test]
+    fn review_shows_new_entries_with_their_origin_and_changes_of_the_policy() {
+        let target = Target::of(b"image");
+        let lines = review(ReviewScope::Differences, |editor| {
+            editor.add_target(role::CLUSTER, "images/a/b/1", target)?;
+            editor.set_policy(&TrustPolicy {
+                level: TrustLevel::Images,
+                ..TrustPolicy::default()
+            })
+        });
+        let added = format!("  + images/a/b/1 is {} (from you)", target.digest);
+        let expected = [
+            "role cluster, valid until 2027-04-15:",
+            &added,
+            "role targets, valid until 2028-01-15:",
+            "  - the level is pinned",
+            "  + the level is images",
+        ];
+        assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn review_lists_unchanged_content_only_offline_or_if_the_role_gets_other_keys() {
+        let kept = "  = the level is pinned".to_owned();
+        let renew = |editor: &mut RepositoryEditor<'_>| editor.renew(role::TARGETS);
+        assert!(!review(ReviewScope::Differences, renew).contains(&kept));
+        assert!(review(ReviewScope::Everything, renew).contains(&kept));
+        let signers = RoleSigners::any_of([Ed25519Signer::from_seed(&[1; 32]).public_key().clone()]);
+        let lines = review(ReviewScope::Differences, |editor| {
+            editor.set_top_level_signers(role::TARGETS, &signers)
+        });
+        assert!(lines.contains(&kept));
+        assert!(lines.contains(&format!("  + targets has key {}", signers.keys[0].id())));
+    }
+}

@@ -1,0 +1,378 @@
+//! Prepares a change to the trust metadata, shows it, signs it and publishes it.
+
+use std::collections::BTreeMap;
+
+use bulkhead_trust::{
+    ExpiryCheck, MetadataChange, PublicKey, RepositoryEditor, RoleSigners, RootDocument,
+    SignatureRequirement, Target, TargetsDocument, TrustError, TrustPolicy, role,
+};
+use bytes::Bytes;
+
+use super::keys::SigningKeys;
+use super::remote::{MAX_ATTEMPTS, RemoteRepository, send};
+use super::review::{ReviewScope, describe};
+use crate::app::CliInvocation;
+use crate::args::environment::SIGNING_KEY_VARIABLE;
+use crate::error::{CliError, Code};
+use crate::output::{lines, text};
+
+/// What happened to a signed change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ChangeOutcome {
+    /// The change is in effect.
+    Published,
+    /// The change waits for more signatures, under this ID.
+    Pending(String),
+}
+
+/// The verified trust metadata of the selected cluster, and the keys that can change it.
+pub(crate) struct SigningSession {
+    pub(crate) remote: RemoteRepository,
+    policy: TrustPolicy,
+    /// Loaded on first use, because most commands sign nothing.
+    keys: Option<SigningKeys>,
+    /// Where the digest of each new entry came from, by path.
+    origins: BTreeMap<String, String>,
+    /// Whether a search has needed a role that this user may not read.
+    has_hidden_roles: bool,
+    /// The description of the change that the user has confirmed.
+    confirmed: Vec<String>,
+}
+
+impl SigningSession {
+    /// Fetches the metadata, and verifies it against this machine's pin.
+    pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Self, CliError> {
+        Self::new(Box::pin(RemoteRepository::open(app)).await?)
+    }
+
+    pub(crate) fn new(remote: RemoteRepository) -> Result<Self, CliError> {
+        Ok(Self {
+            policy: remote.repository().policy()?,
+            remote,
+            keys: None,
+            origins: BTreeMap::new(),
+            has_hidden_roles: false,
+            confirmed: Vec::new(),
+        })
+    }
+
+    /// Returns the trust policy.
+    pub(crate) fn policy(&self) -> &TrustPolicy {
+        &self.policy
+    }
+
+    /// Returns the key that the managers want to sign with.
+    pub(crate) fn manager_key(&self) -> Result<PublicKey, CliError> {
+        self.remote.manager_key()
+    }
+
+    /// Returns the root, or fails if the managers still hold it.
+    pub(crate) fn require_key_holders(&self) -> Result<&Bytes, CliError> {
+        self.remote.key_holders_root().ok_or_else(|| {
+            let reason = "the managers hold all keys of this cluster's repository";
+            CliError::new(
+                Code::NoSigningKey,
+                "trust",
+                reason,
+                "create your own keys with 'bulkhead trust init'",
+            )
+        })
+    }
+
+    /// Returns the keys of the top-level roles and of the roles that `targets` delegates to.
+    pub(crate) fn roles(&self) -> Result<Vec<(String, RoleSigners)>, CliError> {
+        let files = self.remote.repository().accepted_files();
+        let root = RootDocument::parse(&files[role::ROOT])?;
+        let top_level = |name: &str| Some((name.to_owned(), root.signers(name)?));
+        let delegations = TargetsDocument::parse(role::TARGETS, &files[role::TARGETS])?.delegations();
+        let mut roles = Vec::from_iter([role::ROOT, role::TARGETS].into_iter().filter_map(top_level));
+        roles.extend(
+            delegations
+                .into_iter()
+                .map(|delegation| (delegation.role, delegation.signers)),
+        );
+        roles.extend(
+            [role::SNAPSHOT, role::TIMESTAMP]
+                .into_iter()
+                .filter_map(top_level),
+        );
+        Ok(roles)
+    }
+
+    /// Returns the keys that this machine can sign with.
+    pub(crate) fn keys(&mut self, app: &CliInvocation<'_>) -> Result<&mut SigningKeys, CliError> {
+        let keys = match self.keys.take() {
+            Some(keys) => keys,
+            None => SigningKeys::load(&app.environment)?,
+        };
+        Ok(self.keys.insert(keys))
+    }
+
+    /// Returns the content that is signed at `path`. An entry of a delegated role that has expired does not count, so that
+    /// it is signed again.
+    pub(crate) async fn find(&mut self, path: &str) -> Result<Option<Target>, CliError> {
+        let found = self
+            .remote
+            .read(|repository, files| repository.find(path, files, ExpiryCheck::Skip));
+        let found = match Box::pin(found).await {
+            Err(error) if error.code() == Code::NotFound => return self.find_in_stack_role(path).await,
+            found => found?,
+        };
+        let now = text::now_ms();
+        let current = found.filter(|entry| {
+            entry.expires_at_ms > now || role::delegator_of(&entry.first_to_expire) == role::ROOT
+        });
+        Ok(current.and_then(|entry| entry.target()))
+    }
+
+    /// Looks for `path` only in the role of its stack. A user of one stack may not read the other delegated roles.
+    async fn find_in_stack_role(&mut self, path: &str) -> Result<Option<Target>, CliError> {
+        self.has_hidden_roles = true;
+        let Some((stack, _)) = path.strip_prefix("stacks/").and_then(|rest| rest.split_once('/')) else {
+            return Ok(None);
+        };
+        let name = role::for_stack(stack);
+        let found = self.remote.read(|repository, files| {
+            let is_current = repository.role_status(&name, files)?.expires_at_ms > text::now_ms();
+            Ok(RepositoryEditor::new(repository, files)
+                .target(&name, path)?
+                .filter(|_| is_current))
+        });
+        match Box::pin(found).await {
+            Err(error) if error.code() == Code::NotFound => Ok(None),
+            found => found,
+        }
+    }
+
+    /// Signs those of `targets` that are not signed yet. Each has a path, its content, and where the digest came from.
+    /// Uses the role of `stack` if this machine has one of its keys, and otherwise the cluster's role.
+    ///
+    /// Fails with [`Code::SignaturesMissing`] if the change has to wait for other key holders.
+    pub(crate) async fn sign_targets(
+        &mut self,
+        app: &mut CliInvocation<'_>,
+        stack: &str,
+        targets: &[(String, Target, String)],
+    ) -> Result<(), CliError> {
+        let mut unsigned = self.unsigned(targets).await?;
+        if self.has_hidden_roles {
+            // What this user cannot sign may be signed in a role that it cannot read. The managers deny it otherwise.
+            let has_key = self.holds_key_of(app, &role::for_stack(stack))?;
+            unsigned.retain(|(path, _)| has_key && is_in_stack(path, stack));
+        }
+        if unsigned.is_empty() {
+            return Ok(());
+        }
+        let role = self.role_for(app, stack, &unsigned)?;
+        let add = |editor: &mut RepositoryEditor<'_>| {
+            unsigned
+                .iter()
+                .try_for_each(|(path, target)| editor.add_target(&role, path, *target))
+        };
+        let description = format!("sign {}", unsigned[0].0);
+        match Box::pin(self.submit(app, &description, add)).await? {
+            ChangeOutcome::Published => Ok(()),
+            ChangeOutcome::Pending(id) => {
+                let help = format!(
+                    "another key holder runs 'bulkhead trust approve {id}'; then repeat this command"
+                );
+                let reason = format!("role {role} needs more signatures than this machine can make");
+                Err(CliError::new(
+                    Code::SignaturesMissing,
+                    format!("change {id}"),
+                    reason,
+                    help,
+                ))
+            }
+        }
+    }
+
+    /// Returns those of `targets` that are not signed, and remembers their origins for the review.
+    pub(crate) async fn unsigned(
+        &mut self,
+        targets: &[(String, Target, String)],
+    ) -> Result<Vec<(String, Target)>, CliError> {
+        let mut unsigned = Vec::new();
+        for (path, target, origin) in targets {
+            if self.find(path).await? != Some(*target) {
+                self.origins.insert(path.clone(), origin.clone());
+                unsigned.push((path.clone(), *target));
+            }
+        }
+        Ok(unsigned)
+    }
+
+    fn holds_key_of(&mut self, app: &CliInvocation<'_>, role: &str) -> Result<bool, CliError> {
+        let (roles, keys) = (self.roles()?, self.keys(app)?);
+        Ok(roles
+            .iter()
+            .any(|(name, signers)| name == role && keys.count_of(&signers.keys) > 0))
+    }
+
+    fn role_for(
+        &mut self,
+        app: &CliInvocation<'_>,
+        stack: &str,
+        targets: &[(String, Target)],
+    ) -> Result<String, CliError> {
+        let own_role = role::for_stack(stack);
+        let (has_own_key, has_cluster_key) = (
+            self.holds_key_of(app, &own_role)?,
+            self.holds_key_of(app, role::CLUSTER)?,
+        );
+        match targets.iter().find(|(path, _)| !is_in_stack(path, stack)) {
+            None if has_own_key => Ok(own_role),
+            Some((path, _)) if has_own_key && !has_cluster_key => {
+                let reason = format!(
+                    "the key of stack {stack} cannot sign {path}, which belongs to no stack or to another"
+                );
+                let help = format!(
+                    "store the image in the stack with 'bulkhead image pull --stack {stack}', or have a holder of the \
+                     cluster's key run 'bulkhead trust sign'"
+                );
+                Err(CliError::new(
+                    Code::NoSigningKey,
+                    format!("role {own_role}"),
+                    reason,
+                    help,
+                ))
+            }
+            _ => Ok(role::CLUSTER.to_owned()),
+        }
+    }
+
+    /// Applies `edit` to the current metadata, and then shows, signs and publishes the change. If another change is
+    /// published first, starts over, and asks again only if the difference is no longer the same.
+    pub(crate) async fn submit(
+        &mut self,
+        app: &mut CliInvocation<'_>,
+        description: &str,
+        edit: impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
+    ) -> Result<ChangeOutcome, CliError> {
+        let mut attempts = 1;
+        loop {
+            let prepared = self.remote.read(|repository, files| {
+                let mut editor = RepositoryEditor::new(repository, files);
+                edit(&mut editor)?;
+                Ok(editor.finish(text::now_ms()))
+            });
+            let change = Box::pin(prepared).await?;
+            match Box::pin(self.sign_and_send(app, &text::new_id(), change, description)).await {
+                Err(error) if error.code() == Code::Conflict && attempts < MAX_ATTEMPTS => attempts += 1,
+                outcome => return outcome,
+            }
+            self.remote.refresh(Vec::new()).await?;
+        }
+    }
+
+    /// Shows a change, adds this machine's signatures after a confirmation, and sends it under the ID `id`.
+    pub(crate) async fn sign_and_send(
+        &mut self,
+        app: &mut CliInvocation<'_>,
+        id: &[u8],
+        mut change: MetadataChange,
+        description: &str,
+    ) -> Result<ChangeOutcome, CliError> {
+        let (requirements, review) = self.review(&change).await?;
+        let selected = self.keys(app)?.select(&requirements);
+        if selected.is_empty() {
+            return Err(no_key(&requirements, self.manager_key().ok().as_ref()));
+        }
+        if review != self.confirmed {
+            app.print_stderr(lines(&review).trim_end());
+            if !self.keys(app)?.includes_pipeline_key(&selected) {
+                app.confirm("Sign this change?")?;
+            }
+            self.confirmed = review;
+        }
+        let keys = self.keys(app)?;
+        keys.sign(&mut change, &requirements)?;
+        keys.save_generated()?;
+        self.send(app, id, &change, description).await
+    }
+
+    /// Returns the signatures that a change needs, and the lines that describe it.
+    pub(crate) async fn review(
+        &mut self,
+        change: &MetadataChange,
+    ) -> Result<(Vec<SignatureRequirement>, Vec<String>), CliError> {
+        let origins = &self.origins;
+        let review = self.remote.read(|repository, files| {
+            let requirements = change.requirements(repository, files)?;
+            let review = describe(
+                change,
+                &requirements,
+                repository,
+                files,
+                ReviewScope::Differences,
+                origins,
+            )?;
+            Ok((requirements, review))
+        });
+        Box::pin(review).await
+    }
+
+    /// Sends a change with the signatures that it has, and tells the user the outcome.
+    pub(crate) async fn send(
+        &mut self,
+        app: &mut CliInvocation<'_>,
+        id: &[u8],
+        change: &MetadataChange,
+        description: &str,
+    ) -> Result<ChangeOutcome, CliError> {
+        if !send(&mut self.remote.connection, id, change, description).await? {
+            let id = text::short(&text::id(id));
+            app.print_stderr(&format!(
+                "the change is pending, and has no effect until other key holders run 'bulkhead trust approve {id}'"
+            ));
+            return Ok(ChangeOutcome::Pending(id));
+        }
+        // Pin the new versions, so that a manager cannot take the change back.
+        self.remote.refresh(Vec::new()).await?;
+        let verified = self.remote.read(|repository, files| {
+            change
+                .files
+                .keys()
+                .try_for_each(|name| repository.role_file(name, files).map(drop))
+        });
+        Box::pin(verified).await?;
+        self.policy = self.remote.repository().policy()?;
+        app.info("the change is signed and published");
+        Ok(ChangeOutcome::Published)
+    }
+}
+
+fn is_in_stack(path: &str, stack: &str) -> bool {
+    path.starts_with(&format!("stacks/{stack}/"))
+}
+
+/// Returns the error for a change to which this machine can add no signature.
+pub(crate) fn no_key(requirements: &[SignatureRequirement], manager_key: Option<&PublicKey>) -> CliError {
+    let unmet = Vec::from_iter(requirements.iter().filter(|requirement| !requirement.is_met()));
+    let is_managers = |requirement: &&SignatureRequirement| {
+        manager_key.is_some_and(|key| requirement.signers.keys.contains(key))
+    };
+    let Some(needed) = unmet.iter().find(|requirement| !is_managers(requirement)) else {
+        let reason = "the managers hold the keys for this change";
+        return CliError::new(
+            Code::NoSigningKey,
+            "trust",
+            reason,
+            "create your own keys with 'bulkhead trust init'",
+        );
+    };
+    let missing = needed
+        .signers
+        .keys
+        .iter()
+        .filter(|key| !needed.signed_by.contains(key));
+    let reason = format!(
+        "this machine has none of the keys that can still sign: {}",
+        Vec::from_iter(missing.map(PublicKey::to_string)).join(", ")
+    );
+    let help = format!(
+        "add the key to ssh-agent, set {SIGNING_KEY_VARIABLE} or pass 'trust --signing-key FILE'; a key holder can add \
+         your key with 'bulkhead trust signer add'"
+    );
+    CliError::new(Code::NoSigningKey, format!("role {}", needed.role), reason, help)
+}
