@@ -277,6 +277,10 @@ codes! {
     AuditQuota = "BH-E0270", Denied, "audit quota exceeded";
     /// A change to the trust metadata is malformed, has expired, or would leave a role that clients cannot verify.
     TrustChangeRejected = "BH-E0300", Failed, "trust change rejected";
+    /// The trust level requires a signature that an image or a service definition does not have.
+    NotSigned = "BH-E0330", Denied, "not signed";
+    /// An image or a service definition is revoked, or the metadata that lists it is stale or invalid.
+    TrustDenied = "BH-E0331", Denied, "denied by the trust policy";
     /// A bug in this binary or in the cluster.
     Internal = "BH-E0150", Failed, "internal error";
 }

@@ -34,7 +34,9 @@ impl Code {
             Code::BadField | Code::OverLimit | Code::Invalid => tonic::Code::InvalidArgument,
             Code::BadRoot | Code::BadCertificateRequest => tonic::Code::InvalidArgument,
             Code::Denied | Code::UnknownCaller | Code::CertificateTime => tonic::Code::PermissionDenied,
-            Code::NotShared | Code::OtherOwner => tonic::Code::PermissionDenied,
+            Code::NotShared | Code::OtherOwner | Code::NotSigned | Code::TrustDenied => {
+                tonic::Code::PermissionDenied
+            }
             Code::UserExpired | Code::LoginTokenRejected | Code::OutlivesIssuer => {
                 tonic::Code::PermissionDenied
             }

@@ -1,5 +1,6 @@
 //! OCI images as files: packs a static binary into an image, and reads layouts written by any tool.
 
+mod admission;
 mod command;
 mod elf;
 mod exchange;
@@ -8,6 +9,7 @@ mod load;
 mod pack;
 mod resolve;
 
+pub(crate) use admission::report_admitted;
 pub(crate) use command::{ImageCommand, run};
 pub(crate) use exchange::find;
 pub(crate) use load::{ImageDestination, load_as, store};

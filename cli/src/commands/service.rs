@@ -14,7 +14,7 @@ pub(crate) mod value;
 
 use bulkhead_proto::object::{self, StateObject as _, rollback_target, with_task_template};
 use bulkhead_proto::wire::{
-    CreateServiceRequest, Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion,
+    ChangeResponse, CreateServiceRequest, Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion,
     UpdateServiceRequest, UpdateState,
 };
 use clap::{Args, Subcommand};
@@ -190,9 +190,10 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     let owned = owner.qualify(app, &mut connection, &spec.name).await?;
     (spec.stack, spec.name) = (owned.prefix(), owned.name);
     image::resolve(app, &mut connection, &spec.stack, &spec.image_name, pull_policy).await?;
-    let id = send_create(&mut connection, &spec).await?;
+    let created = send_create(&mut connection, &spec).await?;
+    image::report_admitted(app, &created.admitted_images);
     // Print the id first, so that a user who interrupts the wait still has it.
-    app.print(&format!("{}\n", text::id(&id)))?;
+    app.print(&format!("{}\n", text::id(&created.id)))?;
     wait_for(app, &mut connection, &[spec.name], waiting).await
 }
 
@@ -217,10 +218,11 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         let stack = newest(&connection.get(&update.service).await?).stack;
         image::resolve(app, &mut connection, &stack, image, update.pull.policy()).await?;
     }
-    let spec = Box::pin(apply(&mut connection, &update.service, |spec| {
+    let (spec, response) = Box::pin(send_update(&mut connection, &update.service, |spec| {
         update.changes.apply(spec)
     }))
     .await?;
+    image::report_admitted(app, &response.admitted_images);
     if update.changes.image.is_some() {
         let after = newest(&connection.get(&update.service).await?);
         if let Some(message) = image::describe_digest_change(&before, &after) {
@@ -324,19 +326,20 @@ pub(crate) async fn wait_for(
     wait::with_timeout(waiting.patience, &subject, &help, all).await
 }
 
-/// Creates a service, and returns its ID.
+/// Creates a service.
 pub(crate) async fn send_create(
     connection: &mut ApiConnection,
     spec: &ServiceSpec,
-) -> Result<Vec<u8>, CliError> {
+) -> Result<ChangeResponse, CliError> {
     let request = CreateServiceRequest {
         request_id: text::new_id().to_vec(),
         service_id: text::new_id().to_vec(),
         spec: Some(spec.clone()),
     };
     let subject = format!("service {}", spec.name);
-    let created = connection.change(&subject, request, Control::create_service);
-    Ok(created.await?.id)
+    connection
+        .change(&subject, request, Control::create_service)
+        .await
 }
 
 /// Changes the current spec of a service, and returns the changed spec. Managers also modify a service during
@@ -346,6 +349,15 @@ pub(crate) async fn apply(
     selector: &str,
     change: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
 ) -> Result<ServiceSpec, CliError> {
+    Ok(send_update(connection, selector, change).await?.0)
+}
+
+/// Like [`apply`], and also returns the managers' response.
+async fn send_update(
+    connection: &mut ApiConnection,
+    selector: &str,
+    change: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
+) -> Result<(ServiceSpec, ChangeResponse), CliError> {
     let subject = format!("service {selector}");
     let mut tries = 1;
     loop {
@@ -363,7 +375,7 @@ pub(crate) async fn apply(
             .await
         {
             Err(error) if error.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
-            response => return response.map(|_| spec),
+            response => return response.map(|response| (spec, response)),
         }
     }
 }

@@ -259,6 +259,7 @@ async fn deploy(
         storage::remove_volumes(app, &mut connection, &created_volumes).await;
     }
     let response = response?;
+    image::report_admitted(app, &response.admitted_images);
     print_object_changes(app, &response, &volumes)?;
     for change in &response.changes {
         if change.orphaned {

@@ -6,6 +6,7 @@
 //! The authorization layer has already run: the caller is in the request's [`Principal`], and the Raft replica was up
 //! to date.
 
+mod admission;
 mod audit;
 mod backup;
 mod change;
@@ -97,6 +98,9 @@ pub(crate) struct ControlService {
     pub(crate) ca: ClusterCa,
     /// The other managers, for reaching the workers connected to them.
     pub(crate) peers: PeerManagers,
+    /// Held while a request checks its images, and until it has committed the trust metadata that it signed. Such commits
+    /// conflict with each other, so they take turns.
+    pub(crate) signing_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl ControlService {
@@ -534,7 +538,7 @@ impl Service for ControlService {
         request: Request<wire::CreateImageRequest>,
     ) -> ControlResult<ChangeResponse> {
         let (caller, request) = split(request)?;
-        self.add_image(&caller, &request, images::ImageOrigin::Loaded)
+        self.add_image(&caller, &request, images::ImageOrigin::Loaded, Vec::new())
             .await
             .map(Response::new)
     }

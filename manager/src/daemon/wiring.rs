@@ -147,6 +147,7 @@ impl ManagerComponents {
             context: context.clone(),
             registry: registry.clone(),
             ca: self.ca.clone(),
+            signing_turn: Arc::default(),
             peers: self.peers.clone(),
         };
         let enrollment =

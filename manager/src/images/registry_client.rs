@@ -6,6 +6,7 @@
 
 mod exchange;
 mod http;
+mod signatures;
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -27,6 +28,7 @@ use self::http::{AllowedAddresses, HttpUrl, RegistryResponse, RequestOptions};
 use super::{BlobError, ImageError};
 
 pub(crate) use exchange::{ImageTransfer, TransferProgress};
+pub(crate) use signatures::ExpectedPublishers;
 
 /// Maximum number of consecutive redirects. Storage services need one or two.
 const MAX_REDIRECTS: usize = 5;

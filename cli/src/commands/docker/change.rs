@@ -107,7 +107,7 @@ async fn create_service(session: &DockerClientSession, body: &Value) -> HandlerR
     )
     .await?;
     let id = match spec.stack.is_empty() {
-        true => service::send_create(&mut connection, &spec).await?,
+        true => service::send_create(&mut connection, &spec).await?.id,
         // Create a stack's service the way 'bulkhead stack deploy' does, so that all clients see it as part
         // of the stack.
         false => {

@@ -2,13 +2,14 @@
 
 use std::future::ready;
 
-use bulkhead_platform::environment::random;
+use bulkhead_platform::environment::{blocking, random};
 use bulkhead_proto::RequestId;
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{self, ChangeResponse, Cluster, Kind, RejectionCode};
+use bulkhead_proto::wire::{self, AdmittedImage, ChangeResponse, Cluster, Kind, Outcome, RejectionCode};
 use bulkhead_raft::state::{ObjectKey, State};
 use tonic::{Request, Response, Status};
 
+use super::admission::{ImageAdmission, admit_images, starts_images};
 use super::change::{
     MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, meta, plan_if_retry, rejected, request_id,
 };
@@ -19,6 +20,9 @@ use crate::auth::ownership;
 use crate::plan::AtomicChangeSet;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::internal;
+
+/// Maximum number of attempts to commit new trust metadata. Each manager makes one attempt at a time, and one of them succeeds.
+const MAX_SIGNING_ATTEMPTS: usize = 32;
 
 /// A control API request that changes the cluster state.
 pub(super) trait WriteRequest {
@@ -99,15 +103,23 @@ impl ControlService {
             let state = self.view(caller);
             let plan = decide(state.clone()).await?;
             let id = plan.id.clone();
-            let (index, state) = if plan.changes.is_empty() {
+            let (committed, state) = if plan.changes.is_empty() {
                 check_unchanged_object(&state, caller, kind, &id)?;
-                (Some(state.index()), state)
+                (Some((state.index(), Vec::new())), state)
             } else {
-                (self.commit(caller, request, kind, plan).await?, self.view(caller))
+                (
+                    self.admit_and_commit(caller, request, kind, plan).await?,
+                    self.view(caller),
+                )
             };
-            if let Some(index) = index {
+            if let Some((index, admitted_images)) = committed {
                 let version = meta(&state, kind, &id).map_or(index, |meta| meta.version);
-                return Ok(ChangeResponse { index, id, version });
+                return Ok(ChangeResponse {
+                    index,
+                    id,
+                    version,
+                    admitted_images,
+                });
             }
         }
         Err(conflict_error("the object"))
@@ -122,22 +134,24 @@ impl ControlService {
         kind: Kind,
         plan: PlannedTransaction,
     ) -> Result<Option<u64>, Status> {
+        let committed = self.admit_and_commit(caller, request, kind, plan).await?;
+        Ok(committed.map(|(index, _)| index))
+    }
+
+    /// Like [`ControlService::commit`], and also returns the images that the plan's services start to use.
+    pub(super) async fn admit_and_commit(
+        &self,
+        caller: &Principal,
+        request: RequestId,
+        kind: Kind,
+        plan: PlannedTransaction,
+    ) -> Result<Option<(u64, Vec<AdmittedImage>)>, Status> {
         if plan.changes.is_empty() {
-            return Ok(Some(self.state().index()));
+            return Ok(Some((self.state().index(), Vec::new())));
         }
         ownership::check_changes(&self.state(), &caller.access, &plan.changes)?;
         let plan = super::stack_limits::enforce(&self.state(), &caller.access, plan)?;
-        let mut step = AtomicChangeSet {
-            preconditions: plan.preconditions,
-            changes: plan.changes,
-        };
-        step.preconditions.extend(super::audit::quota(&caller.access));
-        let outcome = self
-            .context
-            .proposer
-            .propose_for_client(&caller.actor, request, step)
-            .await;
-        let outcome = outcome.map_err(|error| propose_error_status(&error))?;
+        let (outcome, admitted) = Box::pin(self.propose_with_signatures(caller, request, &plan)).await?;
         match &outcome.rejection {
             Some(rejection) if rejection.code() == RejectionCode::Stale => Ok(None),
             Some(rejection) => {
@@ -152,9 +166,59 @@ impl ControlService {
                 let kind = kind.as_str_name();
                 let object = id_text(&plan.id);
                 tracing::info!(target: "audit", actor = caller.actor, kind, object, index = outcome.index, "changed by a user");
-                Ok(Some(outcome.index))
+                Ok(Some((outcome.index, admitted)))
             }
         }
+    }
+
+    /// Proposes a plan together with the trust metadata that its images need. Signs again if other metadata is published first.
+    async fn propose_with_signatures(
+        &self,
+        caller: &Principal,
+        request: RequestId,
+        plan: &PlannedTransaction,
+    ) -> Result<(Outcome, Vec<AdmittedImage>), Status> {
+        let mut turn = None;
+        for _ in 0..MAX_SIGNING_ATTEMPTS {
+            let mut admission = ImageAdmission::default();
+            if starts_images(&self.state(), &plan.changes) {
+                if turn.is_none() {
+                    turn = Some(self.signing_turn.lock().await);
+                }
+                // Verifying and signing would delay the other tasks of this thread.
+                let (control, changes) = (self.clone(), plan.changes.clone());
+                let admit = move || admit_images(&control.state(), &changes, &control.context.key_ring, control.now());
+                admission = blocking(admit).await.map_err(|error| internal("cannot check the images", &error))??;
+            }
+            if let Some((_, denial)) = admission.denials.into_iter().next() {
+                return Err(denial);
+            }
+            let signs = !admission.signing.changes.is_empty();
+            if !signs {
+                turn = None;
+            }
+            let mut step = AtomicChangeSet {
+                preconditions: plan.preconditions.clone(),
+                changes: plan.changes.clone(),
+            };
+            step.preconditions.extend(admission.signing.preconditions);
+            step.preconditions.extend(super::audit::quota(&caller.access));
+            step.changes.extend(admission.signing.changes);
+            let outcome = self
+                .context
+                .proposer
+                .propose_for_client(&caller.actor, request, step)
+                .await;
+            let outcome = outcome.map_err(|error| propose_error_status(&error))?;
+            let is_overtaken = outcome.rejection.as_ref().is_some_and(|rejection| {
+                let kind = rejection.object.as_ref().map(wire::ObjectRef::kind);
+                rejection.code() == RejectionCode::Stale && kind == Some(Kind::TrustFile)
+            });
+            if !(signs && is_overtaken) {
+                return Ok((outcome, admission.admitted));
+            }
+        }
+        Err(conflict_error("the trust metadata"))
     }
 
     /// Generates a request id for a change that the manager makes on its own, without a client request.

@@ -3,7 +3,7 @@
 
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::selector::{self, NameError};
-use bulkhead_proto::wire::{ChangeResponse, CreateImageRequest, Image};
+use bulkhead_proto::wire::{ChangeResponse, CreateImageRequest, Image, ImageSignature};
 use bulkhead_proto::{Code, Digest, stack_name};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -80,6 +80,9 @@ fn plan_store(
             .unwrap_or_default(),
         ..reused.unwrap_or(image).clone()
     };
+    if !image.signatures.is_empty() {
+        new.signatures.clone_from(&image.signatures);
+    }
     (new.pulled, new.pulled_at) = match origin {
         ImageOrigin::Loaded => (false, 0),
         ImageOrigin::Pulled => (current.is_none_or(|current| current.pulled), now_ms),
@@ -201,6 +204,7 @@ impl ControlService {
         caller: &Principal,
         request: &CreateImageRequest,
         origin: ImageOrigin,
+        signatures: Vec<ImageSignature>,
     ) -> Result<ChangeResponse, Status> {
         let root = images::parse_digest(&request.manifest_digest)?;
         let name = stored_name(caller, &request.stack, &request.name)?;
@@ -217,6 +221,7 @@ impl ControlService {
             manifest.stack.clone_from(&request.stack);
         }
         (image.id, image.name, image.stack) = (id, name, request.stack.clone());
+        image.signatures = signatures;
         let naming = if request.stage {
             ImageNaming::Staged
         } else {

@@ -17,7 +17,7 @@ use tonic::Status;
 use super::change::request_id;
 use super::images::ImageOrigin;
 use super::object::{StateObject as _, find};
-use super::{ControlService, check, cluster, images, registries};
+use super::{ControlService, admission, check, cluster, images, registries};
 use crate::auth::authz::Principal;
 use crate::images::registry_client::{ImageTransfer, RemoteRegistry, RemoteRegistryError, TransferProgress};
 
@@ -44,9 +44,18 @@ pub(super) fn pull(
     let stored_name = images::stored_name(&caller, &request.stack, name)?;
     let name = check::image_name(name)?;
     let exchange = exchange(&control, &caller, &request.stack, &request.reference)?;
+    let publishers = admission::expected_publishers(&control.state(), &name)?;
     Ok(stream_progress(exchange.progress.clone(), async move {
-        let root = exchange.resolve().await;
-        let root = root.map_err(|error| transfer_error(&exchange, &name, error))?;
+        let resolved = async {
+            let root = exchange.resolve().await?;
+            match &publishers {
+                Some(publishers) => Box::pin(exchange.signed_root(root, publishers)).await,
+                None => Ok((root, Vec::new())),
+            }
+        };
+        let (root, signatures) = resolved
+            .await
+            .map_err(|error| transfer_error(&exchange, &name, error))?;
         let digest = Digest::of(&root);
         let state = control.state();
         images::check_name(&state, &stored_name, digest, origin)?;
@@ -54,8 +63,10 @@ pub(super) fn pull(
             return Ok((ChangeResponse::default(), digest));
         }
         // A copy of the cluster's image would only replace the tasks of the stack.
-        let is_current =
-            |image: &&Image| origin == ImageOrigin::Pulled && image.manifest_digest == digest.as_bytes();
+        let is_current = |image: &&Image| {
+            let has_signatures = signatures.is_empty() || image.signatures == signatures;
+            origin == ImageOrigin::Pulled && image.manifest_digest == digest.as_bytes() && has_signatures
+        };
         if state.named::<Image>(&stored_name).is_none()
             && let Some(image) = state.named::<Image>(&name).filter(is_current)
         {
@@ -76,7 +87,12 @@ pub(super) fn pull(
             manifest_size: root.len() as u64,
             stack: request.stack,
         };
-        Ok((control.add_image(&caller, &create_request, origin).await?, digest))
+        Ok((
+            control
+                .add_image(&caller, &create_request, origin, signatures)
+                .await?,
+            digest,
+        ))
     }))
 }
 

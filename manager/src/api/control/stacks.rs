@@ -22,7 +22,7 @@ use tonic::Status;
 use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
 use super::object::{StateObject, current_spec};
 use super::services::{self, SpecResolutionContext, check_port_conflicts, in_use, revised};
-use super::{ControlService, check, stack_limits};
+use super::{ControlService, admission, check, stack_limits};
 use crate::auth::authz::Principal;
 use crate::auth::ownership;
 use crate::controllers::orchestrator::revision;
@@ -73,14 +73,16 @@ impl ControlService {
                 now_ms: self.now(),
             };
             let deployment = plan_deployment(&state, request, &context)?;
-            let index = if request.dry_run || deployment.plan.changes.is_empty() {
-                Some(state.index())
+            let committed = if request.dry_run || deployment.plan.changes.is_empty() {
+                Some((state.index(), Vec::new()))
             } else {
-                self.commit(caller, id, Kind::Service, deployment.plan).await?
+                self.admit_and_commit(caller, id, Kind::Service, deployment.plan)
+                    .await?
             };
-            if let Some(index) = index {
+            if let Some((index, admitted_images)) = committed {
                 return Ok(DeployStackResponse {
                     index,
+                    admitted_images,
                     changes: deployment.changes,
                     object_changes: deployment.object_changes,
                     problems: deployment.problems,
@@ -120,9 +122,11 @@ fn plan_deployment(
     let plan = add_services(state, objects.plan, written);
     with.collect(check_size(&plan))?;
     problems.extend(take_problems(&with, ""));
-    // The commit checks the limits of a real deployment.
+    // The commit checks the limits and the images of a real deployment.
     if request.dry_run {
-        let violations = stack_limits::violations(state, context.access, &plan.changes);
+        let mut violations = stack_limits::violations(state, context.access, &plan.changes);
+        violations
+            .extend(admission::admit_images(state, &plan.changes, context.ring, context.now_ms)?.denials);
         problems.extend(
             violations
                 .iter()

@@ -92,7 +92,7 @@ impl ImageTransfer {
     }
 
     /// Returns an index or manifest from this manager's store, or else from the registry.
-    async fn fetch_manifest(&self, digest: Digest) -> Result<Vec<u8>, RemoteRegistryError> {
+    pub(super) async fn fetch_manifest(&self, digest: Digest) -> Result<Vec<u8>, RemoteRegistryError> {
         if self.local.may_use(digest)
             && let Ok(content) = self.local.store.read_document(digest).await
         {
@@ -242,7 +242,7 @@ impl ImageTransfer {
     }
 
     /// Sends a request for a path in the image's repository.
-    async fn send(
+    pub(super) async fn send(
         &self,
         path: &str,
         request: &RequestOptions<'_>,

@@ -9,6 +9,7 @@ use bulkhead_oci::{ContentDescriptor, OciImageIndex, OciManifest, media_type};
 use bulkhead_proto::limits;
 use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::wire::Image;
+use bulkhead_trust::{Ed25519Signer, Signer, cosign};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming as Body;
@@ -144,6 +145,106 @@ async fn restricted_pull_does_not_take_a_blob_of_another_stack_from_the_store() 
         matches!(refused, Err(RemoteRegistryError::NotFound)),
         "{refused:?}"
     );
+}
+
+/// Returns the files with which a registry serves a simple signing signature of `digest` for `a/web`, by their paths.
+fn signature_files(signer: &dyn Signer, digest: Digest) -> [(String, Vec<u8>); 2] {
+    let payload = serde_json::json!({ "critical": {
+        "type": "cosign container image signature",
+        "identity": { "docker-reference": "a/web" },
+        "image": { "docker-manifest-digest": digest.to_string() },
+    } });
+    let payload = payload.to_string().into_bytes();
+    let signature = BASE64.encode(&signer.sign(&payload).expect("signed"));
+    let manifest = serde_json::json!({ "layers": [{
+        "mediaType": "application/vnd.dev.cosign.simplesigning.v1+json",
+        "digest": Digest::of(&payload).to_string(),
+        "size": payload.len(),
+        "annotations": { "dev.cosignproject.cosign/signature": signature },
+    }] });
+    [
+        (
+            format!("manifests/{}", cosign::signature_tag(digest)),
+            manifest.to_string().into_bytes(),
+        ),
+        (format!("blobs/{}", Digest::of(&payload)), payload),
+    ]
+}
+
+/// Looks for a signature of `root` by `signer` in a registry that has `files`.
+async fn signed_root(root: &[u8], files: Vec<(String, Vec<u8>)>, signer: &dyn Signer) -> (Vec<u8>, usize) {
+    let (remote, _serving) = serve(move |_, request| {
+        match files
+            .iter()
+            .find(|(path, _)| request.uri().path().ends_with(path.as_str()))
+        {
+            Some((_, content)) => reply(200, &[], content.clone()),
+            None => reply(404, &[], ""),
+        }
+    })
+    .await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let transfer = transfer(remote, &directory);
+    let publishers = ExpectedPublishers {
+        name: transfer.reference.clone(),
+        keys: vec![signer.public_key().clone()],
+    };
+    let found = transfer.signed_root(root.to_vec(), &publishers).await;
+    let (root, signatures) = found.expect("the registry responds");
+    (root, signatures.len())
+}
+
+#[tokio::test]
+async fn pull_keeps_only_the_platforms_that_a_publisher_has_signed() {
+    let signer = Ed25519Signer::from_seed(&[1; 32]);
+    let [amd64, arm64] = ["amd64", "arm64"].map(|architecture| {
+        SingleLayerImage::new(b"a layer", architecture, &serde_json::json!({}))
+            .manifest
+            .into_bytes()
+    });
+    let manifests = vec![index::entry(&amd64, "amd64"), index::entry(&arm64, "arm64")];
+    let root = OciImageIndex { manifests }.to_json().into_bytes();
+    for (signed, expected) in [
+        (vec![&root], (&root, 1)),
+        (vec![&amd64, &arm64], (&root, 2)),
+        (vec![&amd64], (&amd64, 1)),
+        (vec![], (&root, 0)),
+    ] {
+        let platforms = [&amd64, &arm64]
+            .map(|manifest| (format!("manifests/{}", Digest::of(manifest)), manifest.clone()));
+        let signatures = signed
+            .iter()
+            .flat_map(|content| signature_files(&signer, Digest::of(content)));
+        let (stored, count) = signed_root(&root, signatures.chain(platforms).collect(), &signer).await;
+        assert_eq!((&stored, count), expected);
+    }
+}
+
+#[tokio::test]
+async fn signature_is_found_through_the_referrers_api_or_its_tag_but_only_for_the_expected_key() {
+    let (publisher, stranger) = (
+        Ed25519Signer::from_seed(&[1; 32]),
+        Ed25519Signer::from_seed(&[2; 32]),
+    );
+    let digest = Digest::of(&manifest());
+    let [(_, referrer), blob] = signature_files(&publisher, digest);
+    let manifests = vec![
+        index::entry(b"a missing manifest", "amd64"),
+        index::entry(&referrer, "amd64"),
+    ];
+    let list = OciImageIndex { manifests }.to_json().into_bytes();
+    for path in [
+        format!("referrers/{digest}"),
+        format!("manifests/{}", cosign::referrers_tag(digest)),
+    ] {
+        let files = vec![
+            (path, list.clone()),
+            (format!("manifests/{}", Digest::of(&referrer)), referrer.clone()),
+            blob.clone(),
+        ];
+        assert_eq!(signed_root(&manifest(), files.clone(), &publisher).await.1, 1);
+        assert_eq!(signed_root(&manifest(), files, &stranger).await.1, 0);
+    }
 }
 
 /// Starts a registry in which the tag names an index with these architectures. It holds the blobs of `available` only,

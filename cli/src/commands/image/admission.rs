@@ -1,0 +1,36 @@
+//! Tells the user which signatures allow the images of a changed service to run.
+
+use bulkhead_proto::wire::{AdmissionReason, AdmittedImage};
+
+use super::exchange::digest;
+use crate::app::CliInvocation;
+
+/// Prints one line for each image that the managers have admitted.
+pub(crate) fn report_admitted(app: &mut CliInvocation<'_>, images: &[AdmittedImage]) {
+    for image in images {
+        app.info(&describe(image));
+    }
+}
+
+fn describe(image: &AdmittedImage) -> String {
+    let (name, new, signers) = (&image.name, digest(&image.digest), image.signers.join(", "));
+    let versions = format!(
+        "role {} version {}, root version {}",
+        image.role, image.role_version, image.root_version
+    );
+    match image.reason() {
+        AdmissionReason::Pinned if image.previous_digest.is_empty() => {
+            format!("{name} pinned to {new}, first use (managers' key {signers}; {versions})")
+        }
+        AdmissionReason::Pinned => {
+            let old = digest(&image.previous_digest);
+            format!("{name} pinned to {new} instead of {old} (managers' key {signers}; {versions})")
+        }
+        AdmissionReason::Publisher => {
+            format!("{name} is {new}, signed by publisher key {signers} ({versions})")
+        }
+        AdmissionReason::Signed | AdmissionReason::Unspecified => {
+            format!("{name} is {new}, signed by key {signers} ({versions})")
+        }
+    }
+}
