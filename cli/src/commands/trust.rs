@@ -4,6 +4,7 @@ mod content;
 mod export;
 mod init;
 mod pending;
+mod publishers;
 mod signers;
 mod status;
 
@@ -59,6 +60,9 @@ enum TrustCommand {
     /// Manage the keys that may sign a role
     #[command(subcommand)]
     Signer(signers::SignerCommand),
+    /// Manage the publishers whose cosign signatures allow an image to run
+    #[command(subcommand)]
+    Publisher(publishers::PublisherCommand),
     /// Create a signing key on this machine, and print its public key for 'trust signer add'
     Keygen,
     /// Replace a key of a role with a new one
@@ -115,6 +119,7 @@ pub(crate) async fn run(args: TrustArgs, app: &mut CliInvocation<'_>) -> Result<
         TrustCommand::Sign(args) => Box::pin(content::sign(app, args)).await?,
         TrustCommand::Revoke(args) => Box::pin(content::revoke(app, args)).await?,
         TrustCommand::Signer(command) => Box::pin(signers::run(app, command)).await?,
+        TrustCommand::Publisher(command) => Box::pin(publishers::run(app, command)).await?,
         TrustCommand::Keygen => signers::generate_key(app)?,
         TrustCommand::Rotate(args) => Box::pin(signers::rotate(app, args)).await?,
         TrustCommand::Renew { roles } => Box::pin(signers::renew(app, roles)).await?,
