@@ -12,7 +12,7 @@ const REQUIRED_TOOLS: [&str; 5] = ["umoci", "busybox", "skopeo", "docker-registr
 /// The registry's htpasswd file: user `me` with the password `secret`, as `htpasswd -B` writes it.
 const USERS: &str = "me:$2y$05$BYabf6rc6OMFOQQoCXdc5.GALaa4V0CSVHEc3Jl2OvOXB3kva/Z5K\n";
 
-struct KillOnDrop(Child);
+pub(crate) struct KillOnDrop(pub(crate) Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {

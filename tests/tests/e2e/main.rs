@@ -31,6 +31,7 @@ mod external_signer;
 mod host_access;
 mod hosts;
 mod image_updates;
+mod interop_cosign;
 mod interop_image;
 mod interop_registry;
 mod join_tokens;
