@@ -36,7 +36,11 @@ fn start_registry(cluster: &TestCluster, address: &str) -> KillOnDrop {
     let path = cluster.directory().join("registry.yml");
     fs::write(&path, config.to_string()).expect("write the registry config");
     let mut command = Command::new("docker-registry");
-    command.arg("serve").arg(path).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+        .arg("serve")
+        .arg(path)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     let registry = KillOnDrop(command.spawn().expect("it starts"));
     eventually("the registry responds", || get(address, "/v2/"));
     registry
@@ -52,9 +56,13 @@ fn publisher_rule_admits_only_images_that_cosign_or_skopeo_signed_with_its_key()
     let address = format!("{}.200:5000", cluster.network());
     let registry = start_registry(&cluster, &address);
     build(cluster.directory(), &cluster.directory().join("layout"));
-    let write = |name: &str, content: &str| fs::write(cluster.directory().join(name), content).expect("written");
+    let write =
+        |name: &str, content: &str| fs::write(cluster.directory().join(name), content).expect("written");
     fs::create_dir(cluster.directory().join("registries.d")).expect("created");
-    write("registries.d/default.yaml", "default-docker:\n  use-sigstore-attachments: true\n");
+    write(
+        "registries.d/default.yaml",
+        "default-docker:\n  use-sigstore-attachments: true\n",
+    );
     write("passphrase", "");
     write("predicate.json", "{}");
     for arguments in [
@@ -66,24 +74,53 @@ fn publisher_rule_admits_only_images_that_cosign_or_skopeo_signed_with_its_key()
         tool(&cluster, &format!("cosign {arguments}"));
     }
     cluster.ok(&format!("registry login {address} --plain-http"));
-    let with_passphrase = |line: &str| CommandOutput::run(cluster.command(line).env("BULKHEAD_PASSPHRASE", "correct horse"), b"");
+    let with_passphrase = |line: &str| {
+        CommandOutput::run(
+            cluster.command(line).env("BULKHEAD_PASSPHRASE", "correct horse"),
+            b"",
+        )
+    };
     with_passphrase("trust init -y --level images").success();
-    with_passphrase(&format!("trust publisher add -y {address}/acme/* --key cosign.pub")).success();
+    with_passphrase(&format!(
+        "trust publisher add -y {address}/acme/* --key cosign.pub"
+    ))
+    .success();
 
     let skopeo_signs = " --sign-by-sigstore-private-key cosign.key --sign-passphrase-file passphrase";
     for (name, skopeo_flags, cosign_command, is_admitted) in [
         ("bundle", "", format!("sign --key cosign.key {OFFLINE}"), true),
-        ("simple", "", format!("sign --key cosign.key {SIMPLE_SIGNING}"), true),
+        (
+            "simple",
+            "",
+            format!("sign --key cosign.key {SIMPLE_SIGNING}"),
+            true,
+        ),
         ("skopeo", skopeo_signs, String::new(), true),
         ("unsigned", "", String::new(), false),
-        ("stranger", "", format!("sign --key stranger.key {OFFLINE}"), false),
-        ("attested", "", format!("attest --key cosign.key --predicate predicate.json {OFFLINE}"), false),
+        (
+            "stranger",
+            "",
+            format!("sign --key stranger.key {OFFLINE}"),
+            false,
+        ),
+        (
+            "attested",
+            "",
+            format!("attest --key cosign.key --predicate predicate.json {OFFLINE}"),
+            false,
+        ),
     ] {
         let image = format!("{address}/acme/{name}:1");
         let copy = "skopeo --registries.d registries.d copy --insecure-policy --dest-tls-verify=false";
-        tool(&cluster, &format!("{copy}{skopeo_flags} oci:layout:busybox docker://{image}"));
+        tool(
+            &cluster,
+            &format!("{copy}{skopeo_flags} oci:layout:busybox docker://{image}"),
+        );
         if !cosign_command.is_empty() {
-            tool(&cluster, &format!("cosign {cosign_command} -y --allow-http-registry {image}"));
+            tool(
+                &cluster,
+                &format!("cosign {cosign_command} -y --allow-http-registry {image}"),
+            );
         }
         let created = cluster.run(&format!("service create -d --name {name} {image}"));
         if is_admitted {

@@ -70,8 +70,16 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, command: PublisherCommand) 
                     && key.as_ref().is_none_or(|id| rule.key.id().starts_with(id))
             };
             if !session.policy().publishers.iter().any(is_selected) {
-                let (subject, help) = (format!("publisher {repositories}"), "'bulkhead trust publisher ls' lists the rules");
-                return Err(CliError::new(Code::NotFound, subject, "there is no such rule", help));
+                let (subject, help) = (
+                    format!("publisher {repositories}"),
+                    "'bulkhead trust publisher ls' lists the rules",
+                );
+                return Err(CliError::new(
+                    Code::NotFound,
+                    subject,
+                    "there is no such rule",
+                    help,
+                ));
             }
             let description = format!("remove the publisher of {repositories}");
             let remove = |rules: &mut Vec<PublisherRule>| rules.retain(|rule| !is_selected(rule));
@@ -91,7 +99,10 @@ async fn change_rules(
 ) -> Result<(), CliError> {
     session.require_key_holders()?;
     // The verified root says which key the managers have.
-    let managers = session.roles()?.into_iter().find(|(name, _)| name == role::SNAPSHOT);
+    let managers = session
+        .roles()?
+        .into_iter()
+        .find(|(name, _)| name == role::SNAPSHOT);
     let (_, managers) = managers.ok_or_else(|| TrustError::Missing {
         role: role::SNAPSHOT.to_owned(),
     })?;
@@ -108,7 +119,10 @@ fn edit_rules(
     let mut policy = editor.document(role::TARGETS)?.policy()?;
     change(&mut policy.publishers);
     editor.set_policy(&policy)?;
-    let patterns = policy.publishers.iter().filter_map(|rule| path::repository_patterns(&rule.repositories).ok());
+    let patterns = policy
+        .publishers
+        .iter()
+        .filter_map(|rule| path::repository_patterns(&rule.repositories).ok());
     let mut patterns: Vec<String> = patterns.flatten().collect();
     patterns.sort_unstable();
     patterns.dedup();
