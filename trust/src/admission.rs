@@ -6,7 +6,10 @@ use bulkhead_proto::text::printable;
 use bulkhead_proto::{Digest, stack_name, wire};
 
 use crate::document::format_time;
-use crate::{ExpiryCheck, MetadataSource, TrustError, TrustLevel, TrustedRepository, VerifiedTarget, path};
+use crate::{
+    ExpiryCheck, MetadataSource, ServiceDefinition, TrustError, TrustLevel, TrustedRepository,
+    VerifiedTarget, path,
+};
 
 /// How recent the metadata that lists some content must be. Times are milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +100,16 @@ impl SignedContent {
             subject: format!("image {name}"),
             command: format!("bulkhead trust sign {name}{flag}"),
         })
+    }
+
+    /// Describes a service definition.
+    pub fn of_definition(definition: &ServiceDefinition) -> Self {
+        Self {
+            path: definition.path(),
+            digest: definition.target().digest,
+            subject: format!("the definition of service {}", printable(&definition.spec().name)),
+            command: "bulkhead trust sign --running".to_owned(),
+        }
     }
 
     /// Checks that `repository`, which must have been refreshed, allows the content to run. Returns its entry.

@@ -13,7 +13,7 @@ use bulkhead_identity::user::{needs_renewal, renew};
 use bulkhead_identity::{Credentials, Identity};
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::wire::{ClusterStatus, ManagerAddress, UserExpiry};
-use bulkhead_proto::{ClusterId, limits};
+use bulkhead_proto::{ClusterId, KeyId, limits};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -119,6 +119,11 @@ impl ClientCredential {
     /// Returns the cluster that issued the credential.
     pub(crate) fn cluster_id(&self) -> ClusterId {
         self.stored.subject().cluster
+    }
+
+    /// Returns the hash of the user's public key, which stays the same when the certificate is renewed.
+    pub(crate) fn key_id(&self) -> KeyId {
+        self.stored.credentials.certificate.key_id()
     }
 
     /// Returns the name of the context that stores the credential.

@@ -9,6 +9,7 @@ pub(crate) mod logs;
 mod names;
 mod rebalance;
 mod settings;
+pub(crate) mod signing;
 mod spec;
 pub(crate) mod value;
 
@@ -20,6 +21,7 @@ use bulkhead_proto::wire::{
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use self::signing::{KnownDigests, ServiceSigner};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control, removal};
 use crate::client::wait;
@@ -190,6 +192,10 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     let owned = owner.qualify(app, &mut connection, &spec.name).await?;
     (spec.stack, spec.name) = (owned.prefix(), owned.name);
     image::resolve(app, &mut connection, &spec.stack, &spec.image_name, pull_policy).await?;
+    if let Some(mut signer) = ServiceSigner::open(app).await? {
+        Box::pin(signer.prepare(&mut spec, None, &KnownDigests::default())).await?;
+        signer.sign(app, &spec.stack).await?;
+    }
     let created = send_create(&mut connection, &spec).await?;
     image::report_admitted(app, &created.admitted_images);
     // Print the id first, so that a user who interrupts the wait still has it.
@@ -218,8 +224,20 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         let stack = newest(&connection.get(&update.service).await?).stack;
         image::resolve(app, &mut connection, &stack, image, update.pull.policy()).await?;
     }
+    let mut prepared = None;
+    if let Some(mut signer) = ServiceSigner::open(app).await? {
+        let mut spec = Box::new(before.clone());
+        update.changes.apply(&mut spec)?;
+        Box::pin(signer.prepare_update(&mut spec, &before)).await?;
+        signer.sign(app, &before.stack).await?;
+        prepared = Some(spec);
+    }
     let (spec, response) = Box::pin(send_update(&mut connection, &update.service, |spec| {
-        update.changes.apply(spec)
+        update.changes.apply(spec)?;
+        if let Some(prepared) = &prepared {
+            signing::copy_prepared(spec, prepared);
+        }
+        Ok(())
     }))
     .await?;
     image::report_admitted(app, &response.admitted_images);
@@ -287,10 +305,26 @@ pub(crate) async fn wait_for_rotation(
         spec.secrets.iter().any(|secret| secret.secret_id == id)
             || spec.configs.iter().any(|config| config.config_id == id)
     };
+    // The content of a config is part of a signed definition, so the managers do not replace it.
+    let keeps_config = |spec: &ServiceSpec| {
+        !spec.definition.is_empty() && spec.configs.iter().any(|config| config.config_id == old)
+    };
+    let services = connection.list(ListRequest::of(Kind::Service)).await?;
+    for spec in services.iter().map(spec_of).filter(keeps_config) {
+        app.print_stderr(&format!(
+            "service {0} is signed with the old value, and keeps it; deploy its stack again, or add the config again with \
+             'bulkhead service update --config-add CONFIG {0}'",
+            spec.name
+        ));
+    }
     let moved = async {
         loop {
             let all = connection.list(ListRequest::of(Kind::Service)).await?;
-            if !all.iter().any(|item| uses(old, &spec_of(item))) {
+            if !all
+                .iter()
+                .map(spec_of)
+                .any(|spec| uses(old, &spec) && !keeps_config(&spec))
+            {
                 break Ok(all);
             }
             tokio::time::sleep(wait::POLL_INTERVAL).await;

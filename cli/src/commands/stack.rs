@@ -5,6 +5,7 @@ mod inputs;
 mod limit;
 mod problems;
 mod share;
+mod signing;
 mod storage;
 mod uploads;
 
@@ -16,13 +17,13 @@ use bulkhead_compose::{
     ComposeApplication, ComposeError, InterpolationVariables, LoadOptions, StackSpecs, export,
 };
 use bulkhead_proto::grant::HostAccess;
-use bulkhead_proto::limits;
 use bulkhead_proto::object::noun;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
     Config, DeployStackRequest, DeployStackResponse, Kind, ListItem, ObjectAction, Placement, Secret,
     Service, ServiceSpec, StackChange, StackObjectChange,
 };
+use bulkhead_proto::{Digest, limits};
 use clap::{Args, Subcommand};
 use prost::Message as _;
 use serde_json::json;
@@ -31,6 +32,7 @@ use crate::app::CliInvocation;
 use crate::args::environment;
 use crate::client::connection::{ApiConnection, Control};
 use crate::commands::image;
+use crate::commands::service::signing::ServiceSigner;
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
@@ -221,8 +223,17 @@ struct LoadedStack {
     values: inputs::StackValues,
     /// The layers that the cluster does not have yet.
     missing_uploads: Vec<uploads::MissingUpload>,
-    /// The images that the cluster has received for this deployment, and that get their names with it.
-    staged_image_ids: Vec<Vec<u8>>,
+    /// The manifest digests of the services' local files, by the position of the service.
+    files_digests: BTreeMap<usize, Digest>,
+    /// The staged images, by their names without the default tag.
+    staged_images: BTreeMap<String, StagedImage>,
+}
+
+/// An image that the cluster has received for a deployment, and that gets its name with that deployment.
+struct StagedImage {
+    id: Vec<u8>,
+    /// The image's digest, if the image comes from this machine.
+    local_digest: Option<Digest>,
 }
 
 async fn deploy(
@@ -233,12 +244,22 @@ async fn deploy(
     let mut stack = LoadedStack::read(&wanted.load_options(app));
     let mut connection = stack.check(app, wanted).await?;
     let volumes = storage::report_local_volumes(app, &mut connection, &stack).await?;
-    stack.staged_image_ids = stack.build_images(app, &mut connection).await?;
+    let signer = ServiceSigner::open(app).await?;
+    let mut staged = stack.build_images(app, &mut connection, signer.is_some()).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
         let pulled = image::stage(app, &mut connection, &stack.name, &name, policy).await?;
-        stack.staged_image_ids.extend(pulled);
+        let local_digest = None;
+        staged.extend(pulled.map(|id| (name, StagedImage { id, local_digest })));
+    }
+    for (name, image) in staged {
+        stack
+            .staged_images
+            .insert(name.trim_end_matches(":latest").to_owned(), image);
     }
     stack.stage_uploads(app).await?;
+    if let Some(signer) = signer {
+        Box::pin(stack.sign(app, signer)).await?;
+    }
     let mut created_volumes = Vec::new();
     let seeded = storage::seed_volumes(
         app,
@@ -303,7 +324,14 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
         app.print(&format!("{line}\n"))?;
     }
     print_object_changes(app, &response, &volumes)?;
+    let signs_definitions = ServiceSigner::open(app)
+        .await?
+        .is_some_and(|signer| signer.signs_definitions());
     for change in &response.changes {
+        let signing_line = change
+            .after
+            .as_ref()
+            .and_then(|spec| signing::describe(spec, &response, signs_definitions));
         app.print(&format!("{}\n", format_change(change)))?;
         let placement_lines = change.placement.iter().flat_map(format_placement);
         let is_pulled = |spec: &&ServiceSpec| spec.image_id.is_empty() && !stack.is_built(&spec.image_name);
@@ -313,6 +341,7 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
         for detail in details(change)
             .into_iter()
             .chain(pull_line)
+            .chain(signing_line)
             .chain(placement_lines)
         {
             app.print(&format!("    {detail}\n"))?;
@@ -359,7 +388,8 @@ impl LoadedStack {
             specs: bulkhead_compose::build_specs(&application.name, &application),
             values: inputs::StackValues::read(&application, &variables),
             missing_uploads: Vec::new(),
-            staged_image_ids: Vec::new(),
+            files_digests: BTreeMap::new(),
+            staged_images: BTreeMap::new(),
             application,
             directory,
             variables,
@@ -397,7 +427,11 @@ impl LoadedStack {
             dry_run,
             secrets: self.values.secrets.clone(),
             configs: self.values.configs.clone(),
-            staged_image_ids: self.staged_image_ids.clone(),
+            staged_image_ids: self
+                .staged_images
+                .values()
+                .map(|image| image.id.clone())
+                .collect(),
         };
         let subject = format!("stack {}", self.name);
         if request.encoded_len() > limits::MAX_MESSAGE_BYTES {
@@ -547,6 +581,9 @@ fn details(change: &StackChange) -> Vec<String> {
         .filter(|candidate| !had_secret(&candidate.name))
     {
         details.push(format!("may read the secret {} from now on", secret.name));
+    }
+    if new.allow_exec && !old.allow_exec {
+        details.push("allows exec, with which a manager can run unsigned code in it".to_owned());
     }
     if new.cluster_api && !old.cluster_api {
         details.push("may read the cluster's services, tasks, nodes and networks".to_owned());

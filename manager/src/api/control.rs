@@ -16,6 +16,7 @@ mod commit;
 mod configs;
 mod create;
 mod default_limits;
+mod definitions;
 mod discovery;
 mod egress;
 pub(crate) mod exec;

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bulkhead_oci::layout::{BlobDescriptor, ImageLayout, LayoutErrorKind, LayoutImage};
-use bulkhead_proto::platform;
 use bulkhead_proto::wire::{BlobHeader, CreateImageRequest, PushBlobRequest, push_blob_request::Message};
+use bulkhead_proto::{Digest, platform};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tempfile::NamedTempFile;
 use tokio::sync::oneshot;
@@ -90,15 +90,16 @@ pub(super) async fn load(
     Ok(())
 }
 
-/// Stores the image in an archive or layout, and returns its id.
+/// Stores the image in an archive or layout, and returns its id and the digest that it has in the archive.
 pub(crate) async fn load_as(
     app: &mut CliInvocation<'_>,
     path: &Path,
     destination: ImageDestination<'_>,
-) -> Result<Vec<u8>, CliError> {
+) -> Result<(Vec<u8>, Digest), CliError> {
     let layout = ImageLayout::open(path).map_err(to_cli_error)?;
     let image = find_as(&layout, destination.name)?;
-    upload(app, &Arc::new(layout), image, destination).await
+    let digest = image.root.digest;
+    Ok((upload(app, &Arc::new(layout), image, destination).await?, digest))
 }
 
 /// Stores a packed image in the cluster and returns its id.
@@ -109,7 +110,7 @@ pub(crate) async fn store(
 ) -> Result<Vec<u8>, CliError> {
     let file = NamedTempFile::new().and_then(|mut file| file.write_all(&packed.archive).map(|()| file));
     let file = file.or_cli_error(Code::Unwritable, "temporary file", "free disk space in $TMPDIR")?;
-    load_as(app, file.path(), destination).await
+    Ok(load_as(app, file.path(), destination).await?.0)
 }
 
 /// Finds the image with this name. A layout with only one image may be given any name.

@@ -12,7 +12,7 @@ use bulkhead_compose::BuildDefinition;
 use bulkhead_proto::wire::Image;
 use tokio::process::Command;
 
-use super::LoadedStack;
+use super::{LoadedStack, StagedImage};
 use crate::app::CliInvocation;
 use crate::args::environment::child_command;
 use crate::client::connection::ApiConnection;
@@ -155,12 +155,14 @@ impl LoadedStack {
     }
 
     /// Builds the stack's images in the order of the file. The cluster receives them only if all builds succeed.
-    /// Returns the ids of the images that it has staged.
+    /// Returns the images that it has staged. Unless `is_signed` is set, it skips an image that the managers report as
+    /// unchanged. A digest that will be signed must come from the builder.
     pub(super) async fn build_images(
         &self,
         app: &mut CliInvocation<'_>,
         connection: &mut ApiConnection,
-    ) -> Result<Vec<Vec<u8>>, CliError> {
+        is_signed: bool,
+    ) -> Result<Vec<(String, StagedImage)>, CliError> {
         let builds = self.builds();
         if builds.is_empty() {
             return Ok(Vec::new());
@@ -181,14 +183,16 @@ impl LoadedStack {
         for (name, id) in ids {
             // An image's id is the digest of its configuration, which covers the layers.
             let stored: Result<Image, CliError> = image::find(connection, &self.name, name).await;
-            if stored.is_ok_and(|image| text::hex(&image.config_digest) == id) {
+            if !is_signed && stored.is_ok_and(|image| text::hex(&image.config_digest) == id) {
                 app.info(&format!("image {name} is unchanged"));
                 continue;
             }
             let directory = temporary_directory()?;
             let archive = directory.path().join("image.tar");
             run(builder.save_command(&id, &archive), name).await?;
-            staged.push(image::load_as(app, &archive, self.staged_image(name)).await?);
+            let (id, digest) = image::load_as(app, &archive, self.staged_image(name)).await?;
+            let local_digest = Some(digest);
+            staged.push((name.to_owned(), StagedImage { id, local_digest }));
         }
         Ok(staged)
     }

@@ -12,6 +12,7 @@ use bulkhead_proto::stack_name;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{Config, Secret, ServiceSpec, StackChange, StackProblem, Volume};
 
+use super::signing::is_missing_signature;
 use super::{DeployOptions, LoadedStack, count, format_placement};
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
@@ -183,7 +184,8 @@ impl LoadedStack {
             let code = Code::parse(&found.code).unwrap_or(Code::Invalid);
             Problem::new(code, subject, &found.message, &found.hint)
         };
-        problems.extend(response.problems.iter().map(problem));
+        let found = response.problems.iter();
+        problems.extend(found.filter(|found| !is_missing_signature(found)).map(problem));
         let specs = || self.application.services.iter().map(|service| &service.spec);
         let secrets = specs()
             .flat_map(|spec| &spec.secrets)

@@ -3,7 +3,7 @@
 use bulkhead_proto::stack_name::stored_image_name;
 use bulkhead_proto::wire::Image;
 
-use super::LoadedStack;
+use super::{LoadedStack, StagedImage};
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::commands::image::{self, PackedImage};
@@ -24,6 +24,7 @@ impl LoadedStack {
             // A layer that cannot be built is a problem of the stack, which is reported with the others.
             let Ok(Some(layer)) = layer else { continue };
             let image = image::pack_layer(&layer)?;
+            self.files_digests.insert(service, image.manifest);
             let spec = &mut self.specs.services[service];
             let digest: String = image.manifest.hex().chars().take(12).collect();
             let name = format!("{}-files:{digest}", spec.name.replace('_', "/"));
@@ -56,7 +57,9 @@ impl LoadedStack {
         for upload in std::mem::take(&mut self.missing_uploads) {
             let id = image::store(app, &upload.image, self.staged_image(&upload.name)).await?;
             self.specs.services[upload.service].files_id.clone_from(&id);
-            self.staged_image_ids.push(id);
+            let local_digest = Some(upload.image.manifest);
+            self.staged_images
+                .insert(upload.name, StagedImage { id, local_digest });
         }
         Ok(())
     }

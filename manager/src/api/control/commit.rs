@@ -150,6 +150,7 @@ impl ControlService {
             return Ok(Some((self.state().index(), Vec::new())));
         }
         ownership::check_changes(&self.state(), &caller.access, &plan.changes)?;
+        super::definitions::check_signed(&self.state(), &plan.changes, self.now())?;
         let plan = super::stack_limits::enforce(&self.state(), &caller.access, plan)?;
         let (outcome, admitted) = Box::pin(self.propose_with_signatures(caller, request, &plan)).await?;
         match &outcome.rejection {

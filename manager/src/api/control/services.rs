@@ -178,6 +178,7 @@ pub(super) fn resolve(
     crate::stack_limits::add_required_settings(state, &mut spec, current);
     let settings = state.cluster().and_then(|cluster| cluster.settings);
     default_limits::apply(&mut spec, current, &settings.unwrap_or_default());
+    with.collect(super::definitions::keep_valid(state, &mut spec, current))?;
     if is_valid {
         with.collect(check::spec(&spec))?;
     }

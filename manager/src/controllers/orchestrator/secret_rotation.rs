@@ -125,10 +125,13 @@ fn with_new_value(
     (updated != *service).then_some(updated)
 }
 
-/// Replaces every reference to the old value with the new one.
+/// Replaces every reference to the old value with the new one. A spec with a definition keeps its configs, because their
+/// content is signed.
 fn replace_references(spec: &mut ServiceSpec, old: &[u8], new: &[u8]) {
     let secrets = spec.secrets.iter_mut().map(|secret| &mut secret.secret_id);
-    let configs = spec.configs.iter_mut().map(|config| &mut config.config_id);
+    let is_signed = !spec.definition.is_empty();
+    let configs = spec.configs.iter_mut().filter(|_| !is_signed);
+    let configs = configs.map(|config| &mut config.config_id);
     for id in secrets.chain(configs).filter(|id| **id == old) {
         *id = new.to_vec();
     }

@@ -185,7 +185,8 @@ impl PlannedObjects<'_> {
                 .services
                 .iter()
                 .any(|requested| requested.name == spec.name);
-            if is_requested || !super::effects::uses(spec, replaced) {
+            let keeps_value = replaced.kind() == Kind::Config && !spec.definition.is_empty();
+            if is_requested || keeps_value || !super::effects::uses(spec, replaced) {
                 continue;
             }
             if self.state.contains(service) {

@@ -1,0 +1,304 @@
+//! Signs what a command is about to run: its images at the trust level `images`, and also its service definitions at the
+//! level `services`.
+//!
+//! The CLI builds each definition itself. A digest that it cannot compute comes from a manager, and the review says so.
+
+use std::collections::BTreeMap;
+
+use bulkhead_oci::ImageReference;
+use bulkhead_proto::Digest;
+use bulkhead_proto::wire::{Config, Image, Service, ServiceSpec, UpdateState};
+use bulkhead_trust::{ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, cosign};
+
+use super::{apply, newest};
+use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
+use crate::commands::image;
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::text;
+use crate::trust::{SigningSession, image_targets};
+
+const MANAGERS_WORD: &str = "on the managers' word";
+
+/// The digests of a service's content that the CLI knows without asking a manager.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct KnownDigests {
+    pub(crate) image: Option<Digest>,
+    pub(crate) files: Option<Digest>,
+    /// The digests of config values, by the name of the config.
+    pub(crate) configs: BTreeMap<String, Digest>,
+}
+
+/// Collects the entries that some services need, and signs them in one change.
+pub(crate) struct ServiceSigner {
+    session: SigningSession,
+    targets: Vec<(String, Target, String)>,
+}
+
+impl ServiceSigner {
+    /// Returns a signer, or `None` if the cluster's trust level needs no signatures of key holders.
+    pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Option<Box<Self>>, CliError> {
+        let session = match Box::pin(SigningSession::open(app)).await {
+            Err(error) if error.code() == Code::NotReady => return Ok(None),
+            session => session?,
+        };
+        let targets = Vec::new();
+        Ok((session.policy().level > TrustLevel::Pinned).then(|| Box::new(Self { session, targets })))
+    }
+
+    /// Returns whether the cluster needs a signed definition for each service.
+    pub(crate) fn signs_definitions(&self) -> bool {
+        self.session.policy().level >= TrustLevel::Services
+    }
+
+    /// Pins `spec` to its image, and gives it a definition if the level needs one. A service that has not changed keeps
+    /// the definition of its `current` spec.
+    pub(crate) async fn prepare(
+        &mut self,
+        spec: &mut ServiceSpec,
+        current: Option<&ServiceSpec>,
+        known: &KnownDigests,
+    ) -> Result<(), CliError> {
+        let connection = &mut self.session.remote.connection;
+        let (image, is_known) = pin_image(connection, spec, known.image).await?;
+        if cosign::publisher_of(self.session.policy(), &image).is_none() {
+            let origin = if is_known {
+                "verified on this machine"
+            } else {
+                MANAGERS_WORD
+            };
+            self.targets.extend(image_targets(&image, origin)?);
+        }
+        if !self.signs_definitions() {
+            return Ok(());
+        }
+        keep_secret_names(spec);
+        let connection = &mut self.session.remote.connection;
+        let (content, mut unverified) = content_digests(connection, spec, known).await?;
+        unverified.extend((!is_known).then(|| format!("image {}", spec.image_name)));
+        let definition = definition_of(connection, spec, current, content);
+        let origin = match &unverified[..] {
+            [] => "built on this machine".to_owned(),
+            names => format!(
+                "built on this machine, with {} {MANAGERS_WORD}",
+                names.join(" and ")
+            ),
+        };
+        spec.definition = definition.as_bytes().to_vec();
+        self.targets
+            .push((definition.path(), definition.target(), origin));
+        Ok(())
+    }
+
+    /// Like [`Self::prepare`], for a change to the spec `current` that a manager has returned. The rest of that spec is
+    /// signed again, so key holders must have signed it before.
+    pub(super) async fn prepare_update(
+        &mut self,
+        spec: &mut ServiceSpec,
+        current: &ServiceSpec,
+    ) -> Result<(), CliError> {
+        let keeps_image = !spec.image_id.is_empty();
+        if !self.signs_definitions() {
+            return match keeps_image {
+                true => Ok(()),
+                false => self.prepare(spec, None, &KnownDigests::default()).await,
+            };
+        }
+        let signed = ServiceDefinition::of_spec(current).ok();
+        let changes_nothing = |signed: &ServiceDefinition| {
+            let config_ids =
+                |spec: &ServiceSpec| Vec::from_iter(spec.configs.iter().map(|used| used.config_id.clone()));
+            signed.check_spec(spec).is_ok() && config_ids(spec) == config_ids(current)
+        };
+        let signed = match signed {
+            Some(signed) if changes_nothing(&signed) => return Ok(()),
+            Some(signed) if self.session.find(&signed.path()).await? == Some(signed.target()) => signed,
+            _ => {
+                let reason = "its current spec has no valid signature, so the CLI cannot sign a change to it";
+                let help = "deploy or create the service again; or check it with 'bulkhead service inspect', and then run \
+                    'bulkhead trust sign --running'";
+                return Err(CliError::new(
+                    Code::NotSigned,
+                    format!("service {}", current.name),
+                    reason,
+                    help,
+                ));
+            }
+        };
+        let is_kept = |id: &[u8]| spec.configs.iter().any(|config| config.config_id == id);
+        let configs = current.configs.iter().zip(&signed.content().configs);
+        let configs = configs.filter(|(config, _)| is_kept(&config.config_id));
+        let image = signed.spec().image_digest[..]
+            .try_into()
+            .ok()
+            .map(Digest::from_bytes);
+        let known = KnownDigests {
+            image: image.filter(|_| keeps_image),
+            files: signed.content().files,
+            configs: configs
+                .map(|(config, digest)| (config.name.clone(), *digest))
+                .collect(),
+        };
+        self.prepare(spec, Some(current), &known).await
+    }
+
+    /// Shows the entries that are not signed yet, asks once, and signs them.
+    pub(crate) async fn sign(&mut self, app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError> {
+        Box::pin(self.session.sign_targets(app, stack, &self.targets)).await
+    }
+}
+
+/// Copies what [`ServiceSigner::prepare`] has set in `prepared` to `spec`, which is the same change to a newer read of
+/// the service.
+pub(super) fn copy_prepared(spec: &mut ServiceSpec, prepared: &ServiceSpec) {
+    keep_secret_names(spec);
+    spec.image_id.clone_from(&prepared.image_id);
+    spec.image_digest.clone_from(&prepared.image_digest);
+    spec.configs.clone_from(&prepared.configs);
+    spec.definition.clone_from(&prepared.definition);
+}
+
+/// Gives each service a definition of the spec that the managers report, which replaces no task. Returns the stack, the
+/// path, the content and the origin of each definition.
+pub(crate) async fn sign_running_services(
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+) -> Result<Vec<(String, String, Target, String)>, CliError> {
+    let mut targets = Vec::new();
+    for service in connection
+        .all::<Service>()
+        .await?
+        .iter()
+        .filter(|service| !service.removing)
+    {
+        let mut spec = newest(service);
+        let current = spec.clone();
+        let (content, _) = content_digests(connection, &mut spec, &KnownDigests::default()).await?;
+        let definition = definition_of(connection, &spec, Some(&current), content);
+        if definition.as_bytes() != current.definition {
+            let attach = |spec: &mut ServiceSpec| {
+                spec.definition = definition.as_bytes().to_vec();
+                Ok(())
+            };
+            Box::pin(apply(connection, &text::id(&service.id), attach)).await?;
+        }
+        if service.update_state() == UpdateState::Paused {
+            app.print_stderr(&format!(
+                "warning: the update of service {} is paused; only its newest spec is signed, so its older tasks cannot restart",
+                spec.name
+            ));
+        }
+        targets.push((
+            spec.stack,
+            definition.path(),
+            definition.target(),
+            MANAGERS_WORD.to_owned(),
+        ));
+    }
+    Ok(targets)
+}
+
+/// Finds the image of `spec`, and sets its id and digest in the spec. Also returns whether the CLI knew the digest.
+async fn pin_image(
+    connection: &mut ApiConnection,
+    spec: &mut ServiceSpec,
+    known: Option<Digest>,
+) -> Result<(Image, bool), CliError> {
+    let image: Image = match &spec.image_id[..] {
+        [] => image::find(connection, &spec.stack, &spec.image_name).await?,
+        id => connection.get(&text::id(id)).await?,
+    };
+    let in_name = spec
+        .image_name
+        .parse::<ImageReference>()
+        .ok()
+        .and_then(|reference| reference.digest);
+    let known = known.or(in_name);
+    if let Some(digest) = known.filter(|digest| image.manifest_digest != digest.as_bytes()) {
+        let reason = format!("a manager returned other content than {digest}");
+        let help = "run the command again; if this error remains, that manager may be compromised";
+        return Err(CliError::new(
+            Code::UnexpectedResponse,
+            format!("image {}", spec.image_name),
+            reason,
+            help,
+        ));
+    }
+    (spec.image_id, spec.image_digest) = (image.id.clone(), image.manifest_digest.clone());
+    Ok((image, known.is_some()))
+}
+
+/// Keeps the managers from renaming the file of a secret that is selected by its ID, which would invalidate a definition.
+fn keep_secret_names(spec: &mut ServiceSpec) {
+    let unresolved = spec
+        .secrets
+        .iter_mut()
+        .filter(|secret| secret.secret_id.is_empty());
+    for secret in unresolved.filter(|secret| secret.source.is_empty()) {
+        secret.source.clone_from(&secret.name);
+    }
+}
+
+/// Returns the digests of the files and configs of `spec`, and describes those that came from a manager. Completes the
+/// references to those configs as the managers would.
+async fn content_digests(
+    connection: &mut ApiConnection,
+    spec: &mut ServiceSpec,
+    known: &KnownDigests,
+) -> Result<(ContentDigests, Vec<String>), CliError> {
+    let (mut content, mut unverified) = (ContentDigests::default(), Vec::new());
+    content.files = known.files;
+    if known.files.is_none() && !spec.files_id.is_empty() {
+        let files: Image = connection.get(&text::id(&spec.files_id)).await?;
+        let digest = <[u8; 32]>::try_from(&files.manifest_digest[..]);
+        let digest = digest.or_cli_error(
+            Code::Invalid,
+            format!("image {}", files.name),
+            "deploy the stack again",
+        )?;
+        content.files = Some(Digest::from_bytes(digest));
+        unverified.push("its uploaded files".to_owned());
+    }
+    for reference in &mut spec.configs {
+        if let Some(digest) = known.configs.get(&reference.name) {
+            content.configs.push(*digest);
+            continue;
+        }
+        let config: Config = match &reference.config_id[..] {
+            [] => connection.get(&reference.name).await?,
+            id => connection.get(&text::id(id)).await?,
+        };
+        content.configs.push(Digest::of(&config.value));
+        unverified.push(format!("config {}", config.name));
+        (reference.config_id, reference.name, reference.template) = (config.id, config.name, config.template);
+    }
+    Ok((content, unverified))
+}
+
+/// Returns the definition of `current` if it describes `spec` and `content`, and otherwise a new one.
+fn definition_of(
+    connection: &ApiConnection,
+    spec: &ServiceSpec,
+    current: Option<&ServiceSpec>,
+    content: ContentDigests,
+) -> ServiceDefinition {
+    let describes =
+        |old: &ServiceDefinition| old.check_spec(spec).is_ok() && old.check_content(&content).is_ok();
+    let old = current.and_then(|current| ServiceDefinition::parse(&current.definition).ok());
+    if let Some(old) = old.filter(describes) {
+        return old;
+    }
+    // A change that waits for other key holders is deployed by repeating the command, which must then build the same bytes.
+    // The salt therefore depends on the user's key, which workers do not know, instead of being random.
+    let seed = connection
+        .credential()
+        .map(|credential| credential.key_id().as_bytes().to_vec());
+    let seed = seed.unwrap_or_else(|| text::new_id().to_vec());
+    let unsalted = ServiceDefinition::new(spec, content.clone(), DefinitionSalt::default());
+    let hash = Digest::of(&[&seed[..], unsalted.as_bytes()].concat());
+    let salt = hash
+        .as_bytes()
+        .first_chunk()
+        .expect("a digest is longer than a salt");
+    ServiceDefinition::new(spec, content, *salt)
+}

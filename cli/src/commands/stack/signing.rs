@@ -1,0 +1,73 @@
+//! Signs the images and service definitions of a stack before it is deployed.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::Digest;
+use bulkhead_proto::wire::{DeployStackResponse, ServiceSpec, StackProblem};
+
+use super::LoadedStack;
+use crate::app::CliInvocation;
+use crate::commands::service;
+use crate::commands::service::signing::{KnownDigests, ServiceSigner};
+use crate::error::{CliError, Code};
+
+impl LoadedStack {
+    /// Pins each service to its image, adds its definition, and signs what is not signed yet.
+    pub(super) async fn sign(
+        &mut self,
+        app: &mut CliInvocation<'_>,
+        mut signer: Box<ServiceSigner>,
+    ) -> Result<(), CliError> {
+        let deployed: Vec<ServiceSpec> = service::all(app).await?.iter().map(service::spec_of).collect();
+        let configs = self.values.configs.iter();
+        let configs: BTreeMap<String, Digest> = configs
+            .map(|config| (config.name.clone(), Digest::of(&config.value)))
+            .collect();
+        for (number, spec) in self.specs.services.iter_mut().enumerate() {
+            let staged = self
+                .staged_images
+                .get(spec.image_name.trim_end_matches(":latest"));
+            if let Some(staged) = staged {
+                spec.image_id.clone_from(&staged.id);
+            }
+            // A stack file stores only templates as configs.
+            for reference in spec
+                .configs
+                .iter_mut()
+                .filter(|reference| configs.contains_key(&reference.name))
+            {
+                reference.template = true;
+            }
+            let known = KnownDigests {
+                image: staged.and_then(|staged| staged.local_digest),
+                files: self.files_digests.get(&number).copied(),
+                configs: configs.clone(),
+            };
+            let current = deployed.iter().find(|current| current.name == spec.name);
+            Box::pin(signer.prepare(spec, current, &known)).await?;
+        }
+        signer.sign(app, &self.name).await
+    }
+}
+
+/// Returns whether a problem of a dry run is only a missing signature, which the deployment adds.
+pub(super) fn is_missing_signature(problem: &StackProblem) -> bool {
+    Code::parse(&problem.code) == Some(Code::NotSigned)
+}
+
+/// Returns the line of a plan that says what a deployment would sign for the changed service `spec`.
+pub(super) fn describe(
+    spec: &ServiceSpec,
+    plan: &DeployStackResponse,
+    signs_definitions: bool,
+) -> Option<String> {
+    let mut problems = plan.problems.iter();
+    let signs_image = problems.any(|problem| problem.service == spec.name && is_missing_signature(problem));
+    let what = match (signs_image, signs_definitions && spec.definition.is_empty()) {
+        (true, true) => "its image and its definition",
+        (true, false) => "its image",
+        (false, true) => "its definition",
+        (false, false) => return None,
+    };
+    Some(format!("{what} would be signed, which needs a signing key"))
+}
