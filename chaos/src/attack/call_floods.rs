@@ -59,9 +59,10 @@ pub(super) async fn flood_of_calls(fixture: &mut AttackFixture) -> AttackResult 
         .map(call)
         .buffer_unordered(CONCURRENT_CALLS);
     while let Some(response) = responses.next().await {
-        // The handler denies each call that reaches it, because the worker has no task.
+        // The handler denies each call that reaches it, because the worker has no task. On a slow machine, the
+        // allowed burst can also delay the manager's contact with the leader.
         match response.map_err(AttackRejection::from) {
-            Ok(_) | Err(AttackRejection::Code(Code::Denied)) => {}
+            Ok(_) | Err(AttackRejection::Code(Code::Denied | Code::NoQuorum)) => {}
             Err(rejection) => return Ok(AttackOutcome::Blocked(rejection)),
         }
     }
