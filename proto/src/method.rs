@@ -116,6 +116,7 @@ impl Method {
         matches!(
             self,
             Method::ControlGetRotation
+                | Method::ControlGetCurrentUser
                 | Method::ControlGetUnlockKey
                 | Method::ControlCreateBackup
                 | Method::ControlListObjects
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_node_enrollment_rpcs_allow_callers_without_a_certificate() {
+    fn only_the_enrollment_and_authentication_rpcs_allow_callers_without_a_certificate() {
         let open: Vec<_> = Method::ALL
             .iter()
             .filter(|m| m.callers().contains(CallerClass::Anonymous))
@@ -224,7 +225,10 @@ mod tests {
                 &Method::EnrollmentGetRoot,
                 &Method::EnrollmentEnroll,
                 &Method::EnrollmentReenroll,
-                &Method::EnrollmentGetManagers
+                &Method::EnrollmentGetManagers,
+                &Method::AuthenticationLogin,
+                &Method::AuthenticationRenewCredential,
+                &Method::AuthenticationGetRootHistory,
             ]
         );
     }

@@ -160,11 +160,21 @@ async fn object_of_another_stack_gives_the_same_error_as_a_missing_object() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn list_of_each_kind_shows_the_canary_to_a_viewer_of_the_cluster_but_not_to_the_user_of_a_stack() {
     let cluster = TwoStacks::start().await;
-    let viewer = cluster.user("viewer", vec![RoleBinding::new(UserRole::Viewer, "")]).await;
+    let viewer = cluster
+        .user("viewer", vec![RoleBinding::new(UserRole::Viewer, "")])
+        .await;
     let deployer = cluster.deployer().await;
     let with_canary = [
-        Kind::Service, Kind::Task, Kind::Secret, Kind::Config, Kind::Volume,
-        Kind::Network, Kind::Image, Kind::Grant, Kind::Registry, Kind::Stack,
+        Kind::Service,
+        Kind::Task,
+        Kind::Secret,
+        Kind::Config,
+        Kind::Volume,
+        Kind::Network,
+        Kind::Image,
+        Kind::Grant,
+        Kind::Registry,
+        Kind::Stack,
     ];
     for kind in with_canary {
         let list = Call::new(Method::ControlListObjects, &ListRequest::of(kind));
