@@ -416,7 +416,15 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
     let mut connection = app.connect()?;
     let status = connection.status().await?;
     let nodes: Vec<Node> = connection.all().await?;
-    let join_tokens: Vec<JoinToken> = connection.all().await?;
+    // Join tokens hold the joins that wait for approval, and only administrators may read them.
+    let reads_tokens = Kind::JoinToken
+        .read_permission()
+        .check(&connection.access().await?);
+    let join_tokens: Vec<JoinToken> = if reads_tokens.is_ok() {
+        connection.all().await?
+    } else {
+        Vec::new()
+    };
     let now = text::now_ms();
     let mut rows: Vec<OutputTableRow> = ClusterHost::group(&nodes)
         .iter()
