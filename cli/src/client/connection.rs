@@ -542,7 +542,8 @@ fn endpoints(
 /// may see only a closed connection, so every transport error counts.
 fn may_need_new_certificate(status: &Status) -> bool {
     match bulkhead_proto::status_error::code(status) {
-        Some(code) => code == Code::CertificateTime,
+        // A manager is "not ready" for a connection whose certificate is from a root CA that it has just retired.
+        Some(code) => matches!(code, Code::CertificateTime | Code::NotReady),
         None => status.code() != tonic::Code::DeadlineExceeded,
     }
 }
@@ -714,6 +715,17 @@ mod tests {
         ];
         for (status, want) in cases {
             assert_eq!(retry_decision(&status), want, "{status:?}");
+        }
+    }
+
+    #[test]
+    fn certificate_is_renewed_if_a_manager_rejects_it_as_expired_or_from_a_retired_root() {
+        for (code, renews) in [
+            (Code::CertificateTime, true),
+            (Code::NotReady, true),
+            (Code::NoQuorum, false),
+        ] {
+            assert_eq!(may_need_new_certificate(&coded(code)), renews, "{code:?}");
         }
     }
 

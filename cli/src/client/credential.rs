@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use bulkhead_identity::enrollment::reenroll::CertificateRenewalError;
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::user::{needs_renewal, renew};
-use bulkhead_identity::{Credentials, Identity};
+use bulkhead_identity::{Credentials, Identity, TrustBundle};
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::wire::{ClusterStatus, ManagerAddress, UserExpiry};
 use bulkhead_proto::{ClusterId, KeyId, limits};
@@ -150,11 +150,19 @@ impl ClientCredential {
         }
     }
 
-    /// Records a warning if the user expires soon, and returns whether the certificate should be renewed.
+    /// Adopts the root CAs in `status`, records a warning if the user expires soon, and returns whether the certificate should be renewed.
     pub(super) fn review(&self, status: &ClusterStatus) -> bool {
         let now = text::now_ms();
         if let Some(warning) = status.caller.as_ref().and_then(|user| expiry_warning(user, now)) {
             self.warn(warning);
+        }
+        // Only this connection can vouch for the successor of a compromised root CA, which has no cross-certificate.
+        let current = self.identity.current();
+        if current.bundle.ders() != status.roots
+            && let Ok(bundle) = TrustBundle::from_ders(status.roots.clone())
+        {
+            // If this fails, the renewal below gets the root CAs.
+            let _ = self.install(current.with_bundle(bundle));
         }
         needs_renewal(&self.identity.current(), status, now)
     }
