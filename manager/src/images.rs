@@ -6,7 +6,6 @@
 
 mod access;
 mod gc;
-mod image;
 mod index;
 pub(crate) mod registry_client;
 mod store;
@@ -17,10 +16,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use bulkhead_oci::image::{self, InvalidImageError};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::wire::peer_client::PeerClient;
-use bulkhead_proto::wire::{Image, ReplicateBlobRequest, ReplicateBlobResponse};
+use bulkhead_proto::wire::{Image, ImageLayer, ReplicateBlobRequest, ReplicateBlobResponse};
 use bulkhead_proto::{Code, Digest, MemberId};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -28,8 +28,8 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code as Grpc, Status};
 
+pub use bulkhead_oci::image::{blobs, describe};
 pub(crate) use gc::collect_garbage;
-pub use image::{ImageError, blobs, describe};
 pub use store::BlobError;
 use store::{BlobStore, disk_error};
 
@@ -37,6 +37,17 @@ use crate::status_error::{error_status, internal};
 
 /// Timeout for transferring one blob between managers. One GiB at 20 MiB/s takes 51 s.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The reason why an image is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageError {
+    /// A blob is missing or corrupt.
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    /// The index, a manifest or a config is invalid.
+    #[error(transparent)]
+    Invalid(#[from] InvalidImageError),
+}
 
 /// A source of channels to the other managers.
 pub trait PeerManagerChannels: Send + Sync {
@@ -100,7 +111,7 @@ impl ImageRegistry {
     ) -> Result<Image, ImageError> {
         image::check_size("manifest", size)?;
         let content = self.load_document(root, size).await?;
-        let Some(index) = index::parse(&content)? else {
+        let Some(index) = image::parse_index(&content)? else {
             return self.describe_manifest(&content).await;
         };
         let mut image = Image {
@@ -113,8 +124,19 @@ impl ImageRegistry {
                 continue;
             }
             let load = |digest, size| self.load_document(digest, size);
-            if let Some(manifest) = index::find_manifest(&index, architecture, load).await? {
+            if let Some(manifest) = image::find_manifest(&index, architecture, load).await? {
                 let found = self.describe_manifest(&manifest).await?;
+                // A worker follows the same path from the signed digest to the manifest.
+                if let Some(entry) = index.entry_for(architecture) {
+                    let digest = image::digest("index", &entry.descriptor.digest)?;
+                    image
+                        .nested_indexes
+                        .extend((digest != Digest::of(&manifest)).then(|| ImageLayer {
+                            digest: digest.as_bytes().to_vec(),
+                            size: entry.descriptor.size,
+                            ..ImageLayer::default()
+                        }));
+                }
                 image
                     .manifests
                     .extend((found.architecture == architecture).then_some(found));
@@ -149,7 +171,7 @@ impl ImageRegistry {
         self.ensure(digest).await?;
         match self.store.touch(digest).await {
             Some(found) if found == size => Ok(()),
-            Some(found) => Err(ImageError::Size { digest, size, found }),
+            Some(found) => Err(InvalidImageError::Size { digest, size, found }.into()),
             None => Err(BlobError::NotFound(digest).into()),
         }
     }

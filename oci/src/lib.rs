@@ -1,11 +1,12 @@
 //! The types of the OCI image specification 1.1 that the CLI, the manager and the worker share.
 //!
 //! The types declare only the fields that Bulkhead uses, and ignore all others, as the specification allows.
-//! Parsing checks only the shape of a document. Each caller applies its own limits, and decides which media
+//! Parsing checks only the shape of a document. [`image`] applies the cluster's limits, and decides which media
 //! types it accepts. The content of a layer is the subject of the `bulkhead-layer` crate.
 
 mod config;
 mod descriptor;
+pub mod image;
 mod index;
 pub mod layout;
 mod manifest;

@@ -1,41 +1,13 @@
 //! Reads and writes the index of a multi-platform image (image specification, image-index.md).
 
+use bulkhead_oci::image::{InvalidImageError, parse_index as parse};
 use bulkhead_oci::{ContentDescriptor, IndexEntry, OciImageIndex, Platform, media_type};
-use bulkhead_proto::{Digest, limits};
 use serde::Deserialize;
 
-use super::image::{self, ImageError};
+use super::ImageError;
 
 /// Maximum number of platforms that an error message lists.
 const MAX_LISTED_PLATFORMS: usize = 10;
-
-/// Parses an OCI image index. Returns `None` if the document is a manifest.
-pub(super) fn parse(content: &[u8]) -> Result<Option<OciImageIndex>, ImageError> {
-    OciImageIndex::parse(content).map_err(|error| image::malformed("manifest", error))
-}
-
-/// Finds the manifest for `architecture` in an OCI image index, following nested indexes. `load` returns the
-/// verified content of the document that has the given digest and size.
-pub(super) async fn find_manifest<E: From<ImageError>, F: Future<Output = Result<Vec<u8>, E>>>(
-    root: &OciImageIndex,
-    architecture: &str,
-    load: impl Fn(Digest, u64) -> F,
-) -> Result<Option<Vec<u8>>, E> {
-    let mut index = root.clone();
-    for _ in 0..limits::MAX_INDEX_DEPTH {
-        let Some(IndexEntry { descriptor, .. }) = index.entry_for(architecture) else {
-            return Ok(None);
-        };
-        image::check_size("manifest", descriptor.size)?;
-        let digest = image::digest("index", &descriptor.digest)?;
-        let content = load(digest, descriptor.size).await?;
-        match parse(&content)? {
-            Some(nested) => index = nested,
-            None => return Ok(Some(content)),
-        }
-    }
-    Err(image::unsupported("its indexes are nested too deeply").into())
-}
 
 /// Returns the error for an index that has no manifest for a supported platform.
 pub(super) fn no_supported_platform(index: &OciImageIndex) -> ImageError {
@@ -44,10 +16,10 @@ pub(super) fn no_supported_platform(index: &OciImageIndex) -> ImageError {
         .take(MAX_LISTED_PLATFORMS)
         .map(ToString::to_string)
         .collect();
-    image::unsupported(format!(
+    ImageError::Invalid(InvalidImageError::Unsupported(format!(
         "it has no manifest for linux/amd64 or linux/arm64; its index lists [{}]",
         names.join(", ")
-    ))
+    )))
 }
 
 /// Returns the media type that an index or a manifest declares, or `default`. Older OCI tools omit it.

@@ -100,6 +100,12 @@ pub(crate) enum RemoteRegistryError {
     Image(#[from] ImageError),
 }
 
+impl From<bulkhead_oci::image::InvalidImageError> for RemoteRegistryError {
+    fn from(error: bulkhead_oci::image::InvalidImageError) -> Self {
+        Self::Image(error.into())
+    }
+}
+
 impl From<BlobError> for RemoteRegistryError {
     fn from(error: BlobError) -> Self {
         Self::Image(error.into())

@@ -520,6 +520,6 @@ fn image_with_deeply_nested_json_is_rejected() {
     let deep = "[".repeat(100_000);
     assert!(matches!(
         image::parse(Digest::of(b""), deep.as_bytes()),
-        Err(ImageError::Malformed { .. })
+        Err(image::InvalidImageError::Malformed { .. })
     ));
 }

@@ -1,6 +1,7 @@
 //! Images. An image's content never changes, so all replicas of a spec run the same code. Storing other content under
 //! an existing name creates a new image, and marks the old one as superseded.
 
+use bulkhead_oci::image::InvalidImageError as Invalid;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::selector::{self, NameError};
 use bulkhead_proto::wire::{ChangeResponse, CreateImageRequest, Image, ImageSignature};
@@ -144,9 +145,13 @@ pub(super) fn image_error_status(image: impl std::fmt::Display, error: ImageErro
     let why = format!("image {image}: {error}");
     let (code, hint) = match error {
         ImageError::Blob(error) => return error.into(),
-        ImageError::TooLarge { .. } => return check::over_limit("image", &why),
-        ImageError::Size { .. } => (Code::CorruptBlob, "rebuild the image and push it again"),
-        ImageError::Malformed { .. } | ImageError::Unsupported(_) => (
+        ImageError::Invalid(Invalid::TooLarge { .. } | Invalid::LayerTooLarge { .. }) => {
+            return check::over_limit("image", &why);
+        }
+        ImageError::Invalid(Invalid::Size { .. }) => {
+            (Code::CorruptBlob, "rebuild the image and push it again")
+        }
+        ImageError::Invalid(Invalid::Malformed { .. } | Invalid::Unsupported(_)) => (
             Code::UnsupportedImage,
             "convert it to an OCI image for linux with `skopeo copy … oci:DIR:NAME`",
         ),

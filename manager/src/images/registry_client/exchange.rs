@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ::http::header::HeaderName;
 use ::http::{Method, StatusCode};
+use bulkhead_oci::image;
 use bulkhead_oci::{ImageReference, media_type};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::platform::ARCHITECTURES;
@@ -20,7 +21,7 @@ use tokio::time::timeout;
 use super::http::{HttpUrl, RegistryResponse, RequestBody, RequestOptions};
 use super::{MIN_BYTES_PER_SECOND, RemoteRegistry, RemoteRegistryError};
 use crate::images::store::IncomingBlob;
-use crate::images::{BlobError, ImageError, ImageRegistry, image, index};
+use crate::images::{BlobError, ImageError, ImageRegistry, index};
 
 /// The media types in the `Accept` header of a manifest request.
 const ACCEPTED_MANIFEST_TYPES: [&str; 4] = [
@@ -128,7 +129,7 @@ impl ImageTransfer {
     /// those architectures.
     pub(crate) async fn import(&self, root: &[u8]) -> Result<Vec<String>, RemoteRegistryError> {
         self.store_manifest(root).await?;
-        let Some(index) = index::parse(root)? else {
+        let Some(index) = image::parse_index(root)? else {
             self.pull_blobs(root).await?;
             return Ok(Vec::new());
         };
@@ -139,7 +140,7 @@ impl ImageTransfer {
         };
         let mut architectures = Vec::new();
         for architecture in ARCHITECTURES {
-            match index::find_manifest(&index, architecture, load).await {
+            match image::find_manifest(&index, architecture, load).await {
                 Ok(Some(manifest)) => self.pull_blobs(&manifest).await?,
                 // A mirror may hold only some of the platforms that an index lists.
                 Ok(None) | Err(RemoteRegistryError::NotFound) => continue,

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use bulkhead_oci::image::{find_manifest, parse_index};
 use bulkhead_oci::{ImageReference, OciImageIndex, media_type};
 use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::wire::ImageSignature;
@@ -14,7 +15,6 @@ use tokio::time::timeout;
 
 use super::http::RequestOptions;
 use super::{ImageTransfer, RemoteRegistryError};
-use crate::images::index;
 
 /// Timeout for finding all signatures of one image.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,13 +48,13 @@ impl ImageTransfer {
         publishers: &ExpectedPublishers,
     ) -> Result<(Vec<u8>, Vec<ImageSignature>), RemoteRegistryError> {
         let signature = self.find_signature(Digest::of(&root), publishers).await?;
-        let Some(index) = index::parse(&root)?.filter(|_| signature.is_none()) else {
+        let Some(index) = parse_index(&root)?.filter(|_| signature.is_none()) else {
             return Ok((root, Vec::from_iter(signature)));
         };
         let (mut signed, mut is_complete) = (Vec::new(), true);
         for architecture in ARCHITECTURES {
             let load = |digest, _| self.fetch_manifest(digest);
-            match index::find_manifest(&index, architecture, load).await {
+            match find_manifest(&index, architecture, load).await {
                 Ok(None) => {}
                 Ok(Some(manifest)) => match self.find_signature(Digest::of(&manifest), publishers).await? {
                     Some(signature) => signed.push((manifest, signature)),

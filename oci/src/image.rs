@@ -1,23 +1,29 @@
 //! Checks the manifest and the config of an image against the cluster's limits, and converts them to an
-//! [`Image`] object.
+//! [`Image`] object. A manager does this when it stores an image, and a worker again before it runs the image.
 
 use std::collections::BTreeMap;
 
-use bulkhead_oci::{ExecutionConfig, Healthcheck, OciManifest, RootFs, SCHEMA_VERSION, media_type};
 use bulkhead_proto::wire::{HealthCheck, Image, ImageConfig, ImageLayer};
 use bulkhead_proto::{Digest, limits, platform, signal};
 
-use super::BlobError;
+use crate::{
+    ExecutionConfig, Healthcheck, IndexEntry, OciImageIndex, OciManifest, RootFs, SCHEMA_VERSION, media_type,
+};
 
 /// Maximum length of a path in an image's config.
 const MAX_PATH_BYTES: usize = 4_096;
 
 /// The reason why an image is rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum ImageError {
-    /// A blob is missing or corrupt.
-    #[error(transparent)]
-    Blob(#[from] BlobError),
+pub enum InvalidImageError {
+    /// A layer exceeds the size limit.
+    #[error("layer {digest} has {size} bytes; the limit is {}", limits::MAX_BLOB_BYTES)]
+    LayerTooLarge {
+        /// The layer's digest.
+        digest: Digest,
+        /// The size in the descriptor.
+        size: u64,
+    },
     /// A descriptor's size differs from the blob or from another descriptor.
     #[error("size mismatch for {digest}: expected {size} bytes, found {found}")]
     Size {
@@ -49,36 +55,38 @@ pub enum ImageError {
     Unsupported(String),
 }
 
-pub(super) fn unsupported(reason: impl Into<String>) -> ImageError {
-    ImageError::Unsupported(reason.into())
+fn unsupported(reason: impl Into<String>) -> InvalidImageError {
+    InvalidImageError::Unsupported(reason.into())
 }
 
 /// Rejects a document that exceeds the size limit.
-pub(super) fn check_size(what: &'static str, size: u64) -> Result<(), ImageError> {
+pub fn check_size(what: &'static str, size: u64) -> Result<(), InvalidImageError> {
     if size > limits::MAX_MANIFEST_BYTES as u64 {
-        Err(ImageError::TooLarge { what, size })
+        Err(InvalidImageError::TooLarge { what, size })
     } else {
         Ok(())
     }
 }
 
-pub(super) fn malformed(what: &'static str, error: impl ToString) -> ImageError {
+/// Returns the error for a document that cannot be parsed. `what` is the kind of document.
+pub fn malformed(what: &'static str, error: impl ToString) -> InvalidImageError {
     let reason = error.to_string();
-    ImageError::Malformed { what, reason }
+    InvalidImageError::Malformed { what, reason }
 }
 
-fn read<T: serde::de::DeserializeOwned>(what: &'static str, content: &[u8]) -> Result<T, ImageError> {
+fn read<T: serde::de::DeserializeOwned>(what: &'static str, content: &[u8]) -> Result<T, InvalidImageError> {
     check_size(what, content.len() as u64)?;
     serde_json::from_slice(content).map_err(|error| malformed(what, error))
 }
 
-pub(super) fn digest(what: &'static str, text: &str) -> Result<Digest, ImageError> {
+/// Parses a digest in a document. `what` is the kind of document.
+pub fn digest(what: &'static str, text: &str) -> Result<Digest, InvalidImageError> {
     text.parse().map_err(|error| malformed(what, error))
 }
 
 /// Validates an image manifest. Returns the digest of the image config, and an image object with only the
 /// fields that the manifest provides.
-pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image), ImageError> {
+pub fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image), InvalidImageError> {
     let file: OciManifest = read("manifest", content)?;
     let schema_version = file
         .schema_version
@@ -116,11 +124,11 @@ pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image),
         let digest = digest("manifest", &layer.digest)?;
         let size = layer.size;
         if size > limits::MAX_BLOB_BYTES {
-            return Err(BlobError::TooLarge { digest, size }.into());
+            return Err(InvalidImageError::LayerTooLarge { digest, size });
         }
         let found = *sizes.entry(digest).or_insert(size);
         if found != size {
-            return Err(ImageError::Size { digest, size, found });
+            return Err(InvalidImageError::Size { digest, size, found });
         }
         layers.push(ImageLayer {
             digest: digest.as_bytes().to_vec(),
@@ -140,6 +148,34 @@ pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image),
     Ok((config, image))
 }
 
+/// Parses an OCI image index. Returns `None` if the document is a manifest.
+pub fn parse_index(content: &[u8]) -> Result<Option<OciImageIndex>, InvalidImageError> {
+    OciImageIndex::parse(content).map_err(|error| malformed("manifest", error))
+}
+
+/// Finds the manifest for `architecture` in an OCI image index, following nested indexes. `load` returns the
+/// verified content of the document that has the given digest and size.
+pub async fn find_manifest<E: From<InvalidImageError>, F: Future<Output = Result<Vec<u8>, E>>>(
+    root: &OciImageIndex,
+    architecture: &str,
+    load: impl Fn(Digest, u64) -> F,
+) -> Result<Option<Vec<u8>>, E> {
+    let mut index = root.clone();
+    for _ in 0..limits::MAX_INDEX_DEPTH {
+        let Some(IndexEntry { descriptor, .. }) = index.entry_for(architecture) else {
+            return Ok(None);
+        };
+        check_size("manifest", descriptor.size)?;
+        let digest = digest("index", &descriptor.digest)?;
+        let content = load(digest, descriptor.size).await?;
+        match parse_index(&content)? {
+            Some(nested) => index = nested,
+            None => return Ok(Some(content)),
+        }
+    }
+    Err(unsupported("its indexes are nested too deeply").into())
+}
+
 /// Returns the digests and sizes of an image's index, manifests, configs and layers.
 pub fn blobs(image: &Image) -> BTreeMap<Digest, u64> {
     let of_platforms = image.platform_images().iter().flat_map(|image| {
@@ -149,7 +185,13 @@ pub fn blobs(image: &Image) -> BTreeMap<Digest, u64> {
             (&image.manifest_digest, image.manifest_size),
         ])
     });
-    let all = of_platforms.chain([(&image.manifest_digest, image.manifest_size)]);
+    let nested = image
+        .nested_indexes
+        .iter()
+        .map(|index| (&index.digest, index.size));
+    let all = of_platforms
+        .chain(nested)
+        .chain([(&image.manifest_digest, image.manifest_size)]);
     all.filter_map(|(digest, size)| Some((Digest::from_bytes(digest[..].try_into().ok()?), size)))
         .collect()
 }
@@ -160,9 +202,9 @@ fn truncate(text: &str) -> String {
 }
 
 /// Parses a manifest and its config. The returned image has no id or name yet.
-pub fn describe(manifest: Digest, content: &[u8], config: &[u8]) -> Result<Image, ImageError> {
+pub fn describe(manifest: Digest, content: &[u8], config: &[u8]) -> Result<Image, InvalidImageError> {
     let (_, mut image) = parse(manifest, content)?;
-    let file: bulkhead_oci::ImageConfig = read("config", config)?;
+    let file: crate::ImageConfig = read("config", config)?;
     let rootfs_kind = file.rootfs.kind.as_deref();
     let rootfs_kind = rootfs_kind.ok_or_else(|| malformed("config", "missing field `type`"))?;
     let built_for = file.platform();
@@ -218,7 +260,7 @@ fn convert_health_check(raw: Healthcheck, shell: Option<Vec<String>>) -> HealthC
     }
 }
 
-fn convert_config(raw: ExecutionConfig) -> Result<ImageConfig, ImageError> {
+fn convert_config(raw: ExecutionConfig) -> Result<ImageConfig, InvalidImageError> {
     let run = ImageConfig {
         health: raw
             .healthcheck
