@@ -19,6 +19,7 @@ pub(crate) mod revocation;
 pub(crate) mod secrets;
 pub(crate) mod session_fencing;
 mod sessions;
+pub(crate) mod trust_metadata;
 
 pub use heartbeats::WorkerHeartbeats;
 pub use reports::{ReportCommitter, ReportSender, reports};

@@ -40,5 +40,7 @@ pub use error::TrustError;
 pub use key::{Ed25519Signer, PublicKey, RoleSigners, Signer};
 pub use policy::{PublisherRule, TrustLevel, TrustPolicy};
 pub use publish::{create_repository, publish};
-pub use repository::{ExpiryCheck, RoleStatus, RollbackCheck, TrustedRepository, VerifiedTarget};
+pub use repository::{
+    ExpiryCheck, RoleStatus, RollbackCheck, TrustedRepository, UnverifiedDelegations, VerifiedTarget,
+};
 pub use source::{MetadataFiles, MetadataRequest, MetadataSource};

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use sigstore_tuf::{Error as TufError, Key, Metadata, RoleKeys, Snapshot, Targets, TrustedMetadataSet};
 use tuf_jiff::Timestamp;
 
-pub use self::search::VerifiedTarget;
+pub use self::search::{UnverifiedDelegations, VerifiedTarget};
 use crate::document::{DocumentHeader, Envelope, parse_policy};
 use crate::{
     MetadataFiles, MetadataRequest, MetadataSource, PublicKey, RoleSigners, RootDocument, TargetsDocument,

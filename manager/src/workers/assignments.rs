@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::wire::{
     AssignedSecret, AssignedTask, AssignedVolume, Assignments, DesiredState, Image, Node, RestartPolicy,
-    ServiceSpec, Task, TaskStatus, UpstreamServices, Volume,
+    ServiceSpec, Task, TaskStatus, TrustMetadataFile, UpstreamServices, Volume,
 };
 use bulkhead_proto::{Digest, ImageId, NodeId, SecretId, TaskId, VolumeId};
 use bulkhead_raft::state::State;
@@ -61,6 +61,8 @@ pub struct AssignmentUpdate {
     pub drop: Vec<VolumeId>,
     /// The services that the worker's tasks connect to (their upstreams), or `None` if they are unchanged.
     pub upstreams: Option<UpstreamServices>,
+    /// The TUF metadata that the worker needs and has not been sent. [`plan`] leaves it to the session.
+    pub trust_files: Vec<TrustMetadataFile>,
     /// The record of everything that the worker will have received once this assignment update is delivered.
     pub sent: SentAssignments,
 }
@@ -70,7 +72,12 @@ impl AssignmentUpdate {
     pub fn is_empty(&self) -> bool {
         let tasks = self.put.is_empty() && self.remove.is_empty();
         let secrets = self.secrets.is_empty() && self.forget.is_empty();
-        tasks && secrets && self.images.is_empty() && self.drop.is_empty() && self.upstreams.is_none()
+        tasks
+            && secrets
+            && self.trust_files.is_empty()
+            && self.images.is_empty()
+            && self.drop.is_empty()
+            && self.upstreams.is_none()
     }
 
     /// Splits the update into ordered messages. `secrets` holds the secrets that could be decrypted. The other secrets
@@ -100,6 +107,9 @@ impl AssignmentUpdate {
         }
         for image in self.images {
             parts.message_for(image.encoded_len()).images.push(image);
+        }
+        for file in self.trust_files {
+            parts.message_for(file.encoded_len()).trust_files.push(file);
         }
         for secret in secrets {
             parts.message_for(secret.encoded_len()).secrets.push(secret);
@@ -175,7 +185,9 @@ pub fn plan(state: &State, node: NodeId, sent: &SentAssignments) -> AssignmentUp
     let new_images = images
         .iter()
         .filter(|(id, image)| sent.images.get(id) != Some(&image.manifest_digest));
-    update.images = new_images.map(|(_, image)| (*image).clone()).collect();
+    update.images = new_images
+        .map(|(_, image)| to_assigned_image(state, image))
+        .collect();
     let removed = sent.tasks.keys().filter(|id| !update.sent.tasks.contains_key(id));
     update.remove = removed.copied().collect();
     update.secrets = update.sent.secrets.difference(&sent.secrets).copied().collect();
@@ -201,6 +213,19 @@ pub(crate) fn image_for_node<'a>(state: &'a State, node_id: &[u8], spec: &Servic
     state
         .by_id::<Image>(&spec.image_id)?
         .for_architecture(architecture)
+}
+
+/// Returns one platform of an image as it is sent to a worker: with the digest that is signed, which is that of the
+/// index if the image has one.
+fn to_assigned_image(state: &State, platform: &Image) -> Image {
+    let whole = state.by_id::<Image>(&platform.id).unwrap_or(platform);
+    Image {
+        name: whole.name.clone(),
+        stack: whole.stack.clone(),
+        manifest_digest: whole.manifest_digest.clone(),
+        manifest_size: whole.manifest_size,
+        ..platform.clone()
+    }
 }
 
 /// Returns the service's image, and the image with additional files that is layered on top of it. The
@@ -311,7 +336,14 @@ pub fn needs_blob(state: &State, node: NodeId, digest: &Digest) -> bool {
     let mut images = runnable_tasks(state, node).flat_map(|(_, spec)| images_of(state, node, spec));
     images.any(|(_, image)| {
         let layers = image.layers.iter().map(|layer| &layer.digest);
-        let mut blobs = layers.chain([&image.manifest_digest, &image.config_digest]);
+        let whole = state.by_id::<Image>(&image.id).unwrap_or(image);
+        let indexes = whole.nested_indexes.iter().map(|index| &index.digest);
+        let documents = [
+            &whole.manifest_digest,
+            &image.manifest_digest,
+            &image.config_digest,
+        ];
+        let mut blobs = layers.chain(indexes).chain(documents);
         blobs.any(|blob| blob == digest.as_bytes())
     })
 }
@@ -323,7 +355,7 @@ pub fn needs_secret(state: &State, node: NodeId, secret: SecretId) -> bool {
 }
 
 /// Returns the node's tasks that may still run, with their specs.
-fn runnable_tasks(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, &ServiceSpec)> {
+pub(super) fn runnable_tasks(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, &ServiceSpec)> {
     let tasks = queries::tasks_of(state, node).filter(|task| may_still_run(task));
     tasks.filter_map(|task| Some((task, queries::spec_of(state, task)?)))
 }

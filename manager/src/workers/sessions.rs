@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{
-    Cluster, HasSessionRequest, LogRequest, LogUp, Managers, Node, Published, Task, Volume,
+    Cluster, HasSessionRequest, LogRequest, LogUp, Managers, Node, Published, Task, TrustFile, Volume,
     session_down::Message as Down,
 };
 use bulkhead_proto::{KeyId, NodeId, TaskId};
@@ -28,6 +28,7 @@ use super::published::PublishedPortsCache;
 use super::rate_limit::ReportRateLimiter;
 use super::revocation::IdentityFeed;
 use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
+use super::trust_metadata::DelegationCache;
 use crate::ca::{manager_addresses, trust};
 use crate::replication::peers::PeerManagers;
 use crate::ticker::watch_state;
@@ -56,6 +57,7 @@ struct SessionTableState {
     managers: Mutex<Option<Arc<Managers>>>,
     published_cache: Mutex<PublishedPortsCache>,
     identities: Arc<IdentityFeed>,
+    delegations: DelegationCache,
 }
 
 /// State shared between a session and the session table.
@@ -236,6 +238,11 @@ impl WorkerSessionTable {
         lock(&self.0.published_cache).list(state, workers)
     }
 
+    /// Returns the parsed delegations of the TUF repository, which all sessions share.
+    pub(crate) fn delegations(&self) -> &DelegationCache {
+        &self.0.delegations
+    }
+
     /// Returns the source of the list of valid mesh identities.
     pub(crate) fn identities(&self) -> Arc<IdentityFeed> {
         self.0.identities.clone()
@@ -265,7 +272,14 @@ impl WorkerSessionTable {
             affected.extend(super::declared_ports::affected_services(&difference));
             published_cache.observe(state, &difference);
         }
-        endpoints::nodes_of(state, &affected).iter().for_each(wake);
+        if state
+            .since(seen)
+            .any(|difference| difference.of::<TrustFile>().is_some())
+        {
+            open.keys().for_each(wake);
+        } else {
+            endpoints::nodes_of(state, &affected).iter().for_each(wake);
+        }
     }
 
     /// Locks the report rate limiter. It outlives sessions, so reconnecting does not reset a worker's budget.

@@ -32,6 +32,29 @@ impl VerifiedTarget {
     }
 }
 
+/// The delegations of a targets file that has not been verified. A server uses them to choose the files that a client
+/// needs for its own search.
+#[derive(Debug, Clone, Default)]
+pub struct UnverifiedDelegations(Vec<sigstore_tuf::DelegatedRole>);
+
+impl UnverifiedDelegations {
+    /// Reads the delegations of a targets file. A malformed file has none.
+    pub fn parse(file: &[u8]) -> Self {
+        let targets = sigstore_tuf::Metadata::<sigstore_tuf::Targets>::from_slice(file).ok();
+        let delegations = targets.and_then(|targets| targets.into_signed().delegations);
+        Self(delegations.map_or_else(Vec::new, |list| list.roles))
+    }
+
+    /// Returns the roles to which `path` is delegated.
+    pub fn roles_for<'a>(&'a self, path: &'a str) -> impl Iterator<Item = &'a str> {
+        let matching = self
+            .0
+            .iter()
+            .filter(move |role| role.matches_path(path).unwrap_or(false));
+        matching.map(|role| role.name.as_str())
+    }
+}
+
 /// A role that the search has yet to visit.
 struct SearchStep {
     role: String,

@@ -225,6 +225,7 @@ fn merge_parts(mut first: wire::Assignments, next: wire::Assignments) -> wire::A
         images,
         drop,
         upstreams,
+        trust_files,
         sequence,
         index,
         more,
@@ -237,6 +238,7 @@ fn merge_parts(mut first: wire::Assignments, next: wire::Assignments) -> wire::A
     first.forget.extend(forget);
     first.images.extend(images);
     first.drop.extend(drop);
+    first.trust_files.extend(trust_files);
     first.upstreams = upstreams.or(first.upstreams);
     first.sequence = sequence;
     first.index = index;

@@ -1,0 +1,186 @@
+//! Chooses the TUF metadata files to send to a worker: the roots that it lacks, the top-level roles, and the roles that
+//! may list the images and definitions of its tasks. A session sends each version of a file once.
+//!
+//! Nothing here verifies a signature. The worker does that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::NodeId;
+use bulkhead_proto::wire::{Image, TrustFile, TrustMetadataFile};
+use bulkhead_raft::state::{State, StateObject as _};
+use bulkhead_trust::{MetadataFiles, ServiceDefinition, SignedContent, UnverifiedDelegations, role};
+
+use super::assignments::runnable_tasks;
+use crate::trust;
+
+/// The delegations of each role, with the object version of the file from which they were parsed.
+#[derive(Debug, Default)]
+pub(crate) struct DelegationCache(Mutex<BTreeMap<String, (u64, Arc<UnverifiedDelegations>)>>);
+
+impl DelegationCache {
+    fn of(&self, file: &TrustFile) -> Arc<UnverifiedDelegations> {
+        let mut cache = lock(&self.0);
+        let (version, delegations) = cache.entry(file.name.clone()).or_default();
+        if *version != file.version() {
+            (*version, *delegations) = (
+                file.version(),
+                Arc::new(UnverifiedDelegations::parse(&file.content)),
+            );
+        }
+        delegations.clone()
+    }
+}
+
+/// The metadata that one session has sent.
+#[derive(Debug, Default)]
+pub(crate) struct SentMetadata {
+    /// The version of the root that the worker had when the session began, or 0 if it had none.
+    known_root: u64,
+    /// The object version of each file that was sent.
+    versions: BTreeMap<String, u64>,
+}
+
+impl SentMetadata {
+    pub(crate) fn new(known_root: u64) -> Self {
+        Self {
+            known_root,
+            versions: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the files that `node` needs and has not been sent, and records them as sent.
+    pub(crate) fn next_files(
+        &mut self,
+        state: &State,
+        node: NodeId,
+        cache: &DelegationCache,
+    ) -> Vec<TrustMetadataFile> {
+        let newest_root = trust::root_version(state);
+        // The newest root is always sent, because a worker pins it when it joins, and may pin it again after a restore.
+        let first_root = match self.known_root {
+            0 => newest_root,
+            known => known.saturating_add(1).min(newest_root),
+        };
+        // A worker that has just pinned a root needs all later ones, even if several are published at once.
+        self.known_root = self.known_root.max(newest_root);
+        let mut names: BTreeSet<String> = (first_root..=newest_root).map(MetadataFiles::root_name).collect();
+        names.extend([role::TIMESTAMP, role::SNAPSHOT, role::TARGETS].map(str::to_owned));
+        for path in signed_paths(state, node) {
+            names.extend(delegated_roles(state, &path, cache));
+        }
+        let files = names.iter().filter_map(|name| trust::file(state, name));
+        let changed = files
+            .filter(|file| self.versions.insert(file.name.clone(), file.version()) != Some(file.version()));
+        changed
+            .map(|file| TrustMetadataFile {
+                name: file.name.clone(),
+                content: file.content.clone(),
+            })
+            .collect()
+    }
+}
+
+/// Returns the paths under which the images and definitions of a node's tasks must be listed.
+fn signed_paths(state: &State, node: NodeId) -> BTreeSet<String> {
+    let tasks = runnable_tasks(state, node);
+    let specs: BTreeMap<_, _> = tasks
+        .map(|(task, spec)| ((&task.service_id, task.spec_version), spec))
+        .collect();
+    let paths = specs.into_values().flat_map(|spec| {
+        let image = state.by_id::<Image>(&spec.image_id);
+        let image = image.and_then(|image| SignedContent::of_image(image).ok());
+        let definition = ServiceDefinition::parse(&spec.definition).ok();
+        [
+            image.map(|image| image.path),
+            definition.map(|definition| definition.path()),
+        ]
+    });
+    paths.flatten().collect()
+}
+
+/// Returns the roles that a search for `path` may visit.
+fn delegated_roles(state: &State, path: &str, cache: &DelegationCache) -> BTreeSet<String> {
+    let (mut found, mut pending) = (BTreeSet::new(), vec![role::TARGETS.to_owned()]);
+    while let Some(name) = pending.pop() {
+        let Some(file) = trust::file(state, &name) else {
+            continue;
+        };
+        for delegate in cache.of(file).roles_for(path) {
+            if found.insert(delegate.to_owned()) {
+                pending.push(delegate.to_owned());
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::Digest;
+    use bulkhead_proto::wire::TaskState;
+    use bulkhead_raft::state::{create, replace};
+    use bulkhead_trust::{Ed25519Signer, create_repository};
+
+    use super::*;
+    use crate::workers::endpoints::testing::{commit, node, service, task};
+
+    fn stored(name: &str, content: &[u8]) -> TrustFile {
+        TrustFile {
+            id: Digest::of(name.as_bytes()).as_bytes()[..16].to_vec(),
+            name: name.into(),
+            content: content.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn worker_receives_the_roots_that_it_lacks_and_each_version_of_the_roles_that_its_tasks_need() {
+        let files = create_repository(&Ed25519Signer::from_seed(&[1; 32]), 0).expect("a repository");
+        let mut state = crate::testing::state(
+            files
+                .0
+                .iter()
+                .map(|(name, content)| create(stored(name, content))),
+        );
+        let image = Image {
+            id: vec![7; 16],
+            name: "web:1".into(),
+            manifest_digest: vec![1; 32],
+            ..Default::default()
+        };
+        let mut web = service(11, "web", &[], &[]);
+        web.versions[0].spec.as_mut().expect("a spec").image_id = image.id.clone();
+        let roots = ["2.root", "3.root"].map(|name| create(stored(name, b"root")));
+        let objects = [
+            create(node(1)),
+            create(image),
+            create(web),
+            create(task(21, 11, 1, TaskState::Running)),
+        ];
+        commit(&mut state, roots.into_iter().chain(objects).collect());
+
+        let cache = DelegationCache::default();
+        let next = |sent: &mut SentMetadata, state: &State, node: u8| {
+            let files = sent.next_files(state, NodeId::from_bytes([node; 16]), &cache);
+            files
+                .into_iter()
+                .map(|file| file.name)
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        assert_eq!(
+            next(&mut SentMetadata::new(0), &state, 2),
+            "3.root snapshot targets timestamp"
+        );
+        let mut sent = SentMetadata::new(1);
+        assert_eq!(
+            next(&mut sent, &state, 1),
+            "2.root 3.root cluster snapshot targets timestamp"
+        );
+        assert_eq!(next(&mut sent, &state, 1), "");
+        commit(&mut state, vec![replace(stored("timestamp", b"renewed"))]);
+        assert_eq!(next(&mut sent, &state, 1), "timestamp");
+    }
+}
