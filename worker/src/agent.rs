@@ -1,5 +1,6 @@
 //! The agent receives assignments, reconciles the node's tasks with them, and reports task status.
 
+mod admission;
 pub mod assignment;
 pub mod assignments;
 pub(crate) mod exec;
@@ -13,6 +14,7 @@ pub mod run;
 pub(crate) mod secrets;
 pub mod start;
 pub(crate) mod task_state;
+pub mod trust;
 
 pub use assignment::{AssignedImage, AssignedImageLayer, TaskAssignment};
 pub use assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};

@@ -56,6 +56,8 @@ pub(crate) struct NodeContext {
     pub(crate) config: WorkerConfig,
     /// The node's description, as reported to the managers.
     pub(crate) description: wire::NodeDescription,
+    /// The text of the host's trust file, if it has one.
+    pub(crate) trust_file: Option<String>,
     /// The launcher client.
     pub(crate) runtime: LauncherClient,
     /// The source of the current time.
@@ -94,6 +96,7 @@ pub async fn run(
     let node = NodeContext {
         config,
         description: wire::NodeDescription::default(),
+        trust_file: None,
         runtime: machine.launcher.runtime,
         clock: machine.clock,
         entropy: machine.entropy,
@@ -138,7 +141,9 @@ async fn run_node(
     mut commands: mpsc::Receiver<LocalApiCommand>,
 ) -> Result<(), WorkerError> {
     let config = &node.config;
-    node.description = describe_node(&node.runtime.probe().await?);
+    let host = node.runtime.probe().await?;
+    node.description = describe_node(&host);
+    node.trust_file = host.trust_file;
     node.description.mesh_port = config.mesh_port.into();
     let (key_store, joined) = match KeyStore::open(&config.key_file())? {
         Some(key_store) => {

@@ -93,6 +93,8 @@ enum SessionError {
     Assignments(#[from] AssignmentError),
     #[error("the session must restart because this node has a new certificate")]
     Rekeyed,
+    #[error("the session must restart to report the new root of the trust metadata")]
+    NewTrustRoot,
     #[error("the host is shutting down")]
     HostShutdown,
     #[error("the worker's task agent has exited")]
@@ -163,7 +165,7 @@ impl ManagerSession {
                 self.connected.send_replace(None);
                 match end {
                     SessionError::AgentExited => return,
-                    SessionError::Rekeyed | SessionError::HostShutdown => {
+                    SessionError::Rekeyed | SessionError::NewTrustRoot | SessionError::HostShutdown => {
                         tracing::info!(reason = %end, "starting a new session with a manager");
                         retry.repeat_last();
                         continue;
@@ -229,6 +231,7 @@ impl ManagerSession {
         let (up, messages) = mpsc::channel(SEND_QUEUE_CAPACITY);
         let summary = self.agent_summary.borrow().clone();
         let mut description = self.description.clone();
+        description.trust_root_version = summary.trust_root_version;
         if summary.host_shutting_down {
             // The node becomes not-ready, so the scheduler places the replacements of its tasks elsewhere.
             description.sandbox_error = SessionError::HostShutdown.to_string();
@@ -279,6 +282,7 @@ impl ManagerSession {
             welcome,
             rekeyed,
             announced_shutdown: summary.host_shutting_down,
+            announced_root: summary.trust_root_version,
         })
     }
 
@@ -328,6 +332,9 @@ impl ManagerSession {
             tokio::select! {
                 biased;
                 _ = heartbeat.tick() => {
+                    if ![0, self.agent_summary.borrow().trust_root_version].contains(&stream.announced_root) {
+                        return Err(SessionError::NewTrustRoot);
+                    }
                     let now = self.clock.now_ms();
                     // If the queue is full, the stream has stalled and the heartbeat timeout will close the
                     // session.
@@ -418,6 +425,8 @@ struct SessionStream {
     rekeyed: watch::Receiver<u64>,
     /// Whether the worker's first message in this session reported that the host is shutting down.
     announced_shutdown: bool,
+    /// The version of the TUF root that the worker's first message in this session reported, or 0.
+    announced_root: u64,
 }
 
 /// The log and exec streams that run in addition to the session stream. Dropping the set closes them.

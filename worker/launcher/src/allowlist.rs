@@ -15,7 +15,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Maximum size of the allowlist file.
+/// Maximum size of the allowlist file and of the trust file.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 /// The suffix that marks a path in the host's allowlist file as read-only.
 const READ_ONLY: &str = "read-only";
@@ -30,14 +30,14 @@ pub(crate) struct HostAllowlist {
     pub(crate) resources: Vec<GenericHostResource>,
 }
 
-/// The reason why the allowlist file cannot be used.
+/// The reason why the allowlist file or the trust file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum AllowlistError {
     #[error(transparent)]
     Read(#[from] HostError),
     #[error(transparent)]
     Metadata(#[from] io::Error),
-    #[error("the allowlist {0} must be writable only by root: chown root {0}; chmod 644 {0}")]
+    #[error("{0} must be writable only by root: chown root {0}; chmod 644 {0}")]
     NotRootOnly(PathBuf),
     #[error("{0} is larger than {MAX_FILE_BYTES} bytes")]
     TooLarge(PathBuf),
@@ -78,11 +78,19 @@ pub struct PathOverlapError {
 /// Reads the allowlist. Each line is a path with an optional `read-only` suffix, the word `network`, or a
 /// generic resource such as `gpu=2`. A missing file allows nothing.
 pub(crate) fn read(path: &Path) -> Result<HostAllowlist, AllowlistError> {
+    let text = read_root_owned(path)?.unwrap_or_default();
+    let allowlist = parse(&text).map_err(|source| AllowlistError::Parse(path.to_owned(), source))?;
+    check_no_overlap(&allowlist.paths).map_err(|source| AllowlistError::Overlap(path.to_owned(), source))?;
+    Ok(allowlist)
+}
+
+/// Reads a file that only root can change. Returns `None` if it does not exist.
+pub(crate) fn read_root_owned(path: &Path) -> Result<Option<String>, AllowlistError> {
     let shown_path = path.display();
     let Some(file) =
         ignore_not_found(File::open(path)).with_context(|| format!("could not open {shown_path}"))?
     else {
-        return Ok(HostAllowlist::default());
+        return Ok(None);
     };
     let metadata = file.metadata()?;
     if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 {
@@ -93,9 +101,7 @@ pub(crate) fn read(path: &Path) -> Result<HostAllowlist, AllowlistError> {
     if read.with_context(|| format!("could not read {shown_path}"))? as u64 > MAX_FILE_BYTES {
         return Err(AllowlistError::TooLarge(path.to_owned()));
     }
-    let allowlist = parse(&text).map_err(|source| AllowlistError::Parse(path.to_owned(), source))?;
-    check_no_overlap(&allowlist.paths).map_err(|source| AllowlistError::Overlap(path.to_owned(), source))?;
-    Ok(allowlist)
+    Ok(Some(text))
 }
 
 fn parse(text: &str) -> Result<HostAllowlist, AllowlistParseError> {

@@ -22,6 +22,7 @@ pub(crate) fn probe(
     allocatable: Capacity,
     id_map_mode: IdMapMode,
     allowlist: HostAllowlist,
+    trust_file: Option<String>,
 ) -> HostInfo {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let is_root = id_map_mode == IdMapMode::Root;
@@ -53,6 +54,7 @@ pub(crate) fn probe(
         allows_host_network: wants_network && landlock_abi >= ABSTRACT_SOCKET_ABI,
         resources: allowlist.resources,
         fallbacks: Vec::new(),
+        trust_file,
         sandbox_error: None,
     };
     note_fallbacks(&mut host_info, is_root, wants_network);

@@ -61,6 +61,9 @@ pub struct LauncherArgs {
         default_value = "/etc/bulkhead/allowlist"
     )]
     allowlist: PathBuf,
+    /// File that pins the root of the trust metadata and a minimum trust level; 'bulkhead trust pin' prints it
+    #[arg(long, value_name = "FILE", default_value = "/etc/bulkhead/trust")]
+    trust_file: PathBuf,
     #[command(flatten)]
     allocatable: AllocatableArgs,
     /// Run tasks, their supervisors and the proxy in the cgroup that --hold-cgroup wrote to this file [default: the launcher's cgroup]
@@ -155,6 +158,7 @@ fn open_server(
     id_map_mode: IdMapMode,
 ) -> Result<LauncherServer, DaemonError> {
     let host_allowlist = allowlist::read(&options.allowlist)?;
+    let trust_file = allowlist::read_root_owned(&options.trust_file)?;
     let state = data.join("launcher");
     safe_fs::create_private_dirs(&state.join("stage"))?;
     let directories = TaskStore::open(state.join("tasks"))?;
@@ -197,7 +201,7 @@ fn open_server(
     let mut server = LauncherServer {
         roles: HelperProcessSpawner::new()?,
         state: File::open(&state)?.into(),
-        host_info: host_info::probe(&cgroups, allocatable, id_map_mode, host_allowlist),
+        host_info: host_info::probe(&cgroups, allocatable, id_map_mode, host_allowlist, trust_file),
         directories,
         layers,
         volumes,

@@ -192,17 +192,51 @@ impl TaskAssignment {
     }
 }
 
-/// An image as the managers describe it.
+/// An image of a task. Until `is_derived` is set, its layers and config are only the managers' word.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AssignedImage {
     /// The image's id.
     pub id: ImageId,
     /// The image's name, for messages.
     pub name: String,
+    /// The stack that owns the image, or an empty string.
+    pub stack: String,
+    /// The digest of the image's index, or of its manifest if it has no index. This is the digest that is signed.
+    pub digest: Option<Digest>,
+    /// Whether the worker has derived the layers and the config from the documents that `digest` names.
+    pub is_derived: bool,
     /// The layers, base first.
     pub layers: Vec<AssignedImageLayer>,
     /// The defaults for tasks that use the image.
     pub config: wire::ImageConfig,
+}
+
+impl AssignedImage {
+    /// Returns the fields that identify the image.
+    pub(super) fn identity(&self) -> wire::Image {
+        wire::Image {
+            id: self.id.to_wire(),
+            name: self.name.clone(),
+            stack: self.stack.clone(),
+            manifest_digest: self
+                .digest
+                .map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
+            ..Default::default()
+        }
+    }
+
+    /// Returns the image with the layers and the config that the worker has derived from its digest.
+    pub(super) fn with_content(&self, derived: &wire::Image) -> Result<Self, MalformedAssignmentError> {
+        let image = Self::try_from(wire::Image {
+            layers: derived.layers.clone(),
+            config: derived.config.clone(),
+            ..self.identity()
+        })?;
+        Ok(Self {
+            is_derived: true,
+            ..image
+        })
+    }
 }
 
 /// An image layer: the blob that is transferred, and the archive that the blob contains.
@@ -380,7 +414,10 @@ impl TryFrom<wire::Image> for AssignedImage {
         }
         Ok(AssignedImage {
             id: id(&image.id)?,
+            digest: digest(&image.manifest_digest).ok(),
+            is_derived: false,
             name: image.name,
+            stack: image.stack,
             layers,
             config: image.config.unwrap_or_default(),
         })

@@ -4,7 +4,7 @@
 use super::assignment::{AssignedImage, MalformedAssignmentError, TaskAssignment, id};
 use crate::agent::secrets::TaskSecretStore;
 use bulkhead_launcher_protocol::message::TaskId as LaunchId;
-use bulkhead_proto::{ImageId, SecretId, TaskId, VolumeId, limits, wire};
+use bulkhead_proto::{Digest, ImageId, SecretId, TaskId, VolumeId, limits, wire};
 use bulkhead_proxy::{Services, parse_services};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -51,6 +51,9 @@ pub enum AssignmentError {
          assignments"
     )]
     NotComplete,
+    /// A task cannot start with the trust metadata that this manager has sent. Another manager may have better metadata.
+    #[error("the manager's trust metadata does not allow one of this node's tasks")]
+    Unverifiable,
     /// The update is invalid. A correct manager never sends this.
     #[error(transparent)]
     Malformed(#[from] MalformedAssignmentError),
@@ -61,6 +64,10 @@ pub enum AssignmentError {
 pub struct NodeAssignments {
     tasks: BTreeMap<TaskId, TaskAssignment>,
     images: BTreeMap<ImageId, AssignedImage>,
+    /// The layers and configs that the worker has derived, by the digest of their image.
+    derived: BTreeMap<Digest, wire::Image>,
+    /// The trust metadata of the latest update, until the agent takes it.
+    pub(super) trust_files: Vec<wire::TrustMetadataFile>,
     /// The secrets of the assigned tasks.
     pub(super) secrets: TaskSecretStore,
     /// Volumes of this node that are to be deleted with their content.
@@ -83,6 +90,9 @@ pub struct NodeAssignments {
 /// Maximum total size of one assignment update, which a manager may split into several messages. Real updates
 /// are far smaller.
 const MAX_UPDATE_BYTES: usize = 16 * limits::MAX_MESSAGE_BYTES;
+
+/// Number of derived images above which those that no task uses are forgotten.
+const MAX_DERIVED_IMAGES: usize = 256;
 
 impl NodeAssignments {
     /// Creates an empty set of assignments. `seen` is the newest cluster epoch and commit index received before the
@@ -157,7 +167,9 @@ impl NodeAssignments {
         for (id, value) in secrets {
             self.secrets.put(id, value);
         }
+        self.trust_files = update.trust_files;
         self.drop_unused();
+        self.use_derived_content();
         self.sequence = Some(update.sequence);
         self.has_full_set = true;
         Ok(())
@@ -193,6 +205,32 @@ impl NodeAssignments {
         Some(image)
     }
 
+    /// Returns a task's image and the image with its uploaded files, as far as they have been sent.
+    pub(super) fn images_of(
+        &self,
+        assignment: &TaskAssignment,
+    ) -> impl Iterator<Item = &AssignedImage> + use<'_> {
+        let ids = [Some(assignment.image), assignment.files].into_iter().flatten();
+        ids.filter_map(|id| self.image(id))
+    }
+
+    /// Records the layers and the config that the documents of the image `digest` describe.
+    pub(super) fn set_derived(&mut self, digest: Digest, content: wire::Image) {
+        self.derived.insert(digest, content);
+        self.use_derived_content();
+    }
+
+    /// Replaces the managers' description of each image whose content has been derived.
+    fn use_derived_content(&mut self) {
+        for image in self.images.values_mut().filter(|image| !image.is_derived) {
+            let content = image.digest.and_then(|digest| self.derived.get(&digest));
+            // The parser of the documents applies the same limits, so the conversion does not fail.
+            if let Some(Ok(derived)) = content.map(|content| image.with_content(content)) {
+                *image = derived;
+            }
+        }
+    }
+
     fn advance(&mut self, got: EpochAndCommitIndex) -> Result<(), AssignmentError> {
         if got < self.seen {
             return Err(AssignmentError::Stale { seen: self.seen, got });
@@ -207,6 +245,10 @@ impl NodeAssignments {
         let images = self.tasks().flat_map(|task| [Some(task.image), task.files]);
         let images: BTreeSet<_> = images.flatten().collect();
         self.images.retain(|id, _| images.contains(id));
+        if self.derived.len() > MAX_DERIVED_IMAGES {
+            let used: BTreeSet<_> = self.images.values().filter_map(|image| image.digest).collect();
+            self.derived.retain(|digest, _| used.contains(digest));
+        }
         let live = self
             .tasks()
             .filter(|task| task.desired < wire::DesiredState::Shutdown);

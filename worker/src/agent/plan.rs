@@ -29,6 +29,8 @@ pub enum AgentAction {
     RemoveLayer(Digest),
     /// Delete a volume that a user removed, with its content.
     DropVolume(VolumeId),
+    /// Fetch the index, manifest and config of the image with this digest, and derive its layers and defaults.
+    Derive(Digest),
     /// Fetch a blob from a manager.
     Fetch(AssignedImageLayer),
     /// Unpack a fetched layer.
@@ -62,6 +64,10 @@ pub struct AgentState {
     pub host_shutting_down: bool,
     /// Whether the worker cannot reach any manager, and therefore restarts terminated tasks itself.
     pub managers_unreachable: bool,
+    /// Whether the worker enforces the cluster's trust metadata, so that every image needs a digest.
+    pub enforces_trust: bool,
+    /// The tasks that the trust metadata does not allow to start. They wait until it does.
+    pub denied: BTreeSet<TaskId>,
     /// Unix time in milliseconds.
     pub now_ms: i64,
 }
@@ -214,6 +220,8 @@ fn plan_launched_task(
         TaskState::Starting => {}
         // Wait for the result of the start action, which includes the sandbox profile.
         TaskState::Running if agent_state.in_flight.contains(&AgentAction::Start(task)) => {}
+        // The image may define a health check, which must not be taken from the managers' description.
+        TaskState::Running if !stop && !derive_images(agent_state, assignment, plan) => {}
         TaskState::Running => {
             if check.is_none() || health.passed() {
                 plan.events
@@ -265,8 +273,11 @@ fn plan_absent_task(
         _ if assignment.desired >= DesiredState::Shutdown => {
             plan.events.push((task, TaskLifecycleEvent::Canceled));
         }
+        _ if agent_state.denied.contains(&task) => {}
         State::Unspecified | State::Pending | State::Assigned | State::Preparing | State::Ready => {
-            if prepare_layers(agent_state, assignment, plan)
+            if !derive_images(agent_state, assignment, plan) {
+                plan.events.push((task, TaskLifecycleEvent::Preparing));
+            } else if prepare_layers(agent_state, assignment, plan)
                 && !has_orphans
                 && !agent_state.has_stopping_predecessor(assignment)
                 && can_start(agent_state, assignment, plan)
@@ -275,6 +286,20 @@ fn plan_absent_task(
             }
         }
     }
+}
+
+/// Plans to derive the content of a task's images from their digests. Returns whether the images may be used.
+fn derive_images(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentPlan) -> bool {
+    let mut ready = true;
+    for image in agent_state
+        .assignments
+        .images_of(assignment)
+        .filter(|image| !image.is_derived)
+    {
+        plan.actions.extend(image.digest.map(AgentAction::Derive));
+        ready &= image.digest.is_none() && !agent_state.enforces_trust;
+    }
+    ready
 }
 
 /// Plans the fetching and unpacking of missing layers. Returns whether all layers are unpacked.

@@ -6,6 +6,7 @@
 mod image_gc;
 mod operations;
 
+use super::admission::{ManagerSwitch, denied_tasks};
 use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
@@ -13,6 +14,7 @@ use super::names::own_names;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
 use super::start::{expand_template, has_network, task_spec};
+use super::trust::WorkerTrust;
 use super::{AssignedImageLayer, TaskAssignment};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
@@ -27,13 +29,14 @@ use bulkhead_platform::error::error_chain;
 use bulkhead_platform::sync::send_if_changed;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{Applied, DesiredState, VolumesRemoved};
-use bulkhead_proto::{SecretId, TaskId, VolumeId, limits, wire};
+use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, limits, wire};
 use bulkhead_proxy::PortErrors;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use image_gc::ImageCollector;
 use operations::{
-    AgentActionError, AgentActionOutcome, fetch_blob, send_request, start_task, stop_task, unpack,
+    AgentActionError, AgentActionOutcome, derive_image, fetch_blob, send_request, start_task, stop_task,
+    unpack,
 };
 use std::collections::BTreeMap;
 use std::io;
@@ -59,6 +62,9 @@ pub trait BlobFetcher: Send + Sync + 'static {
         layer: AssignedImageLayer,
         ingest: BlobWriter,
     ) -> impl Future<Output = io::Result<BlobWriter>> + Send;
+
+    /// Downloads an index, a manifest or a config. The caller must verify its digest.
+    fn fetch_document(&self, digest: Digest) -> impl Future<Output = io::Result<Vec<u8>>> + Send;
 }
 
 /// A message from the manager session to the agent.
@@ -90,6 +96,8 @@ pub struct AgentSummary {
     pub tasks: Vec<TaskId>,
     /// Whether the host is shutting down.
     pub host_shutting_down: bool,
+    /// The version of the TUF root that this node trusts, or 0 if it has none.
+    pub trust_root_version: u64,
 }
 
 /// The progress of notifying the managers that the host is shutting down.
@@ -120,6 +128,8 @@ pub struct WorkerAgent<F, N> {
     runtime: LauncherClient,
     blobs: BlobStore,
     records: TaskRecords,
+    trust: WorkerTrust,
+    manager_switch: ManagerSwitch,
     fetch: Arc<F>,
     port_errors: watch::Receiver<PortErrors>,
     now_ms: N,
@@ -150,6 +160,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         runtime: LauncherClient,
         blobs: BlobStore,
         records: TaskRecords,
+        trust: WorkerTrust,
         fetch: F,
         port_errors: watch::Receiver<PortErrors>,
         now_ms: N,
@@ -164,6 +175,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             runtime,
             blobs,
             records,
+            trust,
+            manager_switch: ManagerSwitch::default(),
             fetch: Arc::new(fetch),
             port_errors,
             now_ms,
@@ -207,6 +220,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             {
                 let volumes = self.removed_volumes.drain(..).map(VolumeId::to_wire).collect();
                 permit.send(Ok(Up::VolumesRemoved(VolumesRemoved { volumes })));
+            }
+            if self.manager_switch.take_due(self.world.now_ms) {
+                let _ = outputs.try_send(Err(AssignmentError::Unverifiable)); // repeated later if the channel is full
             }
             if self.is_shutdown_reported() {
                 self.runtime.execute(Request::ShutdownReported).await?;
@@ -271,6 +287,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 if self.world.host_shutting_down {
                     self.announcement = ShutdownAnnouncement::Sent;
                 }
+                self.trust.start_session();
                 let is_new_epoch = seen.epoch > self.world.assignments.seen.epoch;
                 let result = self.world.assignments.start_session(seen);
                 if result.is_ok() && is_new_epoch {
@@ -285,6 +302,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 }
                 let sequence = update.sequence;
                 let result = self.world.assignments.apply(*update);
+                let files = std::mem::take(&mut self.world.assignments.trust_files);
+                self.trust.update(files, self.world.assignments.seen.epoch);
                 (result, Some(Ok(Up::Applied(Applied { sequence }))))
             }
         };
@@ -312,6 +331,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.publish_log_sources();
         let now_ms = (self.now_ms)();
         self.world.now_ms = now_ms;
+        self.admit_tasks()?;
         let mut plan = plan(&self.world);
         let again = !plan.events.is_empty(); // recording an exit may allow a removal
         // Collect garbage first, because recording an event needs disk space.
@@ -326,8 +346,38 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         if again {
             return Ok(Duration::ZERO);
         }
-        let due = plan.wake_at_ms.map_or(i64::MAX, |at| at.saturating_sub(now_ms));
+        let wake_at_ms = plan
+            .wake_at_ms
+            .into_iter()
+            .chain(self.manager_switch.due_at_ms())
+            .min();
+        let due = wake_at_ms.map_or(i64::MAX, |at| at.saturating_sub(now_ms));
         Ok(Duration::from_millis(u64::try_from(due).unwrap_or(0)).min(RESYNC_INTERVAL))
+    }
+
+    /// Decides which tasks the trust metadata does not allow to start, and reports the reasons in their statuses.
+    fn admit_tasks(&mut self) -> io::Result<()> {
+        let denied = denied_tasks(&self.world, &self.trust);
+        self.world.enforces_trust = self.trust.level().is_some();
+        self.world.denied = denied.keys().copied().collect();
+        let may_lack_metadata = denied.values().any(|denial| denial.may_be_outdated());
+        self.manager_switch.observe(may_lack_metadata, self.world.now_ms);
+        denied.iter().try_for_each(|(task, denial)| {
+            self.observe(*task, &TaskLifecycleEvent::Preparing)?;
+            self.report_waiting(*task, &denial.message())
+        })
+    }
+
+    /// Reports why a task that has not started yet cannot start now.
+    fn report_waiting(&mut self, task: TaskId, reason: &str) -> io::Result<()> {
+        let seen = self.world.observed.get(&task);
+        let waiting = seen.filter(|status| status.state() <= State::Ready && status.message != reason);
+        let Some(mut status) = waiting.cloned() else {
+            return Ok(());
+        };
+        status.set_state(status.state().max(State::Preparing));
+        status.message = reason.to_owned();
+        self.record_status(task, status)
     }
 
     fn publish_summary(&self) {
@@ -335,6 +385,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             seen: self.world.assignments.seen,
             tasks: self.world.observed.keys().copied().collect(),
             host_shutting_down: self.world.host_shutting_down,
+            trust_root_version: self.trust.root_version(),
         };
         send_if_changed(&self.summary, known);
     }
@@ -514,6 +565,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             AgentAction::DropVolume(id) => {
                 send_request(runtime, Request::RemoveVolume { volume: volume(id) }).boxed()
             }
+            AgentAction::Derive(digest) => derive_image(self.fetch.clone(), digest).boxed(),
             AgentAction::Fetch(layer) => fetch_blob(blobs, self.fetch.clone(), layer).boxed(),
             AgentAction::Unpack(layer) => unpack(runtime, blobs, layer).boxed(),
             AgentAction::Start(task) => match self.start_request(task) {
@@ -608,14 +660,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         );
         self.images.ran_out_of_space |= reason.contains(DISK_FULL);
         for task in self.waiting_for(action) {
-            let seen = self.world.observed.get(&task);
-            let prepared =
-                seen.filter(|status| status.state() <= State::Preparing && status.message != reason);
-            if let Some(mut seen) = prepared.cloned() {
-                seen.set_state(State::Preparing);
-                seen.message = reason.to_owned();
-                self.record_status(task, seen)?;
-            }
+            self.report_waiting(task, reason)?;
         }
         let action = action.clone();
         self.operations.spawn(async move {
@@ -627,14 +672,18 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
 
     /// Returns the tasks that cannot start until `action` succeeds.
     fn waiting_for(&self, action: &AgentAction) -> Vec<TaskId> {
-        let layer = match action {
-            AgentAction::Start(task) => return vec![*task],
-            AgentAction::Fetch(layer) | AgentAction::Unpack(layer) => layer,
-            _ => return vec![],
-        };
+        if let AgentAction::Start(task) = action {
+            return vec![*task];
+        }
         let uses = |assignment: &TaskAssignment| {
-            let image = self.world.assignments.merged_image(assignment);
-            image.is_some_and(|image| image.layers.contains(layer))
+            self.world
+                .assignments
+                .images_of(assignment)
+                .any(|image| match action {
+                    AgentAction::Derive(digest) => image.digest == Some(*digest),
+                    AgentAction::Fetch(layer) | AgentAction::Unpack(layer) => image.layers.contains(layer),
+                    _ => false,
+                })
         };
         // A task that is already running is not affected if its layer cannot be unpacked again.
         let waits = |task| self.world.state_of(task) < State::Starting;
@@ -666,6 +715,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 health.record(outcome);
                 self.world.health.insert(*task, health);
             }
+            (Ok(AgentActionOutcome::Derived(content)), AgentAction::Derive(digest)) => {
+                self.world.assignments.set_derived(*digest, *content);
+            }
             (Ok(AgentActionOutcome::Done), AgentAction::DropVolume(volume)) => {
                 self.world.assignments.dropped.remove(volume);
                 self.removed_volumes.push(*volume);
@@ -674,6 +726,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 Ok(
                     AgentActionOutcome::Done
                     | AgentActionOutcome::RetryDue
+                    | AgentActionOutcome::Derived(_)
                     | AgentActionOutcome::Started { .. }
                     | AgentActionOutcome::Checked(_),
                 ),

@@ -3,6 +3,7 @@
 
 use crate::agent::WorkerAgent;
 use crate::agent::records::TaskRecords;
+use crate::agent::trust::WorkerTrust;
 use crate::agent::{AgentError, AgentInput};
 use crate::daemon::advertise;
 use crate::daemon::cert_renewal;
@@ -191,7 +192,8 @@ async fn spawn_components(
     let fetch = ManagerBlobFetcher::new(member.connected.subscribe());
     let (port_errors, ports) = watch::channel(bulkhead_proxy::PortErrors::new());
     let now_ms = move || clock.now_ms();
-    let agent = WorkerAgent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms)
+    let trust = WorkerTrust::open(&node.config.records(), node.trust_file.as_deref());
+    let agent = WorkerAgent::new(node.runtime.clone(), blobs, records, trust, fetch, ports, now_ms)
         .map_err(AgentError::Disk)?;
     let (count, counts) = mpsc::channel(CHANNEL_CAPACITY);
     let (inputs, from_session) = mpsc::channel(CHANNEL_CAPACITY);

@@ -4,11 +4,12 @@ use super::ManagerConnection;
 use crate::agent::{AssignedImageLayer, BlobFetcher};
 use crate::images::BlobWriter;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
-use bulkhead_proto::{limits, wire};
+use bulkhead_proto::{Digest, limits, wire};
 use std::io;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
+use tonic::Streaming;
 
 /// Maximum number of concurrent downloads. More would only compete for the same disk and network.
 const MAX_CONCURRENT_DOWNLOADS: usize = 4;
@@ -38,19 +39,24 @@ impl ManagerBlobFetcher {
         }
     }
 
-    /// Makes one attempt to download an image layer. The received data stays in the writer `ingest`, so that
-    /// a retry can resume. An `InvalidData` error means that retrying will not help.
-    async fn try_download(&self, layer: AssignedImageLayer, ingest: &mut BlobWriter) -> io::Result<()> {
+    /// Starts a download from the manager of the current session.
+    async fn request(&self, digest: Digest, offset: u64) -> io::Result<Streaming<wire::BlobChunk>> {
         let session = timeout(SESSION_TIMEOUT, ManagerConnection::wait(self.connected.clone())).await;
         let session = session.map_err(|_| io::Error::other("there is no session with a manager"))?;
         let request = wire::FetchBlobRequest {
-            digest: layer.blob.as_bytes().to_vec(),
-            offset: ingest.written(),
+            digest: digest.as_bytes().to_vec(),
+            offset,
         };
         let mut client =
             DispatcherClient::new(session.channel).max_decoding_message_size(limits::CHUNK_BYTES + 1_024);
         let response = timeout(READ_TIMEOUT, client.fetch_blob(request)).await?;
-        let mut chunks = response.map_err(io::Error::other)?.into_inner();
+        Ok(response.map_err(io::Error::other)?.into_inner())
+    }
+
+    /// Makes one attempt to download an image layer. The received data stays in the writer `ingest`, so that
+    /// a retry can resume. An `InvalidData` error means that retrying will not help.
+    async fn try_download(&self, layer: AssignedImageLayer, ingest: &mut BlobWriter) -> io::Result<()> {
+        let mut chunks = self.request(layer.blob, ingest.written()).await?;
         while let Some(chunk) = timeout(READ_TIMEOUT, chunks.message())
             .await?
             .map_err(io::Error::other)?
@@ -85,5 +91,23 @@ impl BlobFetcher for ManagerBlobFetcher {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(ingest)
+    }
+
+    async fn fetch_document(&self, digest: Digest) -> io::Result<Vec<u8>> {
+        let mut chunks = self.request(digest, 0).await?;
+        let download = async {
+            let mut content = Vec::new();
+            while let Some(chunk) = chunks.message().await.map_err(io::Error::other)? {
+                content.extend(chunk.data);
+                if content.len() > limits::MAX_MANIFEST_BYTES {
+                    return Err(io::Error::other(format!(
+                        "the manager sent too many bytes for {digest}"
+                    )));
+                }
+            }
+            io::Result::Ok(content)
+        };
+        // The deadline covers the whole document, so a manager cannot hold it back by sending slowly.
+        timeout(READ_TIMEOUT, download).await?
     }
 }

@@ -295,6 +295,7 @@ proptest! {
                     AgentAction::Fetch(layer) => { agent_state.blobs.insert(layer.blob); }
                     AgentAction::Unpack(layer) => { agent_state.layers.insert(layer.diff); }
                     AgentAction::DropVolume(_) => unreachable!("no volume was removed"),
+                    AgentAction::Derive(_) => unreachable!("no image has a digest"),
                     AgentAction::Check(_) => unreachable!("no task has a health check"),
                     AgentAction::RemoveLayer(_) => unreachable!("only the agent loop removes layers"),
                     AgentAction::Start(id) => {

@@ -8,7 +8,10 @@ use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::{
     LauncherErrorCode, Request, TaskId, TaskSignal, TaskSpec, UnpackLayerRequest,
 };
+use bulkhead_oci::HOST_ARCHITECTURE;
+use bulkhead_oci::image::{self, InvalidImageError};
 use bulkhead_platform::environment::blocking;
+use bulkhead_proto::{Digest, wire};
 use std::io;
 use std::sync::Arc;
 use zeroize::Zeroizing;
@@ -21,6 +24,8 @@ pub(super) enum AgentActionOutcome {
         pid: u32,
         profile: Vec<u8>,
     },
+    /// The layers and the config of an image.
+    Derived(Box<wire::Image>),
     /// The result of a health check.
     Checked(Result<(), HealthCheckFailure>),
     /// The retry delay after a transient failure has expired.
@@ -51,6 +56,48 @@ impl From<RuntimeError> for AgentActionError {
 impl From<io::Error> for AgentActionError {
     fn from(error: io::Error) -> Self {
         AgentActionError::Transient(error.to_string()) // another manager may send the right bytes, and space may be freed
+    }
+}
+
+impl From<InvalidImageError> for AgentActionError {
+    fn from(error: InvalidImageError) -> Self {
+        AgentActionError::Transient(error.to_string()) // a correct manager never assigns such an image, so try again
+    }
+}
+
+/// Derives the layers and the config of the image `digest` for this host. Each document is verified by its digest.
+pub(super) async fn derive_image<F: BlobFetcher>(
+    fetch: Arc<F>,
+    digest: Digest,
+) -> Result<AgentActionOutcome, AgentActionError> {
+    let root = load_document(&*fetch, digest).await?;
+    let manifest = match image::parse_index(&root)? {
+        None => root,
+        Some(index) => {
+            let fetch = &*fetch;
+            let found = image::find_manifest(&index, HOST_ARCHITECTURE, move |digest, _| {
+                load_document(fetch, digest)
+            })
+            .await?;
+            let missing =
+                || InvalidImageError::Unsupported(format!("it has no manifest for {HOST_ARCHITECTURE}"));
+            found.ok_or_else(missing)?
+        }
+    };
+    let manifest_digest = Digest::of(&manifest);
+    let (config, _) = image::parse(manifest_digest, &manifest)?;
+    let config = load_document(&*fetch, config).await?;
+    let derived = image::describe(manifest_digest, &manifest, &config)?;
+    Ok(AgentActionOutcome::Derived(Box::new(derived)))
+}
+
+async fn load_document<F: BlobFetcher>(fetch: &F, digest: Digest) -> Result<Vec<u8>, AgentActionError> {
+    let content = fetch.fetch_document(digest).await?;
+    match Digest::of(&content) {
+        got if got == digest => Ok(content),
+        got => Err(AgentActionError::Transient(format!(
+            "digest mismatch for blob {digest}: the received content has the digest {got}"
+        ))),
     }
 }
 

@@ -18,6 +18,10 @@ impl BlobFetcher for FakeFetcher {
         ingest.write(BLOB).map_err(io::Error::other)?;
         Ok(ingest)
     }
+
+    async fn fetch_document(&self, _digest: Digest) -> io::Result<Vec<u8>> {
+        Err(io::ErrorKind::NotFound.into())
+    }
 }
 
 /// Serves requests as an in-memory launcher. A stopped task exits immediately.
@@ -157,7 +161,16 @@ async fn run_scenario_with(
     let (runtime, launcher, events, _driver) = connected();
     let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
     let records = TaskRecords::open(&directory.path().join("records")).expect("records");
-    let agent = WorkerAgent::new(runtime, blobs, records, FakeFetcher, port_errors, || 100).expect("agent");
+    let agent = WorkerAgent::new(
+        runtime,
+        blobs,
+        records,
+        WorkerTrust::open(directory.path(), None),
+        FakeFetcher,
+        port_errors,
+        || 100,
+    )
+    .expect("agent");
     let (inputs, from_session) = mpsc::channel(16);
     let (to_session, outputs) = mpsc::channel(16);
     tokio::select! {
@@ -283,7 +296,16 @@ async fn stored_task_statuses_are_reported_after_the_worker_restarts() {
     };
     records.put(id, &running).expect("put");
     let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
-    let agent = WorkerAgent::new(runtime, blobs, records, FakeFetcher, no_ports(), || 100).expect("agent");
+    let agent = WorkerAgent::new(
+        runtime,
+        blobs,
+        records,
+        WorkerTrust::open(directory.path(), None),
+        FakeFetcher,
+        no_ports(),
+        || 100,
+    )
+    .expect("agent");
     assert_eq!(agent.summary.borrow().tasks, [id]);
     let (inputs, from_session) = mpsc::channel(16);
     let (to_session, mut outputs) = mpsc::channel(16);
@@ -306,6 +328,7 @@ async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
         runtime.clone(),
         blobs.clone(),
         records,
+        WorkerTrust::open(directory.path(), None),
         FakeFetcher,
         no_ports(),
         now,

@@ -1,0 +1,151 @@
+//! Decides which of the assigned tasks the trust metadata allows to start.
+//!
+//! A denied task waits and reports the reason. It does not fail, because a signature, a renewal or another manager
+//! can allow it later, and a task that failed may never be restarted.
+
+use super::assignment::TaskAssignment;
+use super::assignments::NodeAssignments;
+use super::plan::AgentState;
+use super::task_state::State;
+use super::trust::{TrustDenial, WorkerTrust};
+use bulkhead_platform::backoff::BackoffPolicy;
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::TaskId;
+use bulkhead_proto::wire::DesiredState;
+use bulkhead_trust::SignedContent;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The delays after which a worker with a denied task tries another manager.
+const SWITCH_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_secs(2),
+    max: Duration::from_secs(600),
+};
+
+/// Returns the tasks that are waiting to start and must not, with the reasons.
+pub(super) fn denied_tasks(world: &AgentState, trust: &WorkerTrust) -> BTreeMap<TaskId, TrustDenial> {
+    let waiting = world
+        .assignments
+        .tasks()
+        .filter(|task| task.desired < DesiredState::Shutdown && world.state_of(task.task) < State::Starting);
+    let denial = |task: &TaskAssignment| {
+        Some((
+            task.task,
+            admit_task(task, &world.assignments, trust, world.now_ms).err()?,
+        ))
+    };
+    waiting.filter_map(denial).collect()
+}
+
+/// Checks that the trust metadata allows a task to start.
+fn admit_task(
+    task: &TaskAssignment,
+    assignments: &NodeAssignments,
+    trust: &WorkerTrust,
+    now_ms: i64,
+) -> Result<(), TrustDenial> {
+    // The plan rejects a task whose image is missing.
+    let (Some(_), Some(image)) = (trust.level(), assignments.image(task.image)) else {
+        return Ok(());
+    };
+    let content = SignedContent::of_image(&image.identity())?;
+    if task.spec.image_digest != content.digest.as_bytes() {
+        return Err(TrustDenial::OtherImage);
+    }
+    if assignments.images_of(task).any(|image| image.digest.is_none()) {
+        return Err(TrustDenial::OtherImage);
+    }
+    trust.check(&content, now_ms)
+}
+
+/// Decides when the worker leaves a manager whose metadata keeps a task from starting.
+#[derive(Debug, Default)]
+pub(super) struct ManagerSwitch {
+    due_at_ms: Option<i64>,
+    switches: u32,
+}
+
+impl ManagerSwitch {
+    /// Records whether a task is waiting for metadata that another manager may have.
+    pub(super) fn observe(&mut self, is_waiting: bool, now_ms: i64) {
+        if is_waiting {
+            let delay_ms = millis(SWITCH_BACKOFF.delay(self.switches));
+            self.due_at_ms.get_or_insert(now_ms.saturating_add(delay_ms));
+        } else {
+            *self = Self::default();
+        }
+    }
+
+    pub(super) fn due_at_ms(&self) -> Option<i64> {
+        self.due_at_ms
+    }
+
+    /// Returns whether the worker should try another manager now. The next delay is then longer.
+    pub(super) fn take_due(&mut self, now_ms: i64) -> bool {
+        let is_due = self.due_at_ms.take_if(|at| *at <= now_ms).is_some();
+        self.switches = self.switches.saturating_add(is_due.into());
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::assignments::tests::{complete, wire_image, wire_task};
+    use crate::agent::plan::{AgentAction, plan};
+    use crate::agent::trust::tests::{NOW, TestRepository};
+    use bulkhead_proto::{Digest, wire};
+
+    /// Returns a node with one task of the image `web:1`, whose manifest is `manifest`.
+    fn world(manifest: &[u8], in_spec: &[u8]) -> AgentState {
+        let mut update = complete(1, vec![wire_task(1, DesiredState::Running)]);
+        update.images[0].manifest_digest = Digest::of(manifest).as_bytes().to_vec();
+        update.put[0].spec.as_mut().expect("a spec").image_digest = Digest::of(in_spec).as_bytes().to_vec();
+        let mut world = AgentState {
+            now_ms: NOW,
+            ..AgentState::default()
+        };
+        world.assignments.apply(update).expect("a valid update");
+        world
+    }
+
+    #[test]
+    fn task_is_denied_unless_its_image_is_signed_and_is_the_one_in_its_spec() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let trust = WorkerTrust::open(directory.path(), None);
+        let mut repository = TestRepository::new(0);
+        repository.sign(b"web");
+        trust.update(repository.wire(), 1);
+        assert!(denied_tasks(&world(b"web", b"web"), &trust).is_empty());
+        assert_eq!(denied_tasks(&world(b"bad", b"bad"), &trust).len(), 1);
+        assert_eq!(denied_tasks(&world(b"web", b"bad"), &trust).len(), 1);
+    }
+
+    #[test]
+    fn task_uses_the_layers_and_entrypoint_of_its_manifest_instead_of_the_managers_description() {
+        let (mut world, digest) = (world(b"web", b"web"), Digest::of(b"web"));
+        assert_eq!(plan(&world).actions, [AgentAction::Derive(digest)]);
+        let mut derived = wire_image();
+        derived.layers[0].digest = vec![9; 32];
+        derived.config = Some(wire::ImageConfig {
+            entrypoint: vec!["/signed".into()],
+            ..Default::default()
+        });
+        world.assignments.set_derived(digest, derived);
+        let task = world.assignments.tasks().next().expect("a task");
+        let image = world.assignments.merged_image(task).expect("an image");
+        assert_eq!(image.config.entrypoint, ["/signed"]);
+        assert_eq!(image.layers[0].blob, Digest::from_bytes([9; 32]));
+        assert_eq!(plan(&world).actions, [AgentAction::Fetch(image.layers[0])]);
+    }
+
+    #[test]
+    fn worker_with_a_denied_task_tries_other_managers_less_and_less_often() {
+        let mut switch = ManagerSwitch::default();
+        let due = (0..20_i64).filter(|second| {
+            switch.observe(true, second * 1_000);
+            switch.take_due(second * 1_000)
+        });
+        assert_eq!(due.collect::<Vec<i64>>(), [2, 7, 16]);
+    }
+}

@@ -1,0 +1,281 @@
+//! The worker's copy of the cluster's TUF metadata, which decides what may start on this node.
+//!
+//! The worker pins the root in the host's trust file, or else the first root that a manager sends. From then on it
+//! follows only signed changes. It stores the metadata before it starts anything on its word, so that it also detects a
+//! rollback after a restart. Metadata that fails verification changes nothing, and never stops a running task.
+
+mod record;
+#[cfg(test)]
+pub(super) mod tests;
+
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::{limits, wire};
+use bulkhead_trust::{
+    AdmissionDenial, ExpiryCheck, Freshness, MetadataFiles, RollbackCheck, SignedContent, TrustError,
+    TrustLevel, TrustedRepository, role,
+};
+use bytes::Bytes;
+use record::{HostPin, TrustRecord};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+/// Maximum total size of the files that one session has sent.
+const MAX_OFFERED_BYTES: usize = 128 * limits::MAX_TRUST_METADATA_BYTES;
+
+/// The reason why the worker does not start a task.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TrustDenial {
+    #[error(transparent)]
+    Admission(#[from] AdmissionDenial),
+    #[error("the manager sent an image that differs from the digest in the service's spec")]
+    OtherImage,
+    #[error("this host pins its trust metadata, and no manager has sent any")]
+    NoMetadata,
+    #[error("the manager's trust metadata was rejected: {0}")]
+    Rejected(TrustError),
+    #[error("the cluster's trust level is '{level}', but this host's trust file requires '{minimum}'")]
+    LevelTooLow { level: TrustLevel, minimum: TrustLevel },
+    #[error("this node starts no task, because {0}")]
+    Unusable(String),
+}
+
+impl TrustDenial {
+    /// Returns the reason and the fix, for a task's status.
+    pub(crate) fn message(&self) -> String {
+        match self {
+            Self::Admission(denial) => format!("denied: {self}; {}", denial.hint()),
+            Self::LevelTooLow { minimum, .. } => {
+                format!("denied: {self}; run `bulkhead trust level {minimum}`")
+            }
+            Self::NoMetadata | Self::Rejected(_) => {
+                format!(
+                    "denied: {self}; compare `bulkhead trust pin` with the host's trust file, and run `bulkhead trust status`"
+                )
+            }
+            Self::OtherImage | Self::Unusable(_) => format!("denied: {self}"),
+        }
+    }
+
+    /// Returns whether another manager could send something that lifts the denial.
+    pub(crate) fn may_be_outdated(&self) -> bool {
+        match self {
+            Self::Admission(AdmissionDenial::Revoked { .. }) | Self::Unusable(_) => false,
+            Self::Admission(_)
+            | Self::OtherImage
+            | Self::NoMetadata
+            | Self::Rejected(_)
+            | Self::LevelTooLow { .. } => true,
+        }
+    }
+}
+
+/// The trust metadata that this node has accepted. Clones share it.
+#[derive(Debug, Clone)]
+pub struct WorkerTrust(Arc<Mutex<Result<TrustState, String>>>);
+
+#[derive(Debug)]
+struct TrustState {
+    host: HostPin,
+    record: TrustRecord,
+    /// `None` until a root is pinned.
+    repository: Option<TrustedRepository>,
+    /// The level in the accepted policy.
+    level: Option<TrustLevel>,
+    /// The cluster epoch in which the metadata was accepted.
+    epoch: u64,
+    /// The files that the current manager has sent. They are verified when they are needed.
+    offered: MetadataFiles,
+    /// The reason why the current manager's latest metadata was not accepted.
+    rejection: Option<TrustError>,
+    /// The paths that the current metadata is known to allow.
+    allowed: BTreeSet<String>,
+}
+
+impl WorkerTrust {
+    /// Loads the metadata that is stored in `directory`. `host_file` is the text of the host's trust file. If either is
+    /// unreadable, every check fails.
+    pub fn open(directory: &Path, host_file: Option<&str>) -> Self {
+        let state = TrustState::open(directory, host_file);
+        if let Err(reason) = &state {
+            tracing::error!(reason, "this worker will start no task");
+        }
+        Self(Arc::new(Mutex::new(state)))
+    }
+
+    /// Returns the trust level that this node enforces. Returns `None` only if the host has no trust file and the
+    /// cluster has never sent a root. If the level is not known, this is the highest one.
+    pub(crate) fn level(&self) -> Option<TrustLevel> {
+        match &*lock(&self.0) {
+            Ok(state) if state.repository.is_none() && state.host == HostPin::default() => None,
+            Ok(state) => state
+                .level
+                .or(Some(TrustLevel::Services))
+                .max(state.host.minimum_level),
+            Err(_) => Some(TrustLevel::Services),
+        }
+    }
+
+    /// Returns the version of the trusted root, or 0 if there is none.
+    pub(crate) fn root_version(&self) -> u64 {
+        let state = lock(&self.0);
+        let repository = state.as_ref().ok().and_then(|state| state.repository.as_ref());
+        repository.map_or(0, TrustedRepository::root_version)
+    }
+
+    /// Forgets what the previous manager has sent, unless it was accepted.
+    pub(crate) fn start_session(&self) {
+        if let Ok(state) = &mut *lock(&self.0) {
+            (state.offered, state.rejection) = (MetadataFiles::default(), None);
+        }
+    }
+
+    /// Verifies new files from a manager whose cluster epoch is `epoch`.
+    pub(crate) fn update(&self, files: Vec<wire::TrustMetadataFile>, epoch: u64) {
+        if let Ok(state) = &mut *lock(&self.0)
+            && !files.is_empty()
+        {
+            state.rejection = state.update(files, epoch).err();
+            if let Some(error) = &state.rejection {
+                tracing::warn!(target: "audit", %error, "rejected the trust metadata from a manager");
+            }
+        }
+    }
+
+    /// Checks that an image or a definition may start.
+    pub(crate) fn check(&self, content: &SignedContent, now_ms: i64) -> Result<(), TrustDenial> {
+        match &mut *lock(&self.0) {
+            Ok(state) => state.check(content, now_ms),
+            Err(reason) => Err(TrustDenial::Unusable(reason.clone())),
+        }
+    }
+}
+
+impl TrustState {
+    fn open(directory: &Path, host_file: Option<&str>) -> Result<Self, String> {
+        let host = host_file.map(HostPin::parse).transpose()?.unwrap_or_default();
+        let (record, files, epoch) = TrustRecord::open(directory, &host)?;
+        let mut state = Self {
+            host,
+            record,
+            repository: None,
+            level: None,
+            epoch,
+            offered: MetadataFiles::default(),
+            rejection: None,
+            allowed: BTreeSet::new(),
+        };
+        if !files.is_empty() {
+            let opened = TrustedRepository::from_accepted_files(files, RollbackCheck::EveryRole);
+            let repository = opened.map_err(|error| format!("its pinned trust root is invalid: {error}"))?;
+            // A root from the host's trust file has no other metadata yet.
+            let mut refreshed = repository.clone();
+            let policy = refreshed
+                .refresh(&repository.as_source(), ExpiryCheck::Skip)
+                .and_then(|()| refreshed.policy());
+            state.level = policy.ok().map(|policy| policy.level);
+            state.repository = Some(if state.level.is_some() {
+                refreshed
+            } else {
+                repository
+            });
+        }
+        Ok(state)
+    }
+
+    /// Applies new files entirely or not at all.
+    fn update(&mut self, files: Vec<wire::TrustMetadataFile>, epoch: u64) -> Result<(), TrustError> {
+        let files = files
+            .into_iter()
+            .map(|file| (file.name, Bytes::from(file.content)));
+        self.offered.0.extend(files);
+        let sizes = self
+            .offered
+            .0
+            .iter()
+            .map(|(name, content)| name.len() + content.len());
+        if sizes.sum::<usize>() > MAX_OFFERED_BYTES {
+            self.offered.0.clear();
+            return Err(TrustError::LimitExceeded {
+                role: role::TARGETS.to_owned(),
+                limit: MAX_OFFERED_BYTES,
+                unit: "bytes",
+            });
+        }
+        let mut repository = self.starting_point(epoch)?;
+        // Expiry is checked for each task, together with the grace period.
+        repository.refresh(&self.offered, ExpiryCheck::Skip)?;
+        self.level = Some(repository.policy()?.level);
+        self.epoch = self.epoch.max(epoch);
+        self.allowed.clear();
+        // If this fails, `check` tries again before it allows anything.
+        let _ = self.record.store(&repository, self.epoch);
+        self.repository = Some(repository);
+        Ok(())
+    }
+
+    /// Returns the metadata against which an update is verified.
+    ///
+    /// After a restore from a backup, the cluster's metadata may be older than this node's. Only the manager says that
+    /// there was a restore, so the node forgets nothing that key holders have signed.
+    fn starting_point(&self, epoch: u64) -> Result<TrustedRepository, TrustError> {
+        let is_restored = epoch > self.epoch;
+        let managers_hold_all_keys =
+            self.level == Some(TrustLevel::Pinned) && self.host == HostPin::default();
+        match &self.repository {
+            Some(repository) if !is_restored => Ok(repository.clone()),
+            Some(repository) if !managers_hold_all_keys => {
+                // Reloading also drops the verified copies of the timestamp and the snapshot.
+                let files = repository.accepted_files().clone();
+                let mut reloaded = TrustedRepository::from_accepted_files(files, RollbackCheck::EveryRole)?;
+                reloaded.forget_snapshot();
+                Ok(reloaded)
+            }
+            Some(_) | None => {
+                let version = |name: &str| name.strip_suffix(".root")?.parse::<u64>().ok();
+                let roots = self
+                    .offered
+                    .0
+                    .iter()
+                    .filter_map(|(name, file)| Some((version(name)?, file)));
+                let newest = roots.max_by_key(|(version, _)| *version);
+                let (_, root) = newest.ok_or(TrustError::Missing {
+                    role: role::ROOT.to_owned(),
+                })?;
+                TrustedRepository::from_root(root.clone(), RollbackCheck::EveryRole)
+            }
+        }
+    }
+
+    fn check(&mut self, content: &SignedContent, now_ms: i64) -> Result<(), TrustDenial> {
+        if self.allowed.contains(&content.path) {
+            return Ok(());
+        }
+        let rejection = self.rejection.clone().map(TrustDenial::Rejected);
+        let (Some(repository), Some(level)) = (&mut self.repository, self.level) else {
+            return Err(rejection.unwrap_or(TrustDenial::NoMetadata));
+        };
+        if let Some(minimum) = self.host.minimum_level.filter(|minimum| level < *minimum) {
+            return Err(TrustDenial::LevelTooLow { level, minimum });
+        }
+        let has_run_before = self.record.has_admitted(&content.path);
+        let freshness = if has_run_before {
+            Freshness::Any
+        } else {
+            Freshness::WithinGrace(now_ms)
+        };
+        match content.check(repository, &self.offered, freshness) {
+            Ok(_) => {}
+            // A manager that withholds a role cannot keep a task from restarting. The policy has not revoked it.
+            Err(AdmissionDenial::Metadata(_)) if has_run_before => {}
+            Err(denial @ AdmissionDenial::Revoked { .. }) => return Err(denial.into()),
+            Err(denial) => return Err(rejection.unwrap_or_else(|| denial.into())),
+        }
+        self.record
+            .store(repository, self.epoch)
+            .map_err(TrustDenial::Unusable)?;
+        self.record.add_admitted(&content.path);
+        self.allowed.insert(content.path.clone());
+        Ok(())
+    }
+}

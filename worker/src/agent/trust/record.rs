@@ -1,0 +1,144 @@
+//! The files from which the worker's trust starts: the host's trust file, and the worker's own record of what it has
+//! accepted.
+
+use bulkhead_identity::key_file::replace;
+use bulkhead_proto::{Digest, wire};
+use bulkhead_trust::{TrustLevel, TrustedRepository, role};
+use bytes::Bytes;
+use prost::Message as _;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+/// Name of the file with the accepted metadata.
+const METADATA_FILE: &str = "trust";
+/// Name of the file with the paths of the content that this node has admitted, one per line.
+const ADMITTED_FILE: &str = "trust-admitted";
+/// Maximum number of admitted paths that are remembered. The oldest is forgotten first.
+const MAX_ADMITTED: usize = 4_096;
+
+/// The latest accepted file of each role.
+type AcceptedFiles = BTreeMap<String, Bytes>;
+
+/// The contents of the host's trust file, which no manager can change.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct HostPin {
+    /// The text of a TUF root.
+    root: Option<String>,
+    pub(super) minimum_level: Option<TrustLevel>,
+}
+
+impl HostPin {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        serde_json::from_str(text).map_err(|error| {
+            format!("the host's trust file is invalid ({error}); replace it with the output of `bulkhead trust pin`")
+        })
+    }
+}
+
+/// The worker's files with its accepted metadata and its admitted content.
+#[derive(Debug)]
+pub(super) struct TrustRecord {
+    directory: PathBuf,
+    host_root_digest: Vec<u8>,
+    /// The metadata and the cluster epoch that are on disk.
+    stored: (AcceptedFiles, u64),
+    admitted: Vec<String>,
+}
+
+impl TrustRecord {
+    /// Reads the record. Also returns the accepted files, which are empty if no root is pinned, and their cluster epoch.
+    pub(super) fn open(directory: &Path, host: &HostPin) -> Result<(Self, AcceptedFiles, u64), String> {
+        let path = directory.join(METADATA_FILE);
+        let unreadable = |why: String| {
+            let path = path.display();
+            format!(
+                "its trust record {path} is unreadable ({why}); delete that file and restart the worker to pin the root again"
+            )
+        };
+        let message = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => wire::WorkerTrustRecord::default(),
+            Err(error) => return Err(unreadable(error.to_string())),
+            Ok(content) => decode(&content).ok_or_else(|| unreadable("it is corrupt".into()))?,
+        };
+        let files = message
+            .files
+            .into_iter()
+            .map(|file| (file.name, Bytes::from(file.content)));
+        let mut files: AcceptedFiles = files.collect();
+        let root_digest = |root: &String| Digest::of(root.as_bytes()).as_bytes().to_vec();
+        let host_root_digest = host.root.as_ref().map(root_digest).unwrap_or_default();
+        let admitted = fs::read_to_string(directory.join(ADMITTED_FILE)).unwrap_or_default();
+        let mut record = Self {
+            directory: directory.to_owned(),
+            stored: (files.clone(), message.epoch),
+            admitted: admitted.lines().map(str::to_owned).collect(),
+            host_root_digest,
+        };
+        // The host's administrator has pinned another root. The other files still set the lowest versions, as far as
+        // that root verifies them.
+        if let Some(root) = &host.root
+            && record.host_root_digest != message.host_root_digest
+        {
+            files.insert(role::ROOT.to_owned(), Bytes::from(root.clone()));
+            record.stored = Default::default();
+            record.admitted.clear();
+            record.store_admitted();
+        }
+        Ok((record, files, message.epoch))
+    }
+
+    /// Syncs the accepted files to disk, unless they are there already.
+    pub(super) fn store(&mut self, repository: &TrustedRepository, epoch: u64) -> Result<(), String> {
+        let files = repository.accepted_files();
+        if (&self.stored.0, self.stored.1) == (files, epoch) {
+            return Ok(());
+        }
+        let file = |(name, content): (&String, &Bytes)| wire::TrustMetadataFile {
+            name: name.clone(),
+            content: content.to_vec(),
+        };
+        let message = wire::WorkerTrustRecord {
+            files: files.iter().map(file).collect(),
+            epoch,
+            host_root_digest: self.host_root_digest.clone(),
+        };
+        let mut content = message.encode_to_vec();
+        content.extend(*Digest::of(&content).as_bytes());
+        let replaced = replace(&self.directory.join(METADATA_FILE), &content);
+        replaced.map_err(|error| format!("it cannot store its trust record: {error}"))?;
+        self.stored = (files.clone(), epoch);
+        Ok(())
+    }
+
+    /// Returns whether this node has admitted the content at `path` before.
+    pub(super) fn has_admitted(&self, path: &str) -> bool {
+        self.admitted.iter().any(|known| known == path)
+    }
+
+    pub(super) fn add_admitted(&mut self, path: &str) {
+        if !self.has_admitted(path) {
+            self.admitted
+                .drain(..self.admitted.len().saturating_sub(MAX_ADMITTED - 1));
+            self.admitted.push(path.to_owned());
+            self.store_admitted();
+        }
+    }
+
+    /// Writes the admitted paths without syncing them. Losing one only makes the node stricter.
+    fn store_admitted(&self) {
+        if let Err(error) = fs::write(self.directory.join(ADMITTED_FILE), self.admitted.join("\n")) {
+            tracing::warn!(%error, "could not record which images this node has admitted");
+        }
+    }
+}
+
+/// Decodes a record that ends with its own SHA-256 digest. Without the digest, a truncated file would be a valid record
+/// that lacks some of the lowest versions.
+fn decode(file: &[u8]) -> Option<wire::WorkerTrustRecord> {
+    let (content, digest) = file.split_last_chunk::<32>()?;
+    let message = wire::WorkerTrustRecord::decode(content).ok()?;
+    (Digest::of(content).as_bytes() == digest).then_some(message)
+}

@@ -1,0 +1,215 @@
+use super::*;
+use bulkhead_proto::Digest;
+use bulkhead_trust::{Ed25519Signer, RepositoryEditor, Target, TrustPolicy, create_repository, publish};
+use serde_json::json;
+use tempfile::tempdir;
+
+pub(crate) const NOW: i64 = 1_800_000_000_000;
+const DAY: i64 = 86_400_000;
+
+/// A repository in which one key holds every role.
+#[derive(Clone)]
+pub(crate) struct TestRepository {
+    key: u8,
+    files: MetadataFiles,
+    now_ms: i64,
+}
+
+fn image(manifest: &[u8]) -> SignedContent {
+    let image = wire::Image {
+        name: "web:1".into(),
+        manifest_digest: Digest::of(manifest).as_bytes().to_vec(),
+        ..Default::default()
+    };
+    SignedContent::of_image(&image).expect("a valid image")
+}
+
+impl TestRepository {
+    pub(crate) fn new(key: u8) -> Self {
+        let files = create_repository(&Ed25519Signer::from_seed(&[key; 32]), NOW).expect("a repository");
+        Self {
+            key,
+            files,
+            now_ms: NOW,
+        }
+    }
+
+    fn change(&mut self, edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>) {
+        self.now_ms += 1_000;
+        let signer = Ed25519Signer::from_seed(&[self.key; 32]);
+        let root = self.files.0["1.root"].clone();
+        let mut client = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a valid root");
+        client
+            .refresh(&self.files, ExpiryCheck::Skip)
+            .expect("valid metadata");
+        let mut editor = RepositoryEditor::new(&mut client, &self.files);
+        edit(&mut editor).expect("a valid edit");
+        let mut change = editor.finish(self.now_ms);
+        let requirements = change
+            .requirements(&mut client, &self.files)
+            .expect("known roles");
+        change.sign(&requirements, &signer).expect("signed");
+        let published = publish(&client, &self.files, &change, &signer, self.now_ms).expect("published");
+        self.files.0.extend(published.0);
+    }
+
+    /// Lists the image `web:1` with this manifest.
+    pub(crate) fn sign(&mut self, manifest: &[u8]) {
+        self.change(|editor| editor.add_target(role::CLUSTER, &image(manifest).path, Target::of(manifest)));
+    }
+
+    fn set_policy(&mut self, level: TrustLevel, revoked: &[&[u8]]) {
+        let policy = TrustPolicy {
+            level,
+            revoked: revoked
+                .iter()
+                .map(|manifest| Digest::of(manifest).to_string())
+                .collect(),
+            ..TrustPolicy::default()
+        };
+        self.change(|editor| editor.set_policy(&policy));
+    }
+
+    pub(crate) fn wire(&self) -> Vec<wire::TrustMetadataFile> {
+        let file = |(name, content): (&String, &Bytes)| wire::TrustMetadataFile {
+            name: name.clone(),
+            content: content.to_vec(),
+        };
+        self.files.0.iter().map(file).collect()
+    }
+
+    fn host_file(&self, minimum_level: &str) -> String {
+        let root = std::str::from_utf8(&self.files.0["1.root"]).expect("JSON");
+        json!({ "root": root, "minimum_level": minimum_level }).to_string()
+    }
+}
+
+fn signed(key: u8, manifest: &[u8]) -> TestRepository {
+    let mut repository = TestRepository::new(key);
+    repository.sign(manifest);
+    repository
+}
+
+fn allows(trust: &WorkerTrust, manifest: &[u8]) -> bool {
+    trust.check(&image(manifest), NOW).is_ok()
+}
+
+#[test]
+fn worker_pins_the_first_root_and_rejects_another_one_after_a_restart() {
+    let directory = tempdir().expect("a directory");
+    let trust = WorkerTrust::open(directory.path(), None);
+    assert_eq!(trust.level(), None);
+    trust.update(signed(0, b"web").wire(), 1);
+    assert!(allows(&trust, b"web"));
+
+    let restarted = WorkerTrust::open(directory.path(), None);
+    assert_eq!(
+        (restarted.level(), restarted.root_version()),
+        (Some(TrustLevel::Pinned), 1)
+    );
+    restarted.update(signed(9, b"bad").wire(), 1);
+    assert!(matches!(
+        restarted.check(&image(b"bad"), NOW),
+        Err(TrustDenial::Rejected(_))
+    ));
+    assert!(allows(&restarted, b"web"), "bad metadata causes no outage");
+}
+
+#[test]
+fn revocation_cannot_be_rolled_back_by_a_restart_or_a_claimed_restore() {
+    let directory = tempdir().expect("a directory");
+    let mut repository = signed(0, b"web");
+    repository.set_policy(TrustLevel::Images, &[]);
+    let older = repository.clone();
+    repository.set_policy(TrustLevel::Images, &[b"web"]);
+    WorkerTrust::open(directory.path(), None).update(repository.wire(), 1);
+    for epoch in [1, 2] {
+        let trust = WorkerTrust::open(directory.path(), None);
+        trust.update(older.wire(), epoch);
+        let result = trust.check(&image(b"web"), NOW);
+        assert!(
+            matches!(
+                result,
+                Err(TrustDenial::Admission(AdmissionDenial::Revoked { .. }))
+            ),
+            "{result:?}"
+        );
+    }
+}
+
+#[test]
+fn worker_pins_the_root_again_after_a_restore_only_at_the_level_pinned() {
+    for (level, is_pinned_again) in [(TrustLevel::Pinned, true), (TrustLevel::Images, false)] {
+        let directory = tempdir().expect("a directory");
+        let trust = WorkerTrust::open(directory.path(), None);
+        let mut repository = TestRepository::new(0);
+        repository.set_policy(level, &[]);
+        trust.update(repository.wire(), 1);
+        trust.start_session();
+        trust.update(signed(9, b"web").wire(), 2);
+        assert_eq!(allows(&trust, b"web"), is_pinned_again, "{level}");
+    }
+}
+
+#[test]
+fn worker_accepts_an_older_snapshot_after_a_restore() {
+    let directory = tempdir().expect("a directory");
+    let trust = WorkerTrust::open(directory.path(), None);
+    let mut backup = signed(0, b"web");
+    backup.set_policy(TrustLevel::Images, &[]);
+    let mut newer = backup.clone();
+    newer.sign(b"later");
+    trust.update(newer.wire(), 1);
+    trust.start_session();
+    trust.update(backup.wire(), 2);
+    assert!(allows(&trust, b"web"));
+}
+
+#[test]
+fn expired_metadata_still_allows_what_the_worker_has_admitted_before() {
+    let directory = tempdir().expect("a directory");
+    let mut repository = signed(0, b"web");
+    repository.sign(b"new");
+    let trust = WorkerTrust::open(directory.path(), None);
+    trust.update(repository.wire(), 1);
+    assert!(allows(&trust, b"web"));
+
+    let (restarted, much_later) = (WorkerTrust::open(directory.path(), None), NOW + 400 * DAY);
+    assert_eq!(restarted.check(&image(b"web"), much_later), Ok(()));
+    let result = restarted.check(&image(b"new"), much_later);
+    assert!(
+        matches!(result, Err(TrustDenial::Admission(AdmissionDenial::Stale { .. }))),
+        "{result:?}"
+    );
+}
+
+#[test]
+fn host_trust_file_denies_missing_metadata_another_root_and_a_lower_level() {
+    let directory = tempdir().expect("a directory");
+    let mut repository = signed(0, b"web");
+    let trust = WorkerTrust::open(directory.path(), Some(&repository.host_file("images")));
+    let check = || trust.check(&image(b"web"), NOW);
+    assert_eq!(check(), Err(TrustDenial::NoMetadata));
+    trust.update(signed(9, b"web").wire(), 1);
+    assert!(matches!(check(), Err(TrustDenial::Rejected(_))));
+    trust.update(repository.wire(), 1);
+    assert!(matches!(check(), Err(TrustDenial::LevelTooLow { .. })));
+    repository.set_policy(TrustLevel::Images, &[]);
+    trust.update(repository.wire(), 1);
+    assert_eq!(check(), Ok(()));
+}
+
+#[test]
+fn worker_with_a_truncated_record_or_an_invalid_host_file_starts_nothing() {
+    let (directory, repository) = (tempdir().expect("a directory"), signed(0, b"web"));
+    let invalid_host_file = WorkerTrust::open(directory.path(), Some("level = none"));
+    std::fs::write(directory.path().join("trust"), b"").expect("written");
+    for trust in [invalid_host_file, WorkerTrust::open(directory.path(), None)] {
+        trust.update(repository.wire(), 1);
+        assert!(trust.level().is_some());
+        assert!(matches!(
+            trust.check(&image(b"web"), NOW),
+            Err(TrustDenial::Unusable(_))
+        ));
+    }
+}
