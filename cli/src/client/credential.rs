@@ -213,8 +213,8 @@ impl ClientCredential {
         match &self.context {
             Some(context) => {
                 if let Err(error) = context.update_key(&self.stored, |file| file.credentials = credentials) {
-                    let (path, reason) = (error.subject(), error.reason());
-                    self.warn(format!("the renewed certificate was not stored in {path}: {reason}"));
+                    let reason = error.reason();
+                    self.warn(format!("the renewed certificate was not stored: {reason}"));
                 }
             }
             None if stored_roots.iter().any(|root| !roots.contains(root)) => self.warn(format!(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bulkhead_identity::key_file::{KeyFile, KeyFileError};
 use bulkhead_identity::user::UserLogin;
 use bulkhead_identity::{Certificate, CertificateSubject, Credentials, PrivateKey, TrustBundle};
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::EnrollResponse;
 use rustix::fs::{FlockOperation, flock};
 
@@ -116,7 +117,8 @@ impl CliContext {
             return Err(unwritable(&path, "another command has replaced the key"));
         }
         change(&mut file);
-        file.save(&path).map_err(|error| unwritable(&path, error))
+        file.save(&path)
+            .map_err(|error| unwritable(&path, error_chain(&error)))
     }
 }
 

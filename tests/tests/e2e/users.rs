@@ -41,6 +41,7 @@ fn ci_credential_deploys_only_its_stack_survives_root_rotations_and_ends_when_re
         .success();
     assert!(ci("stack ps shop").success().contains("shop_web"));
     ci("stack logs shop").success();
+    ci("node ls").success();
     assert!(ci("node ls").success().contains("worker-1"));
     let service = ci("service inspect shop_web").success();
     assert!(
