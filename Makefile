@@ -12,7 +12,7 @@ BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
 	-p bulkhead-simulated-worker
 
-.PHONY: all setup test test-kernels test-applications test-interop test-rotation test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts lint bench bench-log clean
+.PHONY: all setup test test-kernels test-applications test-interop test-tuf test-rotation test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts lint bench bench-log clean
 
 # Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
 # The second argument names further binaries.
@@ -131,6 +131,11 @@ test-interop: setup
 	cargo build --locked --workspace --bins
 	cargo test --locked --workspace --test e2e -- --nocapture interop_image:: interop_registry:: stack_build::
 	unshare --net sh -c 'ip link set lo up && cargo test --offline --locked --workspace --test e2e -- --nocapture --ignored interop_cosign::'
+
+# Runs the TUF conformance suite, which must be checked out in the directory SUITE. As root, it also tests a cluster with python-tuf.
+test-tuf: setup
+	cargo build --locked $(PACKAGES) -p bulkhead-tuf-client --bins
+	BULKHEAD_BIN="$(DEBUG)" bash scripts/test-tuf.sh "$(SUITE)"
 
 # Benchmarks the log store against a plain preallocated file, in the directory DIRECTORY (default: the temporary directory).
 bench-log:
