@@ -19,6 +19,8 @@ pub enum InjectedBugSubsystem {
     Defenses,
     /// The injected bug is in the handling of traffic between tasks.
     Traffic,
+    /// The injected bug is in the verification of signed images and services.
+    Trust,
 }
 
 macro_rules! bugs {
@@ -220,6 +222,16 @@ bugs! {
         AcceptsWorkloadCertificateAsTask,
         /// Injected bug: a worker is not notified when a service's endpoints change.
         KeepsStaleEndpoints,
+    }
+    Trust {
+        /// Injected bug: a public key that a TUF role lists under two ids counts twice toward the role's threshold.
+        CountsKeyTwice,
+        /// Injected bug: expired TUF metadata is accepted.
+        SkipsMetadataExpiry,
+        /// Injected bug: an older version of a TUF role is accepted if the snapshot lists it.
+        AcceptsMetadataRollback,
+        /// Injected bug: the signed definition of a service does not cover its environment variables.
+        SkipsSignedField,
     }
 }
 

@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{self, ConfigReference, Sandbox, SecretReference, ServiceSpec};
 use bulkhead_proto::{Digest, limits};
 use prost::Message as _;
@@ -206,6 +207,9 @@ fields! {
 /// Returns the part of `spec` that a definition contains.
 fn signed_fields(spec: &ServiceSpec) -> ServiceSpec {
     let mut signed = without_free_fields(spec);
+    if is_injected(Bug::SkipsSignedField) {
+        signed.environment.clear();
+    }
     // A secret gets a new id when it is rotated.
     for SecretReference {
         secret_id, source, ..

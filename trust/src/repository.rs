@@ -8,6 +8,7 @@ mod search;
 use std::collections::BTreeMap;
 
 use bulkhead_proto::limits;
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bytes::Bytes;
 use sigstore_tuf::{Error as TufError, Key, Metadata, RoleKeys, Snapshot, Targets, TrustedMetadataSet};
 use tuf_jiff::Timestamp;
@@ -31,6 +32,7 @@ pub enum ExpiryCheck {
 impl ExpiryCheck {
     fn time(self) -> Timestamp {
         match self {
+            _ if is_injected(Bug::SkipsMetadataExpiry) => Timestamp::MIN,
             Self::At(now_ms) => Timestamp::from_millisecond(now_ms).unwrap_or(Timestamp::MAX),
             Self::Skip => Timestamp::MIN,
         }
@@ -43,6 +45,7 @@ pub enum RollbackCheck {
     /// The timestamp and the snapshot, as the specification requires. A new snapshot key resets the versions of all roles.
     Snapshot,
     /// Also each targets file. Only new keys for a role reset its version, so the holders of the snapshot key cannot.
+    /// The name of each delegated role must show its delegator (see [`role`]).
     EveryRole,
 }
 
@@ -213,6 +216,13 @@ impl TrustedRepository {
         source: &dyn MetadataSource,
         now: Timestamp,
     ) -> Result<(), TrustError> {
+        // Versions are remembered by name, so a role that borrowed the name of another could reset that role's version.
+        if self.rollback_check == RollbackCheck::EveryRole && role::delegator_of(role) != delegator {
+            return Err(TrustError::malformed(
+                delegator,
+                format!("it may not delegate to {role}"),
+            ));
+        }
         let (keys, role_keys) = self.role_keys(role, delegator)?;
         check_keys(role, &keys, &role_keys)?;
         if let Some(loaded) = self.verified.targets_role(role) {
@@ -433,7 +443,8 @@ fn check_keys(role: &str, keys: &BTreeMap<String, Key>, role_keys: &RoleKeys) ->
     if role_keys.keyids.len() > limits::MAX_TRUST_KEYS_PER_ROLE {
         return Err(TrustError::limit(role, limits::MAX_TRUST_KEYS_PER_ROLE, "keys"));
     }
-    if role_keys.threshold > 1 && key::has_duplicate(role_keys.keyids.iter().filter_map(|id| keys.get(id))) {
+    let listed = role_keys.keyids.iter().filter_map(|id| keys.get(id));
+    if role_keys.threshold > 1 && key::has_duplicate(listed) && !is_injected(Bug::CountsKeyTwice) {
         return Err(TrustError::malformed(
             role,
             "its threshold counts the same public key twice",
@@ -486,7 +497,10 @@ fn check_role_version(
     let (previous, next) = (parse(previous)?, parse(next)?);
     let (trusted, offered) = (previous.signed().version, next.signed().version);
     let succeeds = offered > trusted || previous.signed_canonical() == next.signed_canonical();
-    if succeeds || previous.verify_threshold(keys, role_keys, role).is_err() {
+    if succeeds
+        || is_injected(Bug::AcceptsMetadataRollback)
+        || previous.verify_threshold(keys, role_keys, role).is_err()
+    {
         return Ok(());
     }
     Err(TrustError::Rollback {

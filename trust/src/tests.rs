@@ -1,5 +1,7 @@
 //! Tests of a repository's life cycle, from its creation to threshold signing.
 
+mod attacks;
+
 use crate::*;
 
 pub(crate) const NOW: i64 = 1_800_000_000_000;

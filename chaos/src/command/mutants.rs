@@ -28,12 +28,13 @@ enum MutantKillingCheck {
     Seeds(SimulationLevel),
     /// A `bulkhead-chaos` command that must report an invariant violation while the bug is enabled.
     Campaign(&'static [&'static str]),
-    /// The unit tests of root CA rotation, which try every order of events.
-    Tests,
+    /// The unit tests that these arguments of `cargo test` select.
+    Tests(&'static str),
 }
 
-/// The label of [`MutantKillingCheck::Tests`] in the output.
-const TESTS: &str = "the tests of `ca::rotation`";
+/// The unit tests of root CA rotation, which try every order of events.
+const ROTATION_TESTS: &str = "-p bulkhead-manager --lib ca::rotation";
+const TRUST_TESTS: &str = "-p bulkhead-trust --lib";
 /// A scenario in which tasks move between nodes while they receive traffic.
 const SERVICE_TO_SERVICE_SCENARIO: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/service-to-service.yml");
@@ -56,7 +57,8 @@ fn detector_for(bug: Bug) -> MutantKillingCheck {
         }
         Bug::KeepsStaleEndpoints => MutantKillingCheck::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO]),
         _ => match bug.part() {
-            InjectedBugSubsystem::Rotation => MutantKillingCheck::Tests,
+            InjectedBugSubsystem::Rotation => MutantKillingCheck::Tests(ROTATION_TESTS),
+            InjectedBugSubsystem::Trust => MutantKillingCheck::Tests(TRUST_TESTS),
             InjectedBugSubsystem::Tasks => MutantKillingCheck::Seeds(SimulationLevel::Wire),
             InjectedBugSubsystem::Store | InjectedBugSubsystem::Defenses | InjectedBugSubsystem::Traffic => {
                 MutantKillingCheck::Seeds(SimulationLevel::Core)
@@ -85,10 +87,10 @@ fn fails(command: &mut Command, bug: Option<Bug>, code: i32) -> anyhow::Result<b
 }
 
 /// Returns the command that runs the tests. Both a test failure and a build failure exit with 101.
-fn tests() -> Command {
+fn tests(selection: &str) -> Command {
     let mut command = Command::new("cargo");
-    let line = "test --locked -p bulkhead-manager --features bulkhead-proto/mutants --lib ca::rotation";
-    command.args(line.split(' '));
+    command.args(["test", "--locked", "--features", "bulkhead-proto/mutants"]);
+    command.args(selection.split(' '));
     command.current_dir(env!("CARGO_MANIFEST_DIR"));
     command
 }
@@ -104,14 +106,13 @@ impl MutantsArgs {
             "no mutant has this name; valid names: {:?}",
             Bug::ALL
         );
-        let needs_tests = bugs
-            .iter()
-            .any(|bug| matches!(detector_for(*bug), MutantKillingCheck::Tests));
-        let baseline_passes = !needs_tests || !fails(&mut tests(), None, 101)?;
-        anyhow::ensure!(
-            baseline_passes,
-            "the manager's unit tests fail even when no bug is injected"
-        );
+        for selection in [ROTATION_TESTS, TRUST_TESTS] {
+            let needs = |bug: &Bug| matches!(detector_for(*bug), MutantKillingCheck::Tests(tests) if tests == selection);
+            anyhow::ensure!(
+                !bugs.iter().any(needs) || !fails(&mut tests(selection), None, 101)?,
+                "`cargo test {selection}` fails even when no bug is injected"
+            );
+        }
         // Panics are expected here, so suppress their backtraces.
         std::panic::set_hook(Box::new(|_| {}));
         let mut seeds_needed = Vec::new();
@@ -132,7 +133,10 @@ impl MutantsArgs {
                     let code = RunVerdict::Violation.exit_code().into();
                     (fails(command.args(line), Some(*bug), code)?, line.join(" "))
                 }
-                MutantKillingCheck::Tests => (fails(&mut tests(), Some(*bug), 101)?, TESTS.to_owned()),
+                MutantKillingCheck::Tests(selection) => (
+                    fails(&mut tests(selection), Some(*bug), 101)?,
+                    format!("cargo test {selection}"),
+                ),
             };
             missed += usize::from(!found);
             let name = format!("{bug:?}");

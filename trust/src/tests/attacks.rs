@@ -1,0 +1,408 @@
+//! The attacks of the TUF specification (section 1.5.2). The attacker serves the files and holds key 0, the managers'
+//! key for the snapshot and the timestamp. Two of the keys 1 to 3 sign everything else.
+
+use std::cell::Cell;
+
+use bulkhead_proto::limits;
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use super::{DAY, NOW, PATH, TestRepository, add, signer, signers};
+use crate::document::Envelope;
+use crate::*;
+
+const MANAGERS: &[u8] = &[0];
+const KEY_HOLDERS: &[u8] = &[1, 2];
+
+/// Returns a repository in which the key holders have signed the content `good` at [`PATH`].
+fn signed_repository() -> TestRepository {
+    let mut repository = TestRepository::new();
+    repository.move_to_key_holders();
+    repository.change(KEY_HOLDERS, add(b"good")).expect("published");
+    repository
+}
+
+fn document(files: &MetadataFiles, name: &str) -> Value {
+    serde_json::from_slice::<Value>(&files.0[name]).expect("JSON")["signed"].take()
+}
+
+fn version(document: &Value) -> u64 {
+    document["version"].as_u64().expect("a version")
+}
+
+fn store(files: &mut MetadataFiles, name: &str, document: &Value, keys: &[u8]) {
+    let mut envelope = Envelope::unsigned(document);
+    for &key in keys {
+        envelope.sign(name, &signer(key)).expect("signed");
+    }
+    files.0.insert(name.to_owned(), envelope.to_bytes());
+}
+
+/// Replaces a file with an edited next version, which `keys` sign.
+fn forge(files: &mut MetadataFiles, name: &str, keys: &[u8], edit: impl FnOnce(&mut Value)) {
+    let mut next = document(files, name);
+    next["version"] = json!(version(&next) + 1);
+    edit(&mut next);
+    store(files, name, &next, keys);
+}
+
+/// Signs a new snapshot and timestamp that list the current file of `role`, without the checks of `publish`.
+fn list_in_snapshot(files: &mut MetadataFiles, role: &str) {
+    for (listing, listed) in [(role::SNAPSHOT, role), (role::TIMESTAMP, role::SNAPSHOT)] {
+        let entry = json!({ "version": version(&document(files, listed)) });
+        forge(files, listing, MANAGERS, |next| {
+            next["meta"][format!("{listed}.json")] = entry
+        });
+    }
+}
+
+/// Makes the role `cluster` list the content `evil` at [`PATH`], signed by `keys`.
+fn forge_evil_target(files: &mut MetadataFiles, keys: &[u8]) {
+    let digest = Target::of(b"evil").digest.hex();
+    forge(files, role::CLUSTER, keys, |next| {
+        next["targets"][PATH]["hashes"]["sha256"] = json!(digest)
+    });
+    list_in_snapshot(files, role::CLUSTER);
+}
+
+/// Adds a copy of a file's first signature under the key id `id`, or under the same id.
+fn repeat_signature(files: &mut MetadataFiles, name: &str, id: Option<&str>) {
+    let mut file: Value = serde_json::from_slice(&files.0[name]).expect("JSON");
+    let mut copy = file["signatures"][0].clone();
+    if let Some(id) = id {
+        copy["keyid"] = json!(id);
+    }
+    file["signatures"].as_array_mut().expect("a list").push(copy);
+    files.0.insert(name.to_owned(), file.to_string().into());
+}
+
+/// Returns the `delegations` field that lets `key` sign every path as `role`.
+fn delegation_to(role: &str, key: u8) -> Value {
+    let key = signer(key).public_key().clone();
+    let paths = path::cluster_patterns();
+    let entry =
+        json!({ "name": role, "keyids": [key.id()], "threshold": 1, "terminating": false, "paths": paths });
+    json!({ "keys": { (key.id()): key }, "roles": [entry] })
+}
+
+fn look_up_path(
+    client: &mut TrustedRepository,
+    source: &dyn MetadataSource,
+    path: &str,
+) -> Result<Option<Target>, TrustError> {
+    client.refresh(source, ExpiryCheck::At(NOW))?;
+    Ok(client
+        .find(path, source, ExpiryCheck::At(NOW))?
+        .and_then(|entry| entry.target()))
+}
+
+fn look_up(
+    client: &mut TrustedRepository,
+    source: &dyn MetadataSource,
+) -> Result<Option<Target>, TrustError> {
+    look_up_path(client, source, PATH)
+}
+
+/// Returns a client that has verified the current content at [`PATH`].
+fn up_to_date_client(repository: &TestRepository) -> TrustedRepository {
+    let mut client = repository.client();
+    look_up(&mut client, &repository.files).expect("valid metadata");
+    client
+}
+
+fn restarted(client: &TrustedRepository) -> TrustedRepository {
+    TrustedRepository::from_accepted_files(client.accepted_files().clone(), RollbackCheck::EveryRole)
+        .expect("a root")
+}
+
+#[test]
+fn content_is_accepted_only_with_the_threshold_of_its_own_roles_keys() {
+    let repository = signed_repository();
+    for keys in [&[][..], &[8, 9], MANAGERS, &[0, 1], KEY_HOLDERS] {
+        let mut files = repository.files.clone();
+        forge_evil_target(&mut files, keys);
+        match look_up(&mut repository.client(), &files) {
+            Ok(found) => assert_eq!((keys, found), (KEY_HOLDERS, Some(Target::of(b"evil")))),
+            Err(TrustError::ThresholdNotMet { .. }) => assert_ne!(keys, KEY_HOLDERS),
+            Err(other) => panic!("{keys:?}: {other}"),
+        }
+    }
+}
+
+#[test]
+fn role_with_a_threshold_of_zero_is_rejected() {
+    let repository = signed_repository();
+    let mut files = repository.files.clone();
+    forge(&mut files, role::TARGETS, KEY_HOLDERS, |next| {
+        next["delegations"]["roles"][0]["threshold"] = json!(0)
+    });
+    list_in_snapshot(&mut files, role::TARGETS);
+    forge_evil_target(&mut files, &[]);
+    assert!(look_up(&mut repository.client(), &files).is_err());
+}
+
+#[test]
+fn repeated_signature_of_one_key_does_not_meet_a_threshold_of_two() {
+    let repository = signed_repository();
+    let mut files = repository.files.clone();
+    forge_evil_target(&mut files, &[1]);
+    repeat_signature(&mut files, role::CLUSTER, None);
+    assert!(look_up(&mut repository.client(), &files).is_err());
+}
+
+#[test]
+fn key_that_is_listed_under_two_ids_does_not_meet_a_threshold_of_two() {
+    let repository = signed_repository();
+    let mut files = repository.files.clone();
+    let (alias, alias_id) = (json!(signer(1).public_key()), "ab".repeat(32));
+    forge(&mut files, role::TARGETS, KEY_HOLDERS, |next| {
+        next["delegations"]["keys"][&alias_id] = alias;
+        next["delegations"]["roles"][0]["keyids"] = json!([signer(1).public_key().id(), alias_id]);
+    });
+    list_in_snapshot(&mut files, role::TARGETS);
+    forge_evil_target(&mut files, &[1]);
+    repeat_signature(&mut files, role::CLUSTER, Some(&alias_id));
+    let found = look_up(&mut repository.client(), &files);
+    assert!(matches!(found, Err(TrustError::Malformed { .. })), "{found:?}");
+}
+
+#[test]
+fn root_that_the_current_root_keys_have_not_signed_is_rejected() {
+    let repository = signed_repository();
+    let mut files = repository.files.clone();
+    let mut root = document(&files, "1.root"); // the managers hold all of its roles
+    root["version"] = json!(3);
+    store(&mut files, "3.root", &root, &[0, 1]);
+    let found = look_up(&mut repository.client(), &files);
+    assert!(
+        matches!(found, Err(TrustError::ThresholdNotMet { .. })),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn oversized_file_of_any_role_is_rejected() {
+    let repository = signed_repository();
+    let oversized = Bytes::from(vec![b' '; limits::MAX_TRUST_METADATA_BYTES + 1]);
+    for name in [
+        "2.root",
+        role::TIMESTAMP,
+        role::SNAPSHOT,
+        role::TARGETS,
+        role::CLUSTER,
+    ] {
+        let mut files = repository.files.clone();
+        files.0.insert(name.to_owned(), oversized.clone());
+        let mut client = TrustedRepository::from_root(files.0["1.root"].clone(), RollbackCheck::EveryRole)
+            .expect("a root");
+        let found = look_up(&mut client, &files);
+        assert!(
+            matches!(found, Err(TrustError::LimitExceeded { .. })),
+            "{name}: {found:?}"
+        );
+    }
+}
+
+#[test]
+fn deeply_nested_json_is_rejected_without_exhausting_the_stack() {
+    let repository = signed_repository();
+    let mut files = repository.files.clone();
+    let nested = format!(r#"{{"signatures":[],"signed":{}"#, "[".repeat(400_000));
+    files.0.insert(role::TIMESTAMP.to_owned(), nested.into());
+    let found = look_up(&mut repository.client(), &files);
+    assert!(matches!(found, Err(TrustError::Malformed { .. })), "{found:?}");
+}
+
+/// A source that has a valid next root for every version.
+struct EndlessRoots(Value, Cell<usize>);
+
+impl MetadataSource for EndlessRoots {
+    fn read(&self, request: MetadataRequest<'_>) -> Result<Option<Bytes>, TrustError> {
+        self.1.set(self.1.get() + 1);
+        let (mut files, mut root) = (MetadataFiles::default(), self.0.clone());
+        root["version"] = json!(request.version);
+        store(&mut files, role::ROOT, &root, MANAGERS);
+        Ok(files.0.remove(role::ROOT))
+    }
+}
+
+#[test]
+fn endless_sequence_of_roots_is_cut_off() {
+    let repository = TestRepository::new();
+    let source = EndlessRoots(document(&repository.files, "1.root"), Cell::new(0));
+    let found = look_up(&mut repository.client(), &source);
+    assert!(
+        matches!(found, Err(TrustError::LimitExceeded { .. })),
+        "{found:?}"
+    );
+    assert_eq!(source.1.get(), limits::MAX_TRUST_ROOT_VERSIONS);
+}
+
+#[test]
+fn cyclic_or_overlong_chain_of_delegations_ends_the_search() {
+    let repository = TestRepository::new();
+    let search = |delegate_of: fn(&str) -> String, rollback_check| {
+        let (mut files, mut name) = (repository.files.clone(), role::CLUSTER.to_owned());
+        let mut next = document(&files, role::CLUSTER);
+        for _ in 0..=limits::MAX_TRUST_ROLES_PER_SEARCH {
+            next["delegations"] = delegation_to(&delegate_of(&name), 0);
+            store(&mut files, &name, &next, MANAGERS);
+            list_in_snapshot(&mut files, &name);
+            name = delegate_of(&name);
+        }
+        let mut client =
+            TrustedRepository::from_root(files.0["1.root"].clone(), rollback_check).expect("a root");
+        look_up(&mut client, &files)
+    };
+    assert_eq!(search(str::to_owned, RollbackCheck::Snapshot), Ok(None));
+    let overlong = search(|name| format!("{name}.0"), RollbackCheck::EveryRole);
+    assert!(
+        matches!(overlong, Err(TrustError::LimitExceeded { .. })),
+        "{overlong:?}"
+    );
+}
+
+#[test]
+fn client_recovers_from_the_highest_version_once_the_managers_key_is_rotated() {
+    let mut repository = signed_repository();
+    let mut client = up_to_date_client(&repository);
+    let mut stolen = repository.files.clone();
+    forge(&mut stolen, role::SNAPSHOT, MANAGERS, |next| {
+        next["version"] = json!(1_u64 << 63);
+        next["meta"]["cluster.json"]["version"] = json!(1_u64 << 63);
+    });
+    forge(&mut stolen, role::TIMESTAMP, MANAGERS, |next| {
+        next["version"] = json!(1_u64 << 63);
+        next["meta"]["snapshot.json"]["version"] = json!(1_u64 << 63);
+    });
+    client
+        .refresh(&stolen, ExpiryCheck::At(NOW))
+        .expect("validly signed");
+    assert!(matches!(
+        look_up(&mut client, &repository.files),
+        Err(TrustError::Rollback { .. })
+    ));
+
+    let rotation = repository.prepare(KEY_HOLDERS, |editor| {
+        editor.set_top_level_signers(role::SNAPSHOT, &signers(&[5], 1))?;
+        editor.set_top_level_signers(role::TIMESTAMP, &signers(&[5], 1))
+    });
+    let files = publish(
+        &repository.client(),
+        &repository.files,
+        &rotation,
+        &signer(5),
+        NOW,
+    );
+    repository.files.0.extend(files.expect("published").0);
+    for mut client in [restarted(&client), client] {
+        assert_eq!(
+            look_up(&mut client, &repository.files),
+            Ok(Some(Target::of(b"good")))
+        );
+    }
+}
+
+#[test]
+fn withheld_updates_are_detected_even_if_the_managers_renew_their_own_roles() {
+    let mut repository = signed_repository();
+    let expired_role = |repository: &TestRepository| match repository.find(PATH) {
+        Err(TrustError::Expired { role, .. }) => role,
+        other => panic!("{other:?}"),
+    };
+    repository.now_ms += 2 * DAY;
+    assert_eq!(expired_role(&repository), role::TIMESTAMP);
+    repository.now_ms += 90 * DAY;
+    repository.publish(&MetadataChange::default()).expect("renewed");
+    assert_eq!(expired_role(&repository), role::CLUSTER);
+}
+
+#[test]
+fn old_file_of_a_role_is_rejected_together_with_a_new_snapshot() {
+    let mut repository = signed_repository();
+    let old = repository.files.0[role::CLUSTER].clone();
+    let mut client = repository.client();
+    repository.change(KEY_HOLDERS, add(b"newer")).expect("published");
+    repository.files.0.insert(role::CLUSTER.to_owned(), old);
+    let found = look_up(&mut client, &repository.files);
+    assert!(matches!(found, Err(TrustError::Mismatch { .. })), "{found:?}");
+}
+
+#[test]
+fn client_that_rejected_one_source_accepts_the_files_of_another() {
+    let mut repository = signed_repository();
+    let client = up_to_date_client(&repository);
+    repository.change(KEY_HOLDERS, add(b"newer")).expect("published");
+    for name in [role::TIMESTAMP, role::SNAPSHOT, role::CLUSTER] {
+        let (mut client, mut bad) = (client.clone(), repository.files.clone());
+        forge(&mut bad, name, &[9], |_| {});
+        assert!(look_up(&mut client, &bad).is_err(), "{name}");
+        assert_eq!(
+            look_up(&mut client, &repository.files),
+            Ok(Some(Target::of(b"newer"))),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn older_version_of_any_role_is_rejected_also_after_a_restart() {
+    let mut repository = signed_repository();
+    let old = repository.files.clone();
+    let changed = repository.change(KEY_HOLDERS, |editor| {
+        editor.renew(role::TARGETS)?;
+        add(b"newer")(editor)
+    });
+    changed.expect("published");
+    let client = up_to_date_client(&repository);
+    for name in [role::TIMESTAMP, role::SNAPSHOT, role::TARGETS, role::CLUSTER] {
+        let mut files = repository.files.clone();
+        files.0.insert(name.to_owned(), old.0[name].clone());
+        let mut clients = vec![client.clone(), restarted(&client)];
+        match name {
+            role::TIMESTAMP => {}
+            role::SNAPSHOT => forge(&mut files, role::TIMESTAMP, MANAGERS, |next| {
+                next["meta"] = document(&old, role::TIMESTAMP)["meta"].take();
+            }),
+            _ => {
+                list_in_snapshot(&mut files, name);
+                // A manager can make a client forget the snapshot, by claiming that the cluster was restored.
+                let mut forgetful = client.clone();
+                forgetful.forget_snapshot();
+                clients.push(restarted(&forgetful));
+            }
+        }
+        for mut client in clients {
+            let found = look_up(&mut client, &files);
+            assert!(
+                matches!(
+                    found,
+                    Err(TrustError::Rollback { .. } | TrustError::Mismatch { .. })
+                ),
+                "{name}: {found:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn key_of_a_stack_cannot_replace_the_accepted_file_of_another_role() {
+    let mut repository = signed_repository();
+    let shop = role::for_stack("shop");
+    let delegated = repository.change(&[1, 2, 7], |editor| {
+        editor.delegate(&shop, &signers(&[7], 1), path::stack_patterns("shop"))
+    });
+    delegated.expect("published");
+    let mut client = up_to_date_client(&repository);
+    let mut files = repository.files.clone();
+    forge(&mut files, &shop, &[7], |next| {
+        next["delegations"] = delegation_to(role::CLUSTER, 7)
+    });
+    list_in_snapshot(&mut files, &shop);
+    forge_evil_target(&mut files, &[7]);
+    assert!(look_up_path(&mut client, &files, &format!("stacks/shop/{PATH}")).is_err());
+    assert_eq!(
+        client.accepted_files()[role::CLUSTER],
+        repository.files.0[role::CLUSTER]
+    );
+}
