@@ -7,6 +7,7 @@
 mod encoded;
 mod launcher;
 mod text;
+mod trust;
 
 use bulkhead_raft::encryption::{EncryptedFrame, RaftStoreSection};
 use bulkhead_raft::state::{SnapshotDecoder, State, chunks};
@@ -53,6 +54,10 @@ pub const TARGETS: &[FuzzTarget] = &[
         launcher::edited_request,
         launcher::edits,
     ),
+    target("trust-metadata", true, trust::metadata, trust::metadata_files),
+    target("trust-change", true, trust::signed_change, trust::changes),
+    target("trust-definition", false, trust::definition, trust::definitions),
+    target("trust-cosign", true, trust::cosign_signature, trust::cosign_files),
     target("csr", false, encoded::csr, encoded::csrs),
     target("certificate", false, encoded::certificate, encoded::certificates),
     target("bundle", false, encoded::bundle, encoded::bundles),
