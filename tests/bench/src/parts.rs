@@ -17,6 +17,7 @@ mod renew;
 mod rotate;
 mod tasks;
 mod tools;
+mod trust;
 mod up;
 mod work;
 mod worker;
@@ -80,6 +81,8 @@ pub(crate) enum BenchmarkKind {
     Log,
     /// Startup of one task
     Start,
+    /// Signing and verification with 10,000 signed names, without a cluster
+    Trust,
     /// Half an hour of writes at 90% of the maximum rate; runs only if requested
     Endure,
     /// A manager's memory during 20,000 starts of crashing tasks; runs only if requested
@@ -176,6 +179,7 @@ impl BenchmarkRun {
             BenchmarkKind::Write => Box::pin(write::measure(self)).await,
             BenchmarkKind::Log => tools::log_store(self).await,
             BenchmarkKind::Start => tools::task_start().await,
+            BenchmarkKind::Trust => trust::measure(),
             BenchmarkKind::Endure => Box::pin(endure::measure(self)).await,
         };
         match rows {
