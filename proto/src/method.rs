@@ -172,7 +172,9 @@ mod tests {
                 }
                 if path.starts_with("/bulkhead.v1.Control/") {
                     let may = match method {
-                        Method::ControlSetRecoveryKey => caller == CallerClass::Local,
+                        Method::ControlSetRecoveryKey | Method::ControlResetTrust => {
+                            caller == CallerClass::Local
+                        }
                         _ => matches!(caller, CallerClass::User | CallerClass::Local),
                     };
                     assert_eq!(method.callers().contains(caller), may, "{path} {caller}");

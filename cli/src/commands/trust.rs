@@ -82,6 +82,8 @@ enum TrustCommand {
     },
     /// Publish signatures from an offline machine, or a role that another TUF tool has signed
     Import(pending::ImportArgs),
+    /// Discard the repository after all root keys are lost. Only root on a manager can do this
+    Reset,
     /// Print the file /etc/bulkhead/trust, with which a host pins the root and a minimum level
     Pin,
     /// Write the repository to a new directory, for any TUF client to read
@@ -126,6 +128,7 @@ pub(crate) async fn run(args: TrustArgs, app: &mut CliInvocation<'_>) -> Result<
         TrustCommand::Approve(args) => Box::pin(pending::approve(app, args)).await?,
         TrustCommand::Reject { change } => Box::pin(pending::reject(app, &change)).await?,
         TrustCommand::Import(args) => Box::pin(pending::import(app, args)).await?,
+        TrustCommand::Reset => Box::pin(init::reset(app)).await?,
         TrustCommand::Pin => Box::pin(export::print_host_file(app)).await?,
         TrustCommand::Export { directory } => Box::pin(export::export(app, &directory)).await?,
     }

@@ -69,6 +69,16 @@ impl TrustPin {
         }
     }
 
+    /// Deletes the pin, so that the next command accepts any root.
+    pub(crate) fn delete(self) -> Result<(), CliError> {
+        match self.directory.filter(|directory| directory.exists()) {
+            Some(directory) => {
+                std::fs::remove_dir_all(&directory).map_err(|error| unwritable(&directory, error))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Returns the pinned root file.
     pub(super) fn root(&self) -> Option<&Bytes> {
         self.files.get(role::ROOT)

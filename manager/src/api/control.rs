@@ -598,6 +598,11 @@ impl Service for ControlService {
             .map(Response::new)
     }
 
+    async fn reset_trust(&self, request: Request<wire::ResetTrustRequest>) -> ControlResult<ChangeResponse> {
+        self.change(request, Kind::TrustFile, |state, _| Ok(trust::reset(state)))
+            .await
+    }
+
     type LogsStream = BoxStream<'static, Result<wire::LogsResponse, Status>>;
 
     async fn logs(&self, request: Request<wire::LogsRequest>) -> ControlResult<Self::LogsStream> {

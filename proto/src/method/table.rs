@@ -151,6 +151,8 @@ impl Method {
             | M::ControlCreateLoginToken => users(ADMIN, B::MANAGE),
             // The holder of the recovery key can read every secret in the next backup, which users must not.
             M::ControlSetRecoveryKey => only(&[Local], B::MANAGE),
+            // Otherwise an administrator's credential would be enough to discard the key holders' decisions.
+            M::ControlResetTrust => only(&[Local], B::MANAGE),
 
             M::EnrollmentGetRoot | M::EnrollmentEnroll
             | M::EnrollmentReenroll | M::EnrollmentGetManagers => anyone(B::JOIN),

@@ -52,6 +52,7 @@ mod stack_build;
 mod stack_chaos;
 mod stacks;
 mod timeouts;
+mod trust_keys;
 mod users;
 mod volume_export;
 mod volumes;

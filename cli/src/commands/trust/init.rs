@@ -1,16 +1,21 @@
-//! `trust init` and `trust level`: move the repository to people's keys, and choose how much must be signed.
+//! `trust init`, `trust level` and `trust reset`: move the repository between the managers' and people's keys,
+//! and choose how much must be signed.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bulkhead_proto::wire::{GetTrustMetadataRequest, ResetTrustRequest};
 use bulkhead_trust::{PublicKey, RepositoryEditor, RoleSigners, Target, TrustError, TrustLevel, path, role};
 use clap::Args;
 
 use super::content::running_targets;
 use super::status::guarantee;
 use crate::app::CliInvocation;
+use crate::client::connection::Control;
 use crate::error::{CliError, Code};
+use crate::output::text;
 use crate::trust::keys::read_public_key;
+use crate::trust::pin::TrustPin;
 use crate::trust::{ChangeOutcome, SigningSession};
 
 /// Flags of `trust init`.
@@ -101,6 +106,29 @@ pub(super) async fn set_level(
     };
     let edit = |editor: &mut RepositoryEditor<'_>| apply_level(editor, level, grace_period, &running);
     Box::pin(session.submit(app, &format!("set the level {level}"), edit)).await?;
+    Ok(())
+}
+
+pub(super) async fn reset(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let mut manager = app.connect_daemon()?;
+    app.confirm("Discard all signatures, keys and revocations, and return to the level pinned?")?;
+    let request = ResetTrustRequest {
+        request_id: text::new_id().to_vec(),
+    };
+    manager
+        .change("trust reset", request, Control::reset_trust)
+        .await?;
+    let cluster_id = text::id(&manager.status().await?.cluster_id);
+    TrustPin::load(&app.environment.config, &cluster_id)?.delete()?;
+    // The request is retried until the leader has created the new repository.
+    manager
+        .query(
+            "trust reset",
+            GetTrustMetadataRequest::default(),
+            Control::get_trust_metadata,
+        )
+        .await?;
+    app.info("next, run 'bulkhead trust init'; each worker and each user must then forget the old root");
     Ok(())
 }
 

@@ -273,7 +273,7 @@ async fn rotate_manager_key(
     let signers = RoleSigners::any_of([session.manager_key()?]);
     if signers_of(session, role::TIMESTAMP)? == signers {
         let help =
-            "the managers generate one when a manager is removed, or with 'bulkhead cluster key-ring rotate'";
+            "the managers generate one when a manager is removed; remove the compromised manager first";
         return Err(CliError::new(
             Code::NotReady,
             "role managers",

@@ -42,7 +42,7 @@ writes! {
     RemoveRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
     CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest,
     UpdateClusterRequest, RotateUnlockKeyRequest, ConfirmUnlockKeyRequest, RotateKeyRingRequest,
-    CancelRotationRequest, SetRecoveryKeyRequest, ReplaceVolumeRequest, ShareObjectRequest, SetStackLimitsRequest
+    CancelRotationRequest, SetRecoveryKeyRequest, ResetTrustRequest, ReplaceVolumeRequest, ShareObjectRequest, SetStackLimitsRequest
 }
 
 impl ControlService {

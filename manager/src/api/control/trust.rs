@@ -3,7 +3,7 @@
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::{
     ChangeTrustRequest, ChangeTrustResponse, GetTrustMetadataRequest, GetTrustMetadataResponse, Kind,
-    TrustMetadataFile,
+    PendingTrustChange, TrustFile, TrustMetadataFile,
 };
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
@@ -92,6 +92,22 @@ impl ControlService {
             }
         }
         Err(conflict_error("the trust metadata"))
+    }
+}
+
+/// Plans to delete the repository. The leader then creates a new one, in which the managers hold every role.
+pub(super) fn reset(state: &State) -> PlannedTransaction {
+    let mut plan = PlannedTransaction::default();
+    for file in state.all::<TrustFile>() {
+        plan = plan.unless_changed(file).delete(file);
+    }
+    for pending in state.all::<PendingTrustChange>() {
+        plan = plan.unless_changed(pending).delete(pending);
+    }
+    // A new version of the cluster object makes the leader check the repository at once.
+    match state.cluster() {
+        Some(cluster) => plan.unless_changed(cluster).replace(cluster.clone()),
+        None => plan,
     }
 }
 

@@ -1,0 +1,63 @@
+//! Key holders take over the trust repository, share it, and rotate its keys.
+
+use bulkhead_tests::{CommandOutput, TestCluster, may_run, text};
+
+#[test]
+fn key_holders_take_over_without_a_restart_sign_with_a_threshold_and_rotate_the_root_past_an_offline_worker()
+{
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    cluster.ok("service create --name web --constraint node.hostname==worker-1 web:1");
+    let pids = cluster.pids("web");
+    // Each person has a machine of their own, with their own keys and pin.
+    let credential = cluster.ok("context export");
+    let run_as = |person: &str, line: &str| {
+        let mut command = cluster.command(line);
+        command.env("XDG_CONFIG_HOME", cluster.directory().join(person));
+        command
+            .env("BULKHEAD_CREDENTIAL", &credential)
+            .env("BULKHEAD_PASSPHRASE", person);
+        CommandOutput::run(&mut command, b"")
+    };
+    let pending = || {
+        let status = cluster.json("trust status");
+        text(&status["pending"][0], "id")
+    };
+
+    run_as("alice", "trust init").assert_error(2, "BH-E0130");
+    run_as("alice", "trust init -y").success();
+    assert_eq!(cluster.json("trust status")["level"], "services");
+    cluster.ok("trust check");
+    run_as("mallory", "service update -y --env-add A=b web").assert_error(8, "BH-E0311");
+
+    for person in ["bob", "carol"] {
+        let key = run_as(person, "trust keygen").success();
+        std::fs::write(cluster.directory().join(format!("{person}.pub")), key).expect("write the public key");
+    }
+    run_as("alice", "trust signer add -y bob.pub carol.pub --threshold 2").success();
+    run_as("bob", &format!("trust approve -y {}", pending())).success();
+
+    cluster.ok("dev kill worker-2");
+    for _ in 0..5 {
+        let keys = run_as("alice", "trust signer ls -q --filter role=root").success();
+        let oldest = keys.lines().next().expect("a root key");
+        run_as("alice", &format!("trust rotate -y root --replace {oldest}")).success();
+    }
+    assert_eq!(cluster.json("trust status")["root_version"], 7);
+    cluster.ok("dev start worker-2");
+    cluster.until("worker-2", "ready");
+
+    let create = "service create -y --name late --constraint node.hostname==worker-2 web:1";
+    run_as("alice", create).assert_error(4, "BH-E0312");
+    let change = pending();
+    run_as("alice", &format!("trust approve -y {change}")).assert_error(8, "BH-E0311");
+    cluster.ok(&format!("trust approve {change} --output change.json"));
+    run_as("carol", "trust approve -y --file change.json").success();
+    cluster.ok("trust import change.json");
+    run_as("alice", create).success();
+
+    assert_eq!(cluster.pids("web"), pids, "no task was restarted");
+}
