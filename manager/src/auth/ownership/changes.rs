@@ -205,6 +205,10 @@ impl TransactionCheck<'_> {
         for (key, name) in references(spec, &spec.networks) {
             let object = self.written.get(&key).copied().or_else(|| self.stored(Some(key)));
             if !object.is_some_and(|object| self.may_use(object, &spec.stack)) {
+                let is_readable = |object: &&Any| {
+                    recorded_owner(object).is_some_and(|owner| self.access.allows(Permission::Read, owner))
+                };
+                let name = object.filter(is_readable).and_then(Any::name).unwrap_or(name);
                 return Err(not_shared_error(key.kind(), name, &spec.stack));
             }
         }

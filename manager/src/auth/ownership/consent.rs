@@ -96,7 +96,8 @@ pub(crate) fn withheld_object(
     let newest = state.by_id(service_id).and_then(current_spec).unwrap_or(spec);
     let withheld = used_objects(state, spec, newest).find(|(object, _)| is_withheld(object, &spec.stack));
     if let Some((object, name)) = withheld {
-        return Some((object.kind(), name.to_owned()));
+        // A spec may give a secret another file name. The stack knows the real name, because it has used the object.
+        return Some((object.kind(), object.name().unwrap_or(name).to_owned()));
     }
     // The owner has removed a volume that it had shared. Placing the task would create a volume with that name.
     let mut sources = spec.volumes.iter().map(|mount| &mount.source);

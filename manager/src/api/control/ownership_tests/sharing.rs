@@ -4,6 +4,7 @@ use bulkhead_proto::wire::{Kind, Node, ShareObjectRequest};
 
 use super::*;
 use crate::api::control::sharing::share;
+use crate::auth::ownership::withheld_object;
 use crate::controllers::scheduler::PlacementRequest;
 
 fn share_request(kind: Kind, selector: &str) -> ShareObjectRequest {
@@ -61,6 +62,17 @@ fn consent_in_use_is_withdrawn_only_with_force_which_stops_the_tasks() {
         share_all(&mut state);
         assert!(may_run(&state), "{route}");
     }
+}
+
+#[test]
+fn pending_reason_names_the_secret_and_not_its_file() {
+    let mut state = cluster();
+    share_all(&mut state);
+    create_service(&mut state, &admin(), |spec| use_secret(spec, "file", &SECRET)).expect("shared");
+    withdraw_all(&mut state, true).expect("withdrawn");
+    let service = state.named::<Service>("shop_web").expect("a service");
+    let withheld = withheld_object(&state, &service.id, current_spec(service).expect("a spec"));
+    assert_eq!(withheld, Some((Kind::Secret, "billing_key".to_owned())));
 }
 
 #[test]
