@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use bulkhead_oci::ImageReference;
-use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{Config, Image, Service, ServiceSpec, UpdateState};
+use bulkhead_proto::{Digest, stack_name};
 use bulkhead_trust::{ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, cosign};
 
 use super::{apply, newest};
@@ -61,7 +61,14 @@ impl ServiceSigner {
     ) -> Result<(), CliError> {
         let connection = &mut self.session.remote.connection;
         let (image, is_known) = pin_image(connection, spec, known.image).await?;
-        if cosign::publisher_of(self.session.policy(), &image).is_none() {
+        // The managers check a publisher's signature, and their denial says where they looked for it.
+        let reference = stack_name::split_image_name(&image.name)
+            .1
+            .parse::<ImageReference>();
+        let policy = self.session.policy();
+        let has_publisher =
+            reference.is_ok_and(|reference| !cosign::rules_for(policy, &reference).is_empty());
+        if !has_publisher {
             let origin = if is_known {
                 "verified on this machine"
             } else {
