@@ -2,10 +2,24 @@
 
 use std::path::Path;
 
-use crate::wire::{BindMount, ServiceSpec};
+use crate::wire::{BindMount, ServiceSpec, VolumeMount};
 
 /// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.
 const SANDBOX_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets"];
+
+/// The placeholder for the slot number in a volume name, as in Docker.
+pub const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
+
+/// Returns whether any replica of a service with `mount` may use the volume `name`.
+pub fn may_use(mount: &VolumeMount, name: &str) -> bool {
+    let Some((before, after)) = mount.source.split_once(SLOT_PLACEHOLDER) else {
+        return mount.source == name;
+    };
+    let slot = name
+        .strip_prefix(before)
+        .and_then(|rest| rest.strip_suffix(after));
+    slot.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit()))
+}
 
 /// Returns whether a bind mount only gives the task the host's time zone. The task gets a read-only copy of the file,
 /// so the mount needs neither a grant nor an allowlist entry.

@@ -13,6 +13,7 @@ mod retry;
 
 pub use fetch::ManagerBlobFetcher;
 
+use crate::agent::trust::WorkerTrust;
 use crate::agent::{AgentInput, AgentOutput, AgentSummary, AssignmentError, EpochAndCommitIndex};
 use budget::LogRateLimiter;
 use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
@@ -122,6 +123,8 @@ pub struct ManagerSession {
     pub availability: watch::Sender<wire::Availability>,
     /// The launcher client, for logs and exec.
     pub runtime: LauncherClient,
+    /// The trust metadata, which decides whether a command may run.
+    pub trust: WorkerTrust,
     /// Sends requests for this node's traffic statistics.
     pub stats_requests: mpsc::Sender<StatsReply>,
     /// The agent's state, for the first message of a session.
@@ -371,7 +374,8 @@ impl ManagerSession {
                             logs.clone().serve(request, others, channel.clone())
                         }),
                         Some(Down::Exec(request)) => spawn_stream(execs, request.stream, |others| {
-                            exec_streams::serve(request, others, self.runtime.clone(), channel.clone())
+                            let (trust, clock) = (self.trust.clone(), self.clock.clone());
+                            exec_streams::serve(request, others, self.runtime.clone(), trust, clock, channel.clone())
                         }),
                         Some(Down::Welcome(_)) => return Err(SessionError::UnexpectedMessage("a second Welcome message in one session")),
                         None => return Err(SessionError::UnexpectedMessage("a message of an unknown type")),

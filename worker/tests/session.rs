@@ -11,6 +11,7 @@ use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::{KeyId, NodeId, Role, TaskId, wire};
+use bulkhead_worker::agent::trust::WorkerTrust;
 use bulkhead_worker::agent::{
     AgentInput, AgentOutput, AgentSummary, AssignedImageLayer, BlobFetcher, EpochAndCommitIndex,
     NodeAssignments,
@@ -85,6 +86,8 @@ impl WorkerUnderTest {
             identities: watch::Sender::default(),
             availability: watch::Sender::default(),
             runtime,
+            // The directory is gone at once. No test here stores trust metadata.
+            trust: WorkerTrust::open(tempfile::tempdir().unwrap().path(), None),
             stats_requests: mpsc::channel(1).0,
             agent_summary: known_seen,
             inputs: to_agent,

@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
+use bulkhead_proto::mount::may_use;
+use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::{
-    ExecCommand, ExecInput, ExecOutput, ExecRequest, Task, Volume, session_down::Message as Down,
+    ExecCommand, ExecInput, ExecOutput, ExecRequest, Task, Volume, VolumeMount, session_down::Message as Down,
 };
 use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::state::State;
@@ -65,7 +67,11 @@ fn build_request(
     let task = match target {
         ExecTarget::Task(task) => task,
         ExecTarget::Volume(volume) => {
+            let original = state.all::<Volume>().find(|other| other.id == volume.replaces);
+            let name = &original.unwrap_or(volume).name;
             return Some(ExecRequest {
+                volume_name: name.clone(),
+                volume_definition: definition_that_allows_writes(state, name),
                 volume_id: volume.id.clone(),
                 volume_bytes: volume.size_bytes,
                 volume_has_data: volume.has_data,
@@ -90,6 +96,15 @@ fn build_request(
         command: Some(command),
         ..Default::default()
     })
+}
+
+/// Returns the definition of a service that writes to the volume `name` and allows exec. It is empty if there is none.
+fn definition_that_allows_writes(state: &State, name: &str) -> Vec<u8> {
+    let writes = |mount: &VolumeMount| !mount.read_only && may_use(mount, name);
+    let mut specs = state.services().filter_map(current_spec);
+    let spec =
+        specs.find(|spec| spec.allow_exec && !spec.definition.is_empty() && spec.volumes.iter().any(writes));
+    spec.map(|spec| spec.definition.clone()).unwrap_or_default()
 }
 
 impl WorkerSessionTable {

@@ -8,11 +8,13 @@ use std::sync::{Arc, Mutex};
 
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::NodeId;
+use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::{Image, TrustFile, TrustMetadataFile};
 use bulkhead_raft::state::{State, StateObject as _};
 use bulkhead_trust::{MetadataFiles, ServiceDefinition, SignedContent, UnverifiedDelegations, role};
 
 use super::assignments::runnable_tasks;
+use crate::controllers::scheduler::has_volumes;
 use crate::trust;
 
 /// The delegations of each role, with the object version of the file from which they were parsed.
@@ -97,7 +99,11 @@ fn signed_paths(state: &State, node: NodeId) -> BTreeSet<String> {
             definition.map(|definition| definition.path()),
         ]
     });
-    paths.flatten().collect()
+    // The worker checks a write to a volume against a service's definition, even if it runs no task of that service.
+    let current = state.services().filter_map(current_spec);
+    let writers = current.filter(|spec| spec.allow_exec && has_volumes(spec));
+    let writers = writers.map(|spec| Some(ServiceDefinition::parse(&spec.definition).ok()?.path()));
+    paths.chain(writers).flatten().collect()
 }
 
 /// Returns the roles that a search for `path` may visit.

@@ -55,7 +55,8 @@ fn admit_task(
     if assignments.images_of(task).any(|image| image.digest.is_none()) {
         return Err(TrustDenial::OtherImage);
     }
-    trust.check(&content, now_ms)
+    trust.check(&content, now_ms)?;
+    trust.check_definition(task, assignments, now_ms)
 }
 
 /// Decides when the worker leaves a manager whose metadata keeps a task from starting.

@@ -2,6 +2,7 @@
 //! status.
 
 use crate::agent::start::{or_default, task_spec};
+use crate::agent::trust::TrustDenial;
 use crate::agent::{AssignedImage, TaskAssignment, assignment};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
@@ -46,6 +47,8 @@ pub(crate) enum ExecError {
     MalformedAssignment(#[from] assignment::MalformedAssignmentError),
     #[error("{0}")]
     InvalidSpec(String),
+    #[error("{}", .0.message())]
+    Denied(TrustDenial),
     #[error("{0} exec commands are already running on this node; try again later")]
     TooMany(usize),
     #[error(transparent)]

@@ -14,7 +14,7 @@ use super::names::own_names;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
 use super::start::{expand_template, has_network, task_spec};
-use super::trust::WorkerTrust;
+use super::trust::{TrustDenial, WorkerTrust};
 use super::{AssignedImageLayer, TaskAssignment};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
@@ -38,7 +38,7 @@ use operations::{
     AgentActionError, AgentActionOutcome, derive_image, fetch_blob, send_request, start_task, stop_task,
     unpack,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,6 +129,8 @@ pub struct WorkerAgent<F, N> {
     blobs: BlobStore,
     records: TaskRecords,
     trust: WorkerTrust,
+    /// The started tasks whose signed fields a manager has changed. They get neither health checks nor connections.
+    altered: BTreeSet<TaskId>,
     manager_switch: ManagerSwitch,
     fetch: Arc<F>,
     port_errors: watch::Receiver<PortErrors>,
@@ -176,6 +178,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             blobs,
             records,
             trust,
+            altered: BTreeSet::new(),
             manager_switch: ManagerSwitch::default(),
             fetch: Arc::new(fetch),
             port_errors,
@@ -304,6 +307,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 let result = self.world.assignments.apply(*update);
                 let files = std::mem::take(&mut self.world.assignments.trust_files);
                 self.trust.update(files, self.world.assignments.seen.epoch);
+                self.find_altered_tasks();
                 (result, Some(Ok(Up::Applied(Applied { sequence }))))
             }
         };
@@ -368,6 +372,21 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         })
     }
 
+    /// Compares the assignments of the started tasks with the ones with which they started.
+    fn find_altered_tasks(&mut self) {
+        let alive = self.world.launched.iter().filter(|status| status.is_alive());
+        let alive: BTreeSet<TaskId> = alive
+            .filter_map(|status| status.task.as_str().parse().ok())
+            .collect();
+        let has_started =
+            |task: TaskId| alive.contains(&task) || self.world.in_flight.contains(&AgentAction::Start(task));
+        let altered = self.trust.altered_tasks(&self.world.assignments, has_started);
+        for task in altered.difference(&self.altered) {
+            tracing::warn!(target: "audit", { task.id = %task }, "a manager changed a signed field of a running task");
+        }
+        self.altered = altered;
+    }
+
     /// Reports why a task that has not started yet cannot start now.
     fn report_waiting(&mut self, task: TaskId, reason: &str) -> io::Result<()> {
         let seen = self.world.observed.get(&task);
@@ -417,7 +436,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         };
         let running = self.launched_assignments(|state| *state == TaskState::Running);
         let tasks: Vec<_> = running
-            .filter(|assignment| has_network(assignment, services))
+            .filter(|assignment| {
+                has_network(assignment, services) && !self.altered.contains(&assignment.task)
+            })
             .map(local_task)
             .collect();
         let restartable = self.world.assignments.tasks().filter(|assignment| {
@@ -570,6 +591,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             AgentAction::Unpack(layer) => unpack(runtime, blobs, layer).boxed(),
             AgentAction::Start(task) => match self.start_request(task) {
                 Ok((spec, values)) => {
+                    self.altered.remove(&task);
                     self.observe(task, &TaskLifecycleEvent::Starting)?;
                     start_task(runtime, spec, values).boxed()
                 }
@@ -586,6 +608,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     }
 
     /// Builds the launcher's spec for a task, and the values sent with it: volume keys, secrets and configs.
+    /// Records the spec with which the task starts.
     fn start_request(&self, task: TaskId) -> Result<StartRequest, String> {
         let assignment = self
             .world
@@ -620,6 +643,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             file.size = u32::try_from(value.len()).unwrap_or(u32::MAX);
             values.push(value);
         }
+        self.trust
+            .record_start(assignment)
+            .map_err(|denial| denial.message())?;
         Ok((spec, values))
     }
 
@@ -636,8 +662,12 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         let id = bulkhead_launcher_client::launcher_task_id(task);
         let status = self.world.launched.iter().find(|status| status.task == id);
         let paused_ms = status.map_or(0, |status| status.paused_ms);
+        let is_altered = self.altered.contains(&task);
         let checked = async move {
             sleep(wait).await;
+            if is_altered {
+                return AgentActionOutcome::Checked(Err(TrustDenial::Altered.message().into()));
+            }
             AgentActionOutcome::Checked(run_probe(&runtime, check, &assignment, &image, paused_ms).await)
         };
         let canceled = self.health_checks.entry(task).or_default().clone();

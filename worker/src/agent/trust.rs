@@ -4,15 +4,18 @@
 //! follows only signed changes. It stores the metadata before it starts anything on its word, so that it also detects a
 //! rollback after a restart. Metadata that fails verification changes nothing, and never stops a running task.
 
+mod bindings;
 mod record;
+mod services;
 #[cfg(test)]
 pub(super) mod tests;
 
+use bindings::IdBindings;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::{limits, wire};
 use bulkhead_trust::{
-    AdmissionDenial, ExpiryCheck, Freshness, MetadataFiles, RollbackCheck, SignedContent, TrustError,
-    TrustLevel, TrustedRepository, role,
+    AdmissionDenial, DefinitionError, ExpiryCheck, Freshness, MetadataFiles, RollbackCheck, SignedContent,
+    TrustError, TrustLevel, TrustedRepository, role,
 };
 use bytes::Bytes;
 use record::{HostPin, TrustRecord};
@@ -23,13 +26,23 @@ use std::sync::{Arc, Mutex};
 /// Maximum total size of the files that one session has sent.
 const MAX_OFFERED_BYTES: usize = 128 * limits::MAX_TRUST_METADATA_BYTES;
 
-/// The reason why the worker does not start a task.
+/// The reason why the worker does not start a task or a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TrustDenial {
     #[error(transparent)]
     Admission(#[from] AdmissionDenial),
     #[error("the manager sent an image that differs from the digest in the service's spec")]
     OtherImage,
+    #[error("the trust level is 'services', and the service cannot run because {0}")]
+    Definition(#[from] DefinitionError),
+    #[error("the manager describes this task differently than when the task started")]
+    Altered,
+    #[error("the manager sent a volume under another name than the one that it has on this node")]
+    OtherVolume,
+    #[error("the trust level is 'services', and the service's signed definition does not allow exec")]
+    ExecNotAllowed,
+    #[error("the trust level is 'services', and no signed service that writes to this volume allows exec")]
+    VolumeWriteNotAllowed,
     #[error("this host pins its trust metadata, and no manager has sent any")]
     NoMetadata,
     #[error("the manager's trust metadata was rejected: {0}")]
@@ -53,16 +66,30 @@ impl TrustDenial {
                     "denied: {self}; compare `bulkhead trust pin` with the host's trust file, and run `bulkhead trust status`"
                 )
             }
-            Self::OtherImage | Self::Unusable(_) => format!("denied: {self}"),
+            Self::Definition(_) => {
+                format!("denied: {self}; a key holder must deploy the service again")
+            }
+            Self::ExecNotAllowed | Self::VolumeWriteNotAllowed => {
+                format!("denied: {self}; a key holder can run `bulkhead service update --allow-exec SERVICE`")
+            }
+            Self::OtherImage | Self::Altered | Self::OtherVolume | Self::Unusable(_) => {
+                format!("denied: {self}")
+            }
         }
     }
 
     /// Returns whether another manager could send something that lifts the denial.
     pub(crate) fn may_be_outdated(&self) -> bool {
         match self {
-            Self::Admission(AdmissionDenial::Revoked { .. }) | Self::Unusable(_) => false,
+            Self::Admission(AdmissionDenial::Revoked { .. })
+            | Self::Unusable(_)
+            | Self::ExecNotAllowed
+            | Self::VolumeWriteNotAllowed => false,
             Self::Admission(_)
             | Self::OtherImage
+            | Self::Definition(_)
+            | Self::Altered
+            | Self::OtherVolume
             | Self::NoMetadata
             | Self::Rejected(_)
             | Self::LevelTooLow { .. } => true,
@@ -78,6 +105,7 @@ pub struct WorkerTrust(Arc<Mutex<Result<TrustState, String>>>);
 struct TrustState {
     host: HostPin,
     record: TrustRecord,
+    bindings: IdBindings,
     /// `None` until a root is pinned.
     repository: Option<TrustedRepository>,
     /// The level in the accepted policy.
@@ -158,6 +186,7 @@ impl TrustState {
         let mut state = Self {
             host,
             record,
+            bindings: IdBindings::open(directory)?,
             repository: None,
             level: None,
             epoch,

@@ -193,8 +193,16 @@ async fn spawn_components(
     let (port_errors, ports) = watch::channel(bulkhead_proxy::PortErrors::new());
     let now_ms = move || clock.now_ms();
     let trust = WorkerTrust::open(&node.config.records(), node.trust_file.as_deref());
-    let agent = WorkerAgent::new(node.runtime.clone(), blobs, records, trust, fetch, ports, now_ms)
-        .map_err(AgentError::Disk)?;
+    let agent = WorkerAgent::new(
+        node.runtime.clone(),
+        blobs,
+        records,
+        trust.clone(),
+        fetch,
+        ports,
+        now_ms,
+    )
+    .map_err(AgentError::Disk)?;
     let (count, counts) = mpsc::channel(CHANNEL_CAPACITY);
     let (inputs, from_session) = mpsc::channel(CHANNEL_CAPACITY);
     let (to_session, outputs) = mpsc::channel(CHANNEL_CAPACITY);
@@ -206,6 +214,7 @@ async fn spawn_components(
         identities: member.identities.clone(),
         availability: watch::Sender::default(),
         runtime: node.runtime.clone(),
+        trust,
         stats_requests: count,
         agent_summary: agent.summary.subscribe(),
         inputs: inputs.clone(),

@@ -2,12 +2,15 @@
 //! command, and kills the process when its stream closes.
 
 use crate::agent::exec::{self, ExecError, ExecInput, ExecProcess, exec_output};
+use crate::agent::trust::WorkerTrust;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::ExitCause;
+use bulkhead_platform::environment::Clock;
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::exec_input::Message as Down;
 use bulkhead_proto::wire::exec_output::Message as Up;
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -24,6 +27,8 @@ pub(super) async fn serve(
     request: wire::ExecRequest,
     others: usize,
     runtime: LauncherClient,
+    trust: WorkerTrust,
+    clock: Arc<dyn Clock>,
     manager: Channel,
 ) -> Result<(), tonic::Status> {
     let mut client = DispatcherClient::new(manager);
@@ -33,6 +38,10 @@ pub(super) async fn serve(
     let started = async {
         if others >= MAX_EXECS {
             return Err(ExecError::TooMany(MAX_EXECS));
+        }
+        if let Err(denial) = trust.check_exec(&request, clock.now_ms()) {
+            tracing::warn!(target: "audit", %denial, "denied a command or a copy");
+            return Err(ExecError::Denied(denial));
         }
         Ok(exec::start(&runtime, exec::launcher_request(request)?).await?)
     };

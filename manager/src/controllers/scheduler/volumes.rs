@@ -3,15 +3,13 @@
 
 use std::collections::BTreeMap;
 
+pub(crate) use bulkhead_proto::mount::{SLOT_PLACEHOLDER, may_use};
 use bulkhead_proto::wire;
 use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
 
 use crate::auth::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
-
-/// The placeholder for the slot number in a volume name, as in Docker.
-pub(crate) const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
 
 /// A volume that restricts where its tasks can run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,17 +23,6 @@ pub(crate) struct VolumeConstraint {
     pub(crate) node_name: Option<String>,
     /// Whether the volume is being removed. No new task may use it.
     pub(crate) removing: bool,
-}
-
-/// Returns whether any replica of a service with `mount` may use the volume `name`.
-pub(crate) fn may_use(mount: &wire::VolumeMount, name: &str) -> bool {
-    let Some((before, after)) = mount.source.split_once(SLOT_PLACEHOLDER) else {
-        return mount.source == name;
-    };
-    let slot = name
-        .strip_prefix(before)
-        .and_then(|rest| rest.strip_suffix(after));
-    slot.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit()))
 }
 
 /// Returns whether a spec mounts a named volume, which outlives its task.

@@ -34,7 +34,7 @@ impl TestRepository {
         }
     }
 
-    fn change(&mut self, edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>) {
+    pub(super) fn change(&mut self, edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>) {
         self.now_ms += 1_000;
         let signer = Ed25519Signer::from_seed(&[self.key; 32]);
         let root = self.files.0["1.root"].clone();
@@ -58,7 +58,7 @@ impl TestRepository {
         self.change(|editor| editor.add_target(role::CLUSTER, &image(manifest).path, Target::of(manifest)));
     }
 
-    fn set_policy(&mut self, level: TrustLevel, revoked: &[&[u8]]) {
+    pub(super) fn set_policy(&mut self, level: TrustLevel, revoked: &[&[u8]]) {
         let policy = TrustPolicy {
             level,
             revoked: revoked

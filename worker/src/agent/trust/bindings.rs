@@ -1,0 +1,95 @@
+//! The worker's record of what the ids of tasks and volumes stand for.
+//!
+//! A manager chooses these ids, and sends a spec or a name with each use of one. Without this record, it could present
+//! a running task, or a volume, as part of another service whose definition allows more.
+
+use bulkhead_identity::key_file::replace;
+use bulkhead_proto::{Digest, TaskId, VolumeId};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::{fs, io};
+
+/// Name of the directory with one file for each task.
+const TASKS_DIRECTORY: &str = "trust-tasks";
+/// Name of the directory with one file for each volume.
+const VOLUMES_DIRECTORY: &str = "trust-volumes";
+
+/// The fingerprint with which each task has started, and the name under which each volume was used.
+#[derive(Debug)]
+pub(super) struct IdBindings {
+    directory: PathBuf,
+    tasks: BTreeMap<TaskId, Vec<u8>>,
+    /// An entry outlives its volume. Otherwise a manager could fill the volume again while it is being removed.
+    volumes: BTreeMap<VolumeId, Vec<u8>>,
+}
+
+impl IdBindings {
+    pub(super) fn open(directory: &Path) -> Result<Self, String> {
+        let unreadable = |error| format!("its record of tasks and volumes is unreadable: {error}");
+        Ok(Self {
+            directory: directory.to_owned(),
+            tasks: read_entries(&directory.join(TASKS_DIRECTORY)).map_err(unreadable)?,
+            volumes: read_entries(&directory.join(VOLUMES_DIRECTORY)).map_err(unreadable)?,
+        })
+    }
+
+    pub(super) fn has_started_as(&self, task: TaskId, fingerprint: Digest) -> bool {
+        self.tasks
+            .get(&task)
+            .is_some_and(|known| known == fingerprint.as_bytes())
+    }
+
+    /// Records a task's fingerprint. The file is not synced, because no task survives a crash of the host.
+    pub(super) fn set_task(&mut self, task: TaskId, fingerprint: Digest) {
+        if self.has_started_as(task, fingerprint) {
+            return;
+        }
+        self.tasks.insert(task, fingerprint.as_bytes().to_vec());
+        let directory = self.directory.join(TASKS_DIRECTORY);
+        let written = fs::create_dir_all(&directory)
+            .and_then(|()| fs::write(directory.join(task.to_string()), fingerprint.as_bytes()));
+        if let Err(error) = written {
+            tracing::warn!(task.id = %task, %error, "could not record the spec with which a task has started");
+        }
+    }
+
+    /// Forgets the tasks for which `keep` returns false.
+    pub(super) fn retain_tasks(&mut self, keep: impl Fn(TaskId) -> bool) {
+        let directory = self.directory.join(TASKS_DIRECTORY);
+        for (task, _) in self.tasks.extract_if(.., |task, _| !keep(*task)) {
+            let _ = fs::remove_file(directory.join(task.to_string())); // tried again after a restart
+        }
+    }
+
+    pub(super) fn volume_name(&self, volume: VolumeId) -> Option<&[u8]> {
+        self.volumes.get(&volume).map(Vec::as_slice)
+    }
+
+    /// Syncs a volume's name to disk, unless it is there already.
+    pub(super) fn set_volume(&mut self, volume: VolumeId, name: &str) -> io::Result<()> {
+        if self.volume_name(volume) != Some(name.as_bytes()) {
+            let directory = self.directory.join(VOLUMES_DIRECTORY);
+            fs::create_dir_all(&directory)?;
+            replace(&directory.join(volume.to_string()), name.as_bytes())?;
+            self.volumes.insert(volume, name.into());
+        }
+        Ok(())
+    }
+}
+
+/// Reads the files whose names are ids.
+fn read_entries<Id: FromStr + Ord>(directory: &Path) -> io::Result<BTreeMap<Id, Vec<u8>>> {
+    let mut entries = BTreeMap::new();
+    let files = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(entries),
+        files => files?,
+    };
+    for file in files {
+        let file = file?;
+        if let Some(id) = file.file_name().to_str().and_then(|name| name.parse().ok()) {
+            entries.insert(id, fs::read(file.path())?);
+        }
+    }
+    Ok(entries)
+}

@@ -1,0 +1,177 @@
+//! The checks of the level `services`, at which a manager may run only what a signed definition describes.
+//!
+//! A manager has four ways to run something: it can start a task, change the assignment of a running task, execute a
+//! command or copy files into a task, and write to a volume. Each has its check here.
+
+#[cfg(test)]
+mod tests;
+
+use super::bindings::IdBindings;
+use super::{TrustDenial, WorkerTrust};
+use crate::agent::{NodeAssignments, TaskAssignment};
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::mount::{SLOT_PLACEHOLDER, may_use};
+use bulkhead_proto::wire::copy_files::Way;
+use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, wire};
+use bulkhead_trust::{ContentDigests, DefinitionError, ServiceDefinition, SignedContent, TrustLevel};
+use std::collections::BTreeSet;
+
+impl WorkerTrust {
+    /// Checks that a task that is waiting to start equals a signed definition.
+    pub(crate) fn check_definition(
+        &self,
+        task: &TaskAssignment,
+        assignments: &NodeAssignments,
+        now_ms: i64,
+    ) -> Result<(), TrustDenial> {
+        if !self.requires_definitions() {
+            return Ok(());
+        }
+        let definition = definition_of(task)?;
+        // A task does not start before all of its content has arrived, and is checked again then.
+        if let Some(content) = content_of(task, assignments) {
+            definition.check_content(&content)?;
+        }
+        self.check(&SignedContent::of_definition(&definition), now_ms)
+    }
+
+    /// Records the spec and the volumes with which a task starts. It does so at every level, because the level can rise
+    /// while the task runs.
+    pub(crate) fn record_start(&self, task: &TaskAssignment) -> Result<(), TrustDenial> {
+        let mounts = task.spec.volumes.iter().filter(|mount| !mount.source.is_empty());
+        for (mount, volume) in mounts.zip(&task.volumes) {
+            let name = mount.source.replace(SLOT_PLACEHOLDER, &task.slot.to_string());
+            self.bind_volume(volume.id, &name)?;
+        }
+        self.with_bindings(|bindings| bindings.set_task(task.task, fingerprint(task)))
+    }
+
+    /// Returns the started tasks whose assignments differ from the ones with which they started. A correct manager
+    /// changes no signed field of a running task. Also forgets the tasks that are no longer assigned.
+    pub(crate) fn altered_tasks(
+        &self,
+        assignments: &NodeAssignments,
+        has_started: impl Fn(TaskId) -> bool,
+    ) -> BTreeSet<TaskId> {
+        let started = assignments.tasks().filter(|task| has_started(task.task));
+        if assignments.has_full_set {
+            let is_assigned = |task| assignments.task(task).is_some();
+            let _ = self.with_bindings(|bindings| bindings.retain_tasks(is_assigned));
+        }
+        if !self.requires_definitions() {
+            // An earlier release may have started the task. `bind_volume` logs a failure.
+            started.for_each(|task| drop(self.record_start(task)));
+            return BTreeSet::new();
+        }
+        let has_other_image = |task: &TaskAssignment| {
+            let digest = assignments.image(task.image).map(|image| image.digest);
+            digest
+                .is_some_and(|digest| digest.is_none_or(|digest| task.spec.image_digest != digest.as_bytes()))
+        };
+        let altered = started.filter(|task| self.check_unaltered(task).is_err() || has_other_image(task));
+        altered.map(|task| task.task).collect()
+    }
+
+    /// Checks that a signed definition allows a command or a copy. Copying files out runs nothing, and is always allowed.
+    pub(crate) fn check_exec(&self, request: &wire::ExecRequest, now_ms: i64) -> Result<(), TrustDenial> {
+        let copy = request.command.as_ref().and_then(|command| command.copy.as_ref());
+        if copy.is_some_and(|copy| matches!(copy.way, Some(Way::Out(_)))) || !self.requires_definitions() {
+            return Ok(());
+        }
+        if !request.volume_id.is_empty() {
+            return self.check_volume_write(request, now_ms);
+        }
+        let task = request.task.clone().and_then(|task| task.try_into().ok());
+        let task: TaskAssignment = task.ok_or(TrustDenial::Altered)?;
+        self.check_unaltered(&task)?;
+        if !task.spec.allow_exec {
+            return Err(TrustDenial::ExecNotAllowed);
+        }
+        self.check(&SignedContent::of_definition(&definition_of(&task)?), now_ms)
+    }
+
+    /// Allows a write to a volume only if a command in a task could make the same write.
+    fn check_volume_write(&self, request: &wire::ExecRequest, now_ms: i64) -> Result<(), TrustDenial> {
+        let writes = |mount: &wire::VolumeMount| {
+            !mount.source.is_empty() && !mount.read_only && may_use(mount, &request.volume_name)
+        };
+        let definition = ServiceDefinition::parse(&request.volume_definition)
+            .ok()
+            .filter(|definition| {
+                definition.spec().allow_exec && definition.spec().volumes.iter().any(writes)
+            });
+        let (Some(definition), Ok(volume)) = (definition, VolumeId::try_from(&request.volume_id[..])) else {
+            return Err(TrustDenial::VolumeWriteNotAllowed);
+        };
+        self.check(&SignedContent::of_definition(&definition), now_ms)?;
+        self.bind_volume(volume, &request.volume_name)
+    }
+
+    fn check_unaltered(&self, task: &TaskAssignment) -> Result<(), TrustDenial> {
+        let is_same = self.with_bindings(|bindings| bindings.has_started_as(task.task, fingerprint(task)))?;
+        is_same.then_some(()).ok_or(TrustDenial::Altered)
+    }
+
+    /// Records a volume's name. At the level `services`, a volume keeps the first name that it had.
+    fn bind_volume(&self, volume: VolumeId, name: &str) -> Result<(), TrustDenial> {
+        let is_enforced = self.requires_definitions();
+        self.with_bindings(|bindings| {
+            let known = bindings.volume_name(volume);
+            if is_enforced && known.is_some_and(|known| known != name.as_bytes()) {
+                return Err(TrustDenial::OtherVolume);
+            }
+            match bindings.set_volume(volume, name) {
+                Err(error) if is_enforced => Err(TrustDenial::Unusable(format!(
+                    "it cannot record a volume's name: {error}"
+                ))),
+                Err(error) => {
+                    tracing::warn!(%volume, %error, "could not record a volume's name");
+                    Ok(())
+                }
+                Ok(()) => Ok(()),
+            }
+        })?
+    }
+
+    fn requires_definitions(&self) -> bool {
+        self.level() == Some(TrustLevel::Services)
+    }
+
+    fn with_bindings<T>(&self, action: impl FnOnce(&mut IdBindings) -> T) -> Result<T, TrustDenial> {
+        match &mut *lock(&self.0) {
+            Ok(state) => Ok(action(&mut state.bindings)),
+            Err(reason) => Err(TrustDenial::Unusable(reason.clone())),
+        }
+    }
+}
+
+/// Returns the definition that a task's spec carries and equals.
+fn definition_of(task: &TaskAssignment) -> Result<ServiceDefinition, DefinitionError> {
+    let definition = ServiceDefinition::of_spec(&task.spec)?;
+    // This name selects the task's identity in the mesh.
+    if task.service_name != definition.spec().name {
+        return Err(DefinitionError::Differs { field: "name" });
+    }
+    Ok(definition)
+}
+
+/// Returns the digests of a task's uploaded files and configs, or `None` if one of them has not arrived.
+fn content_of(task: &TaskAssignment, assignments: &NodeAssignments) -> Option<ContentDigests> {
+    let files = match task.files {
+        Some(image) => assignments.image(image)?.digest,
+        None => None,
+    };
+    let digest = |config: &wire::ConfigReference| {
+        let id = SecretId::try_from(&config.config_id[..]).ok()?;
+        assignments.secrets.get(id).map(Digest::of)
+    };
+    let configs = task.spec.configs.iter().map(digest).collect::<Option<_>>()?;
+    Some(ContentDigests { files, configs })
+}
+
+/// Returns the digest of a task's service name and of the signed fields of its spec.
+fn fingerprint(task: &TaskAssignment) -> Digest {
+    let fields = ServiceDefinition::new(&task.spec, ContentDigests::default(), *task.task.as_bytes());
+    let name = Digest::of(task.service_name.as_bytes());
+    Digest::of(&[&name.as_bytes()[..], fields.as_bytes()].concat())
+}

@@ -1,0 +1,198 @@
+use super::*;
+use crate::agent::assignments::tests::{complete, wire_task};
+use crate::agent::trust::tests::{NOW, TestRepository};
+use tempfile::{TempDir, tempdir};
+
+const CONFIG: &[u8] = b"port = 80";
+
+/// Returns a task of the service `name`, which has one config, a volume `NAME-data` and a definition.
+fn task(number: u8, name: &str, allow_exec: bool) -> wire::AssignedTask {
+    let mut task = wire_task(number, wire::DesiredState::Running);
+    let mut spec = wire::ServiceSpec {
+        name: name.into(),
+        allow_exec,
+        image_digest: Digest::of(b"web").as_bytes().to_vec(),
+        configs: vec![wire::ConfigReference {
+            config_id: vec![6; 16],
+            name: "settings".into(),
+            ..Default::default()
+        }],
+        volumes: vec![wire::VolumeMount {
+            source: format!("{name}-data"),
+            path: "/data".into(),
+            ..Default::default()
+        }],
+        ..task.spec.expect("a spec")
+    };
+    let content = ContentDigests {
+        files: None,
+        configs: vec![Digest::of(CONFIG)],
+    };
+    spec.definition = ServiceDefinition::new(&spec, content, [1; 16])
+        .as_bytes()
+        .to_vec();
+    task.task.as_mut().expect("a task").volumes = vec![vec![number; 16]];
+    (task.spec, task.service_name) = (Some(spec), name.into());
+    task.volumes = vec![wire::AssignedVolume::default()];
+    task
+}
+
+fn database() -> wire::AssignedTask {
+    task(1, "database", false)
+}
+
+fn shell() -> wire::AssignedTask {
+    task(2, "shell", true)
+}
+
+fn edited(mut task: wire::AssignedTask, edit: impl FnOnce(&mut wire::ServiceSpec)) -> wire::AssignedTask {
+    edit(task.spec.as_mut().expect("a spec"));
+    task
+}
+
+fn parsed(task: wire::AssignedTask) -> TaskAssignment {
+    task.try_into().expect("a valid task")
+}
+
+fn assigned(task: wire::AssignedTask, config: &[u8]) -> NodeAssignments {
+    let mut update = complete(1, vec![task]);
+    update.images[0].manifest_digest = Digest::of(b"web").as_bytes().to_vec();
+    update.secrets.push(wire::AssignedSecret {
+        id: vec![6; 16],
+        name: "settings".into(),
+        value: config.to_vec(),
+    });
+    let mut assignments = NodeAssignments::default();
+    assignments.apply(update).expect("a valid update");
+    assignments
+}
+
+/// Returns a node on which the signed services `database` and `shell` have started.
+fn node(level: TrustLevel) -> (TempDir, WorkerTrust) {
+    let directory = tempdir().expect("a directory");
+    let trust = WorkerTrust::open(directory.path(), None);
+    let mut repository = TestRepository::new(0);
+    repository.set_policy(level, &[]);
+    for task in [database(), shell()].map(parsed) {
+        let definition = definition_of(&task).expect("a definition");
+        repository.change(|editor| {
+            editor.add_target(
+                bulkhead_trust::role::CLUSTER,
+                &definition.path(),
+                definition.target(),
+            )
+        });
+        trust.record_start(&task).expect("recorded");
+    }
+    trust.update(repository.wire(), 1);
+    (directory, trust)
+}
+
+fn admit(trust: &WorkerTrust, task: wire::AssignedTask, config: &[u8]) -> Result<(), TrustDenial> {
+    trust.check_definition(&parsed(task.clone()), &assigned(task, config), NOW)
+}
+
+fn exec(task: wire::AssignedTask, way: Option<Way>) -> wire::ExecRequest {
+    let copy = way.is_some().then(|| wire::CopyFiles {
+        way,
+        ..Default::default()
+    });
+    wire::ExecRequest {
+        task: Some(task),
+        command: Some(wire::ExecCommand {
+            copy,
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+fn import(volume: u8, name: &str, service: wire::AssignedTask) -> wire::ExecRequest {
+    wire::ExecRequest {
+        task: None,
+        volume_id: vec![volume; 16],
+        volume_name: name.into(),
+        volume_definition: parsed(service.clone()).spec.definition,
+        ..exec(service, Some(Way::All(true)))
+    }
+}
+
+#[test]
+fn task_is_denied_if_its_spec_or_config_differs_from_a_signed_definition() {
+    let (_directory, trust) = node(TrustLevel::Services);
+    let differs = |field| Err(DefinitionError::Differs { field }.into());
+    assert_eq!(
+        admit(&trust, edited(database(), |spec| spec.replicas = 9), CONFIG),
+        Ok(())
+    );
+    let command = edited(database(), |spec| spec.command = vec!["sh".into()]);
+    assert_eq!(admit(&trust, command, CONFIG), differs("command"));
+    assert_eq!(admit(&trust, database(), b"port = 22"), differs("configs"));
+    let renamed = wire::AssignedTask {
+        service_name: "database".into(),
+        ..shell()
+    };
+    assert_eq!(admit(&trust, renamed, CONFIG), differs("name"));
+    let without = edited(database(), |spec| spec.definition.clear());
+    assert_eq!(
+        admit(&trust, without, CONFIG),
+        Err(DefinitionError::Missing.into())
+    );
+    let unsigned = admit(&trust, task(1, "database", true), CONFIG);
+    assert!(matches!(unsigned, Err(TrustDenial::Admission(_))), "{unsigned:?}");
+}
+
+#[test]
+fn lower_level_requires_no_definition_and_allows_exec() {
+    let (_directory, trust) = node(TrustLevel::Images);
+    let other = edited(database(), |spec| spec.definition.clear());
+    assert_eq!(admit(&trust, other.clone(), b""), Ok(()));
+    assert_eq!(trust.check_exec(&exec(other, None), NOW), Ok(()));
+}
+
+#[test]
+fn exec_and_copy_into_a_task_require_a_definition_that_allows_them() {
+    let (_directory, trust) = node(TrustLevel::Services);
+    for way in [None, Some(Way::In("/".into()))] {
+        assert_eq!(trust.check_exec(&exec(shell(), way.clone()), NOW), Ok(()));
+        let denied = trust.check_exec(&exec(database(), way), NOW);
+        assert_eq!(denied, Err(TrustDenial::ExecNotAllowed));
+    }
+    let copy_out = exec(database(), Some(Way::Out("/data".into())));
+    assert_eq!(trust.check_exec(&copy_out, NOW), Ok(()));
+}
+
+#[test]
+fn running_task_cannot_be_presented_with_another_signed_spec_even_after_a_restart() {
+    let (directory, _) = node(TrustLevel::Services);
+    let trust = WorkerTrust::open(directory.path(), None);
+    let disguised = task(1, "shell", true);
+    let denied = trust.check_exec(&exec(disguised.clone(), None), NOW);
+    assert_eq!(denied, Err(TrustDenial::Altered));
+    let altered = |task| trust.altered_tasks(&assigned(task, CONFIG), |_| true).len();
+    assert_eq!(altered(edited(database(), |spec| spec.replicas = 9)), 0);
+    assert_eq!(altered(disguised), 1);
+    assert_eq!(
+        altered(edited(database(), |spec| spec.health = Some(Default::default()))),
+        1
+    );
+}
+
+#[test]
+fn volume_is_written_only_under_its_own_name_with_a_definition_that_allows_exec() {
+    let (_directory, trust) = node(TrustLevel::Services);
+    let check = |request| trust.check_exec(&request, NOW);
+    assert_eq!(check(import(2, "shell-data", shell())), Ok(()));
+    for service in [database(), shell()] {
+        let denied = check(import(1, "database-data", service));
+        assert_eq!(denied, Err(TrustDenial::VolumeWriteNotAllowed));
+    }
+    assert_eq!(
+        check(import(1, "shell-data", shell())),
+        Err(TrustDenial::OtherVolume)
+    );
+    // A volume that was filled under one name is not mounted under another.
+    assert_eq!(check(import(3, "shell-data", shell())), Ok(()));
+    let mounted = trust.record_start(&parsed(task(3, "database", false)));
+    assert_eq!(mounted, Err(TrustDenial::OtherVolume));
+}
