@@ -108,6 +108,26 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
     runs.dedup();
     assert_eq!(on, runs, "{used:?}");
 
+    // Data that leaves the cluster changes no object, but is recorded too.
+    let socket = cluster.socket("manager-1");
+    cluster.ok(&format!(
+        "--socket {} cluster recovery-key create -o recovery.key",
+        socket.display()
+    ));
+    for line in [
+        "service logs web",
+        "service logs web",
+        "cluster backup create -o cluster.backup",
+    ] {
+        cluster.ok(line);
+    }
+    for (action, object, detail) in [("read", "web", "logs"), ("export", "", "backup")] {
+        let found = records(&cluster, "audit", action)
+            .into_iter()
+            .map(|record| (record.0, record.2));
+        assert_eq!(Vec::from_iter(found), [(object.to_owned(), detail.to_owned())]);
+    }
+
     // A root rotation and a quarantine.
     cluster.ok("cluster ca rotate");
     let steps: Vec<String> = records(&cluster, "audit", "rotate")
