@@ -21,6 +21,7 @@ mod fixture;
 mod floods;
 mod host;
 mod impostor;
+mod lying_manager;
 mod mesh_client;
 mod other_ports;
 mod other_stacks;

@@ -104,6 +104,16 @@ impl TestCluster {
         managers: u8,
         workers: u8,
     ) -> anyhow::Result<(Self, Duration)> {
+        Self::up_from_host(config, managers, workers, 1).await
+    }
+
+    /// Like [`TestCluster::up`], for a second cluster in one subnet. `first_host` is the last octet of its first address.
+    pub async fn up_from_host(
+        config: &TestClusterConfig,
+        managers: u8,
+        workers: u8,
+        first_host: u8,
+    ) -> anyhow::Result<(Self, Duration)> {
         if workers > 0 && !geteuid().is_root() {
             bail!("workers set up namespaces and cgroups, which requires root");
         }
@@ -125,11 +135,16 @@ impl TestCluster {
             directory,
         };
         for number in 1..=managers {
-            let manager = TestMachine::new(&cluster.config, Role::Manager, number, number)?;
+            let manager = TestMachine::new(&cluster.config, Role::Manager, number, first_host + number - 1)?;
             cluster.managers.push(manager);
         }
         for number in 1..=workers {
-            let worker = TestMachine::new(&cluster.config, Role::Worker, number, managers + number)?;
+            let worker = TestMachine::new(
+                &cluster.config,
+                Role::Worker,
+                number,
+                first_host + managers + number - 1,
+            )?;
             cluster.workers.push(worker);
         }
         let start = Instant::now();

@@ -1,6 +1,7 @@
 //! One node of a test cluster: its directory, its address, and its daemon, which can be started, stopped and
 //! killed.
 
+use std::ffi::OsString;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{DirBuilderExt as _, chown};
@@ -36,6 +37,8 @@ pub struct TestMachine {
     pub directory: PathBuf,
     /// The node's network namespace, or `None` if the node uses the host's network.
     pub namespace: Option<NetworkNamespace>,
+    /// Further arguments for a worker's launcher, from its next start.
+    pub launcher_arguments: Vec<OsString>,
     binary: PathBuf,
     uid: Option<u32>,
     child: Option<Child>,
@@ -77,6 +80,7 @@ impl TestMachine {
             role,
             directory,
             namespace,
+            launcher_arguments: Vec::new(),
             binary,
             uid,
             child: None,
@@ -131,6 +135,7 @@ impl TestMachine {
         command.arg("--data").arg(&self.directory);
         if self.role != Role::Manager {
             let ip = self.ip.to_string();
+            command.args(&self.launcher_arguments);
             command.args(["--", "--publish-address", &ip, "--name", &self.name]);
         }
         if let Some(uid) = self.uid {

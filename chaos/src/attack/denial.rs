@@ -25,6 +25,8 @@ pub(crate) enum AttackRejection {
     RateLimited,
     /// The cluster permits the action, but records in the audit log who performed it.
     Audited,
+    /// A worker denied a task or a command, because no valid signature covers it.
+    NotSigned,
     /// The request appeared to succeed but had no effect.
     Ignored,
 }
@@ -62,6 +64,7 @@ impl fmt::Display for AttackRejection {
             Self::TimedOut => f.write_str("no response"),
             Self::RateLimited => f.write_str("rate-limited"),
             Self::Audited => f.write_str("recorded in the audit log"),
+            Self::NotSigned => f.write_str("the worker found no valid signature"),
             Self::Ignored => f.write_str("no effect"),
         }
     }
