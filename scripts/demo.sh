@@ -11,7 +11,7 @@ command -v curl >/dev/null || fail "curl is missing: apt-get install -y curl"
 work=$(mktemp -d "${TMPDIR:-/tmp}/bulkhead-demo.XXXXXX")
 chmod 711 "$work" # every node's user must be able to traverse it
 export PATH="$bin:$PATH" XDG_CONFIG_HOME="$work/config" BULKHEAD_DEV_DIR="$work/dev"
-unset BULKHEAD_CONTEXT BULKHEAD_SOCKET
+unset BULKHEAD_CONTEXT BULKHEAD_SOCKET BULKHEAD_CREDENTIAL BULKHEAD_SIGNING_KEY
 
 say() { printf '\n== %s\n' "$*"; }
 run() { printf '\n$ %s\n' "$*"; "$@"; }
@@ -28,7 +28,7 @@ cleanup() {
     trap - EXIT
     if [ "${KEEP:-0}" = 1 ] && [ $code = 0 ]; then
         printf '\nThe cluster is still running. To use it:\n'
-        printf '  export PATH=%q:$PATH XDG_CONFIG_HOME=%q BULKHEAD_DEV_DIR=%q\n' "$bin" "$XDG_CONFIG_HOME" "$BULKHEAD_DEV_DIR"
+        printf '  export PATH=%q:$PATH XDG_CONFIG_HOME=%q BULKHEAD_DEV_DIR=%q BULKHEAD_PASSPHRASE=demo\n' "$bin" "$XDG_CONFIG_HOME" "$BULKHEAD_DEV_DIR"
         printf '  bulkhead %s\n' 'node ls' 'service ps web' 'service scale web=5' 'service logs web'
         printf 'To stop it: bulkhead dev down; rm -r %q\n' "$work"
         exit 0
@@ -205,6 +205,26 @@ if command -v openssl >/dev/null; then
     if openssl s_client -alpn h2 -connect "$subnet.1:7443" -tls1_2 </dev/null >/dev/null 2>&1; then fail "TLS 1.2 was accepted"; fi
     echo "TLS 1.2: rejected"
 fi
+
+say "Only what was signed runs: the signing keys move from the managers to you, and no task restarts"
+export BULKHEAD_PASSPHRASE=demo
+before=$(running)
+run bulkhead trust init --yes
+[ "$(running)" = "$before" ] || fail "tasks changed although only the signing keys did"
+run bulkhead image pack "$bin/bulkhead-probe" -t report:1 --entrypoint /bin/bulkhead-probe --entrypoint sleep
+
+say "An administrator without your keys cannot run the new image"
+printf '\n$ bulkhead service create --name report report:1    # on another machine\n'
+credential=$(bulkhead context export)
+code=0
+XDG_CONFIG_HOME="$work/other-machine" BULKHEAD_CREDENTIAL=$credential bulkhead service create --yes --name report report:1 || code=$?
+[ "$code" = 8 ] || fail "the exit code was $code instead of 8"
+echo "(exit code $code)"
+
+say "With your keys, the same command signs the image and the service, and the worker verifies both"
+run bulkhead service create --yes --name report report:1
+run bulkhead trust status
+run bulkhead service rm report
 
 say "Cleanup"
 if [ "${KEEP:-0}" != 1 ]; then
