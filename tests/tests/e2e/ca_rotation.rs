@@ -83,11 +83,13 @@ fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
     cluster.ok(&format!("dev start {away}"));
     cluster.until(&away, "ready");
     cluster.ok("service scale web=4");
-    // The next rotation has all nodes online, and continues under a new leader.
+    // The next rotation has all nodes online, and continues under a new leader. A worker holds it until then.
+    block_key_writes(&cluster, "worker-1", true);
     cluster.ok("cluster ca rotate -d");
     cluster.run("cluster ca rotate").assert_error(10, "BH-E0063");
     let leader = cluster.leader();
     cluster.ok(&format!("dev kill {leader}"));
+    block_key_writes(&cluster, "worker-1", false);
     eventually("the rotation completes under a new leader", || {
         let status = cluster.json("cluster ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
