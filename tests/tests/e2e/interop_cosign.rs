@@ -4,9 +4,10 @@
 //! the public Sigstore services.
 
 use std::fs;
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, get, installed, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, installed, may_run};
 
 use crate::interop_image::{build, run};
 use crate::interop_registry::KillOnDrop;
@@ -42,7 +43,11 @@ fn start_registry(cluster: &TestCluster, address: &str) -> KillOnDrop {
         .stdout(Stdio::null())
         .stderr(Stdio::null());
     let registry = KillOnDrop(command.spawn().expect("it starts"));
-    eventually("the registry responds", || get(address, "/v2/"));
+    eventually("the registry listens", || {
+        TcpStream::connect(address)
+            .map(drop)
+            .map_err(|error| error.to_string())
+    });
     registry
 }
 

@@ -188,8 +188,17 @@ impl ControlService {
                 }
                 // Verifying and signing would delay the other tasks of this thread.
                 let (control, changes) = (self.clone(), plan.changes.clone());
-                let admit = move || admit_images(&control.state(), &changes, &control.context.key_ring, control.now());
-                admission = blocking(admit).await.map_err(|error| internal("cannot check the images", &error))??;
+                let admit = move || {
+                    admit_images(
+                        &control.state(),
+                        &changes,
+                        &control.context.key_ring,
+                        control.now(),
+                    )
+                };
+                admission = blocking(admit)
+                    .await
+                    .map_err(|error| internal("cannot check the images", &error))??;
             }
             if let Some((_, denial)) = admission.denials.into_iter().next() {
                 return Err(denial);
