@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bulkhead_proto::wire::{GetTrustMetadataRequest, ResetTrustRequest};
-use bulkhead_trust::{PublicKey, RepositoryEditor, RoleSigners, Target, TrustError, TrustLevel, path, role};
+use bulkhead_trust::{
+    PublicKey, RepositoryEditor, RoleSigners, Target, TrustError, TrustLevel, TrustPolicy, path, role,
+};
 use clap::Args;
 
 use super::content::running_targets;
@@ -65,6 +67,16 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
     let running = running_targets(app, &mut session, args.level).await?;
     app.print_stderr("You sign what runs now on the managers' word. Check the names and digests:");
     let edit = |editor: &mut RepositoryEditor<'_>| {
+        // Only the managers could have added a delegation or a publisher so far, and they must not keep either.
+        let current = editor.document(role::TARGETS)?;
+        for delegation in current
+            .delegations()
+            .iter()
+            .filter(|delegation| delegation.role != role::CLUSTER)
+        {
+            editor.remove_delegation(&delegation.role)?;
+        }
+        editor.set_policy(&TrustPolicy::default())?;
         editor.set_top_level_signers(role::ROOT, &root)?;
         editor.set_top_level_signers(role::TARGETS, &targets)?;
         editor.delegate(role::CLUSTER, &cluster, path::cluster_patterns())?;
