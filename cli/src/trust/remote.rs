@@ -198,8 +198,21 @@ impl RemoteRepository {
         (root.signers(role::ROOT) != root.signers(role::TIMESTAMP)).then_some(file)
     }
 
-    /// Pins the verified files.
+    /// Pins the verified files. With a read-only configuration directory, a user's command continues with a warning.
     fn update_pin(&mut self) -> Result<(), CliError> {
+        match (self.store_verified_files(), self.connection.credential()) {
+            (Err(error), Some(credential)) => {
+                let (path, reason) = (error.subject(), error.reason());
+                credential.warn(format!(
+                    "the newest trust metadata was not pinned in {path}: {reason}"
+                ));
+                Ok(())
+            }
+            (stored, _) => stored,
+        }
+    }
+
+    fn store_verified_files(&mut self) -> Result<(), CliError> {
         if self.pin.root().is_none() && self.key_holders_root().is_none() {
             return Ok(());
         }
