@@ -376,9 +376,11 @@ impl Attacker {
     }
 }
 
-/// Returns all objects that do not belong to the attacker's stack.
+/// Returns all objects that do not belong to the attacker's stack. Omits the trust metadata, in which the managers pin
+/// each image at its first use.
 fn foreign_objects(state: &State) -> BTreeMap<ObjectKey, Object> {
-    let all = KINDS.iter().flat_map(|about| state.list(about.kind));
+    let kinds = KINDS.iter().filter(|about| about.kind != Kind::TrustFile);
+    let all = kinds.flat_map(|about| state.list(about.kind));
     let foreign = all.filter_map(|stored| {
         let object = stored.object.as_ref()?;
         (owner_stack(state, object) != Some(OWN_STACK)).then_some((object.key()?, Object::clone(stored)))

@@ -149,8 +149,8 @@ pub(super) async fn about_stack(
             reference: "127.0.0.1:1/app:1",
             stack: stack
         }),
-        // A blob belongs to no stack, and a watch covers all stacks that the user may read.
-        Method::ControlPushBlob | Method::ControlWatch => return None,
+        // A blob belongs to no stack, and a watch and the trust metadata cover all stacks that the user may read.
+        Method::ControlPushBlob | Method::ControlWatch | Method::ControlGetTrustMetadata => return None,
         _ => match method.permission() {
             RequiredPermission::None | RequiredPermission::InCluster(_) => return None,
             RequiredPermission::InStack(_) | RequiredPermission::ReadOrMetrics => {
