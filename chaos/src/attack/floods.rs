@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::denial::AttackRejection;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, VAULT_PORT, key_file};
 use super::mesh_client::MeshClient;
-use super::workers::rogue_worker_with_task;
+use super::workers::{rogue_worker_with_task, rogue_worker_with_upstream};
 use super::{AttackOutcome, AttackResult};
 
 /// The attacker's address. The legitimate client has another one.
@@ -107,9 +107,13 @@ pub(super) async fn task_connections(fixture: &mut AttackFixture) -> AttackResul
 pub(super) async fn tunnel_streams(fixture: &mut AttackFixture) -> AttackResult {
     limit_proxy_descriptors(fixture).await?;
     let victim = create_service(fixture, "hoarded", "--allow-from hoarder", "echo").await?;
-    let (mut session, task) = rogue_worker_with_task(fixture, "hoarder").await?;
+    let (mut session, task) = rogue_worker_with_upstream(fixture, "hoarder", "hoarded").await?;
     let mut client = MeshClient::certify(fixture, &mut session, task.id, false).await?;
     client.victim = victim;
+    session.keep_alive_during(flood_tunnel(fixture, &client)).await
+}
+
+async fn flood_tunnel(fixture: &AttackFixture, client: &MeshClient) -> AttackResult {
     let is_allowed = async || {
         let opened = async { client.connect().await?.open(IDLE_PORT).await };
         opened.await.is_ok_and(|(status, _)| status.is_success())

@@ -86,13 +86,6 @@ async fn keep_tunnel(
             Err(_) => AttackOutcome::Blocked(AttackRejection::Closed),
         })
     };
-    // The attacker's worker stays ready for as long as the managers let it.
-    let heartbeats = async {
-        while session.next().await.is_ok() {}
-        std::future::pending().await
-    };
-    tokio::select! {
-        outcome = attack => outcome.context("the attack could not be run"),
-        never = heartbeats => never,
-    }
+    let outcome = session.keep_alive_during(Box::pin(attack)).await;
+    outcome.context("the attack could not be run")
 }

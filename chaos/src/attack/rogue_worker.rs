@@ -76,6 +76,18 @@ impl RogueWorkerSession {
         message.message.ok_or(AttackRejection::Closed)
     }
 
+    /// Runs `attack` while the worker stays ready, for as long as the managers let it.
+    pub(super) async fn keep_alive_during<T>(&mut self, attack: impl Future<Output = T>) -> T {
+        let heartbeats = async {
+            while self.next().await.is_ok() {}
+            std::future::pending().await
+        };
+        tokio::select! {
+            outcome = attack => outcome,
+            never = heartbeats => never,
+        }
+    }
+
     /// Waits for the first message for which `wanted` returns a value.
     pub(super) async fn wait_for<T>(
         &mut self,
