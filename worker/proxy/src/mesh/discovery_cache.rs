@@ -1,7 +1,7 @@
 //! The cache of the cluster state that the discovery API serves.
 //!
 //! The worker fetches the lists from a manager. They are cached, so each list is requested at most once per
-//! second.
+//! second for each service. Services never share an entry, because the managers show each service only what it may see.
 
 use crate::ipc::WorkerClient;
 use bulkhead_proto::TaskId;
@@ -29,11 +29,14 @@ pub(crate) const UNEXPECTED_RESPONSE: &str = "unexpected response from the worke
 /// message.
 type FetchResult = Result<Arc<Payload>, String>;
 
-/// Cache of cluster state, shared by all tasks on this node that may use the discovery API.
+/// The name of the requesting service, and the kind of list.
+type CacheKey = (String, Kind);
+
+/// Cache of cluster state for the tasks on this node that may use the discovery API.
 #[derive(Debug)]
 pub(crate) struct DiscoveryCache {
     worker: WorkerClient,
-    entries: Mutex<BTreeMap<Kind, (Instant, FetchResult)>>,
+    entries: Mutex<BTreeMap<CacheKey, (Instant, FetchResult)>>,
 }
 
 impl DiscoveryCache {
@@ -61,16 +64,17 @@ impl DiscoveryCache {
         }
     }
 
-    /// Returns the cached cluster state, or fetches it from a manager. Concurrent callers share one request.
-    pub(crate) async fn fetch(&self, task: TaskId, kind: Kind) -> FetchResult {
+    /// Returns the cached cluster state for a task of `service`, or fetches it from a manager. Concurrent tasks of one
+    /// service share one request.
+    pub(crate) async fn fetch(&self, service: String, task: TaskId, kind: Kind) -> FetchResult {
+        let key = (service, kind);
         let mut entries = self.entries.lock().await;
-        if let Some((at, list)) = entries.get(&kind)
-            && at.elapsed() < CACHE_TTL
-        {
+        entries.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
+        if let Some((_, list)) = entries.get(&key) {
             return list.clone();
         }
         let list = self.fetch_all_pages(task, kind).await.map(Arc::new);
-        entries.insert(kind, (Instant::now(), list.clone()));
+        entries.insert(key, (Instant::now(), list.clone()));
         list
     }
 
@@ -92,5 +96,47 @@ impl DiscoveryCache {
             list.next = page.next;
         }
         Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::ListResponse;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn cached_list_is_served_only_to_tasks_of_the_service_that_requested_it() {
+        let (worker, mut requests) = WorkerClient::new();
+        // The worker numbers its responses.
+        let responder = tokio::spawn(async move {
+            let mut index = 0;
+            while let Some((_, respond)) = requests.recv().await {
+                index += 1;
+                let list = ListResponse {
+                    index,
+                    ..ListResponse::default()
+                };
+                let payload = Some(Payload::List(list));
+                drop(respond.send(ToProxy::Discovery(DiscoveryResponse { payload })));
+            }
+        });
+        let cache = DiscoveryCache::new(worker);
+        for (service, task, expected) in [
+            ("billing_proxy", 1, 1),
+            ("billing_proxy", 2, 1),
+            ("shop_spy", 3, 2),
+        ] {
+            let fetched = cache
+                .fetch(service.to_owned(), TaskId::from_bytes([task; 16]), Kind::Service)
+                .await;
+            let payload = fetched.expect("a response");
+            assert!(
+                matches!(&*payload, Payload::List(list) if list.index == expected),
+                "{service}: {payload:?}"
+            );
+        }
+        drop(cache);
+        responder.await.expect("no panic");
     }
 }

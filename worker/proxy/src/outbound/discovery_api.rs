@@ -41,9 +41,10 @@ impl TaskClusterView<'_> {
     async fn fetch(&self, kind: Kind) -> Result<Arc<Payload>, ApiError> {
         let task = self.task.clone();
         let permit = self.permit.clone();
+        let service = self.routes.service.clone();
         let request = tokio::spawn(async move {
             let _permit = permit;
-            task.mesh.discovery.fetch(task.id, kind).await
+            task.mesh.discovery.fetch(service, task.id, kind).await
         });
         request.await.map_err(unavailable)?.map_err(unavailable)
     }
