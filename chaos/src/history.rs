@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn final_cluster_state_must_match_recorded_write_outcomes() {
+    fn chaos_check_fails_if_final_cluster_state_contradicts_an_acknowledged_write() {
         let mut data = ClientHistoryData::default();
         for (name, outcome) in [
             ("chaos-1-1", WriteOutcome::Created),

@@ -369,7 +369,7 @@ configs: {conf: {content: x}}
 }
 
 #[test]
-fn dollar_sign_in_env_file_value_is_kept_literally_or_reported_as_a_problem() {
+fn dollar_sign_in_an_env_file_value_is_either_kept_literally_or_reported() {
     let files = [
         (
             "stack.yml",
@@ -464,7 +464,7 @@ fn stack_file_values_of_the_wrong_type_are_reported() {
 }
 
 #[test]
-fn restart_policy_defaults_to_that_of_compose_and_empty_entrypoint_is_kept() {
+fn stack_file_without_a_restart_key_uses_the_docker_compose_default() {
     let text = "\
 services:
   a-migrate: {image: \"a:1\", entrypoint: \"\", command: up}
@@ -497,7 +497,7 @@ services:
 }
 
 #[test]
-fn privileged_mode_is_reported_as_never_allowed_even_next_to_a_grantable_bind_mount() {
+fn privileged_mode_is_reported_as_forbidden_even_if_the_service_also_has_a_bind_mount() {
     let text = "services:\n  a: &a {image: \"a:1\", volumes: [\"/srv:/srv\"], privileged: true}\n  b: *a\n";
     let application = crate::loader::read_document(text);
     let never: Vec<&str> = application

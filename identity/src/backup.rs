@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn end_of_an_encrypted_backup_section_is_found_without_decrypting_it_unless_it_is_truncated() {
+    fn encrypted_backup_section_can_be_skipped_without_decrypting_it() {
         let two_parts = [file(), file()].concat();
         let part_bytes = file().len();
         let end = |bytes: &[u8], start: usize| {

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_for_architecture_is_the_oldest_linux_variant() {
+    fn image_index_selects_the_most_compatible_linux_variant_of_an_architecture() {
         let all = [
             "windows/amd64",
             "linux/amd64/v3",
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_without_platform_is_selected_only_if_it_is_the_only_image() {
+    fn image_index_entry_without_a_platform_is_selected_only_if_it_is_the_only_entry() {
         assert_eq!(
             select(&["one", "unknown/unknown"], "amd64").as_deref(),
             Some("one")

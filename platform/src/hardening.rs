@@ -269,17 +269,17 @@ mod tests {
 
     #[test]
     fn manager_process_still_works_after_dropping_privileges() {
-        in_child("confined_manager");
+        in_child("subprocess_entry_point_that_confines_itself_like_a_manager");
     }
 
     #[test]
     fn proxy_keeps_at_most_one_linux_capability_after_dropping_privileges() {
-        in_child("confined_proxy");
+        in_child("subprocess_entry_point_that_confines_itself_like_a_proxy");
     }
 
     #[test]
     #[ignore = "runs in a child of its own"]
-    fn confined_manager() {
+    fn subprocess_entry_point_that_confines_itself_like_a_manager() {
         harden().expect("hardened");
         confine(DaemonKind::Manager).expect("confined");
         assert!(capabilities(None).expect("sets").permitted.is_empty());
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     #[ignore = "runs in a child of its own"]
-    fn confined_proxy() {
+    fn subprocess_entry_point_that_confines_itself_like_a_proxy() {
         let had = capabilities(None).expect("sets").permitted & CapabilitySet::NET_BIND_SERVICE;
         harden().expect("hardened");
         confine(DaemonKind::Proxy).expect("confined");

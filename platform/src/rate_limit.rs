@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_limiter_puts_new_clients_in_one_shared_bucket_once_its_table_is_full() {
+    fn rate_limiter_makes_new_clients_share_one_bucket_when_it_tracks_too_many_clients() {
         let mut limiter = KeyedRateLimiter::new(RateLimit::events(1, SECOND), MAX_KEYS);
         (0..MAX_KEYS).for_each(|key| limiter.spend(key, 1, Duration::ZERO));
         limiter.spend(usize::MAX, 1, Duration::ZERO);

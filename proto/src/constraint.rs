@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn hostname_constraint_never_matches_for_a_task_with_secrets() {
+    fn task_with_secrets_never_matches_a_constraint_on_the_self_reported_hostname() {
         check("node.hostname==box-1", SecretExposure::HasSecrets, false);
         check("node.hostname!=other", SecretExposure::HasSecrets, false);
     }
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn architecture_constraint_never_matches_for_a_task_with_secrets() {
+    fn task_with_secrets_never_matches_a_constraint_on_the_self_reported_architecture() {
         check("node.platform.arch==amd64", SecretExposure::HasSecrets, false);
         check("node.platform.arch!=arm64", SecretExposure::HasSecrets, false);
     }

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slot_name_is_a_valid_dns_label() {
+    fn replica_name_is_a_valid_dns_label() {
         assert_eq!(slot_name("shop_db_2", 1), "shop-db-2-1");
         let long = slot_name(&"x".repeat(63), 10_000);
         assert!(is_valid_name(&long) && long.ends_with("x-10000"), "{long}");

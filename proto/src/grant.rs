@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn grant_command_keeps_a_path_with_shell_syntax_in_one_argument() {
+    fn suggested_grant_command_quotes_paths_with_shell_metacharacters() {
         let mount = BindMount {
             source: "/srv/a b; $(id) 'c'".into(),
             ..Default::default()

@@ -72,7 +72,7 @@ mod tests {
     use crate::wire::VolumeMount;
 
     #[test]
-    fn image_volume_below_a_named_volume_stays_in_that_volume() {
+    fn image_volume_path_inside_a_named_volume_creates_no_anonymous_volume() {
         for (source, read_only, expected) in [
             ("data", false, &["/database"][..]),
             ("data", true, &["/data/db", "/database"]),
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn only_time_zone_files_need_no_grant() {
+    fn bind_mounts_require_a_grant_except_for_time_zone_files() {
         for (source, path, needs_grant) in [
             ("/etc/localtime", "/etc/localtime", false),
             ("/etc/timezone", "/etc/timezone", false),

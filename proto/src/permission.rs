@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_role_bound_to_a_stack_and_unknown_role_grant_nothing() {
+    fn cluster_only_role_bound_to_a_stack_grants_no_permission() {
         let unknown = RoleBinding {
             role: 99,
             stack: String::new(),
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn access_includes_only_bindings_that_add_no_permission_and_no_stack() {
+    fn user_cannot_grant_a_role_binding_that_exceeds_its_own_permissions() {
         let deployer = access(UserRole::Deployer, "shop");
         for (role, stack, is_included) in [
             (UserRole::Logs, "shop", true),

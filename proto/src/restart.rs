@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn condition_none_restarts_only_an_interrupted_task_that_may_run_twice() {
+    fn restart_condition_none_still_replaces_a_task_that_the_system_interrupted() {
         for (interrupted, once, expected) in [(false, false, false), (true, false, true), (true, true, false)]
         {
             let status = TaskStatus {

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unlisted_identity_is_revoked_unless_it_is_newer_than_the_list() {
+    fn task_missing_from_the_valid_list_is_revoked_unless_it_was_created_later() {
         let mut list = ValidIdentities::default();
         list.apply(&IdentityUpdate {
             complete: true,

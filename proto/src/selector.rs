@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn short_id_prefix_selects_only_objects_that_have_no_name() {
+    fn short_id_prefix_matches_only_unnamed_objects_such_as_tasks() {
         let whole = NodeId::from_bytes(VICTIM).to_string();
         let short = &whole[..SHORT_ID_CHARS - 1];
         assert!(!selects(short, 0xA5, "web") && selects(short, 7, short));

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_planner_makes_one_safe_voter_change_at_a_time() {
+    fn raft_membership_changes_add_or_remove_one_voter_at_a_time() {
         let caught_up = Some(990);
         check(&[&[1, 2, 3]], &[], &[1, 2, 3], None);
         check(&[&[1], &[1, 2]], &[], &[1], Some(MembershipStep::Flatten));

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_metadata_is_accepted_during_the_grace_period_and_for_content_that_was_accepted_before() {
+    fn expired_trust_metadata_is_accepted_within_the_grace_period() {
         let (repository, web) = (repository(), image("web:1", b"web"));
         for (freshness, is_stale) in [
             (Freshness::Current(NOW), false),

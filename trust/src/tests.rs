@@ -101,7 +101,7 @@ fn add(content: &'static [u8]) -> impl Fn(&mut RepositoryEditor<'_>) -> Result<(
 }
 
 #[test]
-fn target_is_found_only_while_it_is_signed() {
+fn tuf_target_is_found_only_while_it_is_listed_in_signed_metadata() {
     let mut repository = TestRepository::new();
     assert_eq!(repository.client().policy(), Ok(TrustPolicy::default()));
     assert_eq!(repository.find(PATH), Ok(None));
@@ -114,7 +114,7 @@ fn target_is_found_only_while_it_is_signed() {
 }
 
 #[test]
-fn change_is_published_only_with_the_threshold_of_signatures() {
+fn tuf_change_is_published_only_with_enough_signatures() {
     let mut repository = TestRepository::new();
     repository.move_to_key_holders();
     for keys in [&[0][..], &[0, 1], &[1, 1]] {
@@ -142,7 +142,7 @@ fn change_that_is_based_on_an_outdated_version_is_rejected() {
 }
 
 #[test]
-fn large_role_is_split_into_hash_bins_that_survive_a_key_rotation() {
+fn large_tuf_role_is_split_into_hash_bins_that_survive_a_key_rotation() {
     let mut repository = TestRepository::new();
     let paths: Vec<String> = (0..300).map(|number| format!("{PATH}{number}")).collect();
     let add_all = |editor: &mut RepositoryEditor<'_>| {

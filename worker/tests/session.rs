@@ -279,7 +279,7 @@ async fn worker_rejects_a_manager_with_outdated_state_and_connects_to_another() 
 }
 
 #[tokio::test]
-async fn worker_rejects_a_welcome_message_that_the_manager_addressed_to_another_node() {
+async fn worker_rejects_a_session_that_the_manager_opened_for_another_node() {
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
     let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());

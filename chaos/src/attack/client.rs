@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn attack_client_detects_whether_a_certificate_is_trusted() {
+    async fn tls_client_used_by_attack_tests_reports_whether_the_server_accepted_its_certificate() {
         let (root, other) = (
             CertificateAuthority::generate(CLUSTER, now_ms()).expect("a root"),
             CertificateAuthority::generate(CLUSTER, now_ms()).expect("a root"),

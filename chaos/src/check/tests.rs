@@ -126,7 +126,7 @@ fn handwritten_histories_get_expected_linearizability_verdicts() {
 }
 
 #[test]
-fn linearizability_check_is_inconclusive_when_its_budget_runs_out() {
+fn linearizability_check_reports_an_unknown_result_when_it_exceeds_its_step_limit() {
     let many: Vec<ClientOperation> = (1..30)
         .map(|n| with_outcome(OperationOutcome::Unknown, swap(0, 0, Some(n - 1), n)))
         .collect();
@@ -136,7 +136,7 @@ fn linearizability_check_is_inconclusive_when_its_budget_runs_out() {
 }
 
 #[test]
-fn history_check_rejects_raft_log_indexes_that_contradict_responses_or_request_order() {
+fn history_check_fails_if_raft_log_indexes_contradict_the_order_of_client_requests() {
     let written = at_index(5, swap(0, 1, None, 1));
     assert_eq!(order(&[written, at_index(5, read(2, 3, Some(1)))]), Ok(()));
     assert_eq!(order(&[written, at_index(4, read(0, 3, None))]), Ok(()));

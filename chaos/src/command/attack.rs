@@ -135,7 +135,7 @@ mod tests {
     use crate::attack::AttackRejection;
 
     #[test]
-    fn attack_suite_passes_only_if_every_attack_fails_with_its_expected_error() {
+    fn attack_test_suite_passes_only_if_each_attack_is_rejected_with_its_expected_error() {
         let case = &ATTACKS[0];
         let by = |rejection| Ok(AttackOutcome::Blocked(rejection));
         let success = || Ok(AttackOutcome::Succeeded("an effect".into()));

@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replay_command_for_a_running_compose_project_names_the_project() {
+    fn command_printed_to_repeat_a_chaos_run_includes_the_compose_project_name() {
         let file = Path::new("cluster.yml");
         assert_eq!(compose_arguments(file, Some("ci")), "cluster.yml --project ci");
         assert_eq!(compose_arguments(file, None), "cluster.yml");

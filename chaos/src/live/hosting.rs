@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_cluster_supports_only_the_faults_that_it_can_inject() {
+    fn fault_is_rejected_if_the_kind_of_test_cluster_cannot_inject_it() {
         for (hosting, expected) in [
             (
                 NodeHosting::Namespaces,

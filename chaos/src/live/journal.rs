@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn closing_the_fault_injectors_undo_log_reverts_every_recorded_change() {
+    fn fault_injector_reverts_every_recorded_change_when_it_shuts_down() {
         let (directory, cluster) = temp_cluster();
         let mut journal = FaultUndoJournal::begin(&directory.path().join("state")).expect("a journal");
         journal

@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn elections_are_judged_only_if_the_timeouts_are_not_shortened() {
+    fn chaos_run_reports_unexpected_elections_only_with_the_default_timeouts() {
         for (timeouts, is_judged) in [
             (HeartbeatTimeouts::DEFAULT, true),
             (HeartbeatTimeouts::SHORTEST, false),
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn chaos_run_fails_if_a_daemon_exits_unless_a_fault_blocked_its_writes() {
+    fn unexpected_daemon_exit_fails_the_chaos_run_unless_a_disk_fault_caused_it() {
         let (mut run, history) = (ChaosRunResult::default(), ClientHistoryData::default());
         for (at_us, reason) in [
             (10, "killed"),

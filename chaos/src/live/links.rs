@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn one_way_faults_cut_only_one_direction() {
+    fn one_way_partition_drops_packets_in_only_one_direction() {
         let no_inbound = at(drop_inbound, 1, 3, 5);
         assert!(
             (0..5).all(
@@ -262,14 +262,14 @@ mod tests {
     }
 
     #[test]
-    fn partition_disturbs_only_the_workers_that_lose_the_majority_of_managers() {
+    fn partition_is_expected_to_affect_only_workers_that_cannot_reach_a_majority_of_managers() {
         assert_eq!(at(split, 0, 3, 5).disturbed_nodes(3, 5), [0, 1, 2, 4]);
         assert_eq!(at(bridge, 0, 3, 5).disturbed_nodes(3, 5), [0, 2]);
         assert_eq!(at(lose, 0, 3, 5).disturbed_nodes(3, 5), [0, 1, 2, 3, 4]);
     }
 
     #[test]
-    fn bridge_and_ring_partitions_leave_only_the_expected_nodes_connected() {
+    fn partial_network_partitions_connect_exactly_the_intended_pairs_of_nodes() {
         for target in 0..3 {
             let bridge = at(bridge, target, 3, 3);
             assert_eq!(bridge.connected_to(target, 3), [(target + 1) % 3]);

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_ports_and_ports_on_one_address_are_not_forwarded() {
+    fn test_load_balancer_skips_udp_ports_and_ports_bound_to_a_specific_address() {
         let port = |host, udp, address| PublishedPort {
             host,
             udp,

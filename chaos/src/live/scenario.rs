@@ -671,7 +671,7 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
     }
 
     #[test]
-    fn setting_for_the_other_workload_is_rejected() {
+    fn chaos_scenario_is_rejected_if_a_setting_does_not_apply_to_its_workload_type() {
         let each = |target| format!("{{at: 1s, fault: kill, target: {target}, for: 1s}}");
         for (setting, accepted, rejected) in [
             (
@@ -752,7 +752,7 @@ faults:
     }
 
     #[test]
-    fn scenario_that_expects_answered_requests_must_publish_a_port() {
+    fn chaos_scenario_that_checks_request_success_must_publish_a_port() {
         let wanted = |services| {
             parse(&format!(
                 "{{name: x, length: 5s, services: [{services}], expect: {{success_rate: 99%}}}}"

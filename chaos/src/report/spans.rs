@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fault_time_span_ends_at_the_event_that_reverts_the_fault() {
+    fn fault_in_the_report_timeline_ends_when_the_fault_is_reverted() {
         let strike = |at_us, number, fault, member| SimEvent {
             at_us,
             what: SimEventKind::FaultInjected {

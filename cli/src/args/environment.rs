@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credential_is_a_secret_under_any_variable_name() {
+    fn ci_credential_is_hidden_from_child_processes_under_any_variable_name() {
         for (name, value, expected) in [
             ("BULKHEAD_CREDENTIAL", "x", true),
             ("BULKHEAD_PASSPHRASE", "x", true),

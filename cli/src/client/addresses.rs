@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn joining_the_same_cluster_again_updates_manager_addresses_only_on_a_worker_that_needs_them() {
+    fn repeated_join_command_only_updates_the_manager_addresses_of_a_disconnected_worker() {
         for (role, cluster, ready, address, expected) in [
             (Role::Worker, 1, true, "new:1", true),
             (Role::Worker, 1, false, "old:1", true),

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn cli_context_lists_the_responding_manager_first_and_drops_removed_managers() {
+    fn saved_manager_addresses_start_with_the_last_reachable_one_and_omit_removed_managers() {
         let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         for (kept, answered, members, want) in [
             ("a b c", 1, "a b d", Some("b a d")),

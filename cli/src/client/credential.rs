@@ -274,7 +274,7 @@ mod tests {
     use crate::client::key::tests::{login, new_key};
 
     #[test]
-    fn exported_credential_is_one_word_and_a_damaged_one_is_rejected_without_being_quoted() {
+    fn exported_credential_round_trips_and_a_corrupt_one_is_rejected_without_being_printed() {
         let credential = ClientCredential::in_memory(key_file_of(login(new_key()))).expect("a credential");
         let root = Bytes::from_static(b"root");
         let text = credential

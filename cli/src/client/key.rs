@@ -207,7 +207,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn key_file_with_a_passphrase_opens_only_with_it_and_keeps_it_after_a_renewal() {
+    fn passphrase_protected_key_file_stays_protected_after_certificate_renewal() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let context = CliContextStore::under(directory.path())
             .create("a")

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn can_i_answers_no_with_the_roles_that_the_user_has() {
+    fn auth_can_i_explains_a_denial_by_listing_the_users_roles() {
         let ci = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "shop")]);
         assert_eq!(answer(&ci, Permission::Exec, "shop"), "yes");
         for stack in ["billing", ""] {

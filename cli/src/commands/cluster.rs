@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcard_listen_address_is_rejected_without_an_advertise_address() {
+    fn wildcard_listen_address_requires_an_advertise_address() {
         let some = |text: &str| Some(text.to_owned());
         let addresses = |listen, advertise| ManagerAddressArgs { listen, advertise }.resolve();
         assert_eq!(addresses(None, None).map_err(|e| e.code()), Err(Code::BadField));

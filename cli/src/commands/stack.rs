@@ -691,7 +691,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn change_names_the_volume_that_a_service_no_longer_mounts() {
+    fn stack_plan_names_a_volume_that_a_service_no_longer_mounts() {
         let mounting = |source: &str| ServiceSpec {
             volumes: vec![bulkhead_proto::wire::VolumeMount {
                 source: source.into(),

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_role_is_bound_to_each_stack_or_else_to_the_cluster() {
+    fn role_flags_apply_to_each_named_stack_or_to_the_whole_cluster() {
         let names = |stacks: &[String]| {
             let all = bindings(&[UserRole::Viewer, UserRole::Logs], stacks);
             Vec::from_iter(all.iter().map(RoleBinding::to_string)).join(", ")

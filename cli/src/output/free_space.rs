@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn download_leaves_five_percent_of_the_disk_free_but_at_most_two_gibibytes() {
+    fn download_stops_before_it_fills_the_disk() {
         for (total, reserve) in [(2_000, 100), (1 << 40, 2 << 30)] {
             assert!(check_reserve(total, reserve).is_ok());
             assert!(check_reserve(total, reserve - 1).is_err());

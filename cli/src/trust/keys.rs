@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn only_as_many_keys_are_used_as_a_threshold_still_needs() {
+    fn cli_signs_with_no_more_keys_than_the_threshold_requires() {
         let public = |numbers: &[u8]| {
             Vec::from_iter(numbers.iter().map(|&number| signer(number).public_key().clone()))
         };

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn review_shows_new_entries_with_their_origin_and_changes_of_the_policy() {
+    fn signing_prompt_shows_new_entries_and_policy_changes() {
         let target = Target::of(b"image");
         let lines = review(ReviewScope::Differences, |editor| {
             editor.add_target(role::CLUSTER, "images/a/b/1", target)?;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn review_lists_unchanged_content_only_offline_or_if_the_role_gets_other_keys() {
+    fn signing_prompt_lists_unchanged_entries_only_offline_or_after_a_key_change() {
         let kept = "  = the level is pinned".to_owned();
         let renew = |editor: &mut RepositoryEditor<'_>| editor.renew(role::TARGETS);
         assert!(!review(ReviewScope::Differences, renew).contains(&kept));

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn difference_is_listed_until_its_key_is_set() {
+    fn default_that_differs_from_docker_is_reported_unless_the_service_sets_it_explicitly() {
         assert_eq!(
             keys(&defaults()),
             [
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn stack_lists_each_difference_once_and_names_the_services_that_differ() {
+    fn defaults_that_differ_from_docker_are_reported_once_per_stack_with_the_affected_services() {
         let db = ServiceSpec {
             name: "db".into(),
             default_limit: Some(Resources {

@@ -146,7 +146,7 @@ fn default_file_that_links_out_of_the_stack_directory_is_denied() {
 }
 
 #[test]
-fn env_file_of_the_user_may_be_anywhere_but_must_not_link_out_of_the_stack_directory() {
+fn env_file_flag_may_name_any_path_but_a_stacks_env_file_must_stay_in_its_directory() {
     let home = Home::new();
     home.write("app/compose.yaml", PRIVATE);
     for (name, expected) in [
@@ -275,7 +275,7 @@ fn variable_with_the_credentials_of_the_cli_is_denied() {
 }
 
 #[test]
-fn record_lists_each_file_and_environment_variable_that_was_read() {
+fn loader_records_every_file_and_environment_variable_that_a_stack_reads() {
     let home = Home::new();
     home.write("app/.env", "LOCAL=1\nHOME=/");
     let keys = ("volumes: ['./own:/$TAG/$LOCAL:ro']", "");

@@ -116,7 +116,7 @@ fn compose_variables_select_files_environment_files_and_profiles() {
 }
 
 #[test]
-fn stack_name_comes_from_argument_then_variable_then_file_then_directory() {
+fn stack_name_precedence_is_argument_then_environment_then_stack_file_then_directory() {
     let text = "services: {web: {image: 'a:1', user: $COMPOSE_PROJECT_NAME}}\n";
     for (argument, variable, key, expected) in [
         (Some("given"), "shell", "name: file", "given"),
@@ -136,7 +136,7 @@ fn stack_name_comes_from_argument_then_variable_then_file_then_directory() {
 }
 
 #[test]
-fn later_document_overrides_each_key_as_in_compose() {
+fn later_yaml_document_overrides_earlier_keys_as_in_docker_compose() {
     for (base, over, pointer, expected) in [
         (
             "environment: {A: base, B: b}",
@@ -209,7 +209,7 @@ fn override_of_a_service_does_not_reach_the_services_that_extend_it() {
 }
 
 #[test]
-fn included_project_has_its_own_overrides_variables_and_no_say_in_the_name() {
+fn included_compose_file_uses_its_own_variables_and_cannot_change_the_stack_name() {
     let project = Project::new(&[
         ("compose.yaml", "include: [{path: [db/compose.yaml, local.yaml]}]"),
         (
@@ -232,7 +232,7 @@ fn included_project_has_its_own_overrides_variables_and_no_say_in_the_name() {
 }
 
 #[test]
-fn syntax_that_compose_accepts_is_not_an_error() {
+fn loader_accepts_the_same_syntax_variants_as_docker_compose() {
     let text = "\
 x-key: &key user
 services:
@@ -264,7 +264,7 @@ secrets: {key: {external: true}}
 }
 
 #[test]
-fn names_with_uppercase_letters_and_dots_get_valid_cluster_names() {
+fn compose_names_with_uppercase_letters_or_dots_are_converted_to_valid_object_names() {
     let text = "\
 services:
   App.test: {image: 'a:1', networks: [BackEnd]}
@@ -280,7 +280,7 @@ networks: {BackEnd: }
 }
 
 #[test]
-fn files_that_multiply_their_size_are_rejected() {
+fn stack_file_that_expands_beyond_the_size_limit_is_rejected() {
     let doubling = "A=aaaaaaaaaaaaaaaa\n".to_owned() + &"A=$A$A\n".repeat(60);
     let maps = (1..40).fold("x-0: &a0 {}\n".to_owned(), |text, n| {
         text + &format!("x-{n}: &a{n} {{a: *a{0}, b: *a{0}}}\n", n - 1)
@@ -313,7 +313,7 @@ fn files_that_multiply_their_size_are_rejected() {
 }
 
 #[test]
-fn invalid_file_still_reports_its_denied_settings_and_services() {
+fn stack_file_with_errors_still_reports_its_forbidden_settings() {
     let text = "services: {web: {image: 'a:1', usre: x, volumes: ['/srv:/srv', '/run/docker.sock:/s']}}";
     let application = Project::new(&[("compose.yaml", text)]).load();
     assert_eq!((application.errors.len(), application.denied.len()), (1, 2));
@@ -321,7 +321,7 @@ fn invalid_file_still_reports_its_denied_settings_and_services() {
 }
 
 #[test]
-fn warnings_that_need_no_action_are_folded_into_one_line() {
+fn informational_warnings_are_summarized_in_one_line() {
     let text = "services: {a: {image: a, expose: [1], logging: {}}, b: {image: b, user: $UNSET}}";
     let lines = render_warnings(
         &Project::new(&[("compose.yaml", text)]).load().warned,
@@ -338,7 +338,7 @@ fn warnings_that_need_no_action_are_folded_into_one_line() {
 }
 
 #[test]
-fn image_is_built_unless_the_file_or_the_user_asks_for_an_existing_one() {
+fn service_with_a_build_section_is_built_unless_the_pull_policy_or_a_flag_prevents_it() {
     for (keys, no_build, image, is_built) in [
         ("build: app", false, "my-app-web", true),
         ("build: app", true, "my-app-web", false),
@@ -390,7 +390,7 @@ fn data_directories_of_included_projects_get_separate_volumes() {
 }
 
 #[test]
-fn build_that_asks_for_access_to_the_machine_is_rejected() {
+fn build_section_that_requests_host_privileges_is_rejected() {
     for (keys, expected) in [
         ("network: host", FindingKind::HostNetwork),
         ("network: 'ns:/proc/1/ns/net'", FindingKind::HostNetwork),

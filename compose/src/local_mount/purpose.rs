@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directory_purpose_follows_unanimous_evidence() {
+    fn mounted_directory_is_classified_as_data_or_configuration_only_if_all_hints_agree() {
         for (source, entries, target, expected) in [
             ("data", "seed.txt", "/data", Some(Data)),
             ("pg", "PG_VERSION base", "/x", Some(Data)),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn file_that_an_application_writes_is_not_taken_for_configuration() {
+    fn mounted_file_that_the_application_writes_is_not_classified_as_configuration() {
         for (source, content, expected) in [
             ("nginx.conf", LocalContent::File, Some(Source)),
             ("app.sqlite", LocalContent::File, None),

@@ -77,7 +77,7 @@ impl TestStack {
 }
 
 #[test]
-fn data_directory_becomes_a_volume_that_is_seeded_only_if_it_has_content() {
+fn mounted_data_directory_becomes_a_volume_that_starts_with_a_copy_of_its_files() {
     for (files, has_content) in [
         (&[][..], false),
         (&["data/.gitkeep"], false),
@@ -91,7 +91,7 @@ fn data_directory_becomes_a_volume_that_is_seeded_only_if_it_has_content() {
 }
 
 #[test]
-fn services_that_mount_one_directory_share_its_volume() {
+fn services_that_mount_the_same_local_directory_share_one_volume() {
     let stack = TestStack::load(&[], &["'./shared/:/in:ro'", "'../app/shared:/out'"]);
     assert_eq!(
         stack.volumes(),
@@ -100,7 +100,7 @@ fn services_that_mount_one_directory_share_its_volume() {
 }
 
 #[test]
-fn source_tree_is_uploaded_without_the_directories_that_volumes_hold() {
+fn uploaded_directory_excludes_subdirectories_that_are_mounted_as_volumes() {
     let files = ["Dockerfile", "node_modules/a/index.js", "data/PG_VERSION"];
     let stack = TestStack::load(
         &files,
@@ -119,7 +119,7 @@ fn source_tree_is_uploaded_without_the_directories_that_volumes_hold() {
 }
 
 #[test]
-fn uploaded_directory_hides_the_directory_of_the_image() {
+fn uploaded_directory_replaces_the_images_directory_at_the_same_path() {
     let stack = TestStack::load(&["conf/a.conf"], &["'./conf:/etc/app'"]);
     assert_eq!(
         stack.uploaded(),
@@ -128,7 +128,7 @@ fn uploaded_directory_hides_the_directory_of_the_image() {
 }
 
 #[test]
-fn file_below_a_data_directory_gets_its_own_mount() {
+fn file_inside_a_mounted_data_directory_is_mounted_separately() {
     let stack = TestStack::load(&["a.conf"], &["'./data:/data', './a.conf:/data/a.conf:ro'"]);
     assert_eq!(stack.uploaded(), ["data", "data/a.conf"]);
     let upload = &stack.application.services[0].spec.uploads[0];
@@ -136,7 +136,7 @@ fn file_below_a_data_directory_gets_its_own_mount() {
 }
 
 #[test]
-fn mount_with_unclear_purpose_is_rejected_until_x_persist_is_set() {
+fn local_mount_that_could_be_data_or_configuration_requires_the_x_persist_key() {
     let files = ["things/a"];
     let errors = TestStack::load(&files, &["'./things:/things'"])
         .application
@@ -153,7 +153,7 @@ fn mount_with_unclear_purpose_is_rejected_until_x_persist_is_set() {
 }
 
 #[test]
-fn unusable_local_path_is_an_error() {
+fn mount_of_an_unreadable_or_unsupported_local_path_is_an_error() {
     for (files, mounts, expected) in [
         (&[][..], "'./conf:/conf:ro'", FindingKind::Unreadable),
         (&[], "'./a.conf:/etc/a.conf'", FindingKind::Unreadable),
@@ -177,7 +177,7 @@ fn path_outside_the_stack_directory_becomes_a_volume_only_if_it_does_not_exist()
 }
 
 #[test]
-fn time_zone_files_are_not_denied() {
+fn mounting_the_hosts_time_zone_files_is_allowed() {
     let stack = TestStack::load(
         &[],
         &["'/etc/localtime:/etc/localtime:ro', '/etc/timezone:/etc/timezone'"],

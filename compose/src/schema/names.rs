@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn allowed_client_gets_the_name_of_its_stack_and_keeps_its_port() {
+    fn allow_from_entry_gets_the_stack_prefix_and_keeps_its_port() {
         let stack = specs("  app: {image: 'a:1'}\n  db: {image: 'a:1', x-allow-from: ['app:5432']}");
         assert_eq!(stack.services[1].allow_from, ["shop_app:5432"]);
         let stack = specs("  db: {image: 'a:1', x-allow-from: ['db:sql']}");
@@ -205,14 +205,14 @@ mod tests {
     }
 
     #[test]
-    fn only_service_of_a_stack_keeps_its_network_as_an_optional_one() {
+    fn network_of_a_single_service_stack_is_optional_for_scheduling() {
         let stack = specs("  etcd: {image: 'a:1'}");
         let network = &stack.services[0].networks[0];
         assert_eq!((&*network.name, network.optional), ("shop_default", true));
     }
 
     #[test]
-    fn extra_hosts_are_read_in_each_syntax() {
+    fn extra_hosts_key_accepts_list_and_map_syntax() {
         for value in [
             "['a:192.0.2.1', 'a=[::1]']",
             "['a=192.0.2.1', 'a:::1']",
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn dns_setting_that_egress_rules_block_gets_a_note_with_the_rule_to_add() {
+    fn dns_server_blocked_by_egress_rules_produces_a_note_with_the_missing_rule() {
         for (settings, expected) in [
             ("dns: 192.0.2.53", Some("192.0.2.53:53")),
             ("dns: 192.0.2.53, x-egress: any", None),

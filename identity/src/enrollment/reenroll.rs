@@ -224,7 +224,7 @@ mod tests {
     use bulkhead_proto::Role;
 
     #[test]
-    fn reenrollment_challenge_is_accepted_only_by_the_manager_that_issued_it_until_it_expires() {
+    fn reenrollment_challenge_is_valid_only_on_the_issuing_manager_and_expires() {
         let (ours, others) = (
             ChallengeIssuer::new().expect("random"),
             ChallengeIssuer::new().expect("random"),

@@ -336,7 +336,7 @@ mod tests {
     const FIVE: [(u8, u8); 5] = [(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)];
 
     #[test]
-    fn manager_counts_itself_toward_majority_when_discovering_other_managers() {
+    fn manager_discovery_counts_the_local_manager_toward_the_majority() {
         assert_eq!(trusted(&FIVE[..1], &[]), Ok(vec![(1, 1)]));
         for (known, needed) in [(2, 1), (3, 1), (4, 2), (5, 2)] {
             let known = &FIVE[..known];
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_discovery_fails_if_no_response_confirms_a_manager_key_that_the_node_already_knows() {
+    fn manager_discovery_fails_if_no_response_contains_a_known_manager_key() {
         let known = list(&FIVE[..3]);
         let without = |by: u8| ManagerList {
             managers: known

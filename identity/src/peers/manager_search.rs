@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn list_of_managers_is_accepted_only_with_keys_and_from_a_manager_with_a_quorum() {
+    fn manager_list_is_accepted_only_if_it_includes_keys_and_its_sender_has_a_quorum() {
         let key = || vec![vec![1; 32]];
         let silent = || ("10.0.0.2:7443".to_owned(), Err(CertificateRenewalError::Timeout));
         let list = select_current_list(vec![silent(), response(false, key()), response(true, key())]);

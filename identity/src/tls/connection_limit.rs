@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_counts_toward_the_limit_for_cluster_nodes_once_its_client_key_is_registered() {
+    fn authenticated_node_connection_moves_from_the_anonymous_limit_to_the_node_limit() {
         let authority = authority();
         let shown = Some(Arc::new(credentials(&authority, Role::Worker, 1).certificate));
         let mut limiter = TlsConnectionLimiter::new(LIMITS);

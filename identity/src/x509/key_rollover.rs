@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_new_key_is_trusted_through_a_chain_of_signatures_by_its_earlier_keys() {
+    fn new_peer_key_is_trusted_if_a_known_earlier_key_signed_it() {
         let [first, second, third, other] = keys();
         let ids = |keys: &[&PrivateKey]| keys.iter().map(|key| key.key_id()).collect::<Vec<_>>();
         let all = signed_notes(&[(&first, &second), (&second, &third)]);

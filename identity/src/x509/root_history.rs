@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn current_root_is_verified_from_every_earlier_root() {
+    fn client_verifies_the_current_root_ca_starting_from_any_earlier_root_ca() {
         let roots: Vec<CertificateAuthority> = (0..10).map(|_| authority()).collect();
         let history: Vec<Vec<u8>> = roots.windows(2).map(|pair| cross(&pair[0], &pair[1])).collect();
         for pinned in &roots {
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn root_without_a_complete_chain_from_the_pinned_root_is_rejected() {
+    fn root_ca_without_a_chain_from_the_pinned_root_ca_is_rejected() {
         let (first, second, third) = (authority(), authority(), authority());
         assert_eq!(verify(&first, vec![cross(&second, &third)], &[&third]), None);
         assert_eq!(
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_certificate_does_not_make_its_key_a_root_key() {
+    fn worker_certificate_cannot_be_used_to_sign_a_new_root_ca() {
         let (pinned, attacker) = (authority(), authority());
         let key = PrivateKey::from_pkcs8(attacker.key_pkcs8()).expect("a key");
         let worker = issue(&pinned, &key, subject(Role::Worker, 1), -HOUR_MS, HOUR_MS);

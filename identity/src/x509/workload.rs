@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn deriving_the_ca_for_task_certificates_from_the_same_secret_and_key_version_gives_the_same_ca() {
+    fn task_certificate_ca_is_derived_deterministically_from_the_cluster_key() {
         assert_eq!(issuer(1).der(), issuer(1).der());
         assert_ne!(issuer(1).der(), issuer(2).der());
         let other = WorkloadCertIssuer::derive(CLUSTER, 1, &[8; 32]).expect("derived");

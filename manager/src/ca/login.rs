@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn login_is_denied_if_the_token_is_unknown_or_expired_or_its_issuer_is_gone() {
+    fn login_is_denied_if_the_token_is_unknown_or_expired_or_its_issuer_was_removed() {
         let state = state_with_token(Vec::new());
         assert_eq!(log_in(&state, 2, 7, 0), Err(LoginError::Unknown));
         assert_eq!(log_in(&state, 1, 7, 1_000), Err(LoginError::Expired));

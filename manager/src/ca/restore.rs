@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn restoring_a_backup_taken_while_migrating_off_an_external_signer_uses_the_new_root_ca() {
+    fn restore_uses_the_new_root_ca_if_the_backup_was_taken_during_a_rotation_away_from_an_external_ca() {
         let (initial, cluster, external_root) = initial();
         let away = Cluster {
             root_certificate: external_root.root_der().to_vec(),

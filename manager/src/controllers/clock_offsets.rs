@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_clock_offset_is_stored_when_first_measured_and_then_at_most_once_a_minute() {
+    fn clock_offset_of_a_node_is_stored_at_most_once_a_minute() {
         let check = |record: Node, reading: i64, expected: Option<i64>| {
             let state = state_with([record]);
             let readings = [(node(1), reading), (node(9), 60_000)].into();

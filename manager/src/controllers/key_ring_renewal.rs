@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_of_a_manager_adds_a_trust_key_and_the_old_one_is_reencrypted() {
+    fn removing_a_manager_generates_a_new_tuf_signing_key() {
         let mut state = state(0);
         let mut with_key = cluster(&state).clone();
         crate::trust::add_key(&mut with_key, &ring(1)).expect("encrypted");

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn changing_the_listen_or_advertise_address_also_changes_the_other_only_if_they_were_equal() {
+    fn changing_the_listen_address_also_changes_an_identical_advertise_address() {
         let (wildcard, specific) = (["0.0.0.0:1", "10.0.0.1:1"], ["10.0.0.1:1", "10.0.0.1:1"]);
         let forwarded = ["10.0.0.1:1", "192.0.2.1:9"];
         // Each pair is the listen address and the advertise address.

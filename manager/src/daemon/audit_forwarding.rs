@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn forwarding_resumes_after_the_checkpoint_without_gaps_or_repeats() {
+    fn audit_forwarding_resumes_from_its_checkpoint_without_gaps_or_duplicates() {
         let state = state_with(MAX_BATCH_RECORDS + 2, "a");
         let (entries, checkpoint) = next_batch(state.audit(), AuditChainHead::default(), true, 1);
         assert_eq!((entries.len(), checkpoint.sequence), (MAX_BATCH_RECORDS, 256));
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn log_without_the_last_forwarded_record_is_reported_and_forwarded_again() {
+    fn audit_forwarding_restarts_with_a_notice_if_the_log_was_replaced() {
         let state = state_with(2, "a");
         let again = [json!("reset"), json!(1), json!(2)];
         let [rewritten, ahead] = [state_with(2, "b"), state_with(3, "a")].map(|other| other.audit().head());

@@ -166,7 +166,7 @@ mod tests {
     use crate::testing::TestManager;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn reenrollment_is_retried_sooner_after_unavailable_manager_than_after_denial() {
+    async fn node_retries_reenrollment_sooner_after_a_connection_error_than_after_a_denial() {
         let manager = TestManager::start().await;
         let node = manager.add_node(Role::Worker, "worker-1").await;
         let gone = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());

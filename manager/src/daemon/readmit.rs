@@ -179,7 +179,7 @@ mod tests {
     use super::is_majority;
 
     #[test]
-    fn manager_that_lost_its_raft_data_is_readmitted_only_by_a_majority_of_all_managers() {
+    fn manager_that_lost_its_raft_data_needs_a_majority_of_managers_to_rejoin() {
         for (others, needed) in [(2, 2), (3, 3), (4, 3), (5, 4), (6, 4)] {
             assert!(is_majority(needed, others), "{needed} of {others}");
             assert!(!is_majority(needed - 1, others), "{} of {others}", needed - 1);

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn task_certificate_that_is_due_for_renewal_is_valid_for_another_day_by_default() {
+    fn task_certificate_is_renewed_one_day_before_it_expires_by_default() {
         for identity in mesh_identities() {
             let validity = validity(&identity, &ClusterSettings::default());
             assert!(
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_with_one_task_gets_a_small_share_of_the_certificate_rate() {
+    fn certificate_rate_limit_of_a_worker_depends_on_its_number_of_tasks() {
         let (certifier, worker) = (TaskCertifier::default(), NodeId::from_bytes([1; 16]));
         let times = (0..15_000).map(Duration::from_millis);
         let requests = times.filter(|now| certifier.try_charge(worker, limits::MAX_TASK_KEYS, 1, *now));

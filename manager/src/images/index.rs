@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pushed_index_is_the_original_only_if_all_of_its_manifests_are_pushed() {
+    fn pushing_an_image_keeps_its_index_digest_only_if_all_platforms_are_pushed() {
         let entries = vec![entry(b"{}", "amd64"), entry(b"{ }", "arm64")];
         let original = format!(
             "{} ",

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn each_generated_unlock_key_is_unique_and_can_be_read_until_the_cluster_discards_it() {
+    fn unlock_key_stays_readable_until_the_cluster_discards_it() {
         let mut cluster = cluster();
         assert!(
             active_key(&cluster, &ring())

@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn new_manager_can_decrypt_values_only_after_the_cluster_key_is_encrypted_to_it() {
+    fn new_manager_can_decrypt_secrets_only_after_it_receives_the_cluster_key() {
         let first = ring(1);
         let mut cluster = cluster(&first);
         let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_key_encrypted_to_a_manager_is_unusable_for_another_node_version_or_cluster() {
+    fn wrapped_cluster_key_cannot_be_unwrapped_for_another_node_or_cluster() {
         let cluster = cluster(&ring(1));
         let change = |change: &dyn Fn(&mut Cluster)| {
             let mut changed = cluster.clone();

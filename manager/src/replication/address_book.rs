@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn discovered_manager_address_overrides_the_stored_one_until_it_is_committed_or_expires() {
+    fn newly_discovered_manager_address_is_preferred_until_it_is_committed_or_expires() {
         let book = ManagerAddressBook::default();
         book.record_found(NODE, "new:1".into(), Duration::ZERO);
         list(&book, "old:1", FOUND_ADDRESS_TTL / 2);

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_replica_counts_as_up_to_date_for_a_fixed_time_after_it_requested_a_read_index() {
+    fn raft_read_lease_expires_a_fixed_time_after_the_read_index_request() {
         let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         freshness.record_applied(7);
         freshness.record_read_index(ms(100), 7);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_replica_reports_how_long_it_was_stale_for_a_short_time_after_catching_up() {
+    fn raft_replica_that_caught_up_briefly_reports_how_long_it_was_stale() {
         let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         assert_eq!(freshness.stale_duration(ms(10)), Duration::MAX);
         freshness.record_read_index(ms(100), 0);

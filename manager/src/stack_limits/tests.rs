@@ -71,7 +71,7 @@ fn violated(state: &State, specs: &[ServiceSpec]) -> Vec<LimitRule> {
 }
 
 #[test]
-fn total_of_all_services_may_reach_each_limit_but_not_exceed_it() {
+fn stack_may_reach_each_resource_limit_but_not_exceed_it() {
     let limits = limits(|limits| {
         (limits.memory_bytes, limits.cpu_millis, limits.replicas) = (Some(400 * MIB), Some(4_000), Some(4));
     });
@@ -86,14 +86,14 @@ fn total_of_all_services_may_reach_each_limit_but_not_exceed_it() {
 }
 
 #[test]
-fn total_that_overflows_exceeds_the_limit() {
+fn integer_overflow_in_a_resource_total_counts_as_exceeding_the_limit() {
     let huge = |name| spec(name, 1 << 15, 1 << 28);
     let state = state(memory_limit(100), []);
     assert_eq!(violated(&state, &[huge("a"), huge("b")]), [LimitRule::Memory]);
 }
 
 #[test]
-fn service_needs_a_memory_limit_of_its_own_or_the_default_of_the_cluster() {
+fn stack_memory_limit_requires_each_service_to_have_a_memory_limit() {
     let state = state(memory_limit(100), []);
     assert_eq!(violated(&state, &[spec("web", 1, 0)]), [LimitRule::Memory]);
     for (default_mib, expected) in [(100, &[][..]), (101, &[LimitRule::Memory][..])] {
@@ -116,7 +116,7 @@ fn global_service_counts_one_replica_for_each_eligible_worker() {
 }
 
 #[test]
-fn tasks_of_a_paused_update_keep_their_share_of_the_limit() {
+fn tasks_of_a_paused_update_still_count_toward_the_stack_limit() {
     let shrunk = revision::revise(&service(1, spec("db", 1, 100)), spec("db", 1, 10), 0).expect("revised");
     let old_task = Task {
         id: vec![7; 16],
@@ -181,7 +181,7 @@ fn published_port_must_be_in_an_allowed_range() {
 }
 
 #[test]
-fn restricted_egress_denies_the_equivalents_of_any() {
+fn restricted_egress_denies_rules_that_would_allow_nearly_all_destinations() {
     let state = state(limits(|limits| limits.deny_unrestricted_egress = true), []);
     for (rules, dns, is_allowed) in [
         ("api.example.com:443 192.0.2.0/24:443 10.0.0.0/8:5432", "", true),
@@ -204,7 +204,7 @@ fn restricted_egress_denies_the_equivalents_of_any() {
 }
 
 #[test]
-fn deployer_of_a_stack_gets_a_positive_priority_only_from_the_limits() {
+fn deployer_can_raise_a_service_priority_only_if_the_stack_limits_allow_it() {
     let mut urgent = spec("web", 1, 10);
     urgent.priority = 1;
     let unlimited = state(StackLimits::default(), []);
@@ -216,7 +216,7 @@ fn deployer_of_a_stack_gets_a_positive_priority_only_from_the_limits() {
 }
 
 #[test]
-fn required_constraints_and_sandbox_are_added_unless_the_service_only_scales_down() {
+fn stack_limits_add_required_constraints_and_sandbox_profile_to_updated_services() {
     let required = limits(|limits| {
         limits.constraints.push(constraint("node.labels.team==shop"));
         limits.set_sandbox(Sandbox::Restricted);
@@ -238,7 +238,7 @@ fn required_constraints_and_sandbox_are_added_unless_the_service_only_scales_dow
 }
 
 #[test]
-fn automatic_rollback_cannot_multiply_the_replicas_of_a_larger_or_more_urgent_spec() {
+fn automatic_rollback_cannot_exceed_the_limits_of_the_stack() {
     let older = ServiceSpec {
         priority: 100,
         ..spec("db", 1, 100)

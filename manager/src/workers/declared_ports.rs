@@ -52,7 +52,7 @@ mod tests {
     use crate::workers::endpoints::testing::{commit, service};
 
     #[test]
-    fn node_of_a_service_learns_the_ports_that_its_clients_declare_and_is_notified_of_changes() {
+    fn worker_learns_which_ports_the_clients_of_its_services_have_declared() {
         let mut web = service(11, "web", &["db"], &[]);
         web.versions[0].spec.as_mut().expect("a spec").upstreams[0].port = 5432;
         let db = service(12, "db", &[], &["web", "backup", "idle"]);

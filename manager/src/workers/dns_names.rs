@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn alias_from_another_stack_cannot_take_over_a_name_of_the_clients_stack() {
+    fn network_alias_in_another_stack_cannot_shadow_a_service_name_in_the_clients_stack() {
         let client = member("shop", "web", "", &[]);
         let db = member("shop", "db", "pg-{{.Task.Slot}}", &["ledger"]);
         let claims = [
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn service_of_another_stack_cannot_take_over_a_name_with_its_qualified_name() {
+    fn qualified_service_name_in_another_stack_cannot_shadow_a_dns_name() {
         let client = member("shop", "web", "", &[]);
         let db = member("shop", "db", "pg.lan", &["ledger.internal"]);
         let service = Service::default();
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_has_its_names_with_or_without_a_task() {
+    fn replica_dns_names_exist_even_while_the_replica_has_no_task() {
         let mut state = State::default();
         commit(&mut state, vec![create(node(1))]);
         let first = Task {

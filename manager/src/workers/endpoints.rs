@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_of_a_service_are_endpoints_for_each_other_only_if_it_is_in_a_network() {
+    fn replicas_can_connect_to_each_other_only_if_their_service_is_in_a_network() {
         let mut member = service(11, "etcd", &[], &[]);
         member.versions[0].spec.as_mut().expect("one").networks = vec![NetworkMember {
             network_id: vec![31; 16],

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_of_a_manager_extends_the_heartbeat_deadlines_of_its_workers_once() {
+    fn manager_failure_extends_the_heartbeat_deadlines_of_its_workers_only_once() {
         let heartbeats = WorkerHeartbeats::default();
         let mut liveness = FailureDetector::for_new_leader([], at(0), true, TIMEOUT);
         heartbeats.record_report(7, [(id(2), Duration::ZERO)], at(0));

@@ -82,7 +82,7 @@ mod tests {
     use bulkhead_raft::state::{create, delete};
 
     #[test]
-    fn worker_learns_only_the_grants_of_its_services_and_is_notified_of_a_revocation() {
+    fn worker_receives_only_the_host_access_grants_of_its_own_services() {
         let mut web = service(11, "web", &[], &[]);
         web.versions[0].spec.as_mut().expect("a spec").egress = vec![Egress {
             host: "*".into(),

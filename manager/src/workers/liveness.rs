@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_without_heartbeats_is_suspect_after_three_seconds_unless_it_restarts_or_the_leader_stalled() {
+    fn worker_is_marked_suspect_after_three_seconds_without_heartbeats() {
         let with_default_timeout = || {
             let mut liveness = with_workers(1);
             liveness.set_timeout(HeartbeatTimeouts::DEFAULT.node);
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn restarting_workers_are_counted_when_detecting_that_many_workers_failed_at_once() {
+    fn restarting_workers_count_toward_the_detection_of_mass_worker_failure() {
         let mut liveness = with_workers(10);
         for number in 0..10 {
             let at = if number < 6 { 10_000 } else { 20_000 };
@@ -458,7 +458,7 @@ mod tests {
     /// After an outage of several minutes, a worker needs extra time to reconnect, because it tries the
     /// managers one at a time, seconds apart.
     #[test]
-    fn worker_grace_period_after_cluster_outage_ends_with_its_first_heartbeat() {
+    fn extended_heartbeat_deadline_after_an_outage_ends_with_the_workers_first_heartbeat() {
         let mut liveness = FailureDetector::for_new_leader([id(0), id(1)], START, false, TIMEOUT);
         check(&liveness, 29_999, &[]);
         liveness.record_heartbeat(id(0), Duration::ZERO, millis(3_000));
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn detection_of_many_simultaneous_worker_failures_also_counts_workers_about_to_time_out() {
+    fn mass_failure_detection_includes_workers_that_are_about_to_time_out() {
         let with_silent = |silent: u8| {
             let mut liveness = with_workers(30);
             (silent..30)

@@ -99,7 +99,7 @@ mod tests {
     use crate::workers::endpoints::testing::{node, service, task};
 
     #[test]
-    fn worker_cannot_report_what_a_service_on_another_node_has_allowed_or_was_denied() {
+    fn worker_cannot_report_traffic_statistics_for_a_service_on_another_node() {
         let state = crate::testing::state([
             create(node(1)),
             create(service(11, "web", &[], &[])),

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn host_address_is_canonical_and_is_never_the_unverified_claim_of_a_standby() {
+    fn node_address_list_is_normalized_and_excludes_unverified_addresses() {
         let standby = |verified: &str| Node {
             role: Role::Standby.into(),
             address: "192.0.2.7:7443".into(),
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn published_port_list_includes_the_ports_of_each_spec_version_and_only_verified_node_addresses() {
+    fn published_port_list_covers_old_and_new_service_versions_and_only_verified_addresses() {
         let mut web = publishing(11, "web", PublishMode::Unspecified);
         let mut newer = web.versions[0].clone();
         let spec = newer.spec.as_mut().expect("one");

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn task_that_is_created_and_deleted_between_two_updates_is_revoked_without_being_stored() {
+    fn short_lived_task_is_revoked_without_growing_the_revocation_state() {
         let (mut state, mut tracker) = fixture();
         commit(&mut state, vec![create(task(23, 11, 1, TaskState::Complete))]);
         let created_index = state.index();

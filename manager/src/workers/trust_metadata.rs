@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_receives_the_roots_that_it_lacks_and_each_version_of_the_roles_that_its_tasks_need() {
+    fn worker_receives_only_the_trust_metadata_that_its_tasks_need() {
         let files = create_repository(&Ed25519Signer::from_seed(&[1; 32]), 0).expect("a repository");
         let mut state = crate::testing::state(
             files

@@ -96,7 +96,7 @@ fn multi_platform_image_keeps_its_index_and_ignores_attestations() {
 }
 
 #[test]
-fn platform_without_blobs_is_reported_as_absent_unless_it_is_the_only_one() {
+fn platform_whose_blobs_are_missing_is_skipped_unless_it_is_the_only_platform() {
     let fixture = LayoutFixture::new();
     let index = fixture.add_index(vec![
         absent_entry("linux", "amd64"),
@@ -118,7 +118,7 @@ fn platform_without_blobs_is_reported_as_absent_unless_it_is_the_only_one() {
 }
 
 #[test]
-fn layout_with_several_images_needs_a_name_but_one_with_several_tags_does_not() {
+fn oci_layout_with_several_images_requires_an_image_name() {
     let fixture = LayoutFixture::new();
     let mut entries = vec![
         fixture.add_image("amd64", "1", Some("web:1")),

@@ -49,7 +49,7 @@ fn access_policy_denies_a_request_that_no_permission_matches() {
 }
 
 #[test]
-fn client_named_in_a_policy_is_limited_to_its_permissions() {
+fn client_listed_in_an_access_policy_may_send_only_the_permitted_requests() {
     let decided = example_policy(&["web", "old"], false);
     for (caller, place, access) in [
         ("web", "tcp/80", PortAccess::Requests),

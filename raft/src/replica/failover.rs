@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_voter_with_the_newest_log_and_lowest_id_starts_an_election() {
+    fn after_leader_failure_only_the_most_up_to_date_follower_starts_an_election() {
         assert_eq!(candidates(&[&[1, 2, 3]], &[(2, 7), (3, 7)]), [2]);
         assert_eq!(candidates(&[&[1, 2, 3]], &[(2, 7), (3, 8)]), [3]);
         assert_eq!(

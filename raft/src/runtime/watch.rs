@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn watch_channel_reports_change_despite_exhausted_tokio_coop_budget() {
+    async fn watch_channel_reports_a_change_even_if_the_task_must_yield_to_tokio() {
         let (sender, mut receiver) = OrderedWatch::channel(0);
         // Far more iterations than tokio's coop budget allows.
         for n in 1..=1_000 {

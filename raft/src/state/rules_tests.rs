@@ -469,7 +469,7 @@ fn lists_of_pending_and_rejected_joins_are_bounded() {
 }
 
 #[test]
-fn join_request_cannot_await_approval_if_its_token_requires_none() {
+fn pending_join_is_rejected_if_its_token_does_not_require_approval() {
     let mut state = join_token(|_| ());
     let rejection = apply(&mut state, ApplyOptions::default(), vec![use_token(Some(3))]);
     assert_eq!(rejection, Some(RejectionCode::Invalid));

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_response_is_delivered_for_pipelined_raft_appends_that_end_at_the_same_index() {
+    fn pipelined_raft_appends_with_the_same_last_index_produce_one_response() {
         let in_flight = sent(&[(3, 5), (5, 5), (5, 5), (5, 8)]);
         let delivered = [5, 5, 5, 8].map(|matching| {
             in_flight.on_response_polled();
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_append_response_must_match_request_and_cannot_name_a_leader() {
+    fn raft_append_response_is_rejected_if_it_does_not_match_the_request() {
         let same = |response: AppendResponse| (response.clone(), Ok(Some(response)));
         let rejected = |response: AppendResponse| (response, Err(InvalidMessageError::Contradiction));
         let higher = |vote| Err(StreamAppendError::HigherVote(vote));

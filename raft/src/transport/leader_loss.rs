@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn follower_concludes_that_the_leader_has_exited_only_from_a_refused_connection() {
+    fn follower_treats_only_a_refused_connection_as_proof_that_the_leader_exited() {
         for (kind, expected) in [
             (io::ErrorKind::ConnectionRefused, true),
             (io::ErrorKind::ConnectionReset, false),

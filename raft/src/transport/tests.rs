@@ -533,7 +533,7 @@ async fn raft_replica_stops_at_a_log_entry_that_requires_a_newer_release() {
 }
 
 #[tokio::test]
-async fn openraft_backs_off_when_a_peer_is_unreachable_for_append_requests() {
+async fn raft_replication_backs_off_when_a_peer_is_unreachable() {
     // openraft backs off inside its request stream, so there is no backoff unless the stream is polled.
     let polled = Arc::new(AtomicBool::new(false));
     let seen = polled.clone();

@@ -5,7 +5,7 @@ use std::process::Command;
 use bulkhead_tests::{CommandOutput, TestResourceReservation, bin_dir, may_run};
 
 #[test]
-fn every_attack_is_blocked_by_the_expected_check() {
+fn every_simulated_attack_is_rejected_with_its_expected_error() {
     if !may_run() {
         return;
     }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::openssl::key_file_of;
 
 #[test]
-fn use_of_an_outdated_node_key_raises_an_alarm_and_quarantines_a_worker_but_not_a_manager() {
+fn use_of_a_replaced_node_key_quarantines_a_worker_but_only_raises_an_alarm_for_a_manager() {
     if !may_run() {
         return;
     }

@@ -28,6 +28,6 @@ fn worker_behind_nat_is_reachable_and_ports_are_published_on_ipv4_and_ipv6() {
 }
 
 #[test]
-fn stored_sample_data_directories_and_backup_are_readable_and_newer_formats_are_not_modified() {
+fn data_directories_of_earlier_builds_are_readable_and_newer_formats_are_left_untouched() {
     run_script("golden.sh", &["check".as_ref()]);
 }

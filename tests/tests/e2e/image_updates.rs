@@ -9,7 +9,7 @@ const ELF_MACHINE_OFFSET: usize = 18;
 const ELF_MACHINES: [(u8, &str); 2] = [(62, "amd64"), (183, "arm64")];
 
 #[test]
-fn loaded_tag_moves_and_image_for_another_architecture_waits_for_a_node() {
+fn reloading_an_image_moves_its_tag_and_a_foreign_architecture_task_stays_pending() {
     if !may_run() {
         return;
     }

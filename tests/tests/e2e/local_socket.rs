@@ -128,7 +128,7 @@ fn cluster_init_with_if_needed_flag_writes_the_join_token_files_that_are_missing
 }
 
 #[test]
-fn health_check_run_as_root_without_cap_dac_override_switches_to_the_daemon_user() {
+fn container_health_check_works_as_root_without_cap_dac_override() {
     if !nix::unistd::geteuid().is_root() {
         eprintln!("skipped: requires root");
         return;

@@ -14,7 +14,7 @@ fn until_listed(cluster: &TestCluster, node: &str, state: &str) {
 }
 
 #[test]
-fn unresponsive_worker_gets_no_new_tasks_and_keeps_those_that_were_not_replaced() {
+fn unresponsive_worker_gets_no_new_tasks_and_keeps_its_running_tasks_when_it_returns() {
     if !may_run() {
         return;
     }

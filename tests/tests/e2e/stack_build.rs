@@ -24,7 +24,7 @@ services:
 "#;
 
 #[test]
-fn deploy_builds_the_image_and_replaces_tasks_only_if_it_changed() {
+fn stack_deploy_builds_the_image_and_restarts_tasks_only_if_the_image_changed() {
     if !may_run() || !installed("buildah") {
         return;
     }

@@ -15,7 +15,7 @@ fn chaos_run(cluster: &TestCluster, port: u16, length: &str, fault: &str) -> Com
 }
 
 #[test]
-fn chaos_run_measures_a_stack_and_reverts_its_faults() {
+fn chaos_test_of_a_stack_measures_downtime_and_reverts_its_faults() {
     if !may_run() {
         return;
     }

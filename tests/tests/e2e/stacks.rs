@@ -148,7 +148,7 @@ fn stacks_are_deployed_atomically_and_their_services_can_connect_and_roll_back()
 }
 
 #[test]
-fn local_data_directory_is_seeded_once_while_configuration_follows_each_deployment() {
+fn redeploying_a_stack_updates_mounted_configuration_but_keeps_volume_data() {
     if !may_run() {
         return;
     }

@@ -3,7 +3,7 @@
 use bulkhead_tests::{CommandOutput, TestCluster, may_run, text};
 
 #[test]
-fn key_holders_take_over_without_a_restart_sign_with_a_threshold_and_rotate_the_root_past_an_offline_worker()
+fn trust_init_restarts_no_task_and_threshold_signing_and_root_rotation_work()
 {
     if !may_run() {
         return;

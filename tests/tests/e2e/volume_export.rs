@@ -90,7 +90,7 @@ fn export_of_a_volume_in_use_is_consistent_and_does_not_wait_for_the_client() {
 }
 
 #[test]
-fn paused_task_stays_healthy_and_resumes_however_the_export_ends() {
+fn task_paused_for_a_volume_export_resumes_even_if_the_export_fails() {
     if !may_run() {
         return;
     }

@@ -102,7 +102,7 @@ fn volume_persists_until_removed() {
 }
 
 #[test]
-fn volume_whose_data_is_lost_is_neither_exported_nor_mounted_until_it_is_restored() {
+fn volume_with_lost_data_cannot_be_mounted_or_exported_until_it_is_restored() {
     if !may_run() {
         return;
     }

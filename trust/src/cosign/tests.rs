@@ -79,7 +79,7 @@ fn attestation_by_the_trusted_key_is_not_a_signature() {
 }
 
 #[test]
-fn simple_signing_signature_covers_its_repository_and_mirrors_of_it() {
+fn cosign_signature_is_valid_for_its_repository_and_for_mirrors_of_it() {
     for (name, expected) in [
         ("mirror.example/acme/web:2", true),
         ("mirror.example/cache/acme/web", true),
@@ -133,7 +133,7 @@ fn every_spelling_of_a_repository_meets_the_same_publisher_rule() {
 }
 
 #[test]
-fn stored_image_has_a_publisher_only_if_its_root_or_all_its_platforms_are_signed() {
+fn image_counts_as_publisher_signed_only_if_its_index_or_every_platform_is_signed() {
     let part = |digest: Digest| Image {
         manifest_digest: digest.as_bytes().to_vec(),
         ..Image::default()

@@ -35,7 +35,7 @@ fn check(edit: SpecEdit) -> Result<(), DefinitionError> {
 }
 
 #[test]
-fn change_to_what_a_task_runs_is_rejected_and_names_the_field() {
+fn changing_a_signed_service_field_is_rejected_and_the_error_names_the_field() {
     let edits: [(&str, SpecEdit); 13] = [
         ("name", |spec| spec.name = "shop_db".into()),
         ("image_digest", |spec| spec.image_digest = vec![3; 32]),
@@ -73,7 +73,7 @@ fn scaling_restarting_and_rotating_a_secret_keep_the_definition_valid() {
 }
 
 #[test]
-fn other_files_or_config_content_is_rejected() {
+fn signed_definition_is_rejected_if_uploaded_files_or_configs_differ() {
     let definition = ServiceDefinition::of_spec(&signed_spec()).expect("a valid definition");
     assert_eq!(definition.check_content(&content()), Ok(()));
     let other = Digest::of(b"other");
@@ -88,7 +88,7 @@ fn other_files_or_config_content_is_rejected() {
 }
 
 #[test]
-fn definition_with_an_unknown_or_free_field_is_rejected() {
+fn signed_definition_with_an_unexpected_field_is_rejected() {
     let bytes = signed_spec().definition;
     let mut with_replicas = wire::ServiceDefinition::decode(&bytes[..]).expect("a definition");
     with_replicas.spec.as_mut().expect("a spec").replicas = 1;

@@ -116,7 +116,7 @@ fn restarted(client: &TrustedRepository) -> TrustedRepository {
 }
 
 #[test]
-fn content_is_accepted_only_with_the_threshold_of_its_own_roles_keys() {
+fn tuf_metadata_is_accepted_only_if_signed_by_enough_keys_of_its_role() {
     let repository = signed_repository();
     for keys in [&[][..], &[8, 9], MANAGERS, &[0, 1], KEY_HOLDERS] {
         let mut files = repository.files.clone();
@@ -227,7 +227,7 @@ impl MetadataSource for EndlessRoots {
 }
 
 #[test]
-fn endless_sequence_of_roots_is_cut_off() {
+fn endless_chain_of_tuf_root_versions_is_cut_off() {
     let repository = TestRepository::new();
     let source = EndlessRoots(document(&repository.files, "1.root"), Cell::new(0));
     let found = look_up(&mut repository.client(), &source);
@@ -263,7 +263,7 @@ fn cyclic_or_overlong_chain_of_delegations_ends_the_search() {
 }
 
 #[test]
-fn client_recovers_from_the_highest_version_once_the_managers_key_is_rotated() {
+fn client_recovers_from_a_fast_forward_attack_after_key_rotation() {
     let mut repository = signed_repository();
     let mut client = up_to_date_client(&repository);
     let mut stolen = repository.files.clone();
@@ -304,7 +304,7 @@ fn client_recovers_from_the_highest_version_once_the_managers_key_is_rotated() {
 }
 
 #[test]
-fn withheld_updates_are_detected_even_if_the_managers_renew_their_own_roles() {
+fn freeze_attack_is_detected_even_if_the_timestamp_is_renewed() {
     let mut repository = signed_repository();
     let expired_role = |repository: &TestRepository| match repository.find(PATH) {
         Err(TrustError::Expired { role, .. }) => role,
@@ -318,7 +318,7 @@ fn withheld_updates_are_detected_even_if_the_managers_renew_their_own_roles() {
 }
 
 #[test]
-fn old_file_of_a_role_is_rejected_together_with_a_new_snapshot() {
+fn old_targets_metadata_combined_with_a_new_snapshot_is_rejected() {
     let mut repository = signed_repository();
     let old = repository.files.0[role::CLUSTER].clone();
     let mut client = repository.client();
@@ -329,7 +329,7 @@ fn old_file_of_a_role_is_rejected_together_with_a_new_snapshot() {
 }
 
 #[test]
-fn client_that_rejected_one_source_accepts_the_files_of_another() {
+fn client_accepts_valid_metadata_after_rejecting_a_malicious_mirror() {
     let mut repository = signed_repository();
     let client = up_to_date_client(&repository);
     repository.change(KEY_HOLDERS, add(b"newer")).expect("published");

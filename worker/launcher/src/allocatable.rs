@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn allocatable_capacity_leaves_part_of_the_host_to_the_daemons() {
+    fn allocatable_resources_exclude_memory_and_pids_reserved_for_the_daemons() {
         for (flags, total_mib, expected_mib, expected_pids) in [
             ("", 512, 256, 24_576),
             ("", 1_024, 640, 24_576),

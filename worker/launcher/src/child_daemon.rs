@@ -368,7 +368,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn child_daemon_restart_delay_doubles_and_resets_after_stable_run() {
+    fn daemon_restart_delay_doubles_and_resets_after_a_stable_run() {
         let (mut wait, mut at) = (RESTART_BACKOFF.0, Duration::ZERO);
         let mut waits = Vec::new();
         for _ in 0..8 {

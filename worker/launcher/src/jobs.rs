@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn postponed_layer_unpacking_job_does_not_block_other_launcher_jobs() {
+    fn waiting_layer_unpack_job_does_not_block_other_launcher_jobs() {
         let mut jobs = JobQueue::default();
         for name in ["stuck", "next"] {
             jobs.submit(removal(name)).expect("the queue is not full");

@@ -430,7 +430,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn launcher_accepts_only_requests_for_sockets_from_the_proxy() {
+    fn proxy_may_ask_the_launcher_only_for_sockets() {
         let task = TaskId::try_from("a".to_owned()).expect("an id");
         let diff_id = DiffId::try_from(format!("sha256:{}", "0".repeat(64))).expect("a digest");
         let sockets = Request::Sockets {

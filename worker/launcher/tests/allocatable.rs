@@ -44,7 +44,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
 }
 
 #[test]
-fn kernel_limits_all_tasks_together() {
+fn shared_cgroup_limits_the_total_resources_of_all_tasks() {
     if !is_root() {
         return;
     }
@@ -127,7 +127,7 @@ fn fork_bomb_gets_only_a_share_of_the_pids() {
 }
 
 #[test]
-fn fork_bomb_with_a_limit_above_the_allocatable_pids_is_killed() {
+fn fork_bomb_is_killed_even_if_its_pids_limit_exceeds_the_node_capacity() {
     if !is_root() {
         return;
     }
@@ -145,7 +145,7 @@ fn fork_bomb_with_a_limit_above_the_allocatable_pids_is_killed() {
 }
 
 #[test]
-fn failure_to_write_to_the_root_file_system_names_the_key_to_add() {
+fn write_to_a_read_only_root_file_system_produces_a_hint_with_the_setting_to_change() {
     if !is_root() {
         return;
     }

@@ -13,7 +13,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "main_process_of_a_task_can_create_threads",
         "startup_sandbox_check_passes_and_cleans_up_after_itself",
         "writable_root_file_system_allows_replacing_a_directory_of_the_image",
-        "root_cannot_change_system_directories_of_a_writable_root",
+        "root_user_cannot_modify_system_directories_even_if_the_root_file_system_is_writable",
     ]);
 }
 
@@ -47,7 +47,7 @@ fn writable_root_file_system_allows_replacing_a_directory_of_the_image() {
 }
 
 #[test]
-fn root_cannot_change_system_directories_of_a_writable_root() {
+fn root_user_cannot_modify_system_directories_even_if_the_root_file_system_is_writable() {
     if !is_root() {
         return;
     }

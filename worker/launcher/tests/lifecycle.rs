@@ -163,7 +163,7 @@ fn sigterm_to_a_supervisor_stops_its_task_with_the_stop_signal() {
 }
 
 #[test]
-fn task_that_exits_just_after_its_supervisor_gets_sigterm_counts_as_stopped_by_the_host() {
+fn task_that_exits_during_host_shutdown_is_not_reported_as_failed() {
     if !is_root() {
         return;
     }
@@ -185,7 +185,7 @@ fn task_that_exits_just_after_its_supervisor_gets_sigterm_counts_as_stopped_by_t
 }
 
 #[test]
-fn task_stopped_by_the_worker_is_not_reported_as_stopped_by_the_host() {
+fn task_stopped_on_request_is_not_reported_as_a_host_shutdown() {
     if !is_root() {
         return;
     }

@@ -13,7 +13,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "task_survives_launcher_crash_and_is_adopted",
         "task_exit_is_recorded_while_the_launcher_is_not_running",
         "worker_is_unprivileged_and_finds_tasks_after_restart",
-        "launcher_run_with_the_forget_flag_removes_the_tasks_left_by_a_crashed_launcher",
+        "launcher_forget_flag_removes_the_tasks_left_by_a_crashed_launcher",
     ]);
 }
 
@@ -139,7 +139,7 @@ fn second_launcher_on_same_data_directory_fails() {
 }
 
 #[test]
-fn launcher_run_with_the_forget_flag_removes_the_tasks_left_by_a_crashed_launcher() {
+fn launcher_forget_flag_removes_the_tasks_left_by_a_crashed_launcher() {
     if !is_root() {
         return;
     }

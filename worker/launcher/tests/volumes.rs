@@ -15,9 +15,9 @@ use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "new_volume_is_initialized_from_image_and_persists",
-        "volume_can_be_mounted_regardless_of_what_the_image_has_at_its_path",
+        "volume_can_be_mounted_over_a_file_symlink_or_directory_of_the_image",
         "task_mounts_can_be_nested_inside_each_other",
-        "image_mount_stays_visible_below_other_mounts_and_can_be_read_only",
+        "uploaded_directory_can_be_mounted_inside_another_mount_and_can_be_read_only",
         "volume_is_removed_on_request_unless_in_use",
         "image_symlink_cannot_redirect_volume_over_sandbox_mounts",
     ]);
@@ -103,7 +103,7 @@ fn new_volume_is_initialized_from_image_and_persists() {
 }
 
 #[test]
-fn volume_can_be_mounted_regardless_of_what_the_image_has_at_its_path() {
+fn volume_can_be_mounted_over_a_file_symlink_or_directory_of_the_image() {
     if !is_root() {
         return;
     }
@@ -458,7 +458,7 @@ fn bind_mount_requires_an_allowlisted_path_and_maps_file_ownership_into_the_task
 }
 
 #[test]
-fn image_mount_stays_visible_below_other_mounts_and_can_be_read_only() {
+fn uploaded_directory_can_be_mounted_inside_another_mount_and_can_be_read_only() {
     if !is_root() {
         return;
     }
@@ -512,7 +512,7 @@ fn image_volume_inside_a_volume_is_created_if_missing() {
 }
 
 #[test]
-fn chown_in_a_bind_mount_works_and_never_yields_a_host_account() {
+fn chown_in_a_bind_mount_never_assigns_files_to_a_host_account() {
     if !is_root() {
         return;
     }

@@ -300,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_reserved_for_the_mesh_cannot_be_published_by_a_service() {
+    fn service_cannot_publish_the_port_reserved_for_traffic_between_nodes() {
         let bind = |port, udp| BindAddress {
             port: HostPort::new(port, udp),
             ip: None,

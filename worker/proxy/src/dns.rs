@@ -164,7 +164,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn response_has_only_the_records_of_the_requested_type() {
+    fn dns_response_contains_only_records_of_the_requested_type() {
         let address = || DnsAnswer::Addresses(vec![Ipv4Addr::new(10, 72, 0, 9)]);
         for (record_type, answer, code, expected) in [
             (RecordType::A, address(), ResponseCode::NoError, "10.72.0.9"),
@@ -203,7 +203,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn large_response_is_truncated_only_over_udp_without_edns() {
+    fn large_dns_response_is_truncated_only_over_udp_without_edns() {
         let plain = query("tasks.api.", RecordType::A);
         let mut extended = message("tasks.api.", RecordType::A);
         extended.set_edns(Edns::new().set_max_payload(4_096).clone());

@@ -211,21 +211,21 @@ mod tests {
     ];
 
     #[test]
-    fn held_syn_keeps_its_options_but_not_its_data() {
+    fn delayed_tcp_syn_keeps_its_options_but_drops_its_payload() {
         let syn = Syn::parse(CLIENT.into(), SERVICE.into(), &SEGMENT).expect("a SYN");
         assert_eq!(syn.addresses, ((CLIENT, 40_000).into(), (SERVICE, 80).into()));
         assert_eq!(syn.header, SEGMENT[..24]);
     }
 
     #[test]
-    fn truncated_syn_is_ignored() {
+    fn truncated_tcp_syn_is_ignored() {
         for length in 0..24 {
             assert!(Syn::parse(CLIENT.into(), SERVICE.into(), &SEGMENT[..length]).is_none());
         }
     }
 
     #[test]
-    fn reset_acknowledges_the_syn_even_if_the_sequence_number_wraps() {
+    fn tcp_reset_acknowledges_the_syn_even_if_the_sequence_number_wraps() {
         let syn = Syn::parse(CLIENT.into(), SERVICE.into(), &SEGMENT).expect("a SYN");
         let expected = [
             0, 80, 0x9c, 0x40, 0, 0, 0, 0, 0, 0, 0, 0, 0x50, 0x14, 0, 0, 0, 0, 0, 0,

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipv6_wildcard_stands_for_each_address_family_of_the_host() {
+    fn publishing_on_the_ipv6_wildcard_address_listens_on_ipv4_and_ipv6() {
         for (address, has_ipv6, expected) in [
             ("[::]:80", true, "[0.0.0.0:80, [::]:80]"),
             ("[::]:80", false, "[0.0.0.0:80]"),

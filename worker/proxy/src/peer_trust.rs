@@ -192,7 +192,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn certificate_is_accepted_only_if_its_task_is_listed_or_newer_than_the_list() {
+    fn task_certificate_is_accepted_only_if_the_task_is_not_revoked() {
         let (mut trust, now) = (PeerTrust::default(), Instant::now());
         trust
             .set_issuers(&[issuer(1).der().to_vec()], now)

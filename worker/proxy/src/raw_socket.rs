@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn packet_with_truncated_header_or_mixed_families_is_not_built() {
+    fn raw_packet_with_a_truncated_header_or_mixed_ip_versions_is_rejected() {
         let (v4, v6) = (IpAddr::from([10, 64, 0, 7]), IpAddr::from([1_u16; 8]));
         assert!(build_packet(Transport::Tcp, v4, v4, &[0; 20]).is_some());
         assert_eq!(build_packet(Transport::Tcp, v4, v4, &[0; 17]), None);

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn task_is_denied_unless_its_image_is_signed_and_is_the_one_in_its_spec() {
+    fn worker_denies_a_task_whose_image_is_unsigned_or_differs_from_its_spec() {
         let directory = tempfile::tempdir().expect("a directory");
         let trust = WorkerTrust::open(directory.path(), None);
         let mut repository = TestRepository::new(0);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn task_uses_the_layers_and_entrypoint_of_its_manifest_instead_of_the_managers_description() {
+    fn worker_takes_layers_and_entrypoint_from_the_signed_manifest() {
         let (mut world, digest) = (world(b"web", b"web"), Digest::of(b"web"));
         assert_eq!(plan(&world).actions, [AgentAction::Derive(digest)]);
         let mut derived = wire_image();
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_with_a_denied_task_tries_other_managers_less_and_less_often() {
+    fn worker_backs_off_when_switching_managers_because_of_bad_trust_metadata() {
         let mut switch = ManagerSwitch::default();
         let due = (0..20_i64).filter(|second| {
             switch.observe(true, second * 1_000);

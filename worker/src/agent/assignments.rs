@@ -352,7 +352,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn image_of_a_stack_cannot_use_an_unpacked_layer_by_claiming_its_diff_id() {
+    fn image_cannot_reuse_another_stacks_cached_layer_by_forging_its_diff_id() {
         let layer = |stack: &str, blob: u8| {
             let mut image = wire_image();
             image.stack = stack.into();

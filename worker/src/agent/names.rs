@@ -118,14 +118,14 @@ mod tests {
     }
 
     #[test]
-    fn service_name_resolves_to_the_task_itself_unless_it_can_reach_other_replicas() {
+    fn service_name_resolves_to_localhost_in_a_task_that_cannot_reach_other_replicas() {
         assert_eq!(names_of("", "", 0), "shop-db-1 shop_db db");
         assert_eq!(names_of("", "", 1), "shop-db-1 shop_db db ledger");
         assert_eq!(names_of("", "", 3), "shop-db-1");
     }
 
     #[test]
-    fn task_with_a_host_name_template_keeps_the_name_of_its_slot() {
+    fn task_with_a_custom_hostname_also_keeps_its_replica_dns_name() {
         assert_eq!(names_of("PG{{.Task.Slot}}", "lan", 3), "pg1.lan pg1 shop-db-1");
     }
 }

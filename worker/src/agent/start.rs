@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn unset_resource_limits_come_from_the_cluster_or_are_left_to_the_launcher() {
+    fn service_without_resource_limits_gets_the_cluster_or_launcher_defaults() {
         let service = wire::ServiceSpec {
             default_limit: Some(wire::Resources {
                 pids: 99,
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn system_directories_are_writable_only_if_read_only_is_false() {
+    fn system_directories_are_writable_only_if_the_service_disables_read_only_mode() {
         for (read_only, expected) in [(None, false), (Some(true), false), (Some(false), true)] {
             let service = wire::ServiceSpec {
                 command: words("/x"),

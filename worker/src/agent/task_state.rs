@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn task_is_interrupted_only_if_its_application_did_not_exit() {
+    fn task_counts_as_interrupted_only_if_the_system_stopped_it() {
         let exited = |cause| TaskLifecycleEvent::Exited {
             exit: exit(cause, false),
             stop_requested: false,

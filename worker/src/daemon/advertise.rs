@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn advertise_address_is_taken_from_the_flag_then_the_join_request_then_the_publish_address() {
+    fn advertise_address_precedence_is_flag_then_join_request_then_publish_address() {
         let data = tempfile::tempdir().expect("a temporary directory");
         for (flags, joined_with, expected) in [
             ("", "", ""),

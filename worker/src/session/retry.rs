@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn reconnect_policy_can_retry_the_most_recently_tried_manager() {
+    fn worker_can_retry_the_same_manager_when_reconnecting() {
         let managers: Vec<String> = ["a", "b", "c"].map(String::from).into();
         for seed in 0..9 {
             let mut retry = ReconnectPolicy::new(seed);

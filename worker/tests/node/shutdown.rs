@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn worker_reports_itself_not_ready_and_its_task_stopped_before_the_host_shuts_down() {
+async fn worker_reports_its_shutdown_to_the_manager_before_the_host_powers_off() {
     if !is_root() {
         return;
     }
@@ -20,7 +20,7 @@ async fn worker_reports_itself_not_ready_and_its_task_stopped_before_the_host_sh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_shutdown_reports_the_task_as_shut_down_and_leaves_no_proxy() {
+async fn host_shutdown_stops_the_proxy_and_reports_tasks_as_shut_down() {
     if !is_root() {
         return;
     }

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn service_whose_replicas_all_ran_on_the_killed_node_is_reported() {
+    fn chaos_report_warns_if_all_replicas_of_a_service_ran_on_the_killed_node() {
         let (first, second) = (("worker-1", 0, None), ("worker-2", 0, None));
         for (replicas, volumes, tasks, expected) in [
             (
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn downtime_that_no_lost_service_explains_gets_general_advice() {
+    fn chaos_report_gives_general_advice_if_it_finds_no_cause_for_the_downtime() {
         let mut result = run(&[("kill-agent", "worker-1", 10..10)], 10..12);
         add_db(&mut result, 1, 1, &[("worker-1", 0, None)]);
         assert_eq!(
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn stopped_service_is_reported_only_if_its_restart_policy_gives_up() {
+    fn chaos_report_warns_about_a_stopped_service_only_if_its_restart_policy_will_not_restart_it() {
         for (condition, expected) in [
             (RestartCondition::None, "db stopped and was not restarted"),
             (RestartCondition::Any, ""),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_check_points_to_restarted_services_without_a_volume() {
+    fn chaos_report_lists_restarted_services_without_volumes_if_the_users_check_command_fails() {
         let mut result = run(&[("kill", "worker-1", 10..20)], 0..0);
         add_db(
             &mut result,

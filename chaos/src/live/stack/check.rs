@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn failed_check_reports_its_status_and_both_output_streams() {
+    async fn failed_check_command_is_reported_with_its_exit_code_stdout_and_stderr() {
         let environment = [("WORD", "lost".to_owned())];
         let result = run("echo $WORD; echo rows >&2; exit 4", &environment)
             .await
@@ -110,12 +110,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn check_that_leaves_a_background_process_still_ends() {
+    async fn check_command_finishes_even_if_it_leaves_a_background_process() {
         assert!(run("sleep 100000 & true", &[]).await.expect("sh runs").has_passed);
     }
 
     #[test]
-    fn missing_script_is_rejected_but_a_shell_command_is_not() {
+    fn check_option_rejects_a_missing_script_file_but_accepts_a_shell_command() {
         validate("./no-such-check.sh").expect_err("the script does not exist");
         validate("cd tests && ./check.sh").expect("only the shell can resolve this");
     }

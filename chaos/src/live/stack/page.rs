@@ -274,7 +274,7 @@ mod tests {
     use crate::live::stack::result::tests::run;
 
     #[test]
-    fn page_shows_the_verdict_and_the_downtime_of_each_fault() {
+    fn html_chaos_report_shows_the_result_and_the_downtime_of_each_fault() {
         let result = run(&[("kill", "worker-1", 10..20)], 10..22);
         let page = render(&result, "bulkhead chaos run failover").into_string();
         for part in [
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn untrusted_text_cannot_add_markup_to_the_page() {
+    fn html_chaos_report_escapes_untrusted_text() {
         const ATTACK: &str = "\"><script>alert(1)</script>";
         let text = || ATTACK.to_owned();
         let mut result = run(&[("kill", ATTACK, 10..20)], 0..0);

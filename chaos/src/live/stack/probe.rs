@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn threshold_without_a_probe_is_rejected() {
+    fn downtime_threshold_is_rejected_if_no_probe_url_is_given() {
         let second = Duration::from_secs(1);
         let mut expect = ScenarioExpectations::default();
         validate(&[], second, &expect).expect("a run may have only a check");

@@ -290,7 +290,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn thresholds_decide_whether_a_run_passes() {
+    fn chaos_run_fails_if_downtime_or_error_rate_exceeds_its_threshold() {
         for (thresholds, outage, expected) in [
             ("{}", 10..15, true),
             ("{}", 10..16, false),
@@ -314,7 +314,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn run_without_failed_requests_fails_if_the_check_or_the_recovery_does() {
+    fn chaos_run_fails_if_the_check_command_fails_or_the_stack_does_not_recover() {
         let mut result = run(&[("kill", "worker-1", 10..20)], 0..0);
         assert!(result.has_passed());
         result.recovery_problem = Some("shop_db has 0 of 1 replicas running".to_owned());

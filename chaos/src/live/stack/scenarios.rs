@@ -80,20 +80,20 @@ mod tests {
     use crate::live::stack::result::tests::nodes;
 
     #[test]
-    fn built_in_scenarios_are_valid_and_have_their_own_names() {
+    fn built_in_chaos_scenarios_are_valid_and_have_unique_names() {
         for (name, _) in BUILT_IN {
             assert_eq!(load_scenario(name).expect(name).name, name);
         }
     }
 
     #[test]
-    fn unknown_scenario_is_rejected_with_the_built_in_names() {
+    fn error_for_an_unknown_chaos_scenario_lists_the_built_in_scenarios() {
         let error = load_scenario("failvoer").expect_err("no such scenario");
         assert!(error.to_string().contains("failover, lose-leader"), "{error}");
     }
 
     #[test]
-    fn scenario_is_repeated_for_each_worker_or_node() {
+    fn chaos_scenario_runs_once_for_each_target_node() {
         for (name, expected) in [
             ("lose-leader", "leader"),
             ("failover", "leader worker-1, leader worker-2"),

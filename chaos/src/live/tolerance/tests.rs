@@ -50,7 +50,7 @@ fn add_task(run: &mut ChaosRunResult, node: &str, start_ms: u64, gone_ms: Option
 }
 
 #[test]
-fn task_may_stop_only_if_its_worker_crashed_or_was_silent_for_the_node_timeout() {
+fn chaos_run_accepts_a_stopped_task_only_if_its_worker_crashed_or_timed_out() {
     let twice = [("pause", "w1", 10_000, 16_000), ("isolate", "w1", 18_000, 24_000)];
     let apart = [("pause", "w1", 1_000, 7_000), ("isolate", "w1", 18_000, 24_000)];
     let cases: [(&[Fault], u64, u64, bool); 12] = [
@@ -76,7 +76,7 @@ fn task_may_stop_only_if_its_worker_crashed_or_was_silent_for_the_node_timeout()
 }
 
 #[test]
-fn election_is_required_only_after_the_loss_of_the_leader_or_the_quorum() {
+fn chaos_run_expects_an_election_only_after_losing_the_leader_or_the_quorum() {
     let both_followers = [("kill", "m2", 20_000, 25_000), ("pause", "m3", 20_000, 25_000)];
     let cases: [(&[Fault], bool); 8] = [
         (&[], false),
@@ -97,7 +97,7 @@ fn election_is_required_only_after_the_loss_of_the_leader_or_the_quorum() {
 }
 
 #[test]
-fn manager_may_fail_a_request_only_during_its_own_outage_or_a_failover() {
+fn chaos_run_accepts_a_failed_api_request_only_during_a_manager_outage_or_failover() {
     let request = [FailedApiRequest {
         manager: 1,
         sent_us: 21_000_000,
@@ -119,7 +119,7 @@ fn manager_may_fail_a_request_only_during_its_own_outage_or_a_failover() {
 }
 
 #[test]
-fn request_to_a_service_may_fail_only_until_traffic_can_avoid_the_failed_worker() {
+fn chaos_run_accepts_failed_service_requests_only_shortly_after_a_worker_fails() {
     let cases: [(Fault, &[&str], bool); 5] = [
         (("disconnect", "w1", 5_000, 30_000), &["w1", "w2"], true),
         (("disconnect", "w2", 20_000, 30_000), &["w1", "w2"], true),

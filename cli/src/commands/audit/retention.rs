@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_that_dropped_recent_records_gets_a_warning_that_names_its_busiest_actor() {
+    fn audit_command_warns_if_recent_records_were_dropped_and_names_the_most_active_user() {
         let record = |actor: &str| AuditRecord {
             actor: actor.into(),
             ..Default::default()

@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_verification_reports_managers_whose_latest_record_hash_cannot_be_compared() {
+    fn audit_verify_reports_managers_whose_log_it_could_not_compare() {
         let (log, heads) = log(6, 2);
         let silent = ReportedAuditChainHead {
             who: "manager-2".into(),

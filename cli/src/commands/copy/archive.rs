@@ -252,7 +252,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn archive_that_does_not_match_the_request_is_rejected() {
+    fn archive_from_a_worker_is_rejected_if_it_does_not_match_the_cp_request() {
         let valid = ["log/", "log/a/", "log/a/b", "log/c -> a/b", "log/d"];
         assert_eq!(read(&archive(&valid), Some("log")).map(|all| all.len()), Ok(5));
         let huge_name = format!("log/{}", "x".repeat(20_000));
@@ -290,7 +290,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn export_of_a_malicious_or_truncated_volume_stops_without_an_end_marker() {
+    fn export_of_a_malicious_or_truncated_volume_produces_an_incomplete_archive() {
         let complete = archive(&["./", "a"]);
         for input in [
             &archive(&["./", "a", "../b"])[..],

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_update_unpins_the_image_only_if_the_client_resolved_the_tag_again() {
+    fn docker_api_service_update_changes_the_pinned_image_only_if_the_client_sends_a_new_digest() {
         let current = ServiceSpec {
             name: "web".into(),
             image_name: "web:1".into(),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_update_keeps_the_restart_window_and_existing_spread_preferences() {
+    fn docker_api_service_update_keeps_settings_that_docker_clients_do_not_send() {
         let mut current = ServiceSpec {
             name: "web".into(),
             image_name: "web:1".into(),

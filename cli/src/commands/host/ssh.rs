@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn destination_that_is_an_ssh_option_is_rejected() {
+    fn ssh_destination_that_starts_with_a_dash_is_rejected() {
         assert!(destination("root@server1").is_ok());
         for text in ["", "-oProxyCommand=id", "a b", "a\n"] {
             assert!(destination(text).is_err(), "{text:?}");

@@ -311,7 +311,7 @@ mod tests {
     use bulkhead_proto::limits;
 
     #[test]
-    fn image_output_does_not_overwrite_an_existing_file() {
+    fn saving_an_image_does_not_overwrite_an_existing_file() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("x.tar");
         write_new(&path, b"one").expect("a new file");

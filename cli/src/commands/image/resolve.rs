@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_tag_is_pulled_again_as_its_policy_requires() {
+    fn pull_policy_decides_whether_an_existing_image_tag_is_pulled_again() {
         for (policy, expected) in [
             ("always", Pull),
             ("missing", Keep),
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn default_policy_checks_a_pulled_image_but_not_a_loaded_one() {
+    fn default_pull_policy_refreshes_registry_images_but_not_images_loaded_from_a_file() {
         assert_eq!(decide("web:1", &stored("web:1", true), None, 0), TryPull);
         assert_eq!(decide("web:1", &stored("web:1", false), None, 0), Keep);
     }

@@ -120,7 +120,7 @@ fn policy_permission_for_http_connect_applies_only_to_the_port_it_names() {
 }
 
 #[test]
-fn permission_without_a_port_gets_the_only_published_port_and_is_rejected_if_there_are_several() {
+fn policy_permission_without_a_port_defaults_to_the_only_published_port() {
     for (targets, expected) in [
         (&[][..], Some(80)),
         (&[8080, 8080], Some(8080)),
@@ -160,7 +160,7 @@ fn all_errors_in_a_policy_file_are_reported_together() {
 }
 
 #[test]
-fn suggested_policy_allows_only_observed_traffic() {
+fn policy_generated_from_traffic_statistics_allows_only_the_observed_requests() {
     let seen = |caller: &str, request: &str, passed| TrafficStats {
         source: caller.into(),
         destination: "api".into(),

@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replica_that_was_already_stable_is_not_monitored_again() {
+    async fn cli_does_not_wait_again_for_a_replica_that_is_already_stable() {
         let one = service(spec("a", 1), UpdateState::Unspecified);
         let mut item = task(1, 1, TaskState::Running, "a");
         let running = Task {

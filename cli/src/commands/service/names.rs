@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn name_flags_of_update_change_what_those_of_create_have_set() {
+    fn service_update_flags_change_the_hostname_dns_and_group_settings() {
         let mut spec = ServiceSpec::default();
         let create = "create --hostname db --domainname lan --host a:192.0.2.1 --host b:::1 --dns 192.0.2.53 \
                       --dns-search a.example --dns-option ndots:2 --group audio";

@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn words_after_the_image_are_arguments_of_the_entrypoint() {
+    fn arguments_after_the_image_name_are_passed_to_the_entrypoint() {
         let cases: [(&str, &[&str], &[&str]); 8] = [
             ("web:1", &[], &[]),
             ("web:1 sh -c 'a b'", &[], &["sh", "-c", "a b"]),
@@ -636,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_without_the_expected_effect_get_a_note() {
+    fn docker_flags_that_behave_differently_in_bulkhead_print_a_note() {
         for (line, expected) in [
             ("web:1 --read-only=true", Some("--read-only follows the image")),
             ("web:1 -- --read-only", None),
@@ -655,7 +655,7 @@ mod tests {
     }
 
     #[test]
-    fn update_flags_of_docker_change_single_list_entries() {
+    fn service_update_add_and_rm_flags_change_individual_list_entries() {
         let spec = |flags: &str| created(&format!("--name web {flags}")).expect(flags);
         for (before, change, after) in [
             ("web:1 a", "--args \"-c 'b c'\"", "web:1 -c 'b c'"),

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn build_values_that_look_like_options_stay_values() {
+    fn build_arguments_that_start_with_a_dash_are_not_parsed_as_builder_options() {
         let text = r#"
 services:
   web:

@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn flag_changes_or_removes_only_its_own_limit() {
+    fn stack_limit_flag_changes_only_the_limit_that_it_names() {
         let first = apply(
             "--memory 1g --replicas 0 --ports 443,8000-8099 --max-priority -5",
             StackLimits::default(),

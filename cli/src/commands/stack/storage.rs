@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn seeded_volume_is_placed_where_all_its_services_can_run() {
+    fn volume_initialized_from_a_local_directory_is_created_on_a_node_that_all_its_services_can_use() {
         let change = |volume: &str, nodes: &str| StackChange {
             after: Some(mounting(volume, "/data")),
             placement: Some(Placement {
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn anonymous_volumes_include_those_of_the_image() {
+    fn volumes_declared_by_the_image_are_listed_as_anonymous_volumes() {
         let image = Image {
             config: Some(ImageConfig {
                 volumes: vec!["/data".into()],

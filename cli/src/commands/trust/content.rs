@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_is_not_signed_if_the_manager_returns_another_digest_than_the_user_named() {
+    fn cli_refuses_to_sign_if_the_manager_returns_a_different_image_digest() {
         let (named, other) = (Digest::of(b"named"), Digest::of(b"other"));
         let origin = |digest: Digest| {
             let image = Image {

@@ -288,7 +288,7 @@ async fn join_secret_is_not_sent_to_server_with_wrong_root_ca() {
 }
 
 #[tokio::test]
-async fn join_token_for_retired_root_ca_is_reported_as_outdated() {
+async fn join_token_issued_before_a_root_ca_rotation_is_reported_as_outdated() {
     let (old, mut now) = (FakeManager::new(Role::Worker), FakeManager::new(Role::Worker));
     let other = FakeManager::new(Role::Worker).authority;
     now.retired_roots = [other, old.authority.clone()]

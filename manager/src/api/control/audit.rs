@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn read_is_recorded_again_only_for_another_user_or_target_or_after_an_hour() {
+    fn repeated_read_is_audited_at_most_once_per_hour_for_each_user_and_object() {
         let note = |action: AuditAction, actor: &str, detail: &str| AuditNote {
             action: action.into(),
             actor: actor.into(),

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recovery_key_is_replaced_only_with_replace_flag() {
+    fn existing_backup_recovery_key_is_overwritten_only_with_the_replace_flag() {
         let public = || {
             let key = Key::generate(&SystemEntropy).expect("random");
             key.public().to_vec()

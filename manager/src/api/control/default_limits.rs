@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn default_limit_applies_only_without_an_own_limit_and_covers_the_reservation() {
+    fn cluster_default_memory_limit_applies_only_to_services_without_their_own_limit() {
         for (limit, reserved, expected) in [(0, 0, Some(100)), (0, 300, Some(300)), (500, 0, None)] {
             let spec = ServiceSpec {
                 limit: Some(memory(limit)),

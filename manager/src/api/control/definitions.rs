@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn update_is_denied_unless_key_holders_have_signed_its_definition() {
+    fn service_update_is_denied_unless_the_new_definition_is_signed() {
         update(spec("next"), NOW).expect("it is signed");
         let status = update(spec("evil"), NOW).expect_err("it is not signed");
         assert_error(&status, Code::NotSigned, "is not signed", "trust sign");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn definition_is_dropped_if_a_config_has_other_content() {
+    fn signed_service_definition_is_invalid_if_a_config_has_different_content() {
         let config = |id: u8, value: &str| Config {
             id: vec![id; 16],
             name: format!("page-{id}"),

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn discovery_api_serves_a_task_only_if_its_service_enables_it_and_the_request_comes_from_its_node() {
+    fn discovery_api_is_available_only_to_tasks_whose_service_enables_it() {
         let placed = |id: u8, service: u8| {
             task(id, service, |task| {
                 task.node_id = vec![1; 16];

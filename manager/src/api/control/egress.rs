@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn new_rule_for_a_cluster_host_is_rejected_unless_the_port_is_published_or_granted() {
+    fn egress_rule_for_a_cluster_node_is_rejected_unless_the_port_is_published_or_granted() {
         let mut state = cluster();
         commit(
             &mut state,
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_has_a_hint_only_if_it_is_the_lookup_of_a_service_on_another_network() {
+    fn failed_dns_lookup_gets_a_hint_only_if_the_service_is_on_another_network() {
         let state = cluster();
         for (destination, port, has_hint) in [("db", 0, true), ("db", 80, false), ("example.com", 0, false)] {
             let stats = TrafficStats {
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn hint_for_denied_traffic_names_the_key_or_command_that_allows_it() {
+    fn hint_for_a_denied_connection_shows_how_to_allow_it() {
         use DenialReason::{BlockedAddress, ClusterHost, Unspecified};
         let state = cluster();
         for (source, destination, port, reason, expected) in [

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn storing_other_content_moves_the_name_and_keeps_the_old_image() {
+    fn loading_a_new_image_under_an_existing_tag_moves_the_tag_and_keeps_the_old_image() {
         for origin in [ImageOrigin::Pulled, ImageOrigin::Loaded] {
             let mut state = state([]);
             store(&mut state, 1, 1, origin).expect("the name is free");
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn staged_image_does_not_move_the_name() {
+    fn image_uploaded_for_a_deployment_does_not_move_the_tag_until_the_deployment_commits() {
         let mut state = state([image(1, "web:1")]);
         let staged = Image::of(&image(2, "web:1")).expect("an image").clone();
         let plan = plan_store(&state, &staged, ImageOrigin::Loaded, ImageNaming::Staged, 0);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn name_that_moves_back_reuses_the_superseded_image() {
+    fn moving_a_tag_back_to_an_earlier_image_reuses_the_stored_image() {
         let mut state = state([]);
         store(&mut state, 1, 1, ImageOrigin::Pulled).expect("the name is free");
         store(&mut state, 2, 2, ImageOrigin::Pulled).expect("the name moves");
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn pull_replaces_a_loaded_image_only_with_force() {
+    fn pull_overwrites_a_manually_loaded_image_only_with_the_force_flag() {
         let mut state = state([image(1, "web:1")]);
         let same = store(&mut state, 2, 1, ImageOrigin::Pulled).expect("the same content");
         assert_eq!((same.id, same.pulled), (vec![1; 16], false));
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn pulled_image_that_is_also_loaded_manually_is_not_deleted_by_the_cleanup_of_pulled_images() {
+    fn image_garbage_collection_keeps_a_pulled_image_that_was_also_loaded_manually() {
         let mut state = state([]);
         let pulled = store(&mut state, 1, 1, ImageOrigin::Pulled).expect("the name is free");
         apply_plan(

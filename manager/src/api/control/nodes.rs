@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn alarm_about_a_copied_node_key_can_be_cleared_only_for_a_manager() {
+    fn cloned_node_alarm_can_be_cleared_only_for_a_manager() {
         let mut state = state([
             with_clone(node(1, "one", Role::Worker), 7),
             with_clone(node(2, "boss", Role::Manager), 8),

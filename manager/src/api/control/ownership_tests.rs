@@ -200,7 +200,7 @@ fn error_for_an_object_of_another_stack_is_the_same_as_for_a_missing_object() {
 }
 
 #[test]
-fn deployer_cannot_mount_or_create_volumes_outside_of_its_prefix() {
+fn deployer_can_use_only_volumes_with_the_name_prefix_of_its_stack() {
     for source in [
         "billing_data-{{.Task.Slot}}",
         "shop{{.Task.Slot}}_data",
@@ -215,7 +215,7 @@ fn deployer_cannot_mount_or_create_volumes_outside_of_its_prefix() {
 }
 
 #[test]
-fn secret_of_no_stack_needs_a_cluster_wide_binding() {
+fn secret_outside_any_stack_requires_a_cluster_wide_role() {
     let bindings = [
         RoleBinding::new(UserRole::Deployer, "shop"),
         RoleBinding::new(UserRole::Viewer, ""),
@@ -248,7 +248,7 @@ fn deployer_cannot_create_a_service_outside_of_its_stack() {
 }
 
 #[test]
-fn deployer_cannot_take_a_name_of_another_stack_a_future_stack_or_no_stack() {
+fn deployer_cannot_create_objects_with_names_outside_its_stack() {
     for name in [
         "billing_conf",
         "billing_new",
@@ -268,7 +268,7 @@ fn deployer_cannot_take_a_name_of_another_stack_a_future_stack_or_no_stack() {
 }
 
 #[test]
-fn denial_of_a_name_does_not_reveal_whether_its_stack_exists() {
+fn error_for_a_forbidden_name_does_not_reveal_whether_the_other_stack_exists() {
     let [existing, missing] = [cluster(), state([])].map(|mut state| {
         store_config(&mut state, &deployer("shop"), "", "billing_conf", 30).expect_err("denied")
     });
@@ -276,7 +276,7 @@ fn denial_of_a_name_does_not_reveal_whether_its_stack_exists() {
 }
 
 #[test]
-fn stack_cannot_replace_a_value_of_another_owner_even_if_an_admin_deploys_it() {
+fn stack_cannot_overwrite_another_stacks_secret_even_if_an_admin_deploys_it() {
     let mut state = cluster();
     store_config(&mut state, &admin(), "", "common", 30).expect("a config of no stack");
     store_config(&mut state, &admin(), "billing", "custom", 31).expect("a name without a prefix");
@@ -290,7 +290,7 @@ fn stack_cannot_replace_a_value_of_another_owner_even_if_an_admin_deploys_it() {
 }
 
 #[test]
-fn prefix_gives_a_new_object_an_owner_only_if_that_stack_exists() {
+fn name_prefix_assigns_an_object_to_a_stack_only_if_that_stack_exists() {
     for (name, owner) in [("billing_new", "billing"), ("db_password", "")] {
         let mut state = cluster();
         store_config(&mut state, &admin(), "", name, 30).expect(name);
@@ -330,7 +330,7 @@ fn error_for_the_id_of_another_stacks_object_does_not_name_the_object() {
 }
 
 #[test]
-fn id_that_another_stack_chose_does_not_match_a_missing_name() {
+fn object_id_chosen_by_another_stack_cannot_impersonate_a_missing_name() {
     let name = id_text(&SECRET)[..16].to_owned();
     let created = create_service(&mut cluster(), &admin(), |spec| {
         (spec.stack, spec.name) = (String::new(), "web".into());
@@ -356,7 +356,7 @@ fn deployer_cannot_create_a_network_for_another_stack() {
 }
 
 #[test]
-fn replacement_and_key_of_a_volume_belong_to_the_stack_of_the_volume() {
+fn volume_copy_and_encryption_key_belong_to_the_same_stack_as_the_volume() {
     let request = CreateVolumeRequest {
         volume_id: vec![30; 16],
         name: "copy".into(),
@@ -434,7 +434,7 @@ fn service_cannot_depend_on_a_service_that_its_deployer_may_not_read() {
 }
 
 #[test]
-fn image_of_a_stack_shadows_the_clusters_image_only_for_that_stack() {
+fn stack_specific_image_overrides_a_cluster_image_only_for_that_stack() {
     for (owner, expected) in [("shop", [30; 16]), ("billing", [1; 16])] {
         let own = Image {
             id: vec![30; 16],

@@ -70,7 +70,7 @@ async fn check_call(cluster: &TwoStacks, channel: &Channel, call: Call, is_allow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_rpc_called_as_every_role_inside_and_outside_its_scope_matches_the_table() {
+async fn every_rpc_allows_exactly_the_roles_listed_in_the_permission_table() {
     let cluster = TwoStacks::start().await;
     let mut differences = Vec::new();
     // The methods that need no certificate ignore roles, and the local service is not on the network.
@@ -97,7 +97,7 @@ async fn every_rpc_called_as_every_role_inside_and_outside_its_scope_matches_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn generic_rpcs_called_as_every_role_match_the_table_for_every_object_kind() {
+async fn list_and_remove_rpcs_follow_the_permission_table_for_every_object_kind() {
     let cluster = TwoStacks::start().await;
     for (number, bindings) in all_bindings().into_iter().enumerate() {
         let channel = cluster.user(&format!("user-{number}"), bindings.clone()).await;
@@ -158,7 +158,7 @@ async fn object_of_another_stack_gives_the_same_error_as_a_missing_object() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn list_of_each_kind_shows_the_canary_to_a_viewer_of_the_cluster_but_not_to_the_user_of_a_stack() {
+async fn objects_of_another_stack_are_listed_for_a_cluster_viewer_but_not_for_a_stack_user() {
     let cluster = TwoStacks::start().await;
     let viewer = cluster
         .user("viewer", vec![RoleBinding::new(UserRole::Viewer, "")])
@@ -184,7 +184,7 @@ async fn list_of_each_kind_shows_the_canary_to_a_viewer_of_the_cluster_but_not_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn denials_by_the_layer_and_by_a_handler_are_recorded_in_the_audit_log() {
+async fn permission_denials_are_recorded_in_the_audit_log() {
     let cluster = TwoStacks::start().await;
     let channel = cluster.deployer().await;
     let deploy = requests::about_stack(&cluster, &channel, Method::ControlDeployStack, OTHER_STACK).await;

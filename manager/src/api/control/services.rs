@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn moved_tag_changes_only_specs_that_are_not_pinned() {
+    fn moving_an_image_tag_does_not_affect_services_pinned_to_a_digest() {
         let mut old = Image::of(&image(1, "web:1")).expect("an image").clone();
         old.superseded = true;
         let state = state([old.into_object(), image(3, "web:1"), secret(2, "db")]);

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn request_that_was_planned_before_the_stack_had_limits_is_planned_again() {
+    fn request_is_rechecked_if_stack_limits_were_added_while_it_was_in_progress() {
         let mut state = state([]);
         let plan = plan_service(&state, 1).expect("there are no limits");
         limit_to_three_replicas(&mut state);

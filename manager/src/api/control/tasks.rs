@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upstream_of_another_stack_is_reported_as_missing_unless_it_allows_the_client() {
+    fn service_in_another_stack_appears_missing_unless_it_allows_the_client() {
         let state = state([
             service(1, "billing_closed", 1, |spec| spec.stack = "billing".into()),
             service(2, "billing_open", 1, |spec| {

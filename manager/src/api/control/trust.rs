@@ -134,7 +134,7 @@ mod tests {
     use crate::testing::InitialCluster;
 
     #[test]
-    fn user_of_one_stack_gets_the_top_level_roles_but_not_the_role_that_lists_other_stacks() {
+    fn stack_user_cannot_download_trust_metadata_that_lists_other_stacks() {
         let InitialCluster { state, ring, .. } = InitialCluster::new(1_700_000_000_000);
         let fetch = |stack: &str, root_version| {
             let access = UserAccess::new("ci", &[RoleBinding::new(UserRole::Viewer, stack)]);

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn task_events_belong_to_the_stack_that_the_service_id_had_at_the_time() {
+    fn task_events_stay_with_their_stack_when_a_service_id_is_reused() {
         let service = |stack: &str| testing::service(1, "web", 1, |spec| spec.stack = stack.into());
         let event = |index, object: Object, change: fn(ObjectKey, Arc<Object>) -> ObjectChange| {
             let key = object.object.as_ref().and_then(|object| object.key());
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_stream_filters_events_by_object_kind_and_still_advances_its_log_index() {
+    fn filtered_watch_stream_reports_progress_even_if_no_event_matches() {
         let service = put(4, Service::default());
         let messages = admin_batches(&[secret(3, 1), service], &[Kind::Service], 9);
         assert_eq!(
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_stream_does_not_advance_its_log_index_until_a_whole_transaction_is_sent() {
+    fn watch_stream_reports_progress_only_after_a_complete_transaction() {
         let large = MAX_BATCH_BYTES / 2 + 1;
         let messages = admin_batches(&[secret(5, large), secret(5, large), secret(6, large)], &[], 6);
         let indexes: Vec<u64> = messages.iter().map(|message| message.index).collect();

@@ -26,7 +26,7 @@ fn transaction(change: impl FnOnce(&mut Transaction)) -> Vec<u8> {
 }
 
 #[test]
-fn leader_accepts_a_forwarded_transaction_only_if_it_is_a_valid_client_transaction() {
+fn leader_validates_transactions_forwarded_by_followers() {
     assert_eq!(check_forwarded(&transaction(|tx| tx.at = 7)), Ok(7));
     let rejected = [
         transaction(|tx| tx.term = 3),

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn flood_from_many_addresses_uses_bounded_memory_and_does_not_limit_members() {
+    fn rate_limiter_uses_bounded_memory_during_a_flood_from_many_addresses() {
         let mut limiter = MethodLimiter::new(Method::EnrollmentGetManagers.budget());
         let admitted = (0..100_000).filter(|number| limiter.admit(address(*number), false, NOW).is_some());
         assert!(admitted.count() < 10_000);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn one_thousand_concurrent_calls_of_legitimate_loads_are_not_delayed() {
+    fn rate_limiter_does_not_delay_a_thousand_legitimate_concurrent_requests() {
         let loads = [
             (Method::EnrollmentEnroll, address(1), false),
             (Method::DispatcherCertifyTasks, CALLER, false),

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_role_change_the_certificate_for_the_old_role_stays_valid_only_for_a_standby() {
+    fn certificate_issued_before_a_role_change_is_rejected_unless_it_is_a_standby_certificate() {
         let key = KeyId::from_bytes([7; 32]);
         let check = |record: WireRole, role: Role, want: CallerKeyStatus| {
             let node = Node {

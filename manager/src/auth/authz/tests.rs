@@ -393,7 +393,7 @@ async fn request_with_a_replaced_node_key_is_denied_and_audited_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reenrollment_with_an_outdated_node_key_raises_an_alarm_only_if_the_caller_holds_that_key() {
+async fn reenrollment_with_an_old_node_key_raises_a_clone_alarm_only_with_proof_of_that_key() {
     let manager = TestManager::start().await;
     let worker = manager.add_node(Role::Worker, "worker-1").await;
     let grace = i64::try_from(limits::SUPERSEDED_GRACE.as_millis()).expect("short");

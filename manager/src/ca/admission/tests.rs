@@ -268,7 +268,7 @@ fn join_is_pending_until_approved() {
 }
 
 #[test]
-fn admitted_node_can_repeat_its_join_request_after_the_join_token_is_deleted() {
+fn joined_node_can_retry_its_join_request_after_the_token_is_deleted() {
     let mut state = state();
     let csr = csr();
     let join_request = |role| request(1, role, csr.clone());

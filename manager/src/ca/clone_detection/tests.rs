@@ -38,7 +38,7 @@ fn id(key: &NodeKey) -> KeyId {
 }
 
 #[test]
-fn first_use_of_a_new_node_key_invalidates_the_nodes_older_keys_for_that_role() {
+fn first_use_of_a_new_node_key_revokes_the_nodes_older_keys() {
     const W: Role = Role::Worker;
     const M: Role = Role::Manager;
     const S: Role = Role::Standby;
@@ -114,7 +114,7 @@ fn list_of_replaced_node_keys_has_size_limit_and_its_entries_expire() {
 }
 
 #[test]
-fn connection_with_a_replaced_key_raises_a_key_copy_alarm_only_after_the_grace_period() {
+fn use_of_a_replaced_node_key_raises_a_clone_alarm_only_after_the_grace_period() {
     let grace = millis(limits::SUPERSEDED_GRACE);
     let key = SupersededKey {
         at: AT,
@@ -163,7 +163,7 @@ fn cloned(role: WireRole) -> (State, ClonedNodeReport) {
 }
 
 #[test]
-fn copied_key_quarantines_a_worker_but_only_raises_an_alarm_for_a_manager() {
+fn cloned_worker_is_quarantined_but_a_cloned_manager_only_raises_an_alarm() {
     for (role, quarantined) in [
         (WireRole::Worker, true),
         (WireRole::Standby, true),

@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn withdrawing_consent_reconciles_the_services_of_that_stack() {
+    fn unsharing_an_object_triggers_reconciliation_of_the_affected_services() {
         let mut secret = Secret {
             id: vec![9; 16],
             name: "billing_key".into(),

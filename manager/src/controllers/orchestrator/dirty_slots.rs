@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replica_slot_queued_for_reconciliation_is_dequeued_only_once() {
+    fn replica_queued_twice_for_reconciliation_is_reconciled_once() {
         let mut dirty = SlotsToReconcile::default();
         assert!(dirty.is_empty());
         [7, 2, 9, 2].into_iter().for_each(|slot| dirty.add(slot));

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_policy_condition_applies_only_if_the_application_itself_exited() {
+    fn restart_condition_is_ignored_if_the_task_was_stopped_by_the_system() {
         use RestartCondition::{Any, None, OnFailure, Unspecified};
         use TaskState::{Complete, Failed, Lost, Rejected, Shutdown};
         for (condition, state, expected) in [
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn task_stopped_by_its_host_is_always_replaced_and_uses_up_no_restart_attempt() {
+    fn task_stopped_by_a_host_shutdown_is_replaced_without_counting_as_a_restart_attempt() {
         for condition in [
             RestartCondition::Any,
             RestartCondition::OnFailure,
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_count_resets_after_a_long_uptime_and_a_one_off_task_is_never_restarted() {
+    fn restart_count_resets_after_the_restart_window_and_one_off_tasks_never_restart() {
         let terminated = |state: TaskState, ran_ms: i64| wire::Task {
             node_id: vec![1; 16],
             restarts: 2,

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replacement_task_has_a_new_id_and_the_key_of_its_slot() {
+    fn replacement_task_gets_a_new_id_but_keeps_the_virtual_ip_of_its_replica() {
         let key = |id: &[u8]| SlotKey::of_task(id.try_into().expect("a task id"));
         let [first, replacement, neighbor] =
             [(1, 1), (1, 2), (2, 1)].map(|(slot, attempt)| id(&[7; 16], slot, attempt));

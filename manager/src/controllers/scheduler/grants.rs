@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_allows_a_host_directory_does_not_thereby_allow_host_networking() {
+    fn allowing_a_host_directory_on_a_node_does_not_allow_host_networking() {
         let request = HostAccessRequest {
             resource: HostAccess::Network,
             granted_on: vec![vec![]],

@@ -352,7 +352,7 @@ fn ready_node_that_reports_a_shutdown_gets_no_task() {
 }
 
 #[test]
-fn hostname_constraint_matches_no_node_if_the_service_uses_secrets() {
+fn service_with_secrets_cannot_be_placed_by_self_reported_hostname() {
     let mut claimant = node(1, 400);
     claimant.description.as_mut().expect("described").hostname = "vault".into();
     let mut wanted = service(9, 1, &[]);

@@ -307,7 +307,7 @@ mod tests {
 
     /// The transactions of a plan are proposed concurrently, and each may be rejected.
     #[test]
-    fn task_and_its_volume_are_assigned_to_the_same_node_even_if_only_some_assignments_are_committed() {
+    fn task_and_its_volume_get_the_same_node_even_if_scheduling_is_split_across_transactions() {
         let mut state = cluster_with_pending_tasks(&["data"], 3);
         let volume = Volume {
             id: vec![7; 16],
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_number_placeholder_in_a_volume_name_matches_only_numbers() {
+    fn task_slot_placeholder_in_a_volume_name_matches_only_digits() {
         let [mount, plain] = &mounts(&["a-{{.Task.Slot}}-z", "a-1-z"])[..] else {
             panic!("two")
         };

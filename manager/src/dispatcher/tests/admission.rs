@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn worker_whose_key_is_newer_than_the_backup_can_reenroll_in_the_restored_cluster() {
+async fn worker_that_renewed_its_key_after_the_backup_can_rejoin_the_restored_cluster() {
     let manager = TestManager::start().await;
     let one = manager.add_node(Role::Worker, "one").await;
     let listed = one.current().certificate.clone();

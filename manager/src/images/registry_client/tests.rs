@@ -116,7 +116,7 @@ async fn client_for_public_registries_does_not_connect_to_the_managers_host() {
 }
 
 #[tokio::test]
-async fn restricted_pull_does_not_take_a_blob_of_another_stack_from_the_store() {
+async fn pull_by_a_deployer_does_not_reuse_a_cached_blob_of_another_stack() {
     // The attacker's registry has only the manifest.
     let (remote, _serving) = serve(|_, request| match request.uri().path().contains("/manifests/") {
         true => reply(200, &[], manifest()),
@@ -221,7 +221,7 @@ async fn pull_keeps_only_the_platforms_that_a_publisher_has_signed() {
 }
 
 #[tokio::test]
-async fn signature_is_found_through_the_referrers_api_or_its_tag_but_only_for_the_expected_key() {
+async fn cosign_signature_is_found_through_the_referrers_api_or_the_fallback_tag() {
     let (publisher, stranger) = (
         Ed25519Signer::from_seed(&[1; 32]),
         Ed25519Signer::from_seed(&[2; 32]),
@@ -296,7 +296,7 @@ async fn pull(transfer: &ImageTransfer) -> Result<Image, RemoteRegistryError> {
 }
 
 #[tokio::test]
-async fn pull_of_an_index_stores_each_supported_platform_that_the_registry_has() {
+async fn pulling_a_multi_platform_image_stores_every_supported_platform() {
     let listed = ["s390x", "arm64", "amd64"];
     for (available, expected) in [
         (&listed[..], Some("linux/amd64 linux/arm64")),

@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn without_measurements_from_other_managers_a_clock_is_trusted_only_if_it_matches_the_local_one() {
+    fn clock_is_compared_with_the_local_clock_if_no_other_manager_responds() {
         let clocks = ClockMonitor::default();
         let now = Duration::from_secs(100);
         assert_eq!(clocks.ahead_of_median_ms(60_000, now), None);

@@ -42,7 +42,7 @@ fn expiring_roles(cluster: &TestCluster, access: &UserAccess) -> Vec<String> {
 }
 
 #[test]
-fn new_cluster_has_a_repository_that_needs_no_step_until_the_timestamp_is_due() {
+fn new_tuf_repository_needs_no_maintenance_until_its_timestamp_is_due() {
     let mut cluster = TestCluster::new();
     assert_eq!((cluster.is_signed(PATH), cluster.maintain()), (Ok(false), 0));
     let snapshot = file(&cluster.state, role::SNAPSHOT).cloned();
@@ -52,7 +52,7 @@ fn new_cluster_has_a_repository_that_needs_no_step_until_the_timestamp_is_due() 
 }
 
 #[test]
-fn cluster_without_a_repository_gets_one_that_lists_the_images_of_its_services() {
+fn existing_cluster_gets_a_tuf_repository_that_lists_its_images() {
     let mut cluster = TestCluster::new();
     let files = cluster.state.all::<TrustFile>().map(delete).collect();
     cluster.commit_changes(files);
@@ -65,7 +65,7 @@ fn cluster_without_a_repository_gets_one_that_lists_the_images_of_its_services()
 }
 
 #[test]
-fn entries_are_removed_with_their_image_and_other_content_is_kept() {
+fn deleting_an_image_removes_only_its_own_tuf_entries() {
     let mut cluster = TestCluster::new();
     let paths = image_paths(&image()).expect("a valid name");
     cluster.sign_as_managers(add_path);
@@ -82,7 +82,7 @@ fn entries_are_removed_with_their_image_and_other_content_is_kept() {
 }
 
 #[test]
-fn cluster_that_was_off_for_40_days_or_until_every_role_expired_recovers_unattended() {
+fn trust_metadata_is_renewed_automatically_after_a_long_cluster_outage() {
     for days in [40, 1_000] {
         let mut cluster = TestCluster::new();
         cluster.sign_as_managers(add_path);
@@ -95,7 +95,7 @@ fn cluster_that_was_off_for_40_days_or_until_every_role_expired_recovers_unatten
 }
 
 #[test]
-fn status_warns_30_days_before_a_role_of_key_holders_expires_and_they_can_renew_it_afterwards() {
+fn cluster_status_warns_30_days_before_offline_signed_metadata_expires() {
     let mut cluster = TestCluster::new();
     cluster.sign_as_managers(add_path);
     cluster.move_to_key_holders();
@@ -119,7 +119,7 @@ fn status_warns_30_days_before_a_role_of_key_holders_expires_and_they_can_renew_
 }
 
 #[test]
-fn exposed_key_is_replaced_in_every_role_and_hash_bin_while_the_managers_hold_the_root() {
+fn leader_replaces_the_tuf_key_of_a_removed_manager_automatically() {
     let mut cluster = TestCluster::new();
     cluster.sign_as_managers(|editor| {
         let mut paths = (0..300).map(|number| format!("services/web/@{number}"));
@@ -153,7 +153,7 @@ fn exposed_key_is_replaced_in_every_role_and_hash_bin_while_the_managers_hold_th
 }
 
 #[test]
-fn exposed_key_is_reported_until_the_key_holders_replace_it() {
+fn compromised_manager_tuf_key_is_reported_until_it_is_rotated() {
     let mut cluster = TestCluster::new();
     cluster.move_to_key_holders();
     add_new_key(&mut cluster);
@@ -224,7 +224,7 @@ fn worker_with_newer_metadata_than_the_backup_accepts_the_restored_repository() 
 }
 
 #[test]
-fn file_of_a_role_is_removed_with_its_delegation() {
+fn removing_a_tuf_delegation_deletes_its_metadata_file() {
     let mut cluster = TestCluster::new();
     cluster.move_to_key_holders();
     let removal = cluster.request(&[1, 2], |editor| editor.remove_delegation("stack-shop"));
@@ -234,7 +234,7 @@ fn file_of_a_role_is_removed_with_its_delegation() {
 }
 
 #[test]
-fn renewals_are_not_audited_but_a_new_root_is() {
+fn tuf_root_changes_are_audited_but_routine_renewals_are_not() {
     let mut cluster = TestCluster::new();
     let before = cluster.state.audit().head().sequence;
     cluster.now_ms += 100 * DAY;

@@ -41,7 +41,7 @@ fn change_is_pending_until_a_second_key_holder_signs_it() {
 }
 
 #[test]
-fn other_documents_cannot_replace_a_pending_change_or_a_newer_version() {
+fn pending_trust_change_cannot_be_replaced_with_different_content() {
     let mut cluster = cluster_of_key_holders();
     let other =
         |editor: &mut RepositoryEditor<'_>| editor.add_target(role::CLUSTER, PATH, Target::of(b"other"));
@@ -75,7 +75,7 @@ fn pending_changes_are_limited_for_each_stack_and_expire() {
 }
 
 #[test]
-fn deployer_changes_only_the_role_of_its_stack_within_fixed_names() {
+fn deployer_can_change_only_the_tuf_role_of_its_own_stack() {
     let mut cluster = cluster_of_key_holders();
     let own = cluster.request(&[4], add_shop_path);
     assert_eq!(cluster.submit(&deployer("billing"), &own), Err(Code::Denied));
@@ -99,7 +99,7 @@ fn deployer_changes_only_the_role_of_its_stack_within_fixed_names() {
 }
 
 #[test]
-fn managers_sign_only_for_an_admin_while_they_hold_the_root() {
+fn managers_sign_tuf_metadata_only_at_an_admins_request() {
     let mut cluster = TestCluster::new();
     let request = cluster.request(&[], add_path);
     assert_eq!(cluster.submit(&deployer(""), &request), Ok(false));
@@ -107,7 +107,7 @@ fn managers_sign_only_for_an_admin_while_they_hold_the_root() {
 }
 
 #[test]
-fn admin_cannot_make_the_managers_sign_a_new_entry_once_key_holders_have_the_root() {
+fn admin_cannot_make_the_managers_sign_once_offline_keys_hold_the_tuf_root() {
     const IMAGE: &str = "images/docker.io/acme+web/@1";
     let mut cluster = cluster_of_key_holders();
     let add_image =
@@ -128,7 +128,7 @@ fn admin_cannot_make_the_managers_sign_a_new_entry_once_key_holders_have_the_roo
 }
 
 #[test]
-fn root_that_takes_the_timestamp_away_from_the_managers_is_rejected() {
+fn tuf_root_that_removes_the_managers_timestamp_key_is_rejected() {
     let mut cluster = cluster_of_key_holders();
     for name in [role::TIMESTAMP, role::SNAPSHOT] {
         let request = cluster.request(&[1, 2], |editor| {

@@ -31,7 +31,7 @@ fn open(permits: &Permits) -> Vec<bool> {
 }
 
 #[test]
-fn single_client_may_use_the_whole_budget_and_is_then_rejected() {
+fn single_client_may_use_all_connection_slots_until_they_run_out() {
     let limiter = limiter(4, KIB);
     let mut permits = connect(&limiter, vec![task(1); 6]);
     assert_eq!(open(&permits), [true; 4]);
@@ -40,7 +40,7 @@ fn single_client_may_use_the_whole_budget_and_is_then_rejected() {
 }
 
 #[test]
-fn client_with_the_largest_share_loses_its_newest_connections_to_another_client() {
+fn connection_limiter_evicts_from_the_client_with_the_most_connections() {
     let limiter = limiter(5, KIB);
     let first = connect(&limiter, vec![task(1); 5]);
     let second = connect(&limiter, vec![task(2); 2]);
@@ -49,7 +49,7 @@ fn client_with_the_largest_share_loses_its_newest_connections_to_another_client(
 }
 
 #[test]
-fn new_connection_replaces_the_oldest_replaceable_connection_of_its_address() {
+fn new_connection_evicts_the_oldest_idle_connection_from_the_same_address() {
     let limiter = limiter(3, KIB);
     let other = connect(&limiter, [external(80, "192.0.2.1")]);
     let flood = connect(&limiter, vec![external(80, "192.0.2.2"); 4]);
@@ -58,7 +58,7 @@ fn new_connection_replaces_the_oldest_replaceable_connection_of_its_address() {
 }
 
 #[test]
-fn silent_connections_from_many_addresses_do_not_displace_established_ones_or_other_ports() {
+fn idle_connection_flood_does_not_evict_established_connections() {
     let limiter = limiter(20, KIB);
     let pool = connect(&limiter, vec![external(80, "192.0.2.1"); 4]);
     pool.iter().for_each(|permit| permit.establish());
@@ -99,7 +99,7 @@ fn memory_shortage_closes_the_connection_with_the_most_buffered_data() {
 }
 
 #[test]
-fn stalled_connections_are_closed_only_beyond_the_allowance_of_their_client() {
+fn stalled_connections_are_closed_only_if_their_client_exceeds_its_memory_share() {
     let limiter = limiter(100, 100_000 * KIB);
     let (hoarder, other) = (connect(&limiter, vec![task(1); 4]), connect(&limiter, [task(2)]));
     let buffering = hoarder[..3].iter().chain(&other);
@@ -116,7 +116,7 @@ fn stalled_connections_are_closed_only_beyond_the_allowance_of_their_client() {
 }
 
 #[test]
-fn transferred_connection_counts_only_against_its_new_limiter() {
+fn connection_moved_to_another_limiter_counts_only_there() {
     let (from, to) = (limiter(1, KIB), limiter(1, KIB));
     let permits = connect(&from, [task(1)]);
     permits[0].transfer(&to, task(1));
@@ -127,7 +127,7 @@ fn transferred_connection_counts_only_against_its_new_limiter() {
 
 proptest! {
     #[test]
-    fn usage_never_exceeds_the_budget_and_returns_to_zero(
+    fn connection_limiter_never_exceeds_its_budget_and_releases_all_resources(
         steps in prop::collection::vec((0..5_u8, 0..4_u16, 0..300 * KIB), 0..200),
     ) {
         let limiter = limiter(10, 1_000 * KIB);

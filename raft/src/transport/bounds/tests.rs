@@ -138,7 +138,7 @@ fn raft_messages_that_no_honest_member_would_send_are_rejected() {
 /// Checks that a Raft member cannot block elections by repeatedly raising the term to the highest accepted
 /// value. The next election's term must still be accepted, even by members that were offline.
 #[test]
-fn limits_on_incoming_raft_messages_always_allow_the_next_term_and_index() {
+fn raft_message_validation_always_accepts_the_next_term_and_log_index() {
     let mut now_ms = NOW_MS;
     for _ in 0..1_000 {
         let highest = TermAndIndexLimits::at(now_ms);

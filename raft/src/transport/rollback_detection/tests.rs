@@ -163,7 +163,7 @@ fn detection_of_reverted_raft_stores_ignores_forged_log_positions() {
 }
 
 #[test]
-fn forged_raft_log_position_does_not_replace_the_genuine_positions_saved_for_a_member() {
+fn forged_raft_log_position_cannot_overwrite_a_members_saved_position() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 900));
     let (other, _) = member(3, 5, (5, 900));
@@ -251,7 +251,7 @@ fn saved_log_positions_of_raft_peers_survive_restart_and_are_reset_if_corrupt() 
 }
 
 #[test]
-fn log_positions_are_kept_only_for_a_limited_number_of_the_newest_raft_members() {
+fn rollback_detection_tracks_a_limited_number_of_raft_members() {
     let detector = new_detector(1_000);
     for id in 1..=200 {
         let (other, _) = member(id, u64::MAX, (u64::MAX, u64::MAX));

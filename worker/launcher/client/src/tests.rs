@@ -101,7 +101,7 @@ async fn task_secrets_are_sent_to_the_launcher_over_a_separate_socket() {
 }
 
 #[tokio::test]
-async fn launcher_error_for_a_rejected_task_is_returned_even_if_its_secrets_were_not_yet_sent() {
+async fn launcher_client_returns_the_rejection_of_a_task_whose_secrets_are_still_being_sent() {
     let (runtime, far, _events, _driver) = connected();
     let secrets = [Zeroizing::new(vec![0; 4 << 20])];
     let (started, ()) = tokio::join!(runtime.start(spec("/web"), &secrets), async {

@@ -97,7 +97,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt as _, symlink};
 
     #[test]
-    fn missing_interpreter_is_not_quoted_from_a_secret_even_through_a_symlink() {
+    fn missing_interpreter_error_never_reveals_the_contents_of_a_secret() {
         let directory = tempfile::tempdir().expect("a directory");
         let [script, link] = ["script", "link"].map(|name| directory.path().join(name));
         std::fs::write(&script, "#!/hunter2\n").expect("writable");

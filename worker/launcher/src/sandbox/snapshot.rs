@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_buffered_writer_forwards_data_in_order_only_once_its_buffer_file_is_full() {
+    fn buffered_writer_spools_to_a_temporary_file_and_preserves_order() {
         let file = tempfile::tempfile().expect("a temporary file");
         let mut spool = FileBufferedWriter {
             file: Some((file, 5)),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_copy_fails_if_the_launcher_resumes_the_paused_tasks_or_exits() {
+    fn volume_copy_fails_if_the_paused_tasks_are_resumed_early() {
         let (launcher, other_end) = SeqpacketConnection::pair().expect("a socket pair");
         let mut writer = PauseCheckingWriter {
             launcher: &launcher,

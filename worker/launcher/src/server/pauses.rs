@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn total_pause_time_of_a_task_includes_the_current_pause_and_counts_overlaps_once() {
+    fn overlapping_task_pauses_are_counted_once_in_the_total_pause_time() {
         let at = Duration::from_millis;
         let mut paused = TaskPauseDuration::default();
         paused.start(at(100));

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn task_furthest_above_its_guaranteed_amount_is_killed() {
+    fn memory_pressure_kills_the_task_that_most_exceeds_its_reservation() {
         // Each task is [used, limit, reserved], and 100 are allocatable.
         type Tasks<'a> = &'a [[u64; 3]];
         let cases: [(&str, Tasks<'_>, Option<usize>); 7] = [

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn error_text_in_the_last_output_selects_the_key_to_add() {
+    fn sandbox_error_in_task_output_produces_a_hint_with_the_setting_to_add() {
         for (output, key) in [
             (
                 "sh: can't create /etc/x: Read-only file system",
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_without_a_failure_or_a_known_error_text_gets_no_hint() {
+    fn task_exit_without_a_recognized_error_produces_no_hint() {
         let denied = || failure("Read-only file system");
         for (exit, expected) in [
             (failure("syntax error"), "exited with code 1"),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn exhausted_limit_is_named_with_its_value_and_its_key() {
+    fn exit_hint_names_the_exhausted_resource_limit_and_its_setting() {
         let mut spec = valid_spec();
         (spec.limits.memory_bytes, spec.limits.pids) = (32 << 20, 7);
         let oom = |has_memory_limit| TaskExit {

@@ -400,7 +400,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[test]
-    fn application_sees_a_loopback_clients_address_only_if_the_node_address_is_loopback() {
+    fn loopback_client_address_is_preserved_only_on_a_node_that_listens_on_loopback() {
         let seen = |from: &str, at: &str| {
             let from = from.parse().expect("an address");
             address::of_client(ExternalClient::new(from, at.parse().expect("a socket address")).address)

@@ -267,7 +267,7 @@ fn replicas_of_a_service_share_its_published_port() {
 }
 
 #[test]
-fn ingress_backends_include_remote_tasks_and_avoid_stopping_and_suspect_ones() {
+fn published_port_routes_to_tasks_on_other_nodes_and_avoids_unhealthy_ones() {
     let service = |name: &str, host, tasks: &[u8]| PublishedService {
         name: name.into(),
         ports: vec![port(host, 80)],

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn port_on_a_cluster_host_needs_a_grant_for_that_service_port_and_host() {
+    fn connecting_to_a_port_on_a_cluster_node_requires_a_matching_grant() {
         for (address, port, expected) in [
             ("198.51.100.7", 22, "external"),
             (OWN_NODE, 5432, "granted"),
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn published_port_needs_no_grant_unless_it_is_local_to_a_host() {
+    fn task_may_connect_to_a_cluster_wide_published_port_without_a_grant() {
         for (address, port, expected) in [
             (OWN_NODE, 80, "published"),
             (OTHER_NODE, 80, "published"),

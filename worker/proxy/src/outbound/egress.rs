@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn virtual_ip_assigned_to_an_allowed_egress_host_maps_back_to_that_host_name() {
+    fn virtual_ip_of_an_allowed_external_host_resolves_back_to_its_name() {
         let (known, web) = (
             EgressResolver::default(),
             routes_with_egress(&["a.org:443", "*.b.org:80", "10.1.2.0/24:5432"]),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn egress_rule_for_any_host_excludes_services_and_internal_addresses() {
+    fn wildcard_egress_rule_does_not_allow_cluster_services_or_internal_addresses() {
         let (known, web) = (EgressResolver::default(), routes_with_egress(&["any"]));
         let api = known.address(&web, "api").expect("a service");
         assert_eq!(known.allowed_host(&web, SocketAddrV4::new(api, 80)), None);

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn query_is_forwarded_only_if_an_egress_rule_allows_its_name() {
+    fn dns_query_is_forwarded_only_if_an_egress_rule_allows_the_name() {
         for (rule, name, expected) in [
             ("db.example.com:27017", "DB.example.com.", Resolution::Forward),
             (
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn reverse_lookup_is_forwarded_only_for_an_allowed_external_address() {
+    fn reverse_dns_lookup_is_forwarded_only_for_an_allowed_external_address() {
         let unknown = || Resolution::Local(DnsAnswer::NoSuchName);
         for (rule, name, expected) in [
             ("192.0.2.0/24:443", "7.2.0.192.in-addr.arpa.", Resolution::Forward),
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn zone_transfer_is_not_forwarded() {
+    fn dns_zone_transfer_is_not_forwarded() {
         let resolution = resolve_with("any", "example.com.", RecordType::AXFR);
         assert_eq!(resolution, Resolution::Local(DnsAnswer::Unsupported));
     }

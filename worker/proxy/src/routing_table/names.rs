@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_resolves_by_its_name_and_its_host_name_even_without_a_task() {
+    fn replica_dns_name_resolves_even_while_the_replica_has_no_task() {
         for (name, key) in [("www", 1), ("shop-db-2", 12), ("pg2", 12), ("pg3", 13)] {
             check(WEB, name, Some(&[key]));
         }
@@ -263,14 +263,14 @@ mod tests {
     }
 
     #[test]
-    fn service_that_denies_the_client_reveals_no_slot() {
+    fn replica_dns_names_are_hidden_from_clients_that_the_service_denies() {
         check(WEB, "tasks.vault", Some(&[]));
         check(WEB, "secrets", None);
         assert_eq!(table().host_name_at(id(WEB), slot_address(41)), None);
     }
 
     #[test]
-    fn host_name_from_another_stack_cannot_take_over_an_internal_or_external_name() {
+    fn hostname_in_another_stack_cannot_shadow_an_internal_or_external_dns_name() {
         check(WEB, "pg1", Some(&[11]));
         check(WEB, "shop-db-1", Some(&[11]));
         check(WEB, "example.com", None);
@@ -281,13 +281,13 @@ mod tests {
     }
 
     #[test]
-    fn slot_name_from_another_stack_cannot_take_over_a_host_name() {
+    fn replica_dns_name_in_another_stack_cannot_shadow_a_hostname() {
         check(WEB, "aaa-intruder-2", Some(&[51]));
         check(WEB, "aaa-intruder-3", Some(&[33]));
     }
 
     #[test]
-    fn reverse_lookup_returns_a_name_that_resolves_to_only_that_slot() {
+    fn reverse_dns_lookup_of_a_replica_address_returns_that_replicas_name() {
         let table = table();
         for (key, name) in [
             (1, "www"),
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_address_reaches_the_best_task_of_exactly_that_slot() {
+    fn replica_address_routes_only_to_a_task_of_that_replica() {
         let table = table();
         let target = |key| table.resolve_target(id(WEB), SocketAddrV4::new(slot_address(key), 2_380));
         for (key, task) in [(11, Some(DB)), (12, Some((12, 0))), (13, None)] {

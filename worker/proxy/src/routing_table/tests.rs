@@ -81,7 +81,7 @@ fn table() -> RoutingTable {
 }
 
 #[test]
-fn task_on_a_suspect_node_gets_new_connections_only_if_its_service_has_no_other() {
+fn task_on_an_unresponsive_node_gets_connections_only_if_no_other_replica_exists() {
     for (suspects, expected) in [(&[][..], &[1, 2][..]), (&[1], &[2]), (&[1, 2], &[1, 2])] {
         let routes = ServiceRoutes {
             tasks: [1, 2].map(|n| (task(n), ([10, 0, 0, n], 7_444).into())).into(),
@@ -94,7 +94,7 @@ fn task_on_a_suspect_node_gets_new_connections_only_if_its_service_has_no_other(
 }
 
 #[test]
-fn starting_task_gets_connections_to_its_service_only_if_no_task_is_healthy() {
+fn starting_task_receives_service_traffic_only_if_no_replica_is_healthy() {
     for (starting, expected) in [(&[1][..], &[2][..]), (&[1, 2], &[1, 2])] {
         let routes = ServiceRoutes {
             tasks: [1, 2].map(|n| (task(n), ([10, 0, 0, n], 7_444).into())).into(),
@@ -107,7 +107,7 @@ fn starting_task_gets_connections_to_its_service_only_if_no_task_is_healthy() {
 }
 
 #[test]
-fn open_connection_stays_allowed_without_endpoints_but_not_without_permission() {
+fn open_connection_survives_loss_of_all_endpoints_but_is_closed_when_permission_is_revoked() {
     let table = table();
     assert!(table.may_connect(task(1), "cache", 6_379), "it has no endpoints");
     assert!(!table.may_connect(task(1), "api", 8_081), "another port");

@@ -69,7 +69,7 @@ fn exited() -> TaskState {
 }
 
 #[test]
-fn task_waiting_for_permission_to_start_is_reported_as_ready_once_its_image_is_unpacked() {
+fn task_that_may_not_start_yet_is_reported_as_ready_once_its_image_is_unpacked() {
     let without_image = AgentState::with(&[(1, Wanted::Ready)]).plan();
     assert_eq!(without_image.events, [(id(1), TaskLifecycleEvent::Preparing)]);
     let unpacked = AgentState::with(&[(1, Wanted::Ready)]).ready().plan();
@@ -187,7 +187,7 @@ fn exited_task_is_not_removed_while_it_is_still_assigned_to_the_node() {
 }
 
 #[test]
-fn task_that_may_have_run_is_never_started_again() {
+fn worker_never_starts_the_same_task_twice() {
     for state in [State::Starting, State::Running] {
         let plan = AgentState::with(&[(1, Wanted::Running)])
             .ready()
@@ -210,7 +210,7 @@ fn task_that_may_have_run_is_never_started_again() {
 }
 
 #[test]
-fn task_starts_only_after_it_is_desired_to_run_its_restart_delay_ends_and_its_secrets_arrive() {
+fn task_starts_only_after_its_restart_delay_ends_and_its_secrets_arrive() {
     let ready = AgentState::with(&[(1, Wanted::Ready)]).ready();
     assert_eq!(ready.plan().actions, []);
 

@@ -95,7 +95,7 @@ fn allows(trust: &WorkerTrust, manifest: &[u8]) -> bool {
 }
 
 #[test]
-fn worker_pins_the_first_root_and_rejects_another_one_after_a_restart() {
+fn worker_pins_the_first_tuf_root_and_rejects_a_different_one_after_a_restart() {
     let directory = tempdir().expect("a directory");
     let trust = WorkerTrust::open(directory.path(), None);
     assert_eq!(trust.level(), None);
@@ -138,7 +138,7 @@ fn revocation_cannot_be_rolled_back_by_a_restart_or_a_claimed_restore() {
 }
 
 #[test]
-fn worker_pins_the_root_again_after_a_restore_only_at_the_level_pinned() {
+fn worker_accepts_a_new_tuf_root_after_a_restore_only_at_the_default_trust_level() {
     for (level, is_pinned_again) in [(TrustLevel::Pinned, true), (TrustLevel::Images, false)] {
         let directory = tempdir().expect("a directory");
         let trust = WorkerTrust::open(directory.path(), None);
@@ -166,7 +166,7 @@ fn worker_accepts_an_older_snapshot_after_a_restore() {
 }
 
 #[test]
-fn expired_metadata_still_allows_what_the_worker_has_admitted_before() {
+fn worker_restarts_an_already_verified_task_despite_expired_trust_metadata() {
     let directory = tempdir().expect("a directory");
     let mut repository = signed(0, b"web");
     repository.sign(b"new");
@@ -184,7 +184,7 @@ fn expired_metadata_still_allows_what_the_worker_has_admitted_before() {
 }
 
 #[test]
-fn host_trust_file_denies_missing_metadata_another_root_and_a_lower_level() {
+fn worker_enforces_the_tuf_root_and_minimum_level_pinned_by_its_host() {
     let directory = tempdir().expect("a directory");
     let mut repository = signed(0, b"web");
     let trust = WorkerTrust::open(directory.path(), Some(&repository.host_file("images")));
@@ -200,7 +200,7 @@ fn host_trust_file_denies_missing_metadata_another_root_and_a_lower_level() {
 }
 
 #[test]
-fn worker_with_a_truncated_record_or_an_invalid_host_file_starts_nothing() {
+fn worker_starts_no_task_if_its_stored_trust_state_is_corrupt() {
     let (directory, repository) = (tempdir().expect("a directory"), signed(0, b"web"));
     let invalid_host_file = WorkerTrust::open(directory.path(), Some("level = none"));
     std::fs::write(directory.path().join("trust"), b"").expect("written");

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_with_a_missing_truncated_reordered_or_foreign_volume_is_rejected() {
+    fn backup_is_rejected_if_a_volume_is_missing_truncated_reordered_or_from_another_backup() {
         let (state, one, two) = (part(5, 0, b"state"), part(5, 1, b"one"), part(5, 2, b"two"));
         assert!(read(&[&state]).is_err());
         assert!(read(&[&state, &one]).is_err());

@@ -164,7 +164,7 @@ fn image_is_pinned_at_first_use_and_a_moved_tag_is_reported_with_both_digests() 
 }
 
 #[test]
-fn expired_metadata_does_not_prevent_pinning() {
+fn expired_trust_metadata_does_not_prevent_pinning_a_new_image() {
     let mut fixture = Fixture::new();
     fixture.store(image(1, NAME));
     fixture.now_ms += 3 * YEAR;
@@ -172,7 +172,7 @@ fn expired_metadata_does_not_prevent_pinning() {
 }
 
 #[test]
-fn stored_image_needs_a_key_holders_signature_at_the_level_images() {
+fn stored_image_requires_a_signature_once_image_signing_is_enforced() {
     let mut fixture = Fixture::new();
     fixture.store(image(1, "web:1"));
     fixture.require_signatures(&[]);
@@ -213,7 +213,7 @@ fn managers_sign_an_image_only_if_the_publisher_of_its_repository_has_signed_it(
 }
 
 #[test]
-fn stale_metadata_denies_a_new_image_but_not_scaling_or_a_rollback() {
+fn expired_trust_metadata_blocks_new_images_but_not_scaling_or_rollback() {
     let mut fixture = Fixture::new();
     fixture.require_signatures(&[]);
     for id in 1..=3 {
@@ -233,7 +233,7 @@ fn stale_metadata_denies_a_new_image_but_not_scaling_or_a_rollback() {
 }
 
 #[test]
-fn revoked_image_is_denied_despite_its_publisher_but_its_service_can_be_scaled() {
+fn revoked_image_is_denied_even_with_a_valid_publisher_signature() {
     let mut fixture = Fixture::new();
     fixture.store(signed(image(1, NAME), &publisher()));
     fixture

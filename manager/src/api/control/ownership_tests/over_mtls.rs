@@ -15,7 +15,7 @@ async fn client(manager: &TestManager, role: UserRole, stacks: &[&str]) -> Contr
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deployer_can_put_a_blob_into_an_image_only_after_uploading_it() {
+async fn deployer_can_reference_an_image_blob_only_after_uploading_it() {
     let manager = TestManager::start().await;
     let mut billing = client(&manager, UserRole::Deployer, &["billing"]).await;
     let mut shop = client(&manager, UserRole::Deployer, &["shop"]).await;
@@ -50,7 +50,7 @@ async fn deployer_can_put_a_blob_into_an_image_only_after_uploading_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deployer_pulls_with_the_settings_of_a_registry_only_if_it_is_shared() {
+async fn deployer_can_use_registry_credentials_only_if_they_are_shared_with_its_stack() {
     let manager = TestManager::start().await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await

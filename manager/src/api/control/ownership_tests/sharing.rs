@@ -46,7 +46,7 @@ fn may_run(state: &State) -> bool {
 }
 
 #[test]
-fn consent_in_use_is_withdrawn_only_with_force_which_stops_the_tasks() {
+fn unsharing_an_object_in_use_requires_force_and_stops_the_tasks_that_use_it() {
     for (route, edit) in USES {
         let mut state = cluster();
         share_all(&mut state);
@@ -65,7 +65,7 @@ fn consent_in_use_is_withdrawn_only_with_force_which_stops_the_tasks() {
 }
 
 #[test]
-fn pending_reason_names_the_secret_and_not_its_file() {
+fn task_waiting_for_an_unshared_secret_reports_the_secret_name() {
     let mut state = cluster();
     share_all(&mut state);
     create_service(&mut state, &admin(), |spec| use_secret(spec, "file", &SECRET)).expect("shared");
@@ -76,7 +76,7 @@ fn pending_reason_names_the_secret_and_not_its_file() {
 }
 
 #[test]
-fn consent_for_one_stack_does_not_cover_another() {
+fn sharing_an_object_with_one_stack_does_not_share_it_with_another() {
     let mut state = cluster();
     share_all(&mut state);
     let created = create_service(&mut state, &admin(), |spec| {
@@ -87,7 +87,7 @@ fn consent_for_one_stack_does_not_cover_another() {
 }
 
 #[test]
-fn stack_cannot_change_or_pass_on_an_object_that_is_shared_with_it() {
+fn stack_cannot_modify_or_reshare_an_object_that_is_shared_with_it() {
     let mut state = cluster();
     share_all(&mut state);
     let replaced = store_config(&mut state, &deployer("shop"), "", "billing_conf", 30);
@@ -99,7 +99,7 @@ fn stack_cannot_change_or_pass_on_an_object_that_is_shared_with_it() {
 }
 
 #[test]
-fn new_value_keeps_the_consent_and_a_withdrawal_covers_the_old_value() {
+fn rotated_secret_stays_shared_and_unsharing_also_covers_its_old_value() {
     let mut state = cluster();
     share_all(&mut state);
     store_config(&mut state, &deployer("billing"), "", "billing_conf", 30).expect("a new value");
@@ -128,7 +128,7 @@ fn task_does_not_recreate_a_shared_volume_that_its_owner_has_removed() {
 }
 
 #[test]
-fn consent_for_an_object_of_no_stack_cannot_be_withdrawn_while_it_is_in_use() {
+fn object_outside_any_stack_cannot_be_unshared_while_it_is_in_use() {
     let mut state = cluster();
     let mut request = share_request(Kind::Secret, "token");
     commit(&mut state, &admin(), |view| share(view, &request)).expect("an admin may share");

@@ -125,7 +125,7 @@ fn summarize(deployment: &StackDeploymentPlan) -> Vec<String> {
 }
 
 #[test]
-fn deploying_an_unchanged_stack_does_not_restart_a_restarted_service_again() {
+fn redeploying_an_unchanged_stack_does_not_repeat_an_earlier_forced_restart() {
     let mut state = state([image(1, "web:1")]);
     let restarted = ServiceSpec {
         force_update: 1,
@@ -282,7 +282,7 @@ fn stack_deploy_is_rejected_entirely_if_one_service_is_invalid() {
 }
 
 #[test]
-fn deployment_creates_its_objects_in_the_transaction_of_its_services() {
+fn stack_deploy_creates_secrets_and_services_in_one_transaction() {
     let staged = Image {
         superseded: true,
         ..Image::of(&image(2, "web:1")).expect("an image").clone()
@@ -324,7 +324,7 @@ fn deployment_creates_its_objects_in_the_transaction_of_its_services() {
 }
 
 #[test]
-fn secret_of_another_stack_is_not_replaced_and_its_value_is_not_compared() {
+fn stack_deploy_neither_replaces_nor_reveals_another_stacks_secret() {
     let mut state = state([image(1, "web:1")]);
     let mut billing = with_secret(5, "billing_key", b"real");
     billing.stack = "billing".into();
@@ -344,7 +344,7 @@ fn secret_of_another_stack_is_not_replaced_and_its_value_is_not_compared() {
 }
 
 #[test]
-fn viewer_cannot_compare_a_secret_with_a_dry_run() {
+fn viewer_cannot_guess_a_secret_value_with_a_dry_run() {
     let mut state = state([image(1, "web:1")]);
     commit(&mut state, &with_secret(5, "shop_key", b"real"));
     let guess = dry_run(with_secret(6, "shop_key", b"real"));
@@ -381,7 +381,7 @@ fn plan_lists_the_services_of_other_stacks_that_a_new_secret_value_restarts() {
 }
 
 #[test]
-fn secret_from_the_stack_file_is_removed_with_its_last_service_unless_it_became_external() {
+fn stack_secret_is_removed_with_its_last_service_unless_it_is_marked_external() {
     for is_external in [false, true] {
         let mut state = state([image(1, "web:1")]);
         commit(&mut state, &with_secret(5, "shop_key", b"one"));

@@ -186,7 +186,7 @@ async fn open_stream_ends_when_its_user_loses_a_role_binding_expires_or_is_remov
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn credential_with_an_expired_certificate_from_an_old_root_renews_without_changing_the_user() {
+async fn user_renews_an_expired_certificate_after_a_root_ca_rotation() {
     let manager = TestManager::start().await;
     let user = add_user(&manager, &manager.admin, "ci", UserRole::Viewer).await;
     let current = user.current();
@@ -235,7 +235,7 @@ async fn credential_with_an_expired_certificate_from_an_old_root_renews_without_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn renewal_is_denied_for_a_certificate_without_its_key_and_for_an_unregistered_key() {
+async fn certificate_renewal_requires_possession_of_a_registered_key() {
     let manager = TestManager::start().await;
     let admin: Arc<Credentials> = manager.admin.current();
     let (key, public) = generate_key();
@@ -266,7 +266,7 @@ async fn renewal_is_denied_for_a_certificate_without_its_key_and_for_an_unregist
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removal_of_a_user_revokes_the_users_that_it_issued_through_others_and_lists_its_nodes() {
+async fn removing_a_user_revokes_the_users_that_it_created_and_lists_its_nodes() {
     let manager = TestManager::start().await;
     let leaver = add_user(&manager, &manager.admin, "leaver", UserRole::Admin).await;
     let child = add_user(&manager, &leaver, "child", UserRole::Admin).await;
@@ -357,7 +357,7 @@ async fn cluster_status_reports_the_callers_expiry_and_shows_expiring_users_only
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_object_in_which_an_earlier_version_stored_a_user_grants_no_access() {
+async fn operator_record_from_an_earlier_version_grants_no_access() {
     const FORMER_OPERATOR_ROLE: i32 = 3;
     let manager = TestManager::start().await;
     let (key, public) = generate_key();

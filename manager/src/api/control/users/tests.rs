@@ -146,7 +146,7 @@ fn user_with_invalid_role_bindings_or_token_validity_is_rejected() {
 }
 
 #[test]
-fn expiring_admin_may_take_any_access_away_but_add_only_to_users_that_it_outlives() {
+fn admin_with_an_expiry_can_extend_only_users_that_expire_earlier() {
     let state = fixture();
     let update = |name: &str, edit: fn(&mut UpdateUserRequest)| {
         let mut request = UpdateUserRequest {
@@ -198,7 +198,7 @@ fn expiring_admin_may_take_any_access_away_but_add_only_to_users_that_it_outlive
 }
 
 #[test]
-fn login_token_is_issued_only_by_an_admin_that_outlives_its_user() {
+fn admin_cannot_issue_a_login_token_for_a_user_that_expires_later() {
     let state = fixture();
     let create = |name| {
         let request = token_request(name, 7);
@@ -240,7 +240,7 @@ fn unused_login_tokens_count_toward_the_limit_on_credentials_until_they_expire()
 }
 
 #[test]
-fn expiring_admin_creates_only_worker_join_tokens_that_expire_before_it() {
+fn admin_with_an_expiry_can_create_only_short_lived_worker_join_tokens() {
     let mut state = fixture();
     let create = |role: WireRole, ttl_ms| {
         let request = CreateJoinTokenRequest {
@@ -276,7 +276,7 @@ fn expiring_admin_creates_only_worker_join_tokens_that_expire_before_it() {
 }
 
 #[test]
-fn chain_of_issuers_includes_those_of_the_credential_and_of_the_user_once() {
+fn issuer_chain_lists_each_issuing_user_once() {
     let admin = User {
         issued_by: ids(&[3, 4]),
         ..user(1, "admin", UserRole::Admin, 0)
@@ -328,7 +328,7 @@ fn state_with_issued_access() -> State {
 }
 
 #[test]
-fn removal_of_a_user_lists_all_that_it_issued_and_revokes_what_its_scope_covers() {
+fn removing_a_user_lists_everything_it_issued_and_revokes_it_on_request() {
     use IssuedKind as K;
     let kinds = [
         K::User,

@@ -56,7 +56,7 @@ fn orchestrator_plan_based_on_outdated_state_is_rejected_atomically() {
 }
 
 #[test]
-fn scale_down_stops_the_highest_numbered_replicas_and_scale_up_gives_them_new_attempt_numbers() {
+fn scale_down_stops_the_highest_numbered_replicas_and_scale_up_creates_new_tasks() {
     let mut cluster = running(2, 3);
     cluster.revise(TestCluster::spec(1, "good"));
     cluster.settle();
@@ -382,7 +382,7 @@ fn node_is_marked_ready_or_down_according_to_its_heartbeats() {
 }
 
 #[test]
-fn service_without_restarts_overlaps_when_moved_only_if_it_is_evidently_a_server() {
+fn moving_a_service_without_a_restart_policy_starts_the_new_task_first_only_for_servers() {
     let job = with_restart(TestCluster::spec(1, "good"), RestartCondition::None, 0);
     let published = wire::ServiceSpec {
         ports: vec![wire::PublishedPort::default()],

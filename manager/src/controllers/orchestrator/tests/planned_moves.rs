@@ -111,7 +111,7 @@ fn stop_first_update_stops_the_old_task_only_after_the_new_one_has_its_image() {
 }
 
 #[test]
-fn stop_first_update_completes_on_a_full_cluster_and_each_replica_keeps_its_node() {
+fn stop_first_update_completes_even_if_the_cluster_has_no_spare_capacity() {
     for parallelism in [1, 3] {
         let mut spec = whole_node_spec(3);
         let mut cluster = started(3, &spec);
@@ -202,7 +202,7 @@ fn node_drain_pauses_while_an_already_moved_replica_keeps_failing() {
 }
 
 #[test]
-fn replica_on_a_draining_node_keeps_running_until_a_timeout_if_the_other_nodes_are_full() {
+fn node_drain_waits_for_a_timeout_before_stopping_a_replica_that_fits_nowhere_else() {
     let mut cluster = started(2, &whole_node_spec(2));
     drain(&mut cluster, 1);
     cluster.run(20);

@@ -409,7 +409,7 @@ fn update_configured_to_continue_on_failure_stops_old_tasks_even_if_new_ones_fai
 }
 
 #[test]
-fn submitting_a_newer_spec_does_not_stop_the_only_serving_task() {
+fn new_service_update_does_not_stop_the_last_running_task() {
     let mut cluster = running(3, 1);
     cluster.revise(spec_with_policy(1, "better", START_FIRST));
     // Run until the first task is shutting down but has not stopped yet.
@@ -463,7 +463,7 @@ fn during_paused_update_each_replica_keeps_its_spec_version_after_drain_or_crash
 }
 
 #[test]
-fn rollback_returns_to_the_last_working_spec_even_if_the_failing_spec_was_submitted_again() {
+fn rollback_returns_to_the_last_working_spec_after_repeated_failed_updates() {
     let rollback_policy = UpdatePolicy {
         failure_action: FailureAction::Rollback.into(),
         ..Default::default()

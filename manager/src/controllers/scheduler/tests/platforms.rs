@@ -70,7 +70,7 @@ fn task_is_placed_only_on_nodes_that_match_the_image_and_the_requested_platform(
 }
 
 #[test]
-fn platform_that_the_image_lacks_is_explained_for_each_node() {
+fn pending_task_explains_that_the_image_does_not_support_a_nodes_platform() {
     let placement = placement(&["arm64"], "linux/amd64");
     assert!(!placement.schedulable_when_empty);
     let reasons = placement.pending_reasons.join("\n");
@@ -83,7 +83,7 @@ fn platform_that_the_image_lacks_is_explained_for_each_node() {
 }
 
 #[test]
-fn worker_receives_and_may_download_only_its_own_platform() {
+fn worker_can_download_a_multi_platform_image_only_for_its_own_architecture() {
     let state = cluster(&["amd64", "arm64"], "", &[1, 2]);
     for (id, own, other) in [(1, "amd64", "arm64"), (2, "arm64", "amd64")] {
         let node = NodeId::from_bytes([id; 16]);

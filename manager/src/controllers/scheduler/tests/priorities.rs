@@ -39,7 +39,7 @@ fn preempted_task_does_not_name_a_service_of_another_stack() {
 }
 
 #[test]
-fn task_that_preempts_a_preempting_task_waits_until_all_preempted_tasks_have_stopped() {
+fn chained_preemption_waits_until_all_preempted_tasks_have_stopped() {
     // A task of service 8 is waiting for its victim from service 7, and is now preempted itself.
     let waits = wire::Task {
         preempted_task_ids: vec![pending(7, 1).id],
@@ -127,7 +127,7 @@ fn task_waiting_for_preemption_moves_to_node_with_free_capacity() {
 }
 
 #[test]
-fn preempting_task_stays_on_its_node_once_preempted_tasks_have_stopped() {
+fn high_priority_task_keeps_its_node_after_the_tasks_it_preempted_have_stopped() {
     let ended = wire::Task {
         status: Some(wire::TaskStatus {
             state: wire::TaskState::Shutdown as i32,

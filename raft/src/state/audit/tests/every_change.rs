@@ -128,7 +128,7 @@ fn record_of_a_change_names_the_fields_but_not_their_values() {
 }
 
 #[test]
-fn change_that_is_routine_for_a_manager_is_recorded_if_a_user_makes_it() {
+fn task_change_is_audited_if_a_user_makes_it_but_not_if_a_manager_does() {
     let mut state = initial_state();
     user_lines(&mut state, vec![edited_service(|_| {})]);
     let scale = edited_service(|spec| spec.replicas = 9);
@@ -147,7 +147,7 @@ fn change_that_is_routine_for_a_manager_is_recorded_if_a_user_makes_it() {
 }
 
 #[test]
-fn change_with_its_own_action_does_not_hide_other_changes_to_the_same_node() {
+fn node_quarantine_record_does_not_hide_other_changes_to_the_same_node() {
     let step = worker(|node| {
         node.keys.push(key(40));
         node.labels = vec![Label::default()];
@@ -184,7 +184,7 @@ fn list_of_changed_fields_that_exceeds_one_record_continues_in_the_next() {
 }
 
 #[test]
-fn transaction_over_the_audit_quota_is_rejected_until_older_records_leave_the_window() {
+fn request_is_rejected_while_the_user_exceeds_the_audit_record_quota() {
     let mut state = initial_state();
     let mut create_secrets = |at: i64, ids: &[u8]| {
         let steps = ids.iter().map(|n| create(test_secret(*n))).collect();

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn every_task_id_is_mapped_and_none_to_another_host_account() {
+    fn bind_mount_uid_mapping_never_maps_a_task_user_to_another_host_account() {
         let range = BIND_MOUNT_RANGE.base();
         for (owner, unchanged) in [
             ([1000, 1000], Some(1000)),

@@ -463,7 +463,7 @@ async fn multiple_http_upgrade_headers_are_stripped() {
 }
 
 #[tokio::test]
-async fn proxy_closes_connections_that_it_did_not_inspect_when_a_policy_leaves_audit_mode() {
+async fn enforcing_a_policy_closes_connections_that_were_accepted_in_audit_mode() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let mut fixture = HttpProxyFixture::new(listener.local_addr().expect("an address"), true).await;
     let (mut application, _) = listener.accept().await.expect("a connection");

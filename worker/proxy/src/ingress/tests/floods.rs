@@ -15,7 +15,7 @@ async fn connect_from(source: Ipv4Addr, port: u16) -> TcpStream {
 }
 
 #[tokio::test]
-async fn flood_of_idle_connections_displaces_only_its_own_connections() {
+async fn idle_connection_flood_does_not_evict_other_clients() {
     let ((one, reached), port) = (replica("one").await, free_port().await);
     let mut proxy = proxy_with_budget(ProxyBudget::new(DESCRIPTORS, 1 << 30));
     proxy.publish(&[(tcp(port), vec![backend(1, one)])].into());

@@ -161,7 +161,7 @@ async fn server_closes_a_tunnel_when_the_certificate_of_its_client_expires() {
 }
 
 #[tokio::test]
-async fn tunnel_outlives_its_replaced_issuer_only_if_it_is_renewed() {
+async fn tunnel_is_closed_after_a_ca_rotation_unless_its_certificates_are_renewed() {
     let nodes = TwoNodes::start().await;
     let (abandoned, _) = nodes.open_unchecked().await.expect("a tunnel");
     let (renewed, tunnel) = nodes.open_unchecked().await.expect("a tunnel");
