@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use bulkhead_chaos::check::{ClientOperation, OperationOutcome, RegisterAction, linearize, order};
+use bulkhead_chaos::check::{ClientOperation, OperationOutcome, ReadOrCompareAndSwap, linearize, order};
 
 /// Number of operations in the history.
 const OPERATIONS: u64 = 1_000_000;
@@ -16,14 +16,14 @@ fn history() -> Vec<ClientOperation> {
     let (mut value, mut index) = (None, 0);
     let operation = |number: u64| {
         let action = if number.is_multiple_of(3) {
-            let action = RegisterAction::Swap {
+            let action = ReadOrCompareAndSwap::Swap {
                 from: value,
                 to: number,
             };
             (value, index) = (Some(number), number);
             action
         } else {
-            RegisterAction::Read { value }
+            ReadOrCompareAndSwap::Read { value }
         };
         ClientOperation {
             called: 10 * number,

@@ -35,7 +35,7 @@ mod workers;
 use bulkhead_harness::TestClusterConfig;
 
 pub(crate) use catalog::{ATTACKS, AttackCase};
-pub(crate) use denial::AttackRejection;
+pub(crate) use denial::AttackBlockReason;
 use fixture::AttackFixture;
 
 /// The outcome of an attack.
@@ -44,22 +44,22 @@ pub(crate) enum AttackOutcome {
     /// The attack succeeded, with the described effect.
     Succeeded(String),
     /// The cluster rejected the attack and is unchanged.
-    Blocked(AttackRejection),
+    Blocked(AttackBlockReason),
 }
 
-impl From<Option<AttackRejection>> for AttackOutcome {
+impl From<Option<AttackBlockReason>> for AttackOutcome {
     /// Converts the cluster's response into an attack outcome. If the cluster returned no error, the outcome
-    /// is `AttackRejection::Ignored`, and the caller must check that the attack had no effect.
-    fn from(rejection: Option<AttackRejection>) -> Self {
-        Self::Blocked(rejection.unwrap_or(AttackRejection::Ignored))
+    /// is `AttackBlockReason::Ignored`, and the caller must check that the attack had no effect.
+    fn from(rejection: Option<AttackBlockReason>) -> Self {
+        Self::Blocked(rejection.unwrap_or(AttackBlockReason::Ignored))
     }
 }
 
 impl AttackOutcome {
     /// Combines the responses of all managers into one attack outcome. The outcome is a rejection only if
-    /// every manager rejected the attack. Otherwise it is `AttackRejection::Ignored`.
-    fn from_responses(responses: Vec<Result<(), AttackRejection>>) -> Self {
-        let rejections: Option<Vec<AttackRejection>> = responses.into_iter().map(Result::err).collect();
+    /// every manager rejected the attack. Otherwise it is `AttackBlockReason::Ignored`.
+    fn from_responses(responses: Vec<Result<(), AttackBlockReason>>) -> Self {
+        let rejections: Option<Vec<AttackBlockReason>> = responses.into_iter().map(Result::err).collect();
         rejections.and_then(|all| all.first().copied()).into()
     }
 }

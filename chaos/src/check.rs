@@ -15,7 +15,7 @@ use crate::rules::{InvariantRule, InvariantViolation};
 /// A read or a compare-and-swap on one object, as the linearizability check sees it. No two writes in a
 /// history write the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RegisterAction {
+pub enum ReadOrCompareAndSwap {
     /// A compare-and-swap that writes `to` if the object's value is `from`.
     Swap {
         /// The expected value, or `None` if the object must be absent.
@@ -50,7 +50,7 @@ pub struct ClientOperation {
     /// The response time. Meaningless if the outcome is unknown.
     pub returned: u64,
     /// The read or compare-and-swap that the client requested.
-    pub action: RegisterAction,
+    pub action: ReadOrCompareAndSwap,
     /// The outcome that the client saw.
     pub outcome: OperationOutcome,
     /// The Raft log index in the response, if any. For a write, this is the index of its entry. For a read,
@@ -83,7 +83,7 @@ pub(crate) struct LinearizabilitySummary {
 impl OperationHistories {
     /// Records that a client sent an operation, and returns the operation's index in the history. The outcome
     /// is unknown until the response is recorded.
-    pub(crate) fn record_call(&mut self, object: usize, called: u64, action: RegisterAction) -> usize {
+    pub(crate) fn record_call(&mut self, object: usize, called: u64, action: ReadOrCompareAndSwap) -> usize {
         let history = self.0.entry(object).or_default();
         history.push(Some(ClientOperation {
             called,
@@ -125,7 +125,7 @@ impl OperationHistories {
         value: Option<u64>,
         index: u64,
     ) {
-        let number = self.record_call(object, called, RegisterAction::Read { value });
+        let number = self.record_call(object, called, ReadOrCompareAndSwap::Read { value });
         self.record_response(
             object,
             number,
@@ -177,10 +177,12 @@ impl OperationHistories {
 fn step(value: Option<u64>, operation: &ClientOperation) -> Option<Option<u64>> {
     match (operation.action, operation.outcome) {
         // An operation that was never applied changes nothing, so the search can leave it out.
-        (RegisterAction::Swap { from, to }, OperationOutcome::Done | OperationOutcome::Unknown) => {
+        (ReadOrCompareAndSwap::Swap { from, to }, OperationOutcome::Done | OperationOutcome::Unknown) => {
             (from == value).then_some(Some(to))
         }
-        (RegisterAction::Swap { from, .. }, OperationOutcome::Stale) => (from != value).then_some(value),
-        (RegisterAction::Read { value: seen }, _) => (seen == value).then_some(value),
+        (ReadOrCompareAndSwap::Swap { from, .. }, OperationOutcome::Stale) => {
+            (from != value).then_some(value)
+        }
+        (ReadOrCompareAndSwap::Read { value: seen }, _) => (seen == value).then_some(value),
     }
 }

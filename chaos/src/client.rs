@@ -13,8 +13,8 @@ use bulkhead_proto::{CODE_KEY, Code};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 
-use crate::check::{OperationOutcome, RegisterAction};
-use crate::counts::RunEventCounter;
+use crate::check::{OperationOutcome, ReadOrCompareAndSwap};
+use crate::counts::ChaosEventKind;
 use crate::history::{PREFIX, SharedClientHistory, WriteOutcome};
 use crate::rules::InvariantRule;
 use crate::sim::rng::SimRng;
@@ -108,7 +108,7 @@ impl ControlApiClient {
                 break;
             };
             if sent {
-                self.history.count(RunEventCounter::RetriedWrites);
+                self.history.count(ChaosEventKind::RetriedWrites);
             }
             match timeout(attempt_timeout, send(control, request.clone())).await {
                 Ok(Ok(done)) => return WriteRequestOutcome::Done(done.into_inner(), !sent),
@@ -153,7 +153,7 @@ impl ControlApiClient {
                 return false;
             }
             WriteRequestOutcome::Unknown => {
-                self.history.count(RunEventCounter::IndeterminateWrites);
+                self.history.count(ChaosEventKind::IndeterminateWrites);
                 return false;
             }
         }
@@ -178,7 +178,7 @@ impl ControlApiClient {
             }
             // "Not found" is also the response if an earlier attempt removed the secret.
             WriteRequestOutcome::Rejected | WriteRequestOutcome::Unknown => {
-                self.history.count(RunEventCounter::IndeterminateWrites)
+                self.history.count(ChaosEventKind::IndeterminateWrites)
             }
         }
     }
@@ -197,11 +197,11 @@ impl ControlApiClient {
             self.history.record_failure(manager, sent_us, status.message());
         }
         let Ok(Ok(response)) = result else {
-            self.history.count(RunEventCounter::FailedReads);
+            self.history.count(ChaosEventKind::FailedReads);
             return None;
         };
         let response = response.into_inner();
-        self.history.count(RunEventCounter::Reads);
+        self.history.count(ChaosEventKind::Reads);
         if response.index < newest {
             let index = response.index;
             let evidence = format!("a read with index {index} missed the write acknowledged at {newest}");
@@ -259,23 +259,26 @@ impl ControlApiClient {
         let to = self.number << 40 | self.serial;
         spec.labels = vec![value_label(to)];
         let history = self.history.clone();
-        let (called, action) = (history.now_us(), RegisterAction::Swap { from: Some(from), to });
+        let (called, action) = (
+            history.now_us(),
+            ReadOrCompareAndSwap::Swap { from: Some(from), to },
+        );
         let number = history.lock().contended.record_call(register, called, action);
         let response = match Box::pin(self.update(spec, version)).await {
             WriteRequestOutcome::Done(change, first_attempt) => {
-                history.count(RunEventCounter::AcknowledgedWrites);
-                history.count(RunEventCounter::ConditionalWrites);
+                history.count(ChaosEventKind::AcknowledgedWrites);
+                history.count(ChaosEventKind::ConditionalWrites);
                 // After a retry, the index in the response may be later than that of the write.
                 Some((OperationOutcome::Done, first_attempt.then_some(change.index)))
             }
             // A stale version does not imply a different value, so the rejection proves nothing about the
             // value.
             WriteRequestOutcome::Rejected => {
-                history.count(RunEventCounter::RejectedWrites);
+                history.count(ChaosEventKind::RejectedWrites);
                 None
             }
             WriteRequestOutcome::Unknown => {
-                history.count(RunEventCounter::IndeterminateWrites);
+                history.count(ChaosEventKind::IndeterminateWrites);
                 Some((OperationOutcome::Unknown, None))
             }
         };
@@ -318,7 +321,7 @@ pub(crate) async fn create_registers(
             labels: vec![value_label(to)],
             ..ServiceSpec::default()
         })?;
-        let (called, action) = (history.now_us(), RegisterAction::Swap { from: None, to });
+        let (called, action) = (history.now_us(), ReadOrCompareAndSwap::Swap { from: None, to });
         let number = history.lock().contended.record_call(register, called, action);
         let change = control.create_service(request).await?.into_inner();
         let now = history.now_us();

@@ -18,7 +18,7 @@ use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use clap::{Parser, Subcommand};
 
 use crate::live::{clean_up, default_journal_dir, load_balancer};
-use crate::report::RunVerdict;
+use crate::report::ChaosRunVerdict;
 
 /// The exit code that means that the test tool itself failed, and not the cluster under test.
 const EXIT_HARNESS_ERROR: u8 = 3;
@@ -41,11 +41,11 @@ enum ChaosCommand {
     Sim(sim::SimArgs),
     /// Measure write recovery time and leader changes in partitioned, simulated five-member clusters. Exits
     /// with 1 if any topology needs more than 2 s or more than 2 leader changes.
-    Partitions(partitions::PartitionsArgs),
+    Partitions(partitions::PartitionTestArgs),
     /// Flood three in-process managers with writes in real time, so that consensus, snapshots and log purges
     /// compete for minutes. Exits with 1 if the leader changed or an invariant was violated, and with 2 if no
     /// write was acknowledged.
-    Flood(flood::FloodArgs),
+    Flood(flood::WriteFloodTestArgs),
     /// Inject faults into a new local cluster with one network namespace per node. With --target, use an
     /// existing cluster created with --allow-fault-injection. Requires root, `ip` and `nft`.
     Live(live::ChaosRunArgs),
@@ -99,9 +99,9 @@ pub fn main() -> ExitCode {
         ChaosCommand::Stack(stack) => stack.run(),
         ChaosCommand::LoadBalancer { socket } => runtime()
             .and_then(|runtime| runtime.block_on(load_balancer::serve(&socket)))
-            .map(|()| RunVerdict::Pass),
+            .map(|()| ChaosRunVerdict::Pass),
         ChaosCommand::Attack(attack) => attack.run(),
-        ChaosCommand::Cleanup { state } => clean_up(&state, out).map(|()| RunVerdict::Pass),
+        ChaosCommand::Cleanup { state } => clean_up(&state, out).map(|()| ChaosRunVerdict::Pass),
         #[cfg(feature = "mutants")]
         ChaosCommand::Mutants(mutants) => mutants.run(out),
     };

@@ -6,13 +6,13 @@ use std::ops::Index;
 
 use serde::Serialize;
 
-use crate::report::EventCoverage;
-use crate::sim::SimulationLevel;
+use crate::report::RequiredEventCount;
+use crate::sim::SimulationScope;
 
 /// A kind of event that is counted during a fault injection run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum RunEventCounter {
+pub(crate) enum ChaosEventKind {
     /// Writes that were acknowledged.
     AcknowledgedWrites,
     /// Writes that were definitely not applied.
@@ -85,91 +85,81 @@ const NONE: MinRate = (0, 1);
 
 /// The events that simulations count. Each entry has a label and two minimum frequencies: one for Raft-only
 /// simulations (`core`) and one for simulations of complete daemons (`wire`).
-const SIMULATED: &[(RunEventCounter, &str, MinRate, MinRate)] = &[
+const SIMULATED: &[(ChaosEventKind, &str, MinRate, MinRate)] = &[
     (
-        RunEventCounter::AcknowledgedWrites,
+        ChaosEventKind::AcknowledgedWrites,
         "acknowledged writes",
         (20, 1),
         (3, 1),
     ),
-    (RunEventCounter::RejectedWrites, "rejected writes", (1, 2), NONE),
+    (ChaosEventKind::RejectedWrites, "rejected writes", (1, 2), NONE),
     (
-        RunEventCounter::IndeterminateWrites,
+        ChaosEventKind::IndeterminateWrites,
         "unknown writes",
         (1, 4),
         NONE,
     ),
-    (RunEventCounter::Reads, "reads", (1, 2), (3, 1)),
+    (ChaosEventKind::Reads, "reads", (1, 2), (3, 1)),
     (
-        RunEventCounter::ConditionalWrites,
+        ChaosEventKind::ConditionalWrites,
         "conditional writes",
         (2, 1),
         (1, 1),
     ),
-    (RunEventCounter::RetriedWrites, "retried writes", (1, 2), NONE),
+    (ChaosEventKind::RetriedWrites, "retried writes", (1, 2), NONE),
     (
-        RunEventCounter::LinearizedOperations,
+        ChaosEventKind::LinearizedOperations,
         "linearized operations",
         (10, 1),
         (5, 1),
     ),
     (
-        RunEventCounter::InconclusiveChecks,
+        ChaosEventKind::InconclusiveChecks,
         "objects with an inconclusive linearizability check",
         NONE,
         NONE,
     ),
-    (RunEventCounter::Kills, "kills", (1, 2), (1, 2)),
-    (RunEventCounter::PowerLosses, "power losses", (1, 2), (1, 2)),
+    (ChaosEventKind::Kills, "kills", (1, 2), (1, 2)),
+    (ChaosEventKind::PowerLosses, "power losses", (1, 2), (1, 2)),
     (
-        RunEventCounter::ClusterPowerLosses,
+        ChaosEventKind::ClusterPowerLosses,
         "cluster-wide power losses",
         (2, 5),
         NONE,
     ),
-    (RunEventCounter::Pauses, "paused processes", (1, 4), NONE),
-    (RunEventCounter::DiskStalls, "stalled disks", (1, 10), NONE),
-    (RunEventCounter::Replacements, "replaced machines", (1, 50), NONE),
-    (RunEventCounter::DiskFailures, "disk failures", (1, 20), (1, 20)),
-    (RunEventCounter::Partitions, "partitions", (1, 2), (1, 1)),
-    (RunEventCounter::SnapshotsSent, "snapshots sent", (1, 20), NONE),
+    (ChaosEventKind::Pauses, "paused processes", (1, 4), NONE),
+    (ChaosEventKind::DiskStalls, "stalled disks", (1, 10), NONE),
+    (ChaosEventKind::Replacements, "replaced machines", (1, 50), NONE),
+    (ChaosEventKind::DiskFailures, "disk failures", (1, 20), (1, 20)),
+    (ChaosEventKind::Partitions, "partitions", (1, 2), (1, 1)),
+    (ChaosEventKind::SnapshotsSent, "snapshots sent", (1, 20), NONE),
+    (ChaosEventKind::DelayedMessages, "delayed messages", (1, 20), NONE),
     (
-        RunEventCounter::DelayedMessages,
-        "delayed messages",
-        (1, 20),
-        NONE,
-    ),
-    (
-        RunEventCounter::LeadershipTransfers,
+        ChaosEventKind::LeadershipTransfers,
         "leadership transfers",
         (1, 10),
         NONE,
     ),
     (
-        RunEventCounter::HostileMessages,
+        ChaosEventKind::HostileMessages,
         "messages from hostile members",
         (1, 1),
         NONE,
     ),
+    (ChaosEventKind::ToleratedFaults, "tolerated faults", (1, 10), NONE),
+    (ChaosEventKind::Terms, "terms", (2, 1), (1, 1)),
+    (ChaosEventKind::Rotations, "root rotations", NONE, (1, 3)),
+    (ChaosEventKind::WatchEvents, "watch events", (20, 1), NONE),
     (
-        RunEventCounter::ToleratedFaults,
-        "tolerated faults",
-        (1, 10),
-        NONE,
-    ),
-    (RunEventCounter::Terms, "terms", (2, 1), (1, 1)),
-    (RunEventCounter::Rotations, "root rotations", NONE, (1, 3)),
-    (RunEventCounter::WatchEvents, "watch events", (20, 1), NONE),
-    (
-        RunEventCounter::WatchRelists,
+        ChaosEventKind::WatchRelists,
         "watches that had to list again",
         (1, 2),
         NONE,
     ),
-    (RunEventCounter::WorkerFaults, "worker faults", NONE, (1, 2)),
-    (RunEventCounter::AssignedTasks, "assigned tasks", NONE, (2, 1)),
+    (ChaosEventKind::WorkerFaults, "worker faults", NONE, (1, 2)),
+    (ChaosEventKind::AssignedTasks, "assigned tasks", NONE, (2, 1)),
     (
-        RunEventCounter::ConvergenceChecks,
+        ChaosEventKind::ConvergenceChecks,
         "runs checked for convergence",
         NONE,
         (1, 1),
@@ -178,52 +168,52 @@ const SIMULATED: &[(RunEventCounter, &str, MinRate, MinRate)] = &[
 
 /// The number of times that each kind of event, such as a read or a fault, occurred in a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct RunEventCounts(BTreeMap<RunEventCounter, u64>);
+pub(crate) struct ChaosEventCounts(BTreeMap<ChaosEventKind, u64>);
 
-impl Default for RunEventCounts {
+impl Default for ChaosEventCounts {
     /// Starts every counter at zero, so that a report also lists events that never occurred.
     fn default() -> Self {
         Self(SIMULATED.iter().map(|(counter, ..)| (*counter, 0)).collect())
     }
 }
 
-impl Index<RunEventCounter> for RunEventCounts {
+impl Index<ChaosEventKind> for ChaosEventCounts {
     type Output = u64;
 
-    fn index(&self, counter: RunEventCounter) -> &u64 {
+    fn index(&self, counter: ChaosEventKind) -> &u64 {
         self.0.get(&counter).unwrap_or(&0)
     }
 }
 
-impl RunEventCounts {
-    pub(crate) fn count(&mut self, counter: RunEventCounter, amount: u64) {
+impl ChaosEventCounts {
+    pub(crate) fn count(&mut self, counter: ChaosEventKind, amount: u64) {
         *self.0.entry(counter).or_default() += amount;
     }
 
     /// Adds the counts of another run.
-    pub(crate) fn add(&mut self, other: &RunEventCounts) {
+    pub(crate) fn add(&mut self, other: &ChaosEventCounts) {
         for (counter, amount) in &other.0 {
             self.count(*counter, *amount);
         }
     }
 
     /// Returns a copy that contains only the counters in `these`.
-    pub(crate) fn only(&self, these: &[RunEventCounter]) -> Self {
+    pub(crate) fn only(&self, these: &[ChaosEventKind]) -> Self {
         Self(these.iter().map(|counter| (*counter, self[*counter])).collect())
     }
 
     /// Returns the required and the actual number of occurrences of each kind of event, for `runs`
     /// simulations of the type `level`.
-    pub(crate) fn coverage(&self, level: SimulationLevel, runs: u64) -> Vec<EventCoverage> {
+    pub(crate) fn coverage(&self, level: SimulationScope, runs: u64) -> Vec<RequiredEventCount> {
         let rows = SIMULATED.iter().map(|(counter, label, core, wire)| {
             let (share, of) = match level {
-                SimulationLevel::Core => core,
-                SimulationLevel::Wire => wire,
+                SimulationScope::Core => core,
+                SimulationScope::Wire => wire,
             };
             (share * runs / of, *share, label, self[*counter])
         });
         rows.filter(|(_, share, ..)| *share > 0)
-            .map(|(required, _, label, count)| EventCoverage {
+            .map(|(required, _, label, count)| RequiredEventCount {
                 label,
                 count,
                 required,

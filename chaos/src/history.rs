@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bulkhead_platform::environment::Clock;
 
 use crate::check::OperationHistories;
-use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::counts::{ChaosEventCounts, ChaosEventKind};
 use crate::rules::{InvariantRule, InvariantViolation};
 
 /// The name prefix of the secrets that clients create. The client number and a serial number follow.
@@ -46,7 +46,7 @@ pub(crate) struct FailedApiRequest {
 /// The client operations and invariant violations that were recorded during a fault injection run.
 #[derive(Debug, Default)]
 pub(crate) struct ClientHistoryData {
-    pub(crate) counts: RunEventCounts,
+    pub(crate) counts: ChaosEventCounts,
     /// The last known write outcome of each object that only one client writes, keyed by object name.
     pub(crate) objects: BTreeMap<String, WriteOutcome>,
     pub(crate) acks: Vec<AcknowledgedWrite>,
@@ -112,7 +112,7 @@ impl SharedClientHistory {
         u64::try_from(self.clock.monotonic().as_micros()).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn count(&self, counter: RunEventCounter) {
+    pub(crate) fn count(&self, counter: ChaosEventKind) {
         self.lock().counts.count(counter, 1);
     }
 
@@ -132,7 +132,7 @@ impl SharedClientHistory {
     pub(crate) fn record_ack(&self, name: &str, outcome: WriteOutcome, sent_us: u64, index: u64) {
         let done_us = self.now_us();
         let mut data = self.lock();
-        data.counts.count(RunEventCounter::AcknowledgedWrites, 1);
+        data.counts.count(ChaosEventKind::AcknowledgedWrites, 1);
         data.objects.insert(name.to_owned(), outcome);
         data.acks.push(AcknowledgedWrite { sent_us, done_us });
         data.last_acked_index = data.last_acked_index.max(index);
@@ -151,7 +151,7 @@ impl SharedClientHistory {
 
     /// Records that an object was definitely not created.
     pub(crate) fn record_rejection(&self, name: &str) {
-        self.count(RunEventCounter::RejectedWrites);
+        self.count(ChaosEventKind::RejectedWrites);
         self.lock()
             .objects
             .insert(name.to_owned(), WriteOutcome::Rejected);

@@ -18,10 +18,10 @@ use sha2::{Digest as _, Sha256};
 use spans::{FaultTimeSpan, spans};
 use timeline::TimelineChart;
 
-use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::counts::{ChaosEventCounts, ChaosEventKind};
 use crate::rules::{CORE, InvariantRule, InvariantViolation, WIRE};
 use crate::sim::record::{SimEvent, SimRunResult};
-use crate::sim::{SimulationLevel, SimulationPlan};
+use crate::sim::{SimulationPlan, SimulationScope};
 
 /// The schema version of `report.json`. Increment it when a field is removed or changes its meaning, but not
 /// for new fields.
@@ -30,7 +30,7 @@ const SCHEMA: u32 = 2;
 /// The result of a run. The discriminants are the exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum RunVerdict {
+pub(crate) enum ChaosRunVerdict {
     /// All invariants held, and the run exercised enough faults and operations.
     Pass = 0,
     /// An invariant was violated.
@@ -39,7 +39,7 @@ pub(crate) enum RunVerdict {
     Coverage = 2,
 }
 
-impl RunVerdict {
+impl ChaosRunVerdict {
     /// Returns the process exit code.
     pub(crate) fn exit_code(self) -> u8 {
         self as u8
@@ -60,7 +60,7 @@ impl RunVerdict {
 /// The status of an invariant after a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum RuleStatus {
+pub(crate) enum InvariantStatus {
     Pass,
     Fail,
     /// The run did not exercise the invariant.
@@ -69,14 +69,14 @@ pub(crate) enum RuleStatus {
 
 /// An invariant with its status and the evidence of any violations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct RuleResult {
+pub(crate) struct InvariantCheckResult {
     pub(crate) rule: InvariantRule,
     pub(crate) description: &'static str,
-    pub(crate) status: RuleStatus,
+    pub(crate) status: InvariantStatus,
     pub(crate) evidence: Vec<String>,
 }
 
-impl RuleResult {
+impl InvariantCheckResult {
     /// Creates the report entry for one invariant. If `evidence` is not empty, the invariant was violated.
     /// Otherwise, `exercised` tells whether the invariant held or was never tested.
     pub(crate) fn new(rule: InvariantRule, exercised: bool, evidence: Vec<String>) -> Self {
@@ -84,9 +84,9 @@ impl RuleResult {
             rule,
             description: rule.description(),
             status: match (evidence.is_empty(), exercised) {
-                (false, _) => RuleStatus::Fail,
-                (true, true) => RuleStatus::Pass,
-                (true, false) => RuleStatus::Unknown,
+                (false, _) => InvariantStatus::Fail,
+                (true, true) => InvariantStatus::Pass,
+                (true, false) => InvariantStatus::Unknown,
             },
             evidence,
         }
@@ -99,7 +99,7 @@ pub(crate) struct ReportHeader {
     schema: u32,
     pub(crate) level: &'static str,
     pub(crate) build: BuildInfo,
-    pub(crate) verdict: RunVerdict,
+    pub(crate) verdict: ChaosRunVerdict,
 }
 
 impl ReportHeader {
@@ -107,7 +107,11 @@ impl ReportHeader {
     ///
     /// # Errors
     /// Fails if the running executable cannot be read.
-    pub(crate) fn new(level: &'static str, broken: bool, coverage: &[EventCoverage]) -> io::Result<Self> {
+    pub(crate) fn new(
+        level: &'static str,
+        broken: bool,
+        coverage: &[RequiredEventCount],
+    ) -> io::Result<Self> {
         let mut hash = Sha256::new();
         io::copy(&mut fs::File::open("/proc/self/exe")?, &mut hash)?;
         Ok(Self {
@@ -119,9 +123,9 @@ impl ReportHeader {
                 sha256: HEXLOWER.encode(&hash.finalize()),
             },
             verdict: match (broken, coverage.iter().any(|item| item.count < item.required)) {
-                (true, _) => RunVerdict::Violation,
-                (false, true) => RunVerdict::Coverage,
-                (false, false) => RunVerdict::Pass,
+                (true, _) => ChaosRunVerdict::Violation,
+                (false, true) => ChaosRunVerdict::Coverage,
+                (false, false) => ChaosRunVerdict::Pass,
             },
         })
     }
@@ -145,7 +149,7 @@ pub(crate) fn write(
 /// The number of times that one kind of event occurred in a run, and the number required for sufficient test
 /// coverage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct EventCoverage {
+pub(crate) struct RequiredEventCount {
     /// The report's label for the kind of event that is counted.
     pub(crate) label: &'static str,
     /// The number of times that the event occurred.
@@ -174,7 +178,7 @@ impl BuildInfo {
 
 /// A summary of the simulations for a range of random seeds.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct SeedRangeSummary {
+pub(crate) struct MultiSeedSimulationSummary {
     /// The first random seed of the simulated range.
     pub(crate) from: u64,
     /// The number of random seeds that were simulated.
@@ -187,7 +191,7 @@ pub(crate) struct SeedRangeSummary {
     pub(crate) wall_clock_s: f64,
 }
 
-impl SeedRangeSummary {
+impl MultiSeedSimulationSummary {
     /// Summarizes `count` runs, starting at seed `from`.
     pub(crate) fn new(
         (from, count): (u64, u64),
@@ -213,7 +217,7 @@ pub(crate) struct SimulationRunDetails {
     plan: SimulationPlan,
     digest: String,
     elapsed_us: u64,
-    counts: RunEventCounts,
+    counts: ChaosEventCounts,
     faults: Vec<FaultTimeSpan>,
     violations: Vec<InvariantViolation>,
     events: Vec<SimEvent>,
@@ -247,25 +251,25 @@ impl SimulationRunDetails {
 pub(crate) struct SimulationReport {
     #[serde(flatten)]
     head: ReportHeader,
-    seeds: SeedRangeSummary,
-    rules: Vec<RuleResult>,
-    counts: RunEventCounts,
-    coverage: Vec<EventCoverage>,
+    seeds: MultiSeedSimulationSummary,
+    rules: Vec<InvariantCheckResult>,
+    counts: ChaosEventCounts,
+    coverage: Vec<RequiredEventCount>,
     run_details: SimulationRunDetails,
 }
 
 impl SimulationReport {
     /// Builds the report for a range of seeds.
     pub(crate) fn new(
-        seeds: SeedRangeSummary,
-        counts: RunEventCounts,
-        coverage: Vec<EventCoverage>,
+        seeds: MultiSeedSimulationSummary,
+        counts: ChaosEventCounts,
+        coverage: Vec<RequiredEventCount>,
         broken: &[(u64, InvariantViolation)],
         run_details: SimulationRunDetails,
     ) -> io::Result<Self> {
         let (level, levels) = match run_details.plan.level {
-            SimulationLevel::Core => ("core simulation", CORE),
-            SimulationLevel::Wire => ("simulation of complete daemons", WIRE),
+            SimulationScope::Core => ("core simulation", CORE),
+            SimulationScope::Wire => ("simulation of complete daemons", WIRE),
         };
         Ok(Self {
             head: ReportHeader::new(level, !seeds.failed.is_empty(), &coverage)?,
@@ -280,7 +284,7 @@ impl SimulationReport {
     }
 
     /// Returns the overall verdict.
-    pub(crate) fn verdict(&self) -> RunVerdict {
+    pub(crate) fn verdict(&self) -> ChaosRunVerdict {
         self.head.verdict
     }
 
@@ -298,36 +302,36 @@ impl SimulationReport {
 /// nothing in the runs could have violated it.
 fn evaluate_rule(
     rule: InvariantRule,
-    counts: &RunEventCounts,
+    counts: &ChaosEventCounts,
     broken: &[(u64, InvariantViolation)],
-) -> RuleResult {
-    let ended = counts[RunEventCounter::Kills] + counts[RunEventCounter::PowerLosses] > 0;
+) -> InvariantCheckResult {
+    let ended = counts[ChaosEventKind::Kills] + counts[ChaosEventKind::PowerLosses] > 0;
     let exercised = match rule {
-        InvariantRule::NoLostWrites => counts[RunEventCounter::AcknowledgedWrites] > 0 && ended,
-        InvariantRule::RejectedWritesNotApplied => counts[RunEventCounter::RejectedWrites] > 0,
-        InvariantRule::OneSuccessorPerVersion => counts[RunEventCounter::ConditionalWrites] > 0,
-        InvariantRule::NoStaleReads => counts[RunEventCounter::Reads] > 0,
+        InvariantRule::NoLostWrites => counts[ChaosEventKind::AcknowledgedWrites] > 0 && ended,
+        InvariantRule::RejectedWritesNotApplied => counts[ChaosEventKind::RejectedWrites] > 0,
+        InvariantRule::OneSuccessorPerVersion => counts[ChaosEventKind::ConditionalWrites] > 0,
+        InvariantRule::NoStaleReads => counts[ChaosEventKind::Reads] > 0,
         InvariantRule::Linearizable => {
-            counts[RunEventCounter::LinearizedOperations] > 0
-                && counts[RunEventCounter::InconclusiveChecks] == 0
+            counts[ChaosEventKind::LinearizedOperations] > 0
+                && counts[ChaosEventKind::InconclusiveChecks] == 0
         }
         InvariantRule::CrashRecovery => ended,
-        InvariantRule::OneLeaderPerTerm => counts[RunEventCounter::Terms] > 0,
+        InvariantRule::OneLeaderPerTerm => counts[ChaosEventKind::Terms] > 0,
         InvariantRule::RootKeyDecryptable
         | InvariantRule::NoRetiredRootCertificates
-        | InvariantRule::RotationCompletes => counts[RunEventCounter::Rotations] > 0,
+        | InvariantRule::RotationCompletes => counts[ChaosEventKind::Rotations] > 0,
         InvariantRule::NodesRejoin | InvariantRule::DesiredTasksRunning => {
-            counts[RunEventCounter::ConvergenceChecks] > 0
+            counts[ChaosEventKind::ConvergenceChecks] > 0
         }
         InvariantRule::ValidPlacement | InvariantRule::OneTaskPerSlot => {
-            counts[RunEventCounter::AssignedTasks] > 0
+            counts[ChaosEventKind::AssignedTasks] > 0
         }
         _ => true,
     };
     let violations = broken.iter().filter(|(_, violation)| violation.rule == rule);
     let evidence = violations
         .map(|(seed, violation)| format!("seed {seed}, {} us: {}", violation.at_us, violation.evidence));
-    RuleResult::new(rule, exercised, evidence.collect())
+    InvariantCheckResult::new(rule, exercised, evidence.collect())
 }
 
 /// Returns the index of the nearest-rank percentile in a sorted list of `count` values.
@@ -339,10 +343,11 @@ pub(crate) fn rank(count: usize, percent: usize) -> usize {
 mod tests {
     use super::*;
 
-    fn document(coverage: Vec<EventCoverage>, broken: &[(u64, InvariantViolation)]) -> SimulationReport {
+    fn document(coverage: Vec<RequiredEventCount>, broken: &[(u64, InvariantViolation)]) -> SimulationReport {
         let plan = SimulationPlan::for_core(3);
         let report = plan.clone().run();
-        let seeds = SeedRangeSummary::new((3, 1), broken, report.elapsed_us, Duration::from_millis(100));
+        let seeds =
+            MultiSeedSimulationSummary::new((3, 1), broken, report.elapsed_us, Duration::from_millis(100));
         let counts = report.counts.clone();
         let run_details = SimulationRunDetails::new(plan, report, "bulkhead-chaos sim --replay 3".into());
         SimulationReport::new(seeds, counts, coverage, broken, run_details).expect("read the test executable")
@@ -357,7 +362,7 @@ mod tests {
             evidence: "a read at m1 missed the write at 3".into(),
         };
         let document = document(Vec::new(), &[(3, broken)]);
-        assert_eq!(document.verdict(), RunVerdict::Violation);
+        assert_eq!(document.verdict(), ChaosRunVerdict::Violation);
         document.write(directory.path()).expect("written");
         let text = fs::read_to_string(directory.path().join("report.json")).expect("the file exists");
         let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
@@ -395,7 +400,7 @@ mod tests {
     #[test]
     fn simulation_fails_if_it_injected_too_few_kinds_of_faults() {
         let covered = |required| {
-            vec![EventCoverage {
+            vec![RequiredEventCount {
                 label: "kills",
                 count: 2,
                 required,

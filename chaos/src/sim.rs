@@ -32,7 +32,7 @@ use std::time::Duration;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_raft::RaftTiming;
 use bulkhead_raft::log_store::{FlushMode, RaftStoreOptions};
-use bulkhead_raft::runtime::{TaskPauseSwitch, seeded};
+use bulkhead_raft::runtime::{AsyncTaskPauseSwitch, seeded};
 use serde::Serialize;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
@@ -58,7 +58,7 @@ pub(crate) const START_MS: u64 = 1_767_225_600_000;
 /// The part of the system that a simulation runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum SimulationLevel {
+pub(crate) enum SimulationScope {
     /// Raft replicas and their log stores.
     Core,
     /// Complete managers and workers, with TLS, the API and an administrator.
@@ -68,7 +68,7 @@ pub(crate) enum SimulationLevel {
 /// The parameters of a run. [`SimulationPlan::for_level`] derives them from a seed.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct SimulationPlan {
-    pub(crate) level: SimulationLevel,
+    pub(crate) level: SimulationScope,
     /// The seed, which determines everything in the run except the keys.
     pub(crate) seed: u64,
     /// The number of managers.
@@ -101,10 +101,10 @@ pub(crate) struct SimulationPlan {
 
 impl SimulationPlan {
     /// Derives the parameters of a simulation run from a random seed.
-    pub(crate) fn for_level(level: SimulationLevel, seed: u64) -> Self {
+    pub(crate) fn for_level(level: SimulationScope, seed: u64) -> Self {
         match level {
-            SimulationLevel::Core => Self::for_core(seed),
-            SimulationLevel::Wire => Self::for_wire(seed),
+            SimulationScope::Core => Self::for_core(seed),
+            SimulationScope::Wire => Self::for_wire(seed),
         }
     }
 
@@ -128,7 +128,7 @@ impl SimulationPlan {
     fn for_severe_faults(seed: u64) -> Self {
         let rng = SimRng::new(seed, 0);
         Self {
-            level: SimulationLevel::Core,
+            level: SimulationScope::Core,
             seed,
             members: if rng.percent(30) { 5 } else { 3 },
             workers: 0,
@@ -161,7 +161,7 @@ impl SimulationPlan {
             _ => (3, 2),
         };
         Self {
-            level: SimulationLevel::Wire,
+            level: SimulationScope::Wire,
             members,
             workers,
             clients: 2,
@@ -193,7 +193,7 @@ impl SimulationPlan {
 
     /// Returns the log store options for a process. A flush takes between 50 µs and `flush_micros`, and
     /// blocks while `stall` is closed.
-    pub(crate) fn log_options(&self, seed: u64, stall: TaskPauseSwitch) -> RaftStoreOptions {
+    pub(crate) fn log_options(&self, seed: u64, stall: AsyncTaskPauseSwitch) -> RaftStoreOptions {
         let rng = SimRng::new(seed, 4);
         let slowest = self.flush_micros;
         RaftStoreOptions {
@@ -225,8 +225,8 @@ impl SimulationPlan {
     /// Runs the simulation to completion.
     pub(crate) fn run(self) -> SimRunResult {
         match self.level {
-            SimulationLevel::Core => run_single_threaded(self, simulate),
-            SimulationLevel::Wire => crate::wire::run(self),
+            SimulationScope::Core => run_single_threaded(self, simulate),
+            SimulationScope::Wire => crate::wire::run(self),
         }
     }
 }

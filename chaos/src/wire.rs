@@ -28,7 +28,7 @@ use bulkhead_raft::state::State;
 use self::admin::{SimAdminContext, SimulationPhase};
 use self::machines::{ProcessState, SimDaemonMachine};
 use self::outage::WorkerOutage;
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 use crate::sim::record::{SimEventKind, SimRecorder, SimRunResult};
 use crate::sim::rng::SimRng;
@@ -205,7 +205,7 @@ impl DaemonSimulation<'_> {
             if let Some(why) = machine.exit_reason.take() {
                 self.take_down(machine, ProcessState::RestartAt(now + RESTART_DELAY));
                 if machine.failing.get() {
-                    record.count(RunEventCounter::DiskFailures);
+                    record.count(ChaosEventKind::DiskFailures);
                     record.note(format_args!("{} exited because its disk failed", machine.name));
                     record.remark(why);
                 } else {

@@ -142,7 +142,7 @@ pub(crate) async fn rm(
     what: ObjectKindInfo,
     selectors: &[String],
     force: bool,
-    print_as: RemovalOutput,
+    print_as: RemoveCommandOutputFormat,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     for selector in selectors {
@@ -155,8 +155,10 @@ pub(crate) async fn rm(
         let subject = format!("{} {selector}", what.noun);
         connection.remove(&subject, request).await?;
         match print_as {
-            RemovalOutput::ById => app.print_id(object.id())?,
-            RemovalOutput::ByName => app.print(&format!("{}\n", object.name().unwrap_or_default()))?,
+            RemoveCommandOutputFormat::ById => app.print_id(object.id())?,
+            RemoveCommandOutputFormat::ByName => {
+                app.print(&format!("{}\n", object.name().unwrap_or_default()))?
+            }
         }
     }
     Ok(())
@@ -164,7 +166,7 @@ pub(crate) async fn rm(
 
 /// Whether an `rm` command prints the ID or the name of each removed object.
 #[derive(Clone, Copy)]
-pub(crate) enum RemovalOutput {
+pub(crate) enum RemoveCommandOutputFormat {
     ById,
     ByName,
 }

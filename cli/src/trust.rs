@@ -16,7 +16,7 @@ use bulkhead_proto::{Digest, stack_name};
 use bulkhead_trust::{Target, TrustError, path};
 
 use crate::error::{CliError, CliResultExt as _, Code};
-pub(crate) use session::{ChangeOutcome, SigningSession, no_key};
+pub(crate) use session::{SigningSession, TrustChangeOutcome, no_key};
 
 /// Returns the entries that allow an image to run and that record what its tag stands for, each with its path and with
 /// `origin`, which says where the digest came from.

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::fs::{Dir, Mode, OFlags, openat, readlinkat};
 
-use crate::finding::{FindingKind, StackFileFindings};
+use crate::finding::{StackFileFindingKind, StackFileFindings};
 use crate::input;
 use crate::loader::LoadOptions;
 use crate::location::SourceLocation;
@@ -55,16 +55,16 @@ pub enum LocalFileError {
 
 /// A file or directory that [`LocalFileAccess::walk`] has found.
 #[derive(Debug)]
-pub struct LocalEntry {
+pub struct LocalDirectoryEntry {
     /// The path below the start of the walk. It is empty for the start itself.
     pub name: PathBuf,
     pub metadata: Metadata,
-    pub kind: LocalEntryKind,
+    pub kind: LocalDirectoryEntryKind,
 }
 
-/// The type of a [`LocalEntry`].
+/// The type of a [`LocalDirectoryEntry`].
 #[derive(Debug)]
-pub enum LocalEntryKind {
+pub enum LocalDirectoryEntryKind {
     Directory,
     /// A regular file, which is open for reading.
     File(File),
@@ -124,7 +124,7 @@ impl LocalFileAccess {
     /// Opens a regular file for reading.
     pub(crate) fn open(&self, path: &Path) -> Result<File, LocalFileError> {
         let resolved = self.resolve(path)?;
-        let LocalEntryKind::File(file) = open_entry(&resolved)?.1 else {
+        let LocalDirectoryEntryKind::File(file) = open_entry(&resolved)?.1 else {
             return Err(io::Error::other("not a regular file").into());
         };
         self.record(resolved);
@@ -137,7 +137,7 @@ impl LocalFileAccess {
         &self,
         path: &Path,
         skipped: &[PathBuf],
-        mut visit: impl FnMut(LocalEntry) -> io::Result<()>,
+        mut visit: impl FnMut(LocalDirectoryEntry) -> io::Result<()>,
     ) -> Result<(), LocalFileError> {
         let mut pending = vec![(self.resolve(path)?, PathBuf::new())];
         while let Some((path, name)) = pending.pop() {
@@ -146,15 +146,15 @@ impl LocalFileAccess {
                 |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
             let (metadata, kind) = open_entry(&path).map_err(located)?;
             match kind {
-                LocalEntryKind::Directory => {
+                LocalDirectoryEntryKind::Directory => {
                     let children = list_directory(&path).map_err(located)?.into_iter();
                     let children = children.map(|child| (path.join(&child), name.join(&child)));
                     pending.extend(children.filter(|(_, name)| !skipped.contains(name)));
                 }
-                LocalEntryKind::File(_) => self.record(path.clone()),
-                LocalEntryKind::Symlink(_) | LocalEntryKind::Special => {}
+                LocalDirectoryEntryKind::File(_) => self.record(path.clone()),
+                LocalDirectoryEntryKind::Symlink(_) | LocalDirectoryEntryKind::Special => {}
             }
-            visit(LocalEntry { name, metadata, kind }).map_err(located)?;
+            visit(LocalDirectoryEntry { name, metadata, kind }).map_err(located)?;
         }
         Ok(())
     }
@@ -237,8 +237,8 @@ impl LocalFileError {
     /// Reports this error for the path that the stack has `written` at `location`.
     pub(crate) fn report(&self, written: &str, location: &SourceLocation, findings: &mut StackFileFindings) {
         let kind = match self.is_denial() {
-            true => FindingKind::LocalPath,
-            false => FindingKind::Unreadable,
+            true => StackFileFindingKind::LocalPath,
+            false => StackFileFindingKind::Unreadable,
         };
         findings.add(kind, location, format!("{written}: {self}"), self.hint());
     }
@@ -258,15 +258,15 @@ fn hidden_entries(home: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 /// Returns the metadata and the type of `resolved`, and opens it if it is a regular file.
-fn open_entry(resolved: &Path) -> io::Result<(Metadata, LocalEntryKind)> {
+fn open_entry(resolved: &Path) -> io::Result<(Metadata, LocalDirectoryEntryKind)> {
     // O_PATH does not open the file itself, which could block or have an effect on a device.
     let handle = File::from(open_without_links(resolved, OFlags::PATH)?);
     let metadata = handle.metadata()?;
     let kind = if metadata.is_dir() {
-        LocalEntryKind::Directory
+        LocalDirectoryEntryKind::Directory
     } else if metadata.is_symlink() {
         let target = readlinkat(&handle, "", Vec::new())?;
-        LocalEntryKind::Symlink(OsString::from_vec(target.into_bytes()).into())
+        LocalDirectoryEntryKind::Symlink(OsString::from_vec(target.into_bytes()).into())
     } else if metadata.is_file() {
         let file = File::from(open_without_links(resolved, OFlags::NONBLOCK | OFlags::NOCTTY)?);
         let metadata = file.metadata()?;
@@ -275,9 +275,9 @@ fn open_entry(resolved: &Path) -> io::Result<(Metadata, LocalEntryKind)> {
                 "the file was replaced while it was being opened",
             ));
         }
-        return Ok((metadata, LocalEntryKind::File(file)));
+        return Ok((metadata, LocalDirectoryEntryKind::File(file)));
     } else {
-        LocalEntryKind::Special
+        LocalDirectoryEntryKind::Special
     };
     Ok((metadata, kind))
 }

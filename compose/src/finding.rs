@@ -27,17 +27,17 @@ macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $severity:ident;)*) => {
         /// The kinds of problems that can be found in a stack file, with stable names for scripts.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum FindingKind { $($(#[$doc])* $name,)* }
+        pub enum StackFileFindingKind { $($(#[$doc])* $name,)* }
 
-        impl FindingKind {
+        impl StackFileFindingKind {
             /// Returns the stable name.
             pub(crate) const fn name(self) -> &'static str {
-                match self { $(FindingKind::$name => $text,)* }
+                match self { $(StackFileFindingKind::$name => $text,)* }
             }
 
             /// Returns the severity.
             pub(crate) const fn severity(self) -> FindingSeverity {
-                match self { $(FindingKind::$name => FindingSeverity::$severity,)* }
+                match self { $(StackFileFindingKind::$name => FindingSeverity::$severity,)* }
             }
         }
     };
@@ -127,7 +127,7 @@ kinds! {
     Ignored = "ignored", Warned;
 }
 
-impl FindingKind {
+impl StackFileFindingKind {
     /// Returns the type of resource, such as "volume" or "secret", that a diagnostic about an undefined
     /// resource refers to.
     pub(crate) fn noun(self) -> &'static str {
@@ -135,7 +135,7 @@ impl FindingKind {
     }
 }
 
-impl Serialize for FindingKind {
+impl Serialize for StackFileFindingKind {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(self.name())
     }
@@ -151,7 +151,7 @@ pub struct StackFileFinding {
     pub line: usize,
     /// The path of the key, like `services.web.ports[0]`.
     pub key: String,
-    pub kind: FindingKind,
+    pub kind: StackFileFindingKind,
     /// The description of the problem.
     pub what: String,
     /// The suggested fix.
@@ -197,9 +197,9 @@ pub fn render_warnings(warnings: &[StackFileFinding], stack_file: &str) -> Vec<S
     let mut folded: BTreeMap<&str, usize> = BTreeMap::new();
     for warning in warnings {
         let topic = match warning.kind {
-            FindingKind::Ignored => "keys without effect",
-            FindingKind::Latest => "images without a fixed version",
-            FindingKind::Profile => "services in other profiles",
+            StackFileFindingKind::Ignored => "keys without effect",
+            StackFileFindingKind::Latest => "images without a fixed version",
+            StackFileFindingKind::Profile => "services in other profiles",
             _ => {
                 lines.push(warning.render(stack_file));
                 continue;
@@ -229,7 +229,7 @@ impl StackFileFindings {
     /// for its severity has been reached.
     pub(crate) fn add(
         &mut self,
-        kind: FindingKind,
+        kind: StackFileFindingKind,
         location: &SourceLocation,
         what: impl Into<String>,
         help: impl Into<String>,
@@ -255,7 +255,7 @@ impl StackFileFindings {
     }
 
     /// Marks the denied setting of this kind at this location as one that an administrator can allow with a grant.
-    pub(crate) fn mark_grantable(&mut self, kind: FindingKind, location: &SourceLocation) {
+    pub(crate) fn mark_grantable(&mut self, kind: StackFileFindingKind, location: &SourceLocation) {
         let location = (&*location.source.name, location.line, &*location.key());
         let mut all = self.0.iter_mut();
         if let Some(found) = all.find(|finding| finding.kind == kind && finding.location() == location) {
@@ -274,7 +274,7 @@ impl StackFileFindings {
     pub(crate) fn has_denied_path(&self) -> bool {
         self.0
             .iter()
-            .any(|finding| finding.kind == FindingKind::LocalPath)
+            .any(|finding| finding.kind == StackFileFindingKind::LocalPath)
     }
 
     /// Returns whether there is a finding at this location.

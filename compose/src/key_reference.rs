@@ -2,7 +2,7 @@
 //! the parser's own tables, so the two cannot disagree.
 
 use crate::loader;
-use crate::schema::key::{SchemaKey, SchemaKeySupport};
+use crate::schema::key::{ComposeKeySupportLevel, SchemaKey};
 use crate::schema::{build, deploy, resource, service};
 
 /// Returns the table of all stack file keys in Markdown.
@@ -32,12 +32,12 @@ fn rows<T>(path: &str, keys: &[SchemaKey<T>]) -> String {
         .flat_map(|key| key.names.split(' ').map(move |name| (name, key)));
     let row = |(name, key): (&str, &SchemaKey<T>)| {
         let support = match key.support {
-            SchemaKeySupport::Supported => "supported",
-            SchemaKeySupport::NotApplied => "not applied, with a warning",
-            SchemaKeySupport::Denied => "denied",
-            SchemaKeySupport::IgnoredWithWarning => "ignored with a warning",
-            SchemaKeySupport::Ignored => "ignored",
-            SchemaKeySupport::Unsupported => "unsupported (error)",
+            ComposeKeySupportLevel::Supported => "supported",
+            ComposeKeySupportLevel::NotApplied => "not applied, with a warning",
+            ComposeKeySupportLevel::Denied => "denied",
+            ComposeKeySupportLevel::IgnoredWithWarning => "ignored with a warning",
+            ComposeKeySupportLevel::Ignored => "ignored",
+            ComposeKeySupportLevel::Unsupported => "unsupported (error)",
         };
         format!("| `{path}{name}` | {support} | {} |\n", key.note)
     };

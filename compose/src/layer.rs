@@ -10,7 +10,7 @@ use bulkhead_oci::write_tar;
 use bulkhead_proto::wire::FileOwner;
 
 use crate::error::ComposeError;
-use crate::file_access::{LocalEntry, LocalEntryKind, LocalFileError};
+use crate::file_access::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileError};
 use crate::input::read_file;
 use crate::model::{ComposeApplication, LocalFile, ResourceDefinition, ServiceDefinition};
 use crate::syntax::variables::InterpolationVariables;
@@ -117,29 +117,29 @@ fn add_local_path(
     let hides_image = skipped.is_empty();
     let in_volumes = local.excluded.iter();
     skipped.extend(in_volumes.map(|path| below(path, &local.source).unwrap_or_else(|| path.into())));
-    let add_entry = |LocalEntry { name, metadata, kind }| {
+    let add_entry = |LocalDirectoryEntry { name, metadata, kind }| {
         let target = match name.to_str() {
             None => return Err(io::Error::other("the name is not UTF-8")),
             Some("") => local.target.clone(),
             Some(name) => format!("{}/{name}", local.target),
         };
         match kind {
-            LocalEntryKind::File(file) => {
+            LocalDirectoryEntryKind::File(file) => {
                 let is_executable = metadata.permissions().mode() & 0o100 > 0;
                 let owner = owned_by_root(if is_executable { 0o755 } else { 0o644 });
                 add(entries, &target, Some(read_file(file, MAX_TOTAL_BYTES)?), owner)
             }
-            LocalEntryKind::Directory => {
+            LocalDirectoryEntryKind::Directory => {
                 if hides_image && target == local.target {
                     let whiteout = format!("{target}/{OPAQUE_WHITEOUT}");
                     add(entries, &whiteout, Some(Vec::new()), owned_by_root(0o644))?;
                 }
                 add(entries, &target, None, owned_by_root(0o755))
             }
-            LocalEntryKind::Symlink(_) => Err(io::Error::other(
+            LocalDirectoryEntryKind::Symlink(_) => Err(io::Error::other(
                 "symbolic links are not uploaded; put the file itself there",
             )),
-            LocalEntryKind::Special => Err(io::Error::other("not a file or directory")),
+            LocalDirectoryEntryKind::Special => Err(io::Error::other("not a file or directory")),
         }
     };
     let source = application.directory.join(&local.source);

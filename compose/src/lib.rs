@@ -29,8 +29,8 @@ mod syntax;
 mod tests;
 
 pub use error::ComposeError;
-pub use file_access::{LocalEntry, LocalEntryKind, LocalFileAccess, LocalFileError};
-pub use finding::{FindingKind, StackFileFinding, render_warnings};
+pub use file_access::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileAccess, LocalFileError};
+pub use finding::{StackFileFinding, StackFileFindingKind, render_warnings};
 pub use input::read_limited;
 pub use json::without_empty;
 pub use key_reference::key_reference;
@@ -39,5 +39,5 @@ pub use loader::{LoadOptions, load};
 pub use model::{
     BuildDefinition, BuildSecret, ComposeApplication, LocalDirectory, ResourceDefinition, ServiceDefinition,
 };
-pub use spec::{StackSpecs, build_specs, cluster_name, service_of};
+pub use spec::{StackServiceSpecs, build_specs, cluster_name, service_of};
 pub use syntax::variables::InterpolationVariables;

@@ -12,9 +12,9 @@ use std::rc::Rc;
 
 use bulkhead_proto::wire::Dependency;
 
-use self::merger::FileMerger;
+use self::merger::ComposeFileMerger;
 use crate::file_access::LocalFileAccess;
-use crate::finding::{FindingKind, FindingSeverity, StackFileFindings};
+use crate::finding::{FindingSeverity, StackFileFindingKind, StackFileFindings};
 use crate::location::{SourceFile, SourceLocation};
 use crate::model::{ComposeApplication, ServiceDefinition};
 use crate::schema::builder::ServiceBuilder;
@@ -69,7 +69,7 @@ pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariable
         if let Err(error) = path.canonicalize() {
             let location = SourceLocation::of_file(path.display().to_string());
             findings.add(
-                FindingKind::Unreadable,
+                StackFileFindingKind::Unreadable,
                 &location,
                 error.to_string(),
                 "correct --allow-path",
@@ -147,7 +147,7 @@ fn read_application(
     options: &LoadOptions,
 ) -> ComposeApplication {
     let directory = reader.directory;
-    let (mut merger, mut merged) = (FileMerger::new(&mut reader), None);
+    let (mut merger, mut merged) = (ComposeFileMerger::new(&mut reader), None);
     for (name, text) in texts {
         merger.add_file(&mut merged, &text, &SourceFile::new(name, directory, variables));
     }
@@ -158,7 +158,12 @@ fn read_application(
             SourceLocation::of_file(String::new()),
             "a stack file begins with 'services:'",
         );
-        reader.add(FindingKind::WrongType, &location, "the file is empty", help);
+        reader.add(
+            StackFileFindingKind::WrongType,
+            &location,
+            "the file is empty",
+            help,
+        );
     }
     ComposeApplication {
         format: 1,
@@ -229,10 +234,10 @@ fn check_references(
 ) {
     for (kind, name, location) in &reader.references {
         let is_there = match kind {
-            FindingKind::UndefinedNetwork => application.networks.contains_key(name),
-            FindingKind::UndefinedVolume => application.volumes.contains_key(name),
-            FindingKind::UndefinedConfig => application.configs.contains_key(name),
-            FindingKind::UndefinedSecret => application.secrets.contains_key(name),
+            StackFileFindingKind::UndefinedNetwork => application.networks.contains_key(name),
+            StackFileFindingKind::UndefinedVolume => application.volumes.contains_key(name),
+            StackFileFindingKind::UndefinedConfig => application.configs.contains_key(name),
+            StackFileFindingKind::UndefinedSecret => application.secrets.contains_key(name),
             _ => dependencies.contains_key(&**name),
         };
         if !is_there {
@@ -266,7 +271,7 @@ fn is_enabled(reader: &mut StackFileReader<'_>, name: &str, node: &YamlNode, ena
         "enable it with --profile {}",
         service_profiles.join(" or --profile ")
     );
-    reader.add(FindingKind::Profile, &profiles.location, what, help);
+    reader.add(StackFileFindingKind::Profile, &profiles.location, what, help);
     false
 }
 
@@ -300,7 +305,7 @@ fn check_image(reader: &mut StackFileReader<'_>, service: &ServiceDefinition, no
         // Do not report a missing image if the `image` key already has a finding.
         if !reader.findings.has(written) {
             reader.add(
-                FindingKind::NoImage,
+                StackFileFindingKind::NoImage,
                 &node.location,
                 format!("{name} has no image"),
                 help,
@@ -314,7 +319,12 @@ fn check_image(reader: &mut StackFileReader<'_>, service: &ServiceDefinition, no
         && (!last.contains(':') || last.ends_with(":latest"))
     {
         let what = format!("{image} has no fixed version, so its content may change");
-        reader.add(FindingKind::Latest, written, what, "name a version, like :1.2");
+        reader.add(
+            StackFileFindingKind::Latest,
+            written,
+            what,
+            "name a version, like :1.2",
+        );
     }
 }
 
@@ -338,7 +348,7 @@ fn check_cycles(
         if let Some((_, location)) = dependencies[name].iter().find(|(on, _)| cycle.contains(&&**on)) {
             let what = format!("{} depend on each other", cycle.join(", "));
             let help = "remove one of these dependencies";
-            reader.add(FindingKind::DependencyCycle, location, what, help);
+            reader.add(StackFileFindingKind::DependencyCycle, location, what, help);
         }
         reported.extend(cycle);
     }

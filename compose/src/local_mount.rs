@@ -14,13 +14,13 @@ use std::path::Path;
 
 use bulkhead_proto::wire::UploadMount;
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
 use crate::model::{ComposeApplication, LocalDirectory, LocalFile, ServiceDefinition};
 use crate::schema::reader::StackFileReader;
 use crate::value::mount::ServiceMount;
 pub(crate) use path::LocalPath;
-use purpose::{LocalContent, PathPurpose};
+use purpose::{LocalMountPurpose, LocalPathContent};
 
 /// A mount of a local path, as the stack file specifies it.
 #[derive(Debug, Clone)]
@@ -50,7 +50,7 @@ pub(crate) fn resolve(reader: &mut StackFileReader<'_>, application: &mut Compos
         let source = &group[0].source;
         let key = source.volume_key();
         match purpose {
-            PathPurpose::Data => {
+            LocalMountPurpose::Data => {
                 let is_taken = in_volumes.iter().any(|other| other.volume_key() == key);
                 if is_taken || application.volumes.contains_key(&key) {
                     let what = format!(
@@ -65,17 +65,17 @@ pub(crate) fn resolve(reader: &mut StackFileReader<'_>, application: &mut Compos
                 }
                 in_volumes.push(source);
             }
-            PathPurpose::Source if !is_inferred(group) => continue,
-            PathPurpose::Source => {}
+            LocalMountPurpose::Source if !is_inferred(group) => continue,
+            LocalMountPurpose::Source => {}
         }
         let has_content = !matches!(
             source.content,
-            LocalContent::Missing | LocalContent::EmptyDirectory
+            LocalPathContent::Missing | LocalPathContent::EmptyDirectory
         );
         application.local_directories.push(LocalDirectory {
             path: source.display(),
             volume: key,
-            is_persistent: purpose == PathPurpose::Data,
+            is_persistent: purpose == LocalMountPurpose::Data,
             has_content,
         });
     }
@@ -95,7 +95,7 @@ fn is_inferred(mounts: &[&LocalMount]) -> bool {
 
 /// Decides whether a mounted local path holds data or source files, given all its mounts. Reports an error
 /// and returns `None` if the path cannot be used.
-fn decide(reader: &mut StackFileReader<'_>, mounts: &[&LocalMount]) -> Option<PathPurpose> {
+fn decide(reader: &mut StackFileReader<'_>, mounts: &[&LocalMount]) -> Option<LocalMountPurpose> {
     let writable: Vec<&LocalMount> = mounts.iter().copied().filter(|mount| !mount.read_only).collect();
     let first = writable.first().unwrap_or(&mounts[0]);
     let (content, path) = (&first.source.content, first.source.display());
@@ -110,12 +110,12 @@ fn decide(reader: &mut StackFileReader<'_>, mounts: &[&LocalMount]) -> Option<Pa
             );
             return None;
         }
-        (true, false) => Some(PathPurpose::Data),
+        (true, false) => Some(LocalMountPurpose::Data),
         (false, false) if !writable.is_empty() => {
             let targets: Vec<&str> = writable.iter().map(|mount| &*mount.target).collect();
             purpose::infer(&first.source.name, content, &targets)
         }
-        (false, _) => Some(PathPurpose::Source),
+        (false, _) => Some(LocalMountPurpose::Source),
     };
     let long_syntax = |persist| {
         format!(
@@ -126,13 +126,17 @@ fn decide(reader: &mut StackFileReader<'_>, mounts: &[&LocalMount]) -> Option<Pa
     let is_missing_file =
         !is_requested(true) && has_file_extension(&path) && has_file_extension(&first.target);
     let (kind, what, help) = match (purpose, content) {
-        (Some(purpose), LocalContent::Missing) if purpose == PathPurpose::Source || is_missing_file => (
-            FindingKind::Unreadable,
-            format!("{path} does not exist"),
-            format!("create it; or, for a new volume, write {}", long_syntax(true)),
-        ),
-        (None | Some(PathPurpose::Data), LocalContent::File | LocalContent::EmptyFile) => (
-            FindingKind::AmbiguousMount,
+        (Some(purpose), LocalPathContent::Missing)
+            if purpose == LocalMountPurpose::Source || is_missing_file =>
+        {
+            (
+                StackFileFindingKind::Unreadable,
+                format!("{path} does not exist"),
+                format!("create it; or, for a new volume, write {}", long_syntax(true)),
+            )
+        }
+        (None | Some(LocalMountPurpose::Data), LocalPathContent::File | LocalPathContent::EmptyFile) => (
+            StackFileFindingKind::AmbiguousMount,
             format!("tasks may write data to the file {path}, but only a directory can be kept in a volume"),
             format!(
                 "to keep the data, mount the file's directory instead. If the service only reads the file, add :ro. \
@@ -141,7 +145,7 @@ fn decide(reader: &mut StackFileReader<'_>, mounts: &[&LocalMount]) -> Option<Pa
             ),
         ),
         (None, _) => (
-            FindingKind::AmbiguousMount,
+            StackFileFindingKind::AmbiguousMount,
             format!(
                 "cannot tell whether {path} holds data that must persist, or files that each deployment updates"
             ),
@@ -206,7 +210,7 @@ fn add_mount(
         );
         let help = "add :ro if the service only reads it. To keep a directory's data in a volume, set x-persist: true \
             in the mount's long syntax";
-        reader.add(FindingKind::WritableCopy, &mount.location, what, help);
+        reader.add(StackFileFindingKind::WritableCopy, &mount.location, what, help);
     }
     service.spec.uploads.push(UploadMount {
         path: target.clone(),

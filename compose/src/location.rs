@@ -32,12 +32,12 @@ pub(crate) struct SourceLocation {
     pub(crate) source: Rc<SourceFile>,
     /// The 1-based line.
     pub(crate) line: usize,
-    path: Option<Rc<PathSegment>>,
+    path: Option<Rc<YamlPathSegment>>,
 }
 
 #[derive(Debug)]
-struct PathSegment {
-    parent: Option<Rc<PathSegment>>,
+struct YamlPathSegment {
+    parent: Option<Rc<YamlPathSegment>>,
     name: YamlKeyOrIndex,
 }
 
@@ -70,7 +70,7 @@ impl SourceLocation {
         Self {
             source: self.source.clone(),
             line,
-            path: Some(Rc::new(PathSegment { parent: before, name })),
+            path: Some(Rc::new(YamlPathSegment { parent: before, name })),
         }
     }
 
@@ -86,7 +86,7 @@ impl SourceLocation {
 
     /// Returns the key path, like `services.web.ports[0]`.
     pub(crate) fn key(&self) -> String {
-        self.path.as_deref().map(PathSegment::key).unwrap_or_default()
+        self.path.as_deref().map(YamlPathSegment::key).unwrap_or_default()
     }
 
     /// Returns the last key of the path.
@@ -98,7 +98,7 @@ impl SourceLocation {
     }
 }
 
-impl PathSegment {
+impl YamlPathSegment {
     fn key(&self) -> String {
         let before = self.parent.as_deref().map(Self::key).unwrap_or_default();
         match &self.name {

@@ -13,7 +13,7 @@ use crate::value::mount::SLOT;
 
 /// The specs of a stack's services, with notes and errors.
 #[derive(Debug, Default)]
-pub struct StackSpecs {
+pub struct StackServiceSpecs {
     pub services: Vec<ServiceSpec>,
     /// Notes on where the deployed services will differ from what the stack file requests.
     pub notes: Vec<String>,
@@ -46,8 +46,8 @@ fn member_name(stack: &str, name: &str) -> String {
 }
 
 /// Builds the specs for the stack called `stack`. Uploaded files are attached later.
-pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackSpecs {
-    let mut all = StackSpecs::default();
+pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackServiceSpecs {
+    let mut all = StackServiceSpecs::default();
     // Each note with the services that it applies to, in the order of their first occurrence.
     let mut shared_notes: Vec<(String, Vec<&str>)> = Vec::new();
     for service in &application.services {

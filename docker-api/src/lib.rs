@@ -8,7 +8,7 @@
 //! - [`translate`] converts service specs from Docker to Bulkhead.
 //! - [`serve`] and [`handle_get`] implement the HTTP server and the read-only endpoints.
 //!
-//! This crate never contacts a manager: a [`ClusterReader`] supplies the objects.
+//! This crate never contacts a manager: a [`ClusterStateReader`] supplies the objects.
 
 mod error;
 pub mod events;
@@ -24,7 +24,7 @@ pub mod view;
 pub use error::ApiError;
 pub use object::{DockerObject, find_by_selector};
 pub use query::{QueryParameters, url_decode};
-pub use server::{Body, ClusterReader, handle_get, json_body, kind_for_segment, path_segments, serve};
+pub use server::{Body, ClusterStateReader, handle_get, json_body, kind_for_segment, path_segments, serve};
 
 /// The Docker Engine API version that responses conform to.
 pub const API_VERSION: &str = "1.41";

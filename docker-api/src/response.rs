@@ -39,7 +39,7 @@ pub struct ObjectVersion {
 /// An object that has only a name. Responses use it for platforms, drivers and network specs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct NameOnlyJsonObject {
+pub struct NamedObject {
     pub name: String,
 }
 
@@ -47,7 +47,7 @@ pub struct NameOnlyJsonObject {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SystemVersion {
-    pub platform: NameOnlyJsonObject,
+    pub platform: NamedObject,
     pub components: Vec<ComponentVersion>,
     pub version: &'static str,
     pub api_version: &'static str,
@@ -478,13 +478,13 @@ pub struct Placement {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PlacementPreference {
-    pub spread: SpreadOver,
+    pub spread: SpreadPreference,
 }
 
 /// The node label across whose values tasks are spread, such as `node.labels.zone`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct SpreadOver {
+pub struct SpreadPreference {
     pub spread_descriptor: String,
 }
 
@@ -555,8 +555,8 @@ pub struct NetworkAttachment {
 pub struct AttachedNetwork {
     #[serde(rename = "ID")]
     pub id: String,
-    pub spec: NameOnlyJsonObject,
-    pub driver_state: NameOnlyJsonObject,
+    pub spec: NamedObject,
+    pub driver_state: NamedObject,
 }
 
 /// A network, reported as an encrypted overlay network.

@@ -34,7 +34,7 @@ pub fn kind_for_segment(segment: &str) -> Option<Kind> {
 }
 
 /// The source of the cluster objects that the API serves.
-pub trait ClusterReader {
+pub trait ClusterStateReader {
     /// Returns all objects of a kind, converted with [`view::object`].
     fn list(&self, kind: Kind) -> impl Future<Output = Result<Vec<DockerObject>, ApiError>>;
 
@@ -53,7 +53,7 @@ pub fn path_segments(path: &str) -> Vec<&str> {
 
 /// Handles a `GET` request that lists or inspects objects, or asks for the version or the cluster summary.
 pub async fn handle_get(
-    cluster: &impl ClusterReader,
+    cluster: &impl ClusterStateReader,
     path: &str,
     query: &QueryParameters,
 ) -> Result<Body, ApiError> {
@@ -91,7 +91,7 @@ pub async fn handle_get(
 }
 
 async fn list_filtered(
-    cluster: &impl ClusterReader,
+    cluster: &impl ClusterStateReader,
     kind: Kind,
     query: &QueryParameters,
 ) -> Result<Vec<DockerObject>, ApiError> {

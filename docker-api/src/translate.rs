@@ -15,11 +15,11 @@ use crate::{STACK_LABEL, request, response, server};
 /// A function that loads a Compose file with one service, given as JSON.
 ///
 /// The caller supplies the loader, so that the proxy can use this crate without linking a YAML parser.
-pub type ComposeLoader = fn(&Value) -> Result<TranslatedSpec, TranslateError>;
+pub type ComposeLoader = fn(&Value) -> Result<TranslatedServiceSpec, TranslateError>;
 
 /// A service spec that was translated from Docker's format.
 #[derive(Debug)]
-pub struct TranslatedSpec {
+pub struct TranslatedServiceSpec {
     pub spec: ServiceSpec,
     /// Warnings about settings that were not applied as requested.
     pub warnings: Vec<String>,
@@ -52,7 +52,7 @@ pub struct DockerServiceSpecTranslator<'a> {
 
 impl DockerServiceSpecTranslator<'_> {
     /// Translates the body of a request that creates a service.
-    pub fn translate(&self, body: &Value) -> Result<TranslatedSpec, TranslateError> {
+    pub fn translate(&self, body: &Value) -> Result<TranslatedServiceSpec, TranslateError> {
         let request: request::service::ServiceSpec = request::parse(body);
         let mut translated = (self.load_compose)(&compose::to_compose_file(&request, self.networks)?)?;
         let stack = request.labels.get(STACK_LABEL).and_then(Value::as_str);
@@ -71,7 +71,7 @@ impl DockerServiceSpecTranslator<'_> {
         current: &ServiceSpec,
         reported: &response::ServiceSpec,
         body: &Value,
-    ) -> Result<TranslatedSpec, TranslateError> {
+    ) -> Result<TranslatedServiceSpec, TranslateError> {
         // Settings that the client did not edit are not translated, so the loader cannot reject them.
         let (mut reported, mut requested) = (server::to_json(reported), body.clone());
         remove_equal_entries(&mut reported, &mut requested, &["Name", "Labels", "TaskTemplate"]);
@@ -83,7 +83,7 @@ impl DockerServiceSpecTranslator<'_> {
             }
         }
         let before = self.translate(&reported)?.spec;
-        let TranslatedSpec {
+        let TranslatedServiceSpec {
             spec: after,
             warnings,
         } = self.translate(&requested)?;
@@ -97,7 +97,7 @@ impl DockerServiceSpecTranslator<'_> {
             spec.image_id.clear();
             spec.image_digest.clear();
         }
-        Ok(TranslatedSpec { spec, warnings })
+        Ok(TranslatedServiceSpec { spec, warnings })
     }
 }
 

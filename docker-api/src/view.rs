@@ -17,7 +17,7 @@ use crate::object::DockerObject;
 use crate::response::{
     AttachedNetwork, ClusterInfo, ComponentVersion, ConfigSpec, ContainerStatus, DiscreteResourceSpec,
     DistributionInspect, DockerNetwork, DockerVolume, EmptyJsonObject, EndpointVirtualIp, EngineDescription,
-    GenericResource, ImageSummary, IpamConfig, Labels, ManagerStatus, NameOnlyJsonObject, NetworkAttachment,
+    GenericResource, ImageSummary, IpamConfig, Labels, ManagerStatus, NamedObject, NetworkAttachment,
     NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor, Platform, ResourceAmounts,
     SecretSpec, ServiceEndpoint, ServiceStatus, SwarmConfig, SwarmInfo, SwarmNode, SwarmObjectMetadata,
     SwarmSecret, SwarmService, SwarmTask, SystemInfo, SystemVersion, TaskStatus, Timestamp, UpdateStatus,
@@ -38,9 +38,9 @@ pub trait WorkloadAddresses {
 
 /// The [`WorkloadAddresses`] of a client outside the cluster's networks, which can reach no service or task.
 #[derive(Debug, Clone, Copy)]
-pub struct EmptyWorkloadAddresses;
+pub struct NoReachableAddresses;
 
-impl WorkloadAddresses for EmptyWorkloadAddresses {
+impl WorkloadAddresses for NoReachableAddresses {
     fn service(&self, _: &str) -> Option<Ipv4Addr> {
         None
     }
@@ -453,8 +453,8 @@ fn generic_resources(resources: &[wire::GenericResource]) -> Vec<GenericResource
     resources.iter().map(convert).collect()
 }
 
-fn named(name: &str) -> NameOnlyJsonObject {
-    NameOnlyJsonObject {
+fn named(name: &str) -> NamedObject {
+    NamedObject {
         name: name.to_owned(),
     }
 }

@@ -162,7 +162,7 @@ fn read_length(bytes: &[u8]) -> usize {
 
 /// The part of a backup file before the first chunk.
 #[derive(Debug)]
-struct BackupPreamble {
+struct BackupFileHeader {
     header: BackupHeader,
     /// Length in bytes of the backup file's unencrypted start, which is authenticated along with the first
     /// encrypted message.
@@ -172,7 +172,7 @@ struct BackupPreamble {
 }
 
 /// Parses the preamble at the start of `bytes`. Returns `None` if more bytes are needed.
-fn parse_preamble(bytes: &[u8]) -> Result<Option<BackupPreamble>, BackupError> {
+fn parse_preamble(bytes: &[u8]) -> Result<Option<BackupFileHeader>, BackupError> {
     let seen = bytes.len().min(MAGIC.len());
     if bytes[..seen] != MAGIC[..seen] {
         let versioned = bytes.len() > MAGIC_PREFIX.len() && bytes.starts_with(MAGIC_PREFIX);
@@ -199,7 +199,7 @@ fn parse_preamble(bytes: &[u8]) -> Result<Option<BackupPreamble>, BackupError> {
         return Err(BackupError::Header);
     }
     let header = BackupHeader::decode(&bytes[start..bound]).map_err(|_| BackupError::Header)?;
-    Ok(Some(BackupPreamble {
+    Ok(Some(BackupFileHeader {
         header,
         authenticated_len: bound,
         bytes: summed + CHECKSUM_BYTES,
@@ -370,7 +370,7 @@ impl<'k> BackupDecryptor<'k> {
         self.offset += bytes as u64;
     }
 
-    fn context(&self, head: &BackupPreamble) -> Result<Context, BackupError> {
+    fn context(&self, head: &BackupFileHeader) -> Result<Context, BackupError> {
         if head.header.recovery_key != self.key.public() {
             return Err(BackupError::Key {
                 wanted: recovery_key::fingerprint(&head.header.recovery_key),

@@ -16,7 +16,7 @@ pub struct AnnouncedRootCertificates<'a> {
 
 /// A node's next step in a root CA rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RotationAction {
+pub enum RootRotationAction {
     /// Update the trust bundle and keep the certificate.
     Trust,
     /// Request a certificate from the signing root CA.
@@ -27,18 +27,18 @@ pub enum RotationAction {
 pub fn next_action(
     current: &Credentials,
     announced: &AnnouncedRootCertificates<'_>,
-) -> Option<RotationAction> {
+) -> Option<RootRotationAction> {
     let bundle = &current.bundle;
     if announced.roots.is_empty() {
         return None;
     }
     if bundle.ders() != announced.roots || bundle.previous_root() != announced.previous_root {
-        return Some(RotationAction::Trust);
+        return Some(RootRotationAction::Trust);
     }
     // An issuer outside the bundle would give the node a certificate that it does not trust itself.
     let mut roots = bundle.roots().iter();
     let issuer = roots.find(|root| root.key_id().as_bytes()[..] == *announced.issuer)?;
-    (!issuer.is_issuer_of(&current.certificate)).then_some(RotationAction::Renew)
+    (!issuer.is_issuer_of(&current.certificate)).then_some(RootRotationAction::Renew)
 }
 
 #[cfg(test)]
@@ -65,15 +65,33 @@ mod tests {
         };
         let both = [der(&old), der(&new)];
         for (trusts, has, roots, issuer, want) in [
-            (&[&old][..], &old, &both[..], &old, Some(RotationAction::Trust)),
-            (&[&old], &old, &both, &new, Some(RotationAction::Trust)),
+            (
+                &[&old][..],
+                &old,
+                &both[..],
+                &old,
+                Some(RootRotationAction::Trust),
+            ),
+            (&[&old], &old, &both, &new, Some(RootRotationAction::Trust)),
             (&[&old, &new], &old, &both, &old, None),
-            (&[&old, &new], &old, &both, &new, Some(RotationAction::Renew)),
+            (&[&old, &new], &old, &both, &new, Some(RootRotationAction::Renew)),
             (&[&old, &new], &new, &both, &new, None),
-            (&[&old, &new], &new, &both[1..], &new, Some(RotationAction::Trust)),
+            (
+                &[&old, &new],
+                &new,
+                &both[1..],
+                &new,
+                Some(RootRotationAction::Trust),
+            ),
             (&[&new], &new, &both[1..], &new, None),
             // A canceled rotation, no announcement, and an untrusted issuer.
-            (&[&old, &new], &old, &both[..1], &old, Some(RotationAction::Trust)),
+            (
+                &[&old, &new],
+                &old,
+                &both[..1],
+                &old,
+                Some(RootRotationAction::Trust),
+            ),
             (&[&old], &old, &[], &new, None),
             (&[&old], &old, &both[..1], &other, None),
         ] {
@@ -92,7 +110,7 @@ mod tests {
             previous_root: Some(&previous_root),
             issuer: &issuer,
         };
-        assert_eq!(next_action(&manager, &announced), Some(RotationAction::Trust));
+        assert_eq!(next_action(&manager, &announced), Some(RootRotationAction::Trust));
         let bundle = manager
             .bundle
             .clone()

@@ -23,7 +23,7 @@ use std::time::Duration;
 use bulkhead_identity::x509::authority::{CertificateAuthority, IssueCertificateError};
 use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::x509::csr::PublicKey;
-use bulkhead_identity::x509::template::{CertificateTemplate, TemplateMismatchError};
+use bulkhead_identity::x509::template::{CertificateTemplate, CertificateTemplateMismatchError};
 use bulkhead_identity::{Certificate, CertificateSubject, PrivateKey};
 use bulkhead_platform::environment::{SystemEntropy, millis, random};
 use bulkhead_platform::error::error_chain;
@@ -277,7 +277,7 @@ fn sign_locally(
 /// Logs that a certificate was signed, and returns the entry to add to the node's list of keys.
 fn to_node_key(template: &CertificateTemplate, der: Vec<u8>) -> Result<NodeKey, CaError> {
     let certificate = Certificate::from_der(&der)
-        .map_err(|error| IssueCertificateError::from(TemplateMismatchError::from(error)))?;
+        .map_err(|error| IssueCertificateError::from(CertificateTemplateMismatchError::from(error)))?;
     let subject = certificate.subject();
     tracing::info!(
         target: "audit",

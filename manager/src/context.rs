@@ -15,7 +15,7 @@ use crate::plan::AtomicChangeSet;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::proposer::RaftProposer;
 use crate::status_error::contention_error;
-use crate::workers::{ReportSender, WorkerHeartbeats, WorkerSessionTable};
+use crate::workers::{StatusReportSender, WorkerHeartbeats, WorkerSessionTable};
 
 /// Maximum number of attempts for a change that conflicts with concurrent changes.
 pub(crate) const MAX_CONFLICT_ATTEMPTS: usize = 8;
@@ -38,8 +38,8 @@ pub struct ManagerContext {
     /// The workers' heartbeats.
     pub heartbeats: WorkerHeartbeats,
     /// The queue for the workers' task status reports. Its
-    /// [`ReportCommitter`](crate::workers::ReportCommitter) must be running.
-    pub reports: ReportSender,
+    /// [`StatusReportCommitter`](crate::workers::StatusReportCommitter) must be running.
+    pub reports: StatusReportSender,
     /// The buffer of denied requests for the audit log.
     pub notes: AuditBuffer,
     /// The source of the current time.

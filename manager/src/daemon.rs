@@ -30,12 +30,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bulkhead_identity::enrollment::join::JoinAttempts;
+use bulkhead_identity::enrollment::join::JoinAttemptStore;
 use bulkhead_identity::key_file::{KeyFile, KeyFileError};
 use bulkhead_identity::{LocalConnection, listen_local};
 use bulkhead_identity::{UnlockKey, UnlockKeyError};
 use bulkhead_platform::error::error_chain;
-use bulkhead_platform::grpc::SingleMessageLayer;
+use bulkhead_platform::grpc::UnaryRequestCheckLayer;
 use bulkhead_platform::hardening;
 use bulkhead_proto::Role;
 use bulkhead_proto::wire::SetAddressesRequest;
@@ -53,7 +53,7 @@ use self::environment::disk_error;
 use self::member::ActiveManager;
 use self::stage::DaemonStage;
 use self::standby::StandbyManager;
-use self::task_group::TaskGroup;
+use self::task_group::BackgroundTaskSet;
 
 pub use self::audit_forwarding::AuditSinkConfig;
 pub use self::consensus_runtime::ConsensusRuntime;
@@ -102,7 +102,7 @@ pub(crate) struct ManagerDaemon {
     candidate_addresses: Mutex<BTreeSet<String>>,
     audit_sink: Option<AuditSinkConfig>,
     stage: Mutex<DaemonStage>,
-    attempts: JoinAttempts,
+    attempts: JoinAttemptStore,
     /// Tasks that the daemon owns and awaits at shutdown.
     work: TaskTracker,
     stop: CancellationToken,
@@ -139,7 +139,7 @@ pub async fn run_on(
             _ => DaemonError::LocalSocket(config.socket.clone(), error),
         })?;
     let (failed, mut failures) = mpsc::channel(4);
-    let attempts = JoinAttempts::persistent(&environment.pending_join_path(), config.role);
+    let attempts = JoinAttemptStore::persistent(&environment.pending_join_path(), config.role);
     let daemon = Arc::new(ManagerDaemon {
         environment,
         role: config.role,
@@ -324,7 +324,7 @@ impl ManagerDaemon {
     async fn supervise(
         self: Arc<Self>,
         member: Arc<ActiveManager>,
-        mut tasks: TaskGroup,
+        mut tasks: BackgroundTaskSet,
         mut stop_requests: mpsc::Receiver<ManagerStopReason>,
     ) {
         let end = tokio::select! {
@@ -428,7 +428,7 @@ async fn serve_local(
 ) {
     let (waiting, connections) = mpsc::channel(BACKLOG);
     let server = Server::builder()
-        .layer(SingleMessageLayer)
+        .layer(UnaryRequestCheckLayer)
         .add_service(local::server(&daemon))
         .serve_with_incoming_shutdown(
             ReceiverStream::new(connections).map(Ok::<_, io::Error>),

@@ -38,7 +38,7 @@ use crate::replication::peers::PeerManagers;
 use crate::ticker::Ticker;
 use crate::workers::{assignments, ownership};
 
-use task_certificates::TaskCertifier;
+use task_certificates::TaskCertificateIssuer;
 use worker::ConnectedWorker;
 
 /// Capacity of the queue of messages to a worker.
@@ -55,7 +55,7 @@ pub(crate) struct DispatcherService {
     context: Arc<ManagerContext>,
     registry: ImageRegistry,
     enrollment: EnrollmentService,
-    certifier: Arc<TaskCertifier>,
+    certifier: Arc<TaskCertificateIssuer>,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;

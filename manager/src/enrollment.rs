@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::ca::admission::{self, AdmissionDecision, AdmissionRequest};
 use crate::ca::clone_detection::{self, ClonedNodeReport};
-use crate::ca::proof::{IdentityClaim, KeyPossessionProofError};
+use crate::ca::proof::{KeyPossessionProofError, UnverifiedNodeIdentity};
 use crate::ca::renewal::{self, RenewalDecision};
 use crate::ca::{CaError, CertificateValidity, ClusterCa, listed_key, manager_addresses, trust};
 use crate::context::{MAX_CONFLICT_ATTEMPTS, ManagerContext};
@@ -337,7 +337,7 @@ impl EnrollmentService {
                 "the re-enrollment challenge is too old, or was not issued by this manager",
             ));
         }
-        let claim = IdentityClaim {
+        let claim = UnverifiedNodeIdentity {
             node_id: &request.node_id,
             key_id: &request.key_id,
             certificate: &request.certificate,
@@ -469,7 +469,7 @@ impl Enrollment for EnrollmentService {
         if !self.is_valid_challenge(&request.challenge) {
             return Err(unknown_caller(NOT_LISTED));
         }
-        let claim = IdentityClaim {
+        let claim = UnverifiedNodeIdentity {
             node_id: &request.node_id,
             key_id: &request.key_id,
             certificate: &request.certificate,

@@ -66,7 +66,7 @@ pub struct ImageRegistry {
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
     uploads: Arc<access::RecentUploads>,
     /// The blobs that this handle may use. `None`: all.
-    access: Option<Arc<access::BlobAccess>>,
+    access: Option<Arc<access::UserBlobAccess>>,
 }
 
 impl std::fmt::Debug for ImageRegistry {

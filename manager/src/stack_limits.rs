@@ -19,7 +19,7 @@ use self::usage::{LimitedResource, replica_count};
 
 /// One of the limits of a stack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LimitRule {
+pub(crate) enum StackLimitRule {
     Memory,
     Cpus,
     Replicas,
@@ -30,7 +30,7 @@ pub(crate) enum LimitRule {
     Constraint,
 }
 
-impl LimitRule {
+impl StackLimitRule {
     /// Returns the name of the rule, which is also its flag in `bulkhead stack limit`.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -48,14 +48,14 @@ impl LimitRule {
 
 /// A limit that a stack or one of its services exceeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LimitViolation {
+pub(crate) struct StackLimitViolation {
     /// The name of the service, or empty if the total of all services is too high.
     pub(crate) service: String,
-    pub(crate) rule: LimitRule,
+    pub(crate) rule: StackLimitRule,
     detail: String,
 }
 
-impl fmt::Display for LimitViolation {
+impl fmt::Display for StackLimitViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -68,7 +68,7 @@ impl fmt::Display for LimitViolation {
 
 /// The scope of the permission with which a change is made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DeployScope {
+pub(crate) enum DeployPermissionScope {
     /// The caller may deploy only to named stacks. Unless the limits say otherwise, the highest priority is 0.
     Stack,
     /// The caller may deploy anywhere.
@@ -83,10 +83,10 @@ pub(crate) fn check(
     state: &State,
     stack: &str,
     changes: &SpecChanges<'_>,
-    scope: DeployScope,
-) -> Vec<LimitViolation> {
+    scope: DeployPermissionScope,
+) -> Vec<StackLimitViolation> {
     let mut limits = limits_of(state, stack).cloned().unwrap_or_default();
-    if scope == DeployScope::Stack {
+    if scope == DeployPermissionScope::Stack {
         limits.max_priority.get_or_insert(0);
     }
     let services = services_of(state, stack);
@@ -121,7 +121,7 @@ pub(crate) fn check_rollback(
     state: &State,
     older: &ServiceSpec,
     rollback: &ServiceSpec,
-) -> Vec<LimitViolation> {
+) -> Vec<StackLimitViolation> {
     if rollback.stack.is_empty() {
         return Vec::new();
     }
@@ -129,15 +129,15 @@ pub(crate) fn check_rollback(
     let current = state.named::<Service>(&rollback.name).and_then(current_spec);
     let raises_priority = current.is_none_or(|current| rollback.priority > current.priority);
     let scope = match raises_priority && replica_count(state, rollback) > replica_count(state, older) {
-        true => DeployScope::Stack,
-        false => DeployScope::Cluster,
+        true => DeployPermissionScope::Stack,
+        false => DeployPermissionScope::Cluster,
     };
     let changes = SpecChanges::from([(rollback.name.as_str(), Some(rollback))]);
     check(state, &rollback.stack, &changes, scope)
 }
 
 /// Returns what the services of `stack` use now, and the limits that they exceed.
-pub(crate) fn report(state: &State, stack: &Stack) -> (StackUsage, Vec<LimitViolation>) {
+pub(crate) fn report(state: &State, stack: &Stack) -> (StackUsage, Vec<StackLimitViolation>) {
     let limits = stack.limits.clone().unwrap_or_default();
     let services = services_of(state, &stack.name);
     let total = |resource: LimitedResource| resource.total(state, &services, &SpecChanges::new());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bulkhead_raft::RaftReplica;
-use bulkhead_raft::runtime::watch::OrderedWatchReceiver;
+use bulkhead_raft::runtime::watch::DeterministicWatchReceiver;
 use bulkhead_raft::state::State;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -36,20 +36,20 @@ impl Ticker {
     /// Waits for the next tick or applied entry. Returns `None` once stopped. Cancel-safe.
     pub(crate) async fn next_or_applied(
         &mut self,
-        applied: &mut OrderedWatchReceiver<u64>,
-    ) -> Option<TickerWakeup> {
+        applied: &mut DeterministicWatchReceiver<u64>,
+    ) -> Option<WakeupReason> {
         tokio::select! {
             biased;
             () = self.stop.cancelled() => None,
-            _ = self.ticks.tick() => Some(TickerWakeup { is_periodic: true }),
-            changed = applied.changed() => changed.ok().map(|()| TickerWakeup { is_periodic: false }),
+            _ = self.ticks.tick() => Some(WakeupReason { is_periodic: true }),
+            changed = applied.changed() => changed.ok().map(|()| WakeupReason { is_periodic: false }),
         }
     }
 }
 
 /// The reason why a [`Ticker`] woke up its caller.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TickerWakeup {
+pub(crate) struct WakeupReason {
     /// Whether the timer caused the wake-up, rather than an applied entry.
     pub(crate) is_periodic: bool,
 }

@@ -1,7 +1,7 @@
 //! The cluster's TUF repository, which decides what may run.
 //!
 //! Each metadata file is an object in the replicated state. Every publication rewrites the timestamp, so a
-//! precondition on that one object orders all changes. [`ManagerKeys`] signs, [`submission`] handles the changes of
+//! precondition on that one object orders all changes. [`ManagerSigningKeys`] signs, [`submission`] handles the changes of
 //! key holders, and [`maintenance`] is the leader's upkeep.
 
 mod keys;
@@ -25,7 +25,7 @@ use bulkhead_trust::{
 use bytes::Bytes;
 use tonic::Status;
 
-pub(crate) use self::keys::{ManagerKeys, TrustKeyError, add_key, create_repository};
+pub(crate) use self::keys::{ManagerSigningKeys, TrustKeyError, add_key, create_repository};
 
 /// Time before the expiry of a role from which the cluster status warns about it.
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 86_400);
@@ -34,9 +34,9 @@ const MAX_WARNINGS: usize = 100;
 
 /// The metadata files in a state, including those that a user's view hides.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StoredMetadata<'a>(pub(crate) &'a State);
+pub(crate) struct StoredTufMetadata<'a>(pub(crate) &'a State);
 
-impl MetadataSource for StoredMetadata<'_> {
+impl MetadataSource for StoredTufMetadata<'_> {
     fn read(&self, request: MetadataRequest<'_>) -> Result<Option<Bytes>, TrustError> {
         Ok(file(self.0, &request.file_name()).map(|file| Bytes::copy_from_slice(&file.content)))
     }
@@ -80,13 +80,13 @@ pub(crate) fn open(state: &State) -> Result<Option<TrustedRepository>, TrustErro
     // Each root was verified from its predecessor before it was committed.
     let root = Bytes::copy_from_slice(&root.content);
     let mut repository = TrustedRepository::from_root(root, RollbackCheck::Snapshot)?;
-    repository.refresh(&StoredMetadata(state), ExpiryCheck::Skip)?;
+    repository.refresh(&StoredTufMetadata(state), ExpiryCheck::Skip)?;
     Ok(Some(repository))
 }
 
 /// The entries with which the repository lists an image.
 #[derive(Debug)]
-pub(crate) struct ImagePaths {
+pub(crate) struct ImageTargetPaths {
     /// The path that allows the image to run.
     pub(crate) digest: String,
     /// The path that says what its tag stands for, or `None` if it was pulled by digest.
@@ -96,10 +96,10 @@ pub(crate) struct ImagePaths {
 }
 
 /// Returns the entries for a stored image, or `None` if its name is not an image reference.
-pub(crate) fn image_paths(image: &Image) -> Option<ImagePaths> {
+pub(crate) fn image_paths(image: &Image) -> Option<ImageTargetPaths> {
     let reference: ImageReference = stack_name::split_image_name(&image.name).1.parse().ok()?;
     let digest = Digest::from_bytes(image.manifest_digest.as_slice().try_into().ok()?);
-    Some(ImagePaths {
+    Some(ImageTargetPaths {
         digest: path::image_digest(&image.stack, &reference, digest),
         tag: reference
             .digest

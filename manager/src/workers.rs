@@ -22,5 +22,5 @@ mod sessions;
 pub(crate) mod trust_metadata;
 
 pub use heartbeats::WorkerHeartbeats;
-pub use reports::{ReportCommitter, ReportSender, reports};
+pub use reports::{StatusReportCommitter, StatusReportSender, reports};
 pub use sessions::WorkerSessionTable;

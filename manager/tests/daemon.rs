@@ -170,8 +170,8 @@ async fn cluster_init_completes_even_if_the_client_disconnects() {
 
 async fn join_token(manager: &RunningManager, role: Role, uses: u32) -> String {
     let request = CreateJoinTokenRequest {
-        request_id: RandomId::next(),
-        join_token_id: RandomId::next(),
+        request_id: RequestIdGenerator::next(),
+        join_token_id: RequestIdGenerator::next(),
         role: role.into(),
         uses,
         ..Default::default()
@@ -186,9 +186,9 @@ async fn join_token(manager: &RunningManager, role: Role, uses: u32) -> String {
 }
 
 /// Generator of random request ids.
-struct RandomId;
+struct RequestIdGenerator;
 
-impl RandomId {
+impl RequestIdGenerator {
     fn next() -> Vec<u8> {
         let mut bytes = [0; 16];
         bulkhead_platform::environment::Entropy::fill(&SystemEntropy, &mut bytes).expect("random bytes");
@@ -414,7 +414,7 @@ fn assert_not_on_disk(directory: &Path, secrets: &[Vec<u8>]) {
 async fn rotate_unlock_key(manager: &RunningManager) -> UnlockKey {
     let mut control = ControlClient::new(unix_socket::connect(&manager.socket));
     let request = RotateUnlockKeyRequest {
-        request_id: RandomId::next(),
+        request_id: RequestIdGenerator::next(),
     };
     control
         .rotate_unlock_key(request)
@@ -428,7 +428,7 @@ async fn rotate_unlock_key(manager: &RunningManager) -> UnlockKey {
         .parse()
         .expect("a key");
     let confirm = ConfirmUnlockKeyRequest {
-        request_id: RandomId::next(),
+        request_id: RequestIdGenerator::next(),
         generation: 2,
     };
     control
@@ -522,7 +522,7 @@ async fn autolocked_manager_has_no_plaintext_keys_and_waits_for_unlock() {
     unlock(&manager, &second).await.expect("its own key");
     manager.wait_for_status(|status| status.ready).await;
     let off = UpdateClusterRequest {
-        request_id: RandomId::next(),
+        request_id: RequestIdGenerator::next(),
         autolock: Some(false),
         ..Default::default()
     };

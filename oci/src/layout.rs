@@ -20,8 +20,8 @@ pub use builder::SingleLayerImage;
 #[cfg(feature = "reader")]
 pub use {
     archive::ArchiveEntry,
-    error::{LayoutError, LayoutErrorKind},
-    reader::{BlobDescriptor, ImageLayer, ImageLayout, LayoutImage, PlatformImage},
+    error::{ImageLayoutError, ImageLayoutErrorKind},
+    reader::{BlobDescriptor, ImageInLayout, ImageLayer, ImageLayout, PlatformImage},
 };
 
 /// The name of the file that marks a directory as an OCI image layout.

@@ -21,9 +21,9 @@ const PREFIX_BYTES: u64 = 5;
 /// A tower layer that rejects a gRPC request unless it has exactly one message. The check applies to all
 /// methods, including unknown ones, except for client-streaming methods.
 #[derive(Debug, Clone, Copy)]
-pub struct SingleMessageLayer;
+pub struct UnaryRequestCheckLayer;
 
-impl<S> Layer<S> for SingleMessageLayer {
+impl<S> Layer<S> for UnaryRequestCheckLayer {
     type Service = MapRequest<S, fn(Request<Body>) -> Request<Body>>;
 
     fn layer(&self, inner: S) -> Self::Service {
@@ -36,11 +36,11 @@ fn limit(request: Request<Body>) -> Request<Body> {
         return request;
     }
     let read = GrpcMessageReadState::default();
-    request.map(|body| Body::new(SingleMessageBody { body, read }))
+    request.map(|body| Body::new(UnaryRequestBody { body, read }))
 }
 
 /// A gRPC request body that returns an error if the client sends a second message, or no message at all.
-struct SingleMessageBody {
+struct UnaryRequestBody {
     body: Body,
     read: GrpcMessageReadState,
 }
@@ -66,7 +66,7 @@ impl GrpcMessageReadState {
     }
 }
 
-impl http_body::Body for SingleMessageBody {
+impl http_body::Body for UnaryRequestBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -114,10 +114,10 @@ mod tests {
     use super::*;
     use crate::unix_socket;
 
-    struct NameEchoService;
+    struct TestEchoService;
 
     #[tonic::async_trait]
-    impl Enrollment for NameEchoService {
+    impl Enrollment for TestEchoService {
         async fn get_root(&self, _: Request<GetRootRequest>) -> Result<Response<GetRootResponse>, Status> {
             Err(Status::unimplemented(""))
         }
@@ -147,8 +147,8 @@ mod tests {
         let path = directory.path().join("manager.sock");
         let incoming = unix_socket::listen(&path, crate::hardening::DaemonKind::Manager).expect("a socket");
         let server = tonic::transport::Server::builder()
-            .layer(SingleMessageLayer)
-            .add_service(EnrollmentServer::new(NameEchoService));
+            .layer(UnaryRequestCheckLayer)
+            .add_service(EnrollmentServer::new(TestEchoService));
         let _server = AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(incoming)));
         let call = async |names: &[&str]| {
             let messages: Vec<EnrollRequest> = names

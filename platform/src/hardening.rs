@@ -43,7 +43,7 @@ impl fmt::Display for DaemonKind {
 
 /// A failure to drop a privilege. The daemon must not continue.
 #[derive(Debug, thiserror::Error)]
-pub enum ConfineError {
+pub enum DropPrivilegesError {
     /// A process setting could not be changed.
     #[error("cannot drop {what}")]
     Setting {
@@ -67,9 +67,9 @@ const MIN_RECOMMENDED_DESCRIPTORS: usize = 4_096;
 ///
 /// # Errors
 /// Fails if the kernel rejects a setting.
-pub fn harden() -> Result<(), ConfineError> {
+pub fn harden() -> Result<(), DropPrivilegesError> {
     let failed = |what| {
-        move |error: nix::Error| ConfineError::Setting {
+        move |error: nix::Error| DropPrivilegesError::Setting {
             what,
             source: error.into(),
         }
@@ -110,8 +110,8 @@ fn raise_descriptors() {
 ///
 /// # Errors
 /// Fails if the kernel rejects a setting or the filter.
-pub fn confine(daemon: DaemonKind) -> Result<(), ConfineError> {
-    drop_capabilities(daemon).map_err(|error| ConfineError::Setting {
+pub fn confine(daemon: DaemonKind) -> Result<(), DropPrivilegesError> {
+    drop_capabilities(daemon).map_err(|error| DropPrivilegesError::Setting {
         what: "capabilities",
         source: error.into(),
     })?;

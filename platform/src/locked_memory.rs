@@ -278,14 +278,14 @@ mod tests {
 
     #[test]
     fn reference_counted_value_in_locked_memory_is_dropped_exactly_once() {
-        struct DropCounter(Arc<AtomicUsize>);
-        impl Drop for DropCounter {
+        struct CountOnDrop(Arc<AtomicUsize>);
+        impl Drop for CountOnDrop {
             fn drop(&mut self) {
                 self.0.fetch_add(1, Ordering::Relaxed);
             }
         }
         let count = Arc::new(AtomicUsize::new(0));
-        let one = Arc::new(LockedMemory::new(DropCounter(count.clone())));
+        let one = Arc::new(LockedMemory::new(CountOnDrop(count.clone())));
         let other = one.clone();
         std::thread::spawn(move || drop(other)).join().expect("a thread");
         assert_eq!(count.load(Ordering::Relaxed), 0);

@@ -89,7 +89,7 @@ impl<W: fmt::Write> fmt::Write for SanitizingWriter<'_, W> {
 
 /// The line count of one call site in the current window.
 #[derive(Debug, Default)]
-struct CallSiteCounter {
+struct LogCallSiteCounter {
     since: Duration,
     lines: u64,
     /// The message of the first suppressed line, without its fields.
@@ -100,7 +100,7 @@ struct CallSiteCounter {
 #[derive(Debug, Clone)]
 pub struct LogRateLimiter {
     clock: Arc<dyn Clock>,
-    kinds: Arc<Mutex<BTreeMap<&'static str, CallSiteCounter>>>,
+    kinds: Arc<Mutex<BTreeMap<&'static str, LogCallSiteCounter>>>,
 }
 
 impl LogRateLimiter {
@@ -142,9 +142,9 @@ impl LogRateLimiter {
     /// Counts a line from `call_site` and returns whether to write it.
     fn count(&self, call_site: &'static str, now: Duration, get_message: impl FnOnce() -> String) -> bool {
         let mut kinds = self.kinds();
-        let kind = kinds.entry(call_site).or_insert_with(|| CallSiteCounter {
+        let kind = kinds.entry(call_site).or_insert_with(|| LogCallSiteCounter {
             since: now,
-            ..CallSiteCounter::default()
+            ..LogCallSiteCounter::default()
         });
         kind.lines += 1;
         if kind.lines == MAX_LINES_PER_WINDOW + 1 {
@@ -153,7 +153,7 @@ impl LogRateLimiter {
         kind.lines <= MAX_LINES_PER_WINDOW
     }
 
-    fn kinds(&self) -> MutexGuard<'_, BTreeMap<&'static str, CallSiteCounter>> {
+    fn kinds(&self) -> MutexGuard<'_, BTreeMap<&'static str, LogCallSiteCounter>> {
         lock(&self.kinds)
     }
 }

@@ -238,10 +238,10 @@ mod tests {
 
     use super::*;
 
-    struct UidEchoService;
+    struct PeerUidTestService;
 
     #[tonic::async_trait]
-    impl Enrollment for UidEchoService {
+    impl Enrollment for PeerUidTestService {
         async fn get_root(
             &self,
             request: Request<GetRootRequest>,
@@ -277,7 +277,8 @@ mod tests {
     fn serve(
         connections: impl futures::Stream<Item = io::Result<LocalConnection>> + Send + Unpin + 'static,
     ) -> AbortOnDropHandle<()> {
-        let server = tonic::transport::Server::builder().add_service(EnrollmentServer::new(UidEchoService));
+        let server =
+            tonic::transport::Server::builder().add_service(EnrollmentServer::new(PeerUidTestService));
         AbortOnDropHandle::new(tokio::spawn(async move {
             server.serve_with_incoming(connections).await.expect("a server");
         }))

@@ -86,7 +86,7 @@ pub struct PlacementConstraint {
 /// Whether a task receives secrets. If it does, its placement constraints do not trust the attributes that
 /// nodes report about themselves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SecretExposure {
+pub enum TaskSecretAccess {
     /// The service has no secrets.
     NoSecrets,
     /// The task's node receives a secret.
@@ -164,12 +164,12 @@ impl PlacementConstraint {
     }
 
     /// Returns whether the node satisfies the constraint.
-    pub fn is_satisfied_by(&self, node: &wire::Node, guards: SecretExposure) -> bool {
+    pub fn is_satisfied_by(&self, node: &wire::Node, guards: TaskSecretAccess) -> bool {
         let is_self_reported = matches!(
             self.attribute,
             NodeAttribute::Hostname | NodeAttribute::Architecture
         );
-        if is_self_reported && guards == SecretExposure::HasSecrets {
+        if is_self_reported && guards == TaskSecretAccess::HasSecrets {
             return false;
         }
         let has = |value: &str| self.values(node).iter().any(|own| self.is_equal(own, value));
@@ -340,54 +340,54 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(text: &str, guards: SecretExposure, holds: bool) {
+    fn check(text: &str, guards: TaskSecretAccess, holds: bool) {
         let constraint: PlacementConstraint = text.parse().expect("a valid constraint");
         assert_eq!(constraint.is_satisfied_by(&node(), guards), holds, "{text}");
     }
 
     #[test]
     fn constraint_matches_nodes_by_attribute_and_operator() {
-        check("node.labels.zone==eu", SecretExposure::HasSecrets, true);
-        check("node.labels.zone==EU", SecretExposure::HasSecrets, false);
-        check("node.labels.disk!=ssd", SecretExposure::HasSecrets, true);
-        check("node.labels.zone!=eu", SecretExposure::HasSecrets, false);
-        check("node.role == WORKER", SecretExposure::HasSecrets, true);
-        check("node.role!=manager", SecretExposure::HasSecrets, true);
-        check("node.hostname==box-1", SecretExposure::NoSecrets, true);
-        check("node.name==worker-7", SecretExposure::NoSecrets, true);
-        check("node.hostname!=worker-7", SecretExposure::NoSecrets, false);
-        check("node.labels.zone in us, eu", SecretExposure::HasSecrets, true);
-        check("node.labels.zone in us,asia", SecretExposure::HasSecrets, false);
-        check("node.labels.zone exists", SecretExposure::HasSecrets, true);
-        check("node.labels.ssd exists", SecretExposure::HasSecrets, false);
-        check("node.labels.cores>=8", SecretExposure::HasSecrets, true);
-        check("node.labels.cores >= 16.5", SecretExposure::HasSecrets, false);
-        check("node.labels.cores<=16", SecretExposure::HasSecrets, true);
-        check("node.labels.zone>=1", SecretExposure::HasSecrets, false);
+        check("node.labels.zone==eu", TaskSecretAccess::HasSecrets, true);
+        check("node.labels.zone==EU", TaskSecretAccess::HasSecrets, false);
+        check("node.labels.disk!=ssd", TaskSecretAccess::HasSecrets, true);
+        check("node.labels.zone!=eu", TaskSecretAccess::HasSecrets, false);
+        check("node.role == WORKER", TaskSecretAccess::HasSecrets, true);
+        check("node.role!=manager", TaskSecretAccess::HasSecrets, true);
+        check("node.hostname==box-1", TaskSecretAccess::NoSecrets, true);
+        check("node.name==worker-7", TaskSecretAccess::NoSecrets, true);
+        check("node.hostname!=worker-7", TaskSecretAccess::NoSecrets, false);
+        check("node.labels.zone in us, eu", TaskSecretAccess::HasSecrets, true);
+        check("node.labels.zone in us,asia", TaskSecretAccess::HasSecrets, false);
+        check("node.labels.zone exists", TaskSecretAccess::HasSecrets, true);
+        check("node.labels.ssd exists", TaskSecretAccess::HasSecrets, false);
+        check("node.labels.cores>=8", TaskSecretAccess::HasSecrets, true);
+        check("node.labels.cores >= 16.5", TaskSecretAccess::HasSecrets, false);
+        check("node.labels.cores<=16", TaskSecretAccess::HasSecrets, true);
+        check("node.labels.zone>=1", TaskSecretAccess::HasSecrets, false);
         let id = crate::ids::NodeId::from_bytes([7; 16]);
-        check(&format!("node.id=={id}"), SecretExposure::HasSecrets, true);
+        check(&format!("node.id=={id}"), TaskSecretAccess::HasSecrets, true);
     }
 
     #[test]
     fn task_with_secrets_never_matches_a_constraint_on_the_self_reported_hostname() {
-        check("node.hostname==box-1", SecretExposure::HasSecrets, false);
-        check("node.hostname!=other", SecretExposure::HasSecrets, false);
+        check("node.hostname==box-1", TaskSecretAccess::HasSecrets, false);
+        check("node.hostname!=other", TaskSecretAccess::HasSecrets, false);
     }
 
     #[test]
     fn platform_constraint_accepts_kernel_and_oci_names() {
-        check("node.platform.arch==x86_64", SecretExposure::NoSecrets, true);
-        check("node.platform.arch==amd64", SecretExposure::NoSecrets, true);
-        check("node.platform.arch==aarch64", SecretExposure::NoSecrets, false);
-        check("node.platform.arch!=arm64", SecretExposure::NoSecrets, true);
-        check("node.platform.os==Linux", SecretExposure::HasSecrets, true);
-        check("node.platform.os==windows", SecretExposure::NoSecrets, false);
+        check("node.platform.arch==x86_64", TaskSecretAccess::NoSecrets, true);
+        check("node.platform.arch==amd64", TaskSecretAccess::NoSecrets, true);
+        check("node.platform.arch==aarch64", TaskSecretAccess::NoSecrets, false);
+        check("node.platform.arch!=arm64", TaskSecretAccess::NoSecrets, true);
+        check("node.platform.os==Linux", TaskSecretAccess::HasSecrets, true);
+        check("node.platform.os==windows", TaskSecretAccess::NoSecrets, false);
     }
 
     #[test]
     fn task_with_secrets_never_matches_a_constraint_on_the_self_reported_architecture() {
-        check("node.platform.arch==amd64", SecretExposure::HasSecrets, false);
-        check("node.platform.arch!=arm64", SecretExposure::HasSecrets, false);
+        check("node.platform.arch==amd64", TaskSecretAccess::HasSecrets, false);
+        check("node.platform.arch!=arm64", TaskSecretAccess::HasSecrets, false);
     }
 
     #[test]

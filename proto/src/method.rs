@@ -9,7 +9,7 @@ include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
 use std::fmt;
 
-pub use budget::CallBudget;
+pub use budget::RpcRateLimit;
 pub use table::RequiredPermission;
 
 /// The authenticated class of a caller, determined before the request is read.
@@ -106,7 +106,7 @@ impl Method {
     }
 
     /// Returns the limits on the calls of one caller.
-    pub const fn budget(self) -> CallBudget {
+    pub const fn budget(self) -> RpcRateLimit {
         self.rule().budget
     }
 

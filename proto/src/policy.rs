@@ -453,7 +453,7 @@ fn compile(resource: &str) -> Result<Regex, String> {
 
 /// A request path that is rejected because servers may interpret it in different ways.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum PathError {
+pub enum RequestPathError {
     /// The path does not begin with `/`.
     #[error("the path does not begin with '/'")]
     Relative,
@@ -476,35 +476,35 @@ pub enum PathError {
 ///
 /// # Errors
 /// Fails if the upstream might interpret the path differently.
-pub fn resource(path: &str) -> Result<Vec<u8>, PathError> {
+pub fn resource(path: &str) -> Result<Vec<u8>, RequestPathError> {
     if path == "*" {
         return Ok(path.into()); // only for OPTIONS: RFC 9112, section 3.2.4
     }
     if !path.starts_with('/') {
-        return Err(PathError::Relative);
+        return Err(RequestPathError::Relative);
     }
     let encoded = path
         .split('%')
         .skip(1)
         .map(|escape| escape.get(..2).unwrap_or_default());
     let hides = |digits: &str| digits == "25" || digits.eq_ignore_ascii_case("2f");
-    let decoded = unescape(path).ok_or(PathError::Escape)?;
+    let decoded = unescape(path).ok_or(RequestPathError::Escape)?;
     if encoded.into_iter().any(hides)
         || decoded
             .iter()
             .any(|byte| *byte == b'\\' || byte.is_ascii_control())
     {
-        return Err(PathError::Ambiguous);
+        return Err(RequestPathError::Ambiguous);
     }
     let mut names = decoded[1..].split(|byte| *byte == b'/').peekable();
     while let Some(name) = names.next() {
         // Some servers ignore what follows a ';'.
         let alone = name.split(|byte| *byte == b';').next().unwrap_or_default();
         if alone == b"." || alone == b".." {
-            return Err(PathError::Dots);
+            return Err(RequestPathError::Dots);
         }
         if name.is_empty() && names.peek().is_some() {
-            return Err(PathError::Empty);
+            return Err(RequestPathError::Empty);
         }
     }
     Ok(decoded)

@@ -10,9 +10,9 @@ use crate::TaskId;
 /// A number that identifies a slot (one replica position of a service) and determines its virtual IP address.
 /// The slots of one service have consecutive keys, so their addresses never collide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SlotKey(pub u32);
+pub struct ReplicaSlotKey(pub u32);
 
-impl SlotKey {
+impl ReplicaSlotKey {
     /// Returns the key that identifies one slot (replica position) of the service with this id.
     pub fn new(service_id: &[u8], slot: u32) -> Self {
         let digest = Sha256::digest(service_id);

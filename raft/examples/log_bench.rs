@@ -66,7 +66,7 @@ async fn run(directory: &Path) -> io::Result<(LatencyPercentiles, LatencyPercent
         log: RaftStoreOptions::default(),
     };
     let mut store = LogStore::open(&store).map_err(io::Error::other)?;
-    let plain = UnencryptedBaselineLog::new(&directory.join("plain"))?;
+    let plain = PlainFileLog::new(&directory.join("plain"))?;
 
     let payload = Bytes::from(vec![0xA5; ENTRY_BYTES]);
     let (mut log, mut file) = (Vec::new(), Vec::new());
@@ -130,12 +130,12 @@ fn print_json(log: LatencyPercentiles, file: LatencyPercentiles) {
 }
 
 /// The baseline: a log that only writes, without encryption, checksums or a writer thread.
-struct UnencryptedBaselineLog {
+struct PlainFileLog {
     file: Box<dyn OpenFile>,
     batch: Vec<u8>,
 }
 
-impl UnencryptedBaselineLog {
+impl PlainFileLog {
     fn new(path: &Path) -> io::Result<Self> {
         let file = RealFileSystem.open(path, OpenMode::CreateNew)?;
         file.write_all_at(&vec![0; FILE_BYTES], 0)?;

@@ -37,7 +37,7 @@ const MAX_CONTENT_BYTES: usize = 8 << 20;
 
 /// The part of the Raft store that an encrypted frame belongs to. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RaftStoreSection {
+pub enum RaftStoreFileKind {
     /// The header that identifies the Raft store.
     Header = 1,
     /// The Raft log.
@@ -49,17 +49,17 @@ pub enum RaftStoreSection {
 /// The position of an encrypted block (frame) in a file of the Raft store. Frames form a chain: each one
 /// includes the authentication tag of the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct FramePosition {
-    part: RaftStoreSection,
+pub(crate) struct EncryptedFramePosition {
+    part: RaftStoreFileKind,
     pub(crate) number: u64,
     /// The authentication tag of the previous encrypted frame in the file.
     previous: [u8; TAG_BYTES],
 }
 
-impl FramePosition {
+impl EncryptedFramePosition {
     /// Returns the position of the first encrypted block (frame) in a section of the Raft store: its header,
     /// its log or a snapshot.
-    pub(crate) fn first(part: RaftStoreSection) -> Self {
+    pub(crate) fn first(part: RaftStoreFileKind) -> Self {
         Self {
             part,
             number: 1,
@@ -80,7 +80,7 @@ impl FramePosition {
 /// authenticates it.
 #[derive(Debug)]
 pub struct EncryptedFrame<'a> {
-    pub(crate) position: FramePosition,
+    pub(crate) position: EncryptedFramePosition,
     pub(crate) bytes: &'a [u8],
 }
 
@@ -122,11 +122,11 @@ impl<'a> EncryptedFrame<'a> {
     ///
     /// # Errors
     /// Fails with [`FrameError`].
-    pub fn read(part: RaftStoreSection, bytes: &'a [u8]) -> Result<Self, FrameError> {
+    pub fn read(part: RaftStoreFileKind, bytes: &'a [u8]) -> Result<Self, FrameError> {
         let bytes = bytes
             .get(..Self::total_len(bytes)?)
             .ok_or(FrameError::Truncated)?;
-        let position = FramePosition {
+        let position = EncryptedFramePosition {
             part,
             number: u64::from_le_bytes(bytes[4..12].try_into().expect("eight bytes")),
             previous: bytes[12..POSITION_BYTES]
@@ -137,7 +137,7 @@ impl<'a> EncryptedFrame<'a> {
     }
 
     /// Returns the position of the next encrypted frame in the same file.
-    pub(crate) fn next(&self) -> FramePosition {
+    pub(crate) fn next(&self) -> EncryptedFramePosition {
         let tag = self.bytes.last_chunk().expect("a frame ends with its tag");
         self.position.after(*tag)
     }
@@ -214,9 +214,9 @@ impl FrameCipher {
     pub(crate) fn seal(
         &self,
         entropy: &dyn Entropy,
-        position: FramePosition,
+        position: EncryptedFramePosition,
         buffer: &mut Vec<u8>,
-    ) -> io::Result<FramePosition> {
+    ) -> io::Result<EncryptedFramePosition> {
         let (header, content) = buffer.split_at_mut(HEADER_BYTES);
         let length = u32::try_from(content.len()).unwrap_or(u32::MAX);
         if content.len() > MAX_CONTENT_BYTES {
@@ -260,7 +260,7 @@ impl FrameCipher {
 
     /// Returns a frame's associated data. Its fields have a fixed size and order, so the encoding is
     /// unambiguous.
-    fn associated_data(&self, part: RaftStoreSection, prefix: &[u8]) -> Vec<u8> {
+    fn associated_data(&self, part: RaftStoreFileKind, prefix: &[u8]) -> Vec<u8> {
         let epoch = self.cluster_epoch.to_le_bytes();
         let member = self.member.to_le_bytes();
         [&self.store[..], &epoch, &member, &[part as u8], prefix].concat()
@@ -272,7 +272,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::log_store::tests::{CountingEntropy, sealing};
+    use crate::log_store::tests::{DeterministicEntropy, sealing};
 
     fn cipher_with_key(key: u8) -> FrameCipher {
         FrameCipher {
@@ -284,16 +284,16 @@ mod tests {
     fn encrypt_frame(sealing: &FrameCipher, content: &[u8]) -> Vec<u8> {
         let mut buffer = vec![0; HEADER_BYTES];
         buffer.extend_from_slice(content);
-        let position = FramePosition::first(RaftStoreSection::Log).after([4; TAG_BYTES]);
+        let position = EncryptedFramePosition::first(RaftStoreFileKind::Log).after([4; TAG_BYTES]);
         sealing
-            .seal(&CountingEntropy::default(), position, &mut buffer)
+            .seal(&DeterministicEntropy::default(), position, &mut buffer)
             .expect("a short frame");
         buffer
     }
 
     fn decrypt_frame(
         sealing: &FrameCipher,
-        part: RaftStoreSection,
+        part: RaftStoreFileKind,
         bytes: &[u8],
     ) -> Result<Vec<u8>, FrameError> {
         Ok(sealing.open(&EncryptedFrame::read(part, bytes)?)?.to_vec())
@@ -303,7 +303,7 @@ mod tests {
     fn encrypted_raft_data_decrypts_only_with_the_same_key_store_and_file_type() {
         let frame = encrypt_frame(&cipher_with_key(1), b"entry");
         assert_eq!(
-            decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &frame),
+            decrypt_frame(&cipher_with_key(1), RaftStoreFileKind::Log, &frame),
             Ok(b"entry".to_vec())
         );
         let elsewhere = [
@@ -323,12 +323,12 @@ mod tests {
         ];
         for sealing in elsewhere {
             assert_eq!(
-                decrypt_frame(&sealing, RaftStoreSection::Log, &frame),
+                decrypt_frame(&sealing, RaftStoreFileKind::Log, &frame),
                 Err(FrameError::Decrypt)
             );
         }
         assert_eq!(
-            decrypt_frame(&cipher_with_key(1), RaftStoreSection::Snapshot, &frame),
+            decrypt_frame(&cipher_with_key(1), RaftStoreFileKind::Snapshot, &frame),
             Err(FrameError::Decrypt)
         );
     }
@@ -340,32 +340,32 @@ mod tests {
             let mut corrupted = frame.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &corrupted).is_err(),
+                decrypt_frame(&cipher_with_key(1), RaftStoreFileKind::Log, &corrupted).is_err(),
                 "bit {bit}"
             );
         }
         for bytes in 0..frame.len() {
             assert_eq!(
-                decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &frame[..bytes]),
+                decrypt_frame(&cipher_with_key(1), RaftStoreFileKind::Log, &frame[..bytes]),
                 Err(FrameError::Truncated)
             );
         }
-        let nothing = EncryptedFrame::read(RaftStoreSection::Log, &[0; 99]).expect_err("zeros");
+        let nothing = EncryptedFrame::read(RaftStoreFileKind::Log, &[0; 99]).expect_err("zeros");
         assert_eq!(nothing, FrameError::Blank);
     }
 
     #[test]
     fn oversized_encrypted_frame_is_rejected() {
         let mut buffer = vec![0; HEADER_BYTES + MAX_CONTENT_BYTES + 1];
-        let position = FramePosition::first(RaftStoreSection::Log);
+        let position = EncryptedFramePosition::first(RaftStoreFileKind::Log);
         assert!(
             sealing()
-                .seal(&CountingEntropy::default(), position, &mut buffer)
+                .seal(&DeterministicEntropy::default(), position, &mut buffer)
                 .is_err()
         );
         let mut frame = encrypt_frame(&cipher_with_key(1), b"entry");
         frame[..4].copy_from_slice(&u32::MAX.to_le_bytes());
-        let rejected = EncryptedFrame::read(RaftStoreSection::Log, &frame).expect_err("too long");
+        let rejected = EncryptedFrame::read(RaftStoreFileKind::Log, &frame).expect_err("too long");
         assert_eq!(rejected, FrameError::Length(u32::MAX));
     }
 
@@ -377,21 +377,21 @@ mod tests {
         assert!(!both.keys.rotate(&[3; 32]), "the previous key is still needed");
         let new = encrypt_frame(&both, b"entry");
         assert!(
-            decrypt_frame(&cipher_with_key(2), RaftStoreSection::Log, &new).is_ok()
-                && decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &new).is_err()
+            decrypt_frame(&cipher_with_key(2), RaftStoreFileKind::Log, &new).is_ok()
+                && decrypt_frame(&cipher_with_key(1), RaftStoreFileKind::Log, &new).is_err()
         );
         for frame in [&old, &new] {
             assert_eq!(
-                decrypt_frame(&both, RaftStoreSection::Log, frame),
+                decrypt_frame(&both, RaftStoreFileKind::Log, frame),
                 Ok(b"entry".to_vec())
             );
         }
         both.keys.forget_previous();
         assert_eq!(
-            decrypt_frame(&both, RaftStoreSection::Log, &old),
+            decrypt_frame(&both, RaftStoreFileKind::Log, &old),
             Err(FrameError::Decrypt)
         );
-        assert!(decrypt_frame(&both, RaftStoreSection::Log, &new).is_ok() && both.keys.rotate(&[3; 32]));
+        assert!(decrypt_frame(&both, RaftStoreFileKind::Log, &new).is_ok() && both.keys.rotate(&[3; 32]));
     }
 
     #[test]
@@ -402,7 +402,7 @@ mod tests {
     proptest! {
         #[test]
         fn frame_parser_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _error = decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &bytes);
+            let _error = decrypt_frame(&cipher_with_key(1), RaftStoreFileKind::Log, &bytes);
         }
     }
 }

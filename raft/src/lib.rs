@@ -24,7 +24,7 @@ mod type_config;
 pub use membership::RaftMembership;
 pub use replica::{
     FatalReplicaError, LeadershipStatus, MembershipError, ProposeError, RaftReadError, RaftReplica,
-    ReconcileProgress, ReplicaConfig, StartError,
+    ReplicaConfig, StartError, VoterReconcileProgress,
 };
 pub use state_machine::{Raft, Snapshot, StateMachine, StateSnapshotBuilder};
 pub use timing::RaftTiming;

@@ -30,16 +30,16 @@ use crate::store_config::RaftStoreConfig;
 pub use crate::store_config::{Delay, FlushMode, RaftStoreOptions};
 use crate::type_config::{Entry, LogId, TypeConfig, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
-use writer::{SharedLogState, WriterGuard};
+use writer::{LogWriterShutdownGuard, SharedLogState};
 
 /// Maximum size of the entries in one read for replication, so that a batch fits in a 4 MiB message.
 pub const MAX_READ_BYTES: usize = 1 << 20;
 
 /// The latest Raft vote and log entry id that a store has flushed to disk. Clones share the same value.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct DurableWatermark(Arc<Mutex<Watermark>>);
+pub(crate) struct DurableLogPosition(Arc<Mutex<Watermark>>);
 
-impl DurableWatermark {
+impl DurableLogPosition {
     pub(crate) fn get(&self) -> Watermark {
         *lock(&self.0)
     }
@@ -149,7 +149,7 @@ impl WriteError {
 /// The on-disk Raft log of one member. Clones share it, and dropping the last one stops the writer and unlocks the
 /// directory.
 #[derive(Clone)]
-pub struct LogStore(Arc<WriterGuard>);
+pub struct LogStore(Arc<LogWriterShutdownGuard>);
 
 impl fmt::Debug for LogStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -164,7 +164,8 @@ impl LogStore {
     /// Fails with [`OpenStoreError`]. Nothing was modified, except for a store that was being created.
     pub fn open(store: &RaftStoreConfig) -> Result<Self, OpenStoreError> {
         let (disk, view) = recovery::open(store)?;
-        let guard = WriterGuard::start(disk, view).map_err(OpenStoreError::io(&store.directory))?;
+        let guard =
+            LogWriterShutdownGuard::start(disk, view).map_err(OpenStoreError::io(&store.directory))?;
         Ok(Self(Arc::new(guard)))
     }
 

@@ -45,7 +45,7 @@ const MAX_PROMOTION_LAG: u64 = 64;
 
 /// A single membership change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum MembershipStep {
+pub(crate) enum MembershipChangeStep {
     /// Finish a joint consensus by switching to the new configuration.
     Flatten,
     /// Promote a learner that has caught up to a voter.
@@ -56,9 +56,9 @@ pub(crate) enum MembershipStep {
 
 /// Returns the next change to the Raft membership. Returns `None` if the voters already match the desired
 /// set, or if no change is safe yet.
-pub(crate) fn next_step(members: &RaftMembership, desired: &BTreeSet<u64>) -> Option<MembershipStep> {
+pub(crate) fn next_step(members: &RaftMembership, desired: &BTreeSet<u64>) -> Option<MembershipChangeStep> {
     if members.joint {
-        return Some(MembershipStep::Flatten);
+        return Some(MembershipChangeStep::Flatten);
     }
     let voters = &members.voters;
     let is_ready = |id: &&u64| members.nodes.contains_key(id) && has_caught_up(members, **id);
@@ -67,7 +67,7 @@ pub(crate) fn next_step(members: &RaftMembership, desired: &BTreeSet<u64>) -> Op
     if let Some(id) = promote
         && !(surplus && is_injected(Bug::RemovesBeforeAdding))
     {
-        return Some(MembershipStep::Promote(*id));
+        return Some(MembershipChangeStep::Promote(*id));
     }
     // While a desired voter is not promoted yet, a removal could leave fewer voters than both the old and the
     // new configuration have. The last voter is never removed.
@@ -80,7 +80,7 @@ pub(crate) fn next_step(members: &RaftMembership, desired: &BTreeSet<u64>) -> Op
     // Remove the leader last, because it drives the changes.
     let to_remove = voters.difference(desired).copied();
     let next = to_remove.min_by_key(|id| Some(*id) == members.leader);
-    next.map(MembershipStep::Remove)
+    next.map(MembershipChangeStep::Remove)
 }
 
 /// Returns whether a Raft member has replicated nearly all of the leader's log.
@@ -118,7 +118,7 @@ mod tests {
         configs: &[&[u64]],
         learners: &[(u64, Option<u64>)],
         desired: &[u64],
-        expected: Option<MembershipStep>,
+        expected: Option<MembershipChangeStep>,
     ) {
         let desired_ids = desired.iter().copied().collect();
         assert_eq!(
@@ -132,35 +132,40 @@ mod tests {
     fn raft_membership_changes_add_or_remove_one_voter_at_a_time() {
         let caught_up = Some(990);
         check(&[&[1, 2, 3]], &[], &[1, 2, 3], None);
-        check(&[&[1], &[1, 2]], &[], &[1], Some(MembershipStep::Flatten));
+        check(&[&[1], &[1, 2]], &[], &[1], Some(MembershipChangeStep::Flatten));
         check(
             &[&[1]],
             &[(2, caught_up), (3, caught_up)],
             &[1, 2, 3],
-            Some(MembershipStep::Promote(2)),
+            Some(MembershipChangeStep::Promote(2)),
         );
         check(
             &[&[1]],
             &[(2, Some(5)), (3, caught_up)],
             &[1, 2, 3],
-            Some(MembershipStep::Promote(3)),
+            Some(MembershipChangeStep::Promote(3)),
         );
         // Wait for a learner that is lagging, has never responded, or is not a member yet.
         check(&[&[1]], &[(2, Some(5))], &[1, 2], None);
         check(&[&[1]], &[(2, None)], &[1, 2], None);
         check(&[&[1]], &[], &[1, 2], None);
-        check(&[&[1, 2, 3]], &[], &[1, 2], Some(MembershipStep::Remove(3)));
-        check(&[&[1, 2, 3]], &[], &[2, 3], Some(MembershipStep::Remove(1)));
-        check(&[&[1, 2, 3]], &[], &[2], Some(MembershipStep::Remove(3)));
+        check(&[&[1, 2, 3]], &[], &[1, 2], Some(MembershipChangeStep::Remove(3)));
+        check(&[&[1, 2, 3]], &[], &[2, 3], Some(MembershipChangeStep::Remove(1)));
+        check(&[&[1, 2, 3]], &[], &[2], Some(MembershipChangeStep::Remove(3)));
         // To replace member 3 with member 4, member 4 is promoted first.
         check(
             &[&[1, 2, 3]],
             &[(4, caught_up)],
             &[1, 2, 4],
-            Some(MembershipStep::Promote(4)),
+            Some(MembershipChangeStep::Promote(4)),
         );
         check(&[&[1, 2, 3]], &[(4, Some(1))], &[1, 2, 4], None);
-        check(&[&[1, 2, 3, 4]], &[], &[1, 2, 4], Some(MembershipStep::Remove(3)));
+        check(
+            &[&[1, 2, 3, 4]],
+            &[],
+            &[1, 2, 4],
+            Some(MembershipChangeStep::Remove(3)),
+        );
         // No desired voter is a member, so no voter is removed.
         check(&[&[1, 2, 3]], &[], &[], None);
         check(&[&[1]], &[], &[7], None);
@@ -176,9 +181,9 @@ mod tests {
                 let learners: Vec<_> = learners.map(|id| (id, Some(1_000))).collect();
                 let ids: Vec<u64> = voters.iter().copied().collect();
                 match next_step(&members(&[&ids], &learners), &wanted) {
-                    Some(MembershipStep::Promote(id)) => assert!(voters.insert(id)),
-                    Some(MembershipStep::Remove(id)) => assert!(voters.remove(&id)),
-                    Some(MembershipStep::Flatten) => unreachable!("the configuration is not joint"),
+                    Some(MembershipChangeStep::Promote(id)) => assert!(voters.insert(id)),
+                    Some(MembershipChangeStep::Remove(id)) => assert!(voters.remove(&id)),
+                    Some(MembershipChangeStep::Flatten) => unreachable!("the configuration is not joint"),
                     None => break,
                 }
             }

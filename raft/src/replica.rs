@@ -29,12 +29,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::log_store::LogStore;
-use crate::membership::{MembershipStep, RaftMembership, has_caught_up, next_step};
-use crate::runtime::watch::{OrderedWatchReceiver, OrderedWatchSender};
+use crate::membership::{MembershipChangeStep, RaftMembership, has_caught_up, next_step};
+use crate::runtime::watch::{DeterministicWatchReceiver, DeterministicWatchSender};
 use crate::runtime::{DeterministicRuntime, seeded};
 use crate::state::{EventsCompactedError, ObjectEvent, State};
 use crate::state_machine::{AppliedStateView, Raft, SnapshotStore, StateMachine};
-use crate::transport::RollbackDetector;
+use crate::transport::LogRollbackDetector;
 use crate::{LogId, RaftCommand, RaftMemberInfo, TypeConfig};
 use bulkhead_platform::environment::random;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -116,7 +116,7 @@ pub enum MembershipError {
 /// The result of one call of [`RaftReplica::reconcile_voters`], which moves the Raft voters toward the desired
 /// set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ReconcileProgress {
+pub enum VoterReconcileProgress {
     /// No change was made: the Raft voters already match the desired set, or no change is safe yet.
     Settled,
     /// One membership change was made. Call `reconcile_voters` again.
@@ -146,14 +146,14 @@ struct SharedReplicaState {
     member: u64,
     raft: Raft,
     view: Arc<AppliedStateView>,
-    leadership: OrderedWatchReceiver<LeadershipStatus>,
+    leadership: DeterministicWatchReceiver<LeadershipStatus>,
     /// Whether free disk space is above the reserved minimum.
     has_disk_space: AtomicBool,
     election_timeout: Duration,
     proposals: Semaphore,
     watcher: Mutex<Option<JoinHandle<()>>>,
     snapshots: Arc<SnapshotStore>,
-    rollback_detector: RollbackDetector,
+    rollback_detector: LogRollbackDetector,
     /// The log store; `None` after shutdown.
     log: Mutex<Option<LogStore>>,
 }
@@ -201,7 +201,7 @@ impl RaftReplica {
         let keeper = machine.snapshots.clone();
         let network = replica_config.network;
         let raft = Raft::new(member, config, network.clone(), log.clone(), machine).await;
-        let leadership = OrderedWatchSender::new(LeadershipStatus::default());
+        let leadership = DeterministicWatchSender::new(LeadershipStatus::default());
         let replica = Self(Arc::new(SharedReplicaState {
             member,
             raft: raft.map_err(StartError::Raft)?,
@@ -266,7 +266,7 @@ impl RaftReplica {
     }
 
     /// Subscribes to the applied index. Use [`RaftReplica::events_since`] to find out what changed.
-    pub fn applied(&self) -> OrderedWatchReceiver<u64> {
+    pub fn applied(&self) -> DeterministicWatchReceiver<u64> {
         self.0.view.applied.subscribe()
     }
 
@@ -295,7 +295,7 @@ impl RaftReplica {
     }
 
     /// Subscribes to the current leader and to whether this Raft replica may act as the leader.
-    pub fn leadership(&self) -> OrderedWatchReceiver<LeadershipStatus> {
+    pub fn leadership(&self) -> DeterministicWatchReceiver<LeadershipStatus> {
         self.0.leadership.clone()
     }
 
@@ -456,22 +456,26 @@ impl RaftReplica {
     }
 
     /// Makes at most one step from the current voters towards the desired voters. Leader only. Call it
-    /// repeatedly until it returns [`ReconcileProgress::Settled`].
+    /// repeatedly until it returns [`VoterReconcileProgress::Settled`].
     ///
     /// # Errors
     /// See [`MembershipError`]. The next call resumes a partially applied change.
     pub async fn reconcile_voters(
         &self,
         desired: &BTreeSet<u64>,
-    ) -> Result<ReconcileProgress, MembershipError> {
+    ) -> Result<VoterReconcileProgress, MembershipError> {
         let (change, keep_as_learner) = match next_step(&self.members_if_leader()?, desired) {
-            None => return Ok(ReconcileProgress::Settled),
-            Some(MembershipStep::Flatten) => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
-            Some(MembershipStep::Promote(id)) => (ChangeMembers::AddVoterIds(BTreeSet::from([id])), true),
-            Some(MembershipStep::Remove(id)) => (ChangeMembers::RemoveVoters(BTreeSet::from([id])), false),
+            None => return Ok(VoterReconcileProgress::Settled),
+            Some(MembershipChangeStep::Flatten) => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
+            Some(MembershipChangeStep::Promote(id)) => {
+                (ChangeMembers::AddVoterIds(BTreeSet::from([id])), true)
+            }
+            Some(MembershipChangeStep::Remove(id)) => {
+                (ChangeMembers::RemoveVoters(BTreeSet::from([id])), false)
+            }
         };
         self.change_members(change, keep_as_learner).await?;
-        Ok(ReconcileProgress::Moved)
+        Ok(VoterReconcileProgress::Moved)
     }
 
     /// Proposes a membership change, on the condition that the membership has not changed since it was

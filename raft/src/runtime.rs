@@ -17,7 +17,7 @@ use openraft::AsyncRuntime;
 use openraft::impls::TokioRuntime;
 use openraft_rand::{SeedableRng as _, rngs::SmallRng};
 
-pub use gate::TaskPauseSwitch;
+pub use gate::AsyncTaskPauseSwitch;
 pub(crate) use gate::spawn;
 
 tokio::task_local! {
@@ -62,7 +62,7 @@ impl AsyncRuntime for DeterministicRuntime {
     type Timeout<R, T: Future<Output = R> + Send> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = SmallRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = watch::OrderedWatch;
+    type Watch = watch::DeterministicWatchChannel;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: Send + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 

@@ -13,7 +13,9 @@ use prost::Message as _;
 use zeroize::Zeroizing;
 
 use crate::encoding::{MalformedRaftMessageError, from_head, to_head};
-use crate::encryption::{EncryptedFrame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
+use crate::encryption::{
+    EncryptedFrame, EncryptedFramePosition, FrameError, HEADER_BYTES, RaftStoreFileKind,
+};
 use crate::file_system::{OpenFile, OpenMode};
 use crate::state::{SnapshotDecoder, SnapshotError, State, chunks};
 use crate::store_config::RaftStoreConfig;
@@ -46,7 +48,7 @@ impl RaftStoreConfig {
 
     fn write_snapshot(&self, path: &Path, meta: &SnapshotMeta, state: &State) -> io::Result<u64> {
         let file = self.fs.open(path, OpenMode::CreateNew)?;
-        let (mut offset, mut position) = (0, FramePosition::first(RaftStoreSection::Snapshot));
+        let (mut offset, mut position) = (0, EncryptedFramePosition::first(RaftStoreFileKind::Snapshot));
         let mut write = |content: &[u8]| -> io::Result<u64> {
             let mut buffer = vec![0; HEADER_BYTES];
             buffer.extend_from_slice(content);
@@ -86,7 +88,7 @@ impl RaftStoreConfig {
             end: file.len()?,
             file: &*file,
             offset: 0,
-            next: FramePosition::first(RaftStoreSection::Snapshot),
+            next: EncryptedFramePosition::first(RaftStoreFileKind::Snapshot),
         };
         match reader.read() {
             Ok((meta, state)) => Ok(Some((meta, state, reader.end))),
@@ -126,7 +128,7 @@ struct SnapshotReader<'a> {
     file: &'a dyn OpenFile,
     end: u64,
     offset: u64,
-    next: FramePosition,
+    next: EncryptedFramePosition,
 }
 
 impl SnapshotReader<'_> {
@@ -152,7 +154,7 @@ impl SnapshotReader<'_> {
     fn read_frame(&mut self) -> Result<Zeroizing<Vec<u8>>, SnapshotLoadError> {
         let mut bytes = self.read_bytes(HEADER_BYTES)?;
         bytes = self.read_bytes(EncryptedFrame::total_len(&bytes)?)?;
-        let frame = EncryptedFrame::read(RaftStoreSection::Snapshot, &bytes)?;
+        let frame = EncryptedFrame::read(RaftStoreFileKind::Snapshot, &bytes)?;
         if frame.position != self.next {
             return Err(SnapshotLoadError::Chain);
         }

@@ -28,17 +28,17 @@ use sha2::{Digest as _, Sha256};
 
 pub use apply::{ApplyResult, FEATURE_VERSION, FatalApplyError};
 pub use audit::AuditLog;
-use events::RecentChanges;
+use events::RecentlyChangedKeys;
 pub use events::{EventRingBuffer, EventsCompactedError, ObjectChange, ObjectEvent};
 pub use restriction::ObjectFilter;
-use restriction::Restriction;
+use restriction::StateViewFilter;
 pub use snapshot::{SnapshotDecoder, SnapshotError, chunks};
 
 /// The replicated cluster state: all objects at one commit index. A clone is an immutable snapshot.
 #[derive(Clone, Default, Debug)]
 pub struct State {
     index: u64,
-    objects: OrdMap<ObjectKey, HashedObject>,
+    objects: OrdMap<ObjectKey, ObjectWithHash>,
     /// Index from an object's kind and name to its key. The strings are shared because an update copies the tree nodes
     /// that it touches.
     names: OrdMap<(Kind, Arc<str>), ObjectKey>,
@@ -52,21 +52,21 @@ pub struct State {
     audit: Arc<AuditLog>,
     /// The key of the cluster object, cached because every request needs it.
     cluster: Option<ObjectKey>,
-    recent: RecentChanges,
+    recent: RecentlyChangedKeys,
     /// The filter that hides objects from the reader of this snapshot. The state of a replica has none.
-    restriction: Option<Arc<Restriction>>,
+    restriction: Option<Arc<StateViewFilter>>,
 }
 
 /// An object in the cluster state, with the hash that it contributes to the state's digest.
 #[derive(Clone, Debug)]
-struct HashedObject {
+struct ObjectWithHash {
     object: Arc<Object>,
     hash: [u8; 32],
 }
 
 /// Compares objects by pointer. This works because every change allocates a new object. It makes the cost of
 /// diffing two states proportional to the number of changes.
-impl PartialEq for HashedObject {
+impl PartialEq for ObjectWithHash {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.object, &other.object)
     }
@@ -74,14 +74,14 @@ impl PartialEq for HashedObject {
 
 /// An object that differs between two states.
 #[derive(Debug, Clone, Copy)]
-pub struct ObjectDifference<'a> {
+pub struct ChangedObject<'a> {
     /// The object in the older state.
     pub old: Option<&'a Arc<Object>>,
     /// The object in the newer state.
     pub new: Option<&'a Arc<Object>>,
 }
 
-impl<'a> ObjectDifference<'a> {
+impl<'a> ChangedObject<'a> {
     /// Returns the old and the new object, if they are of kind `T`.
     pub fn of<T: StateObject>(&self) -> Option<(Option<&'a T>, Option<&'a T>)> {
         let of = |object: Option<&'a Arc<Object>>| object.and_then(|object| T::of(object));
@@ -164,7 +164,7 @@ impl State {
 
     /// Returns the differences from an older state of the same cluster, ordered by kind and id. The cost is
     /// proportional to the number of changes, not of objects.
-    pub fn since<'a>(&'a self, older: &'a State) -> impl Iterator<Item = ObjectDifference<'a>> {
+    pub fn since<'a>(&'a self, older: &'a State) -> impl Iterator<Item = ChangedObject<'a>> {
         let recent = self.recent.since(older.index);
         // Fall back to diffing the maps, which skips shared subtrees.
         let all = recent.is_none().then(|| older.objects.diff(&self.objects));
@@ -178,7 +178,7 @@ impl State {
         recent
             .filter(|(old, new)| old != new)
             .chain(all)
-            .map(|(old, new)| ObjectDifference {
+            .map(|(old, new)| ChangedObject {
                 old: old.map(|held| &held.object),
                 new: new.map(|held| &held.object),
             })
@@ -201,7 +201,7 @@ impl State {
     fn insert(&mut self, key: ObjectKey, object: Arc<Object>) {
         let hash = StateDigest::hash(&object);
         self.digest.mix(&hash);
-        let held = HashedObject {
+        let held = ObjectWithHash {
             object: object.clone(),
             hash,
         };

@@ -15,7 +15,7 @@ use openraft::storage::{ApplyResponder, EntryResponder};
 use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 
 use crate::runtime::BlockingExecutor;
-use crate::runtime::watch::OrderedWatchSender;
+use crate::runtime::watch::DeterministicWatchSender;
 use crate::state::{ApplyResult, EventRingBuffer, ObjectEvent, State};
 use crate::store_config::RaftStoreConfig;
 use crate::type_config::SnapshotMeta;
@@ -34,13 +34,13 @@ const MAX_ENTRIES_BETWEEN_SNAPSHOTS: u64 = 200_000;
 /// The latest applied cluster state and its events, which readers on this manager see.
 #[derive(Debug)]
 pub(crate) struct AppliedStateView {
-    published: Mutex<ReaderVisibleState>,
+    published: Mutex<PublishedClusterState>,
     /// Notifies waiters when the applied index advances.
-    pub(crate) applied: OrderedWatchSender<u64>,
+    pub(crate) applied: DeterministicWatchSender<u64>,
 }
 
 #[derive(Debug)]
-pub(crate) struct ReaderVisibleState {
+pub(crate) struct PublishedClusterState {
     pub(crate) state: State,
     /// The id of the last applied log entry. A new leader uses it to check whether it has applied an entry of
     /// its own term.
@@ -51,7 +51,7 @@ pub(crate) struct ReaderVisibleState {
 impl AppliedStateView {
     /// Locks the latest applied state that readers see. The state machine cannot publish a newer state while
     /// the guard is held.
-    pub(crate) fn now(&self) -> MutexGuard<'_, ReaderVisibleState> {
+    pub(crate) fn now(&self) -> MutexGuard<'_, PublishedClusterState> {
         lock(&self.published)
     }
 }
@@ -180,8 +180,8 @@ impl StateMachine {
         let (meta, state, _) = found.clone().unwrap_or_default();
         Ok(Self {
             view: Arc::new(AppliedStateView {
-                applied: OrderedWatchSender::new(state.index()),
-                published: Mutex::new(ReaderVisibleState {
+                applied: DeterministicWatchSender::new(state.index()),
+                published: Mutex::new(PublishedClusterState {
                     state: state.clone(),
                     last: meta.last_log_id,
                     events: EventRingBuffer::new(state.index(), timing.events),

@@ -19,7 +19,7 @@ use crate::{Membership, RaftMemberInfo, StoredMembership, log_id};
 
 /// The contents of a Raft store, read without a running replica.
 #[derive(Debug, Clone)]
-pub struct StoreContents {
+pub struct RaftStoreContents {
     /// The state after the last entry of the log.
     pub state: State,
     /// The last index that this Raft member knew to be committed. The previous leader may have committed
@@ -63,7 +63,7 @@ impl RaftStoreConfig {
     ///
     /// # Errors
     /// See [`OfflineStoreError`]. The store is left unchanged.
-    pub fn read(&self) -> Result<StoreContents, OfflineStoreError> {
+    pub fn read(&self) -> Result<RaftStoreContents, OfflineStoreError> {
         let log = LogStore::open(self)?;
         let snapshot = self.load_snapshot().map_err(OfflineStoreError::Snapshot)?;
         let (mut next, mut state) = match snapshot {
@@ -89,7 +89,7 @@ impl RaftStoreConfig {
                 next = index + 1;
             }
         }
-        Ok(StoreContents {
+        Ok(RaftStoreContents {
             state,
             committed: log.checkpoint().committed.map(|id| id.index),
         })

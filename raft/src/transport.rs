@@ -26,12 +26,12 @@ use prost::Message;
 use tonic::Status;
 
 use crate::encoding::{from_head, to_head};
-use bounds::LogThrottle;
+use bounds::WarningDeduplicator;
 
 pub use bounds::{InvalidMessageError, TermAndIndexLimits};
 pub(crate) use leader_loss::FollowerViewOfLeader;
 pub use network::{DialError, MemberDialer, PendingCall, RaftClientFactory, RaftTransport, Requests};
-pub use rollback_detection::{LogRolledBackError, RollbackDetector, WatermarkHmacKey};
+pub use rollback_detection::{LogRollbackDetector, LogRolledBackError, RollbackDetectionKey};
 pub use service::{MemberAuthenticator, RaftService};
 
 /// Time without a response after which a stream of Raft appends is closed. It allows for several disk
@@ -63,16 +63,16 @@ pub struct MemberIdentity {
 #[derive(Debug, Clone)]
 struct LocalRaftMember {
     binding: MemberIdentity,
-    rollback_detector: RollbackDetector,
-    log_throttle: LogThrottle,
+    rollback_detector: LogRollbackDetector,
+    log_throttle: WarningDeduplicator,
 }
 
 impl LocalRaftMember {
-    fn new(binding: MemberIdentity, detector: RollbackDetector) -> Self {
+    fn new(binding: MemberIdentity, detector: LogRollbackDetector) -> Self {
         Self {
             binding,
             rollback_detector: detector,
-            log_throttle: LogThrottle::default(),
+            log_throttle: WarningDeduplicator::default(),
         }
     }
 

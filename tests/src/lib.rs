@@ -14,10 +14,10 @@ mod output_follower;
 mod spawned_manager;
 mod wait;
 
-pub use bulkhead_harness::scan::{SecretOccurrence, SecretPatterns, search_files, search_memory};
+pub use bulkhead_harness::scan::{LeakedSecretSearchPatterns, SecretOccurrence, search_files, search_memory};
 pub use cluster::{TestCluster, bin_dir, get, text};
 pub use command_output::CommandOutput;
 pub use isolation::{TestResourceReservation, installed, may_run};
-pub use output_follower::OutputFollower;
+pub use output_follower::CommandOutputReader;
 pub use spawned_manager::SpawnedManager;
 pub use wait::{DEFAULT_TIMEOUT, eventually, within};

@@ -9,13 +9,13 @@ use crate::wait::DEFAULT_TIMEOUT;
 
 /// A running command whose output is read line by line. Dropping it kills the command.
 #[derive(Debug)]
-pub struct OutputFollower {
+pub struct CommandOutputReader {
     child: Child,
     lines: Receiver<String>,
     seen: Vec<String>,
 }
 
-impl OutputFollower {
+impl CommandOutputReader {
     /// Starts the command.
     pub fn start(command: &mut Command) -> Self {
         let mut child = command
@@ -64,7 +64,7 @@ impl OutputFollower {
     }
 }
 
-impl Drop for OutputFollower {
+impl Drop for CommandOutputReader {
     fn drop(&mut self) {
         // The process may have exited already. Reap it in any case.
         let _ = self.child.kill();

@@ -13,7 +13,7 @@ use crate::{
 
 /// How recent the metadata that lists some content must be. Times are milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Freshness {
+pub enum MetadataFreshness {
     /// The metadata has not expired at this time. Managers require this for new content.
     Current(i64),
     /// The policy's grace period after the expiry has not ended at this time. Workers require this for new content.
@@ -120,7 +120,7 @@ impl SignedContent {
         &self,
         repository: &mut TrustedRepository,
         source: &dyn MetadataSource,
-        freshness: Freshness,
+        freshness: MetadataFreshness,
     ) -> Result<VerifiedTarget, AdmissionDenial> {
         let (subject, digest) = (self.subject.clone(), self.digest);
         let policy = repository.policy()?;
@@ -139,9 +139,9 @@ impl SignedContent {
         };
         let grace_ms = i64::from(policy.grace_period_seconds) * 1_000;
         let is_stale = match freshness {
-            Freshness::Current(now_ms) => now_ms > entry.expires_at_ms,
-            Freshness::WithinGrace(now_ms) => now_ms > entry.expires_at_ms.saturating_add(grace_ms),
-            Freshness::Any => false,
+            MetadataFreshness::Current(now_ms) => now_ms > entry.expires_at_ms,
+            MetadataFreshness::WithinGrace(now_ms) => now_ms > entry.expires_at_ms.saturating_add(grace_ms),
+            MetadataFreshness::Any => false,
         };
         if is_stale {
             return Err(AdmissionDenial::Stale {
@@ -163,7 +163,7 @@ pub fn check_image(
     repository: &mut TrustedRepository,
     source: &dyn MetadataSource,
     image: &wire::Image,
-    freshness: Freshness,
+    freshness: MetadataFreshness,
 ) -> Result<VerifiedTarget, AdmissionDenial> {
     SignedContent::of_image(image)?.check(repository, source, freshness)
 }
@@ -198,7 +198,7 @@ mod tests {
     fn check(
         repository: &TestRepository,
         image: &wire::Image,
-        freshness: Freshness,
+        freshness: MetadataFreshness,
     ) -> Result<(), AdmissionDenial> {
         check_image(&mut repository.client(), &repository.files, image, freshness).map(drop)
     }
@@ -207,7 +207,7 @@ mod tests {
     fn image_is_denied_unless_its_digest_is_listed_under_its_own_repository_and_stack() {
         let repository = repository();
         assert_eq!(
-            check(&repository, &image("web:2", b"web"), Freshness::Any),
+            check(&repository, &image("web:2", b"web"), MetadataFreshness::Any),
             Ok(())
         );
         let of_stack = wire::Image {
@@ -215,7 +215,7 @@ mod tests {
             ..image("web:1", b"web")
         };
         for other in [image("web:1", b"other"), image("db:1", b"web"), of_stack] {
-            let result = check(&repository, &other, Freshness::Any);
+            let result = check(&repository, &other, MetadataFreshness::Any);
             assert!(
                 matches!(result, Err(AdmissionDenial::Unsigned { .. })),
                 "{result:?}"
@@ -227,11 +227,11 @@ mod tests {
     fn expired_trust_metadata_is_accepted_within_the_grace_period() {
         let (repository, web) = (repository(), image("web:1", b"web"));
         for (freshness, is_stale) in [
-            (Freshness::Current(NOW), false),
-            (Freshness::Current(NOW + 2 * DAY), true),
-            (Freshness::WithinGrace(NOW + 30 * DAY), false),
-            (Freshness::WithinGrace(NOW + 32 * DAY), true),
-            (Freshness::Any, false),
+            (MetadataFreshness::Current(NOW), false),
+            (MetadataFreshness::Current(NOW + 2 * DAY), true),
+            (MetadataFreshness::WithinGrace(NOW + 30 * DAY), false),
+            (MetadataFreshness::WithinGrace(NOW + 32 * DAY), true),
+            (MetadataFreshness::Any, false),
         ] {
             let result = check(&repository, &web, freshness);
             assert_eq!(
@@ -252,7 +252,7 @@ mod tests {
         repository
             .change(&[0], |editor| editor.set_policy(&policy))
             .expect("published");
-        let result = check(&repository, &image("web:1", b"web"), Freshness::Any);
+        let result = check(&repository, &image("web:1", b"web"), MetadataFreshness::Any);
         assert!(
             matches!(result, Err(AdmissionDenial::Revoked { .. })),
             "{result:?}"

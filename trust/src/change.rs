@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::document::Envelope;
+use crate::document::SignedEnvelope;
 use crate::repository::signers_in;
 use crate::{MetadataSource, PublicKey, RoleSigners, Signer, TrustError, TrustedRepository, role};
 
@@ -13,12 +13,12 @@ use crate::{MetadataSource, PublicKey, RoleSigners, Signer, TrustError, TrustedR
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MetadataChange {
     /// The new files, by the name of their role.
-    pub files: BTreeMap<String, ChangedFile>,
+    pub files: BTreeMap<String, ChangedMetadataFile>,
 }
 
 /// A new version of one role.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ChangedFile {
+pub struct ChangedMetadataFile {
     /// The TUF metadata file, with the signatures that it has so far.
     pub content: Bytes,
     /// The version that was edited, or 0 for a new role. The change is rejected once the role has a newer version.
@@ -63,7 +63,7 @@ impl MetadataChange {
             if name == role::ROOT || delegator_files.is_empty() {
                 delegator_files.push(repository.role_file(delegator, source)?);
             }
-            let envelope = Envelope::parse(name, &file.content)?;
+            let envelope = SignedEnvelope::parse(name, &file.content)?;
             for delegator_file in delegator_files {
                 let signers = signers_in(name, &delegator_file)?;
                 let signed_by = envelope.signed_by(name, &signers.keys)?;
@@ -89,7 +89,7 @@ impl MetadataChange {
                 .iter()
                 .filter(|requirement| requirement.role == *name);
             if for_file.any(|requirement| requirement.signers.keys.contains(signer.public_key())) {
-                let mut envelope = Envelope::parse(name, &file.content)?;
+                let mut envelope = SignedEnvelope::parse(name, &file.content)?;
                 envelope.sign(name, signer)?;
                 file.content = envelope.to_bytes();
                 signed += 1;
@@ -113,8 +113,8 @@ impl MetadataChange {
             let (Some(ours), Some(theirs)) = (self.files.get_mut(name), other.files.get(name)) else {
                 return Err(TrustError::missing(name));
             };
-            let mut envelope = Envelope::parse(name, &ours.content)?;
-            let signed = Envelope::parse(name, &theirs.content)?;
+            let mut envelope = SignedEnvelope::parse(name, &ours.content)?;
+            let signed = SignedEnvelope::parse(name, &theirs.content)?;
             for key in signed_by {
                 envelope.copy_signature(&signed, key);
             }
@@ -125,9 +125,9 @@ impl MetadataChange {
 
     /// Returns whether both changes have the same documents, so that they can differ only in their signatures.
     pub fn has_same_documents(&self, other: &Self) -> bool {
-        let same = |(name, file): (&String, &ChangedFile)| {
-            let ours = Envelope::parse(name, &file.content).ok()?;
-            Some(ours.has_same_document(&Envelope::parse(name, &other.files.get(name)?.content).ok()?))
+        let same = |(name, file): (&String, &ChangedMetadataFile)| {
+            let ours = SignedEnvelope::parse(name, &file.content).ok()?;
+            Some(ours.has_same_document(&SignedEnvelope::parse(name, &other.files.get(name)?.content).ok()?))
         };
         self.files.len() == other.files.len() && self.files.iter().all(|file| same(file) == Some(true))
     }

@@ -24,7 +24,7 @@ pub(crate) fn format_time(time_ms: i64) -> String {
 
 /// The fields that the metadata of every role has.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DocumentHeader {
+pub(crate) struct MetadataHeader {
     #[serde(rename = "_type")]
     kind: String,
     spec_version: String,
@@ -32,7 +32,7 @@ pub(crate) struct DocumentHeader {
     pub(crate) expires: String,
 }
 
-impl DocumentHeader {
+impl MetadataHeader {
     /// Returns the expiry in milliseconds since the Unix epoch.
     pub(crate) fn expires_at_ms(&self, role: &str) -> Result<i64, TrustError> {
         let expires = self.expires.parse::<tuf_jiff::Timestamp>();
@@ -64,18 +64,18 @@ impl DocumentHeader {
 
 /// A metadata file: a document and its signatures.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Envelope {
-    signatures: Vec<EnvelopeSignature>,
+pub(crate) struct SignedEnvelope {
+    signatures: Vec<MetadataSignature>,
     signed: Value,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct EnvelopeSignature {
+struct MetadataSignature {
     keyid: String,
     sig: String,
 }
 
-impl Envelope {
+impl SignedEnvelope {
     pub(crate) fn unsigned(document: &impl Serialize) -> Self {
         let signed = serde_json::to_value(document).expect("all map keys of a document are strings");
         Self {
@@ -102,7 +102,7 @@ impl Envelope {
         let sig = HEXLOWER.encode(&signer.sign(&self.signed_bytes(role)?)?);
         let keyid = signer.public_key().id().to_owned();
         self.signatures.retain(|signature| signature.keyid != keyid);
-        self.signatures.push(EnvelopeSignature { keyid, sig });
+        self.signatures.push(MetadataSignature { keyid, sig });
         Ok(())
     }
 
@@ -147,12 +147,12 @@ impl Envelope {
 
 /// Parses the document of a metadata file without verifying it.
 pub(crate) fn parse_document<T: DeserializeOwned>(role: &str, file: &[u8]) -> Result<T, TrustError> {
-    Envelope::parse(role, file)?.document(role)
+    SignedEnvelope::parse(role, file)?.document(role)
 }
 
 /// Returns the expiry of a metadata file in milliseconds since the Unix epoch, without verifying the file.
 pub fn parse_expiry(role: &str, file: &[u8]) -> Result<i64, TrustError> {
-    parse_document::<DocumentHeader>(role, file)?.expires_at_ms(role)
+    parse_document::<MetadataHeader>(role, file)?.expires_at_ms(role)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,7 +190,7 @@ impl RoleKeyIds {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootDocument {
     #[serde(flatten)]
-    pub(crate) header: DocumentHeader,
+    pub(crate) header: MetadataHeader,
     #[serde(default)]
     consistent_snapshot: bool,
     keys: BTreeMap<String, PublicKey>,
@@ -300,7 +300,7 @@ struct DelegationList {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetsDocument {
     #[serde(flatten)]
-    pub(crate) header: DocumentHeader,
+    pub(crate) header: MetadataHeader,
     pub(crate) targets: BTreeMap<String, TargetEntry>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     delegations: Option<DelegationList>,
@@ -393,19 +393,20 @@ pub(crate) fn parse_policy(custom: Option<&Value>) -> Result<TrustPolicy, TrustE
 
 /// The document of the snapshot or the timestamp, which lists the versions of other files.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct VersionsDocument {
+pub(crate) struct SnapshotOrTimestampDocument {
     #[serde(flatten)]
-    pub(crate) header: DocumentHeader,
-    meta: BTreeMap<String, FileVersion>,
+    pub(crate) header: MetadataHeader,
+    meta: BTreeMap<String, MetadataFileVersion>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct FileVersion {
+struct MetadataFileVersion {
     version: u64,
 }
 
-impl VersionsDocument {
+impl SnapshotOrTimestampDocument {
     pub(crate) fn set_version(&mut self, role: &str, version: u64) {
-        self.meta.insert(format!("{role}.json"), FileVersion { version });
+        self.meta
+            .insert(format!("{role}.json"), MetadataFileVersion { version });
     }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bulkhead_proto::Digest;
 use serde::Serialize;
 
-use crate::document::{DocumentHeader, Envelope};
+use crate::document::{MetadataHeader, SignedEnvelope};
 use crate::{
-    ChangedFile, Delegation, MetadataChange, MetadataSource, RoleSigners, RootDocument, Target,
+    ChangedMetadataFile, Delegation, MetadataChange, MetadataSource, RoleSigners, RootDocument, Target,
     TargetsDocument, TrustError, TrustPolicy, TrustedRepository, role,
 };
 
@@ -208,12 +208,12 @@ impl<'a> RepositoryEditor<'a> {
         let mut files = BTreeMap::new();
         if let Some(mut root) = self.root {
             let base_version = root.version();
-            root.header = DocumentHeader::next(role::ROOT, base_version, now_ms);
+            root.header = MetadataHeader::next(role::ROOT, base_version, now_ms);
             files.insert(role::ROOT.to_owned(), unsigned_file(&root, base_version));
         }
         for (name, mut document) in self.roles {
             let base_version = document.header.version;
-            document.header = DocumentHeader::next(&name, base_version, now_ms);
+            document.header = MetadataHeader::next(&name, base_version, now_ms);
             files.insert(name, unsigned_file(&document, base_version));
         }
         MetadataChange { files }
@@ -295,9 +295,9 @@ impl<'a> RepositoryEditor<'a> {
     }
 }
 
-fn unsigned_file(document: &impl Serialize, base_version: u64) -> ChangedFile {
-    ChangedFile {
-        content: Envelope::unsigned(document).to_bytes(),
+fn unsigned_file(document: &impl Serialize, base_version: u64) -> ChangedMetadataFile {
+    ChangedMetadataFile {
+        content: SignedEnvelope::unsigned(document).to_bytes(),
         base_version,
     }
 }

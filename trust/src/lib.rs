@@ -31,8 +31,8 @@ mod source;
 #[cfg(test)]
 mod tests;
 
-pub use admission::{AdmissionDenial, Freshness, SignedContent, check_image};
-pub use change::{ChangedFile, MetadataChange, SignatureRequirement};
+pub use admission::{AdmissionDenial, MetadataFreshness, SignedContent, check_image};
+pub use change::{ChangedMetadataFile, MetadataChange, SignatureRequirement};
 pub use definition::{ContentDigests, DefinitionError, DefinitionSalt, ServiceDefinition};
 pub use document::{Delegation, RootDocument, Target, TargetsDocument, parse_expiry};
 pub use editor::RepositoryEditor;

@@ -7,7 +7,7 @@ use bulkhead_proto::limits;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::document::{DocumentHeader, Envelope, VersionsDocument, parse_document};
+use crate::document::{MetadataHeader, SignedEnvelope, SnapshotOrTimestampDocument, parse_document};
 use crate::{
     Delegation, ExpiryCheck, MetadataChange, MetadataFiles, MetadataSource, RoleSigners, RootDocument,
     Signer, TargetsDocument, TrustError, TrustPolicy, TrustedRepository, path, role,
@@ -19,7 +19,7 @@ const MAX_VERSION_LEAD_MS: i64 = 86_400_000;
 /// Returns the files of a new repository at the level `pinned`, in which `signer` holds every role.
 pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFiles, TrustError> {
     let signers = RoleSigners::any_of([signer.public_key().clone()]);
-    let header = |role| DocumentHeader::next(role, 0, now_ms);
+    let header = |role| MetadataHeader::next(role, 0, now_ms);
     let mut root = RootDocument::default();
     root.header = header(role::ROOT);
     for role in [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP] {
@@ -37,7 +37,7 @@ pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFil
     }]);
 
     let mut files = MetadataFiles::default();
-    let mut snapshot = VersionsDocument::default();
+    let mut snapshot = SnapshotOrTimestampDocument::default();
     files.0.insert(
         MetadataFiles::root_name(1),
         signed_file(role::ROOT, &root, signer)?,
@@ -51,7 +51,7 @@ pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFil
     let snapshot_version = add_versions_file(&mut files, role::SNAPSHOT, snapshot, signer, now_ms)?;
     add_timestamp(
         &mut files,
-        VersionsDocument::default(),
+        SnapshotOrTimestampDocument::default(),
         snapshot_version,
         signer,
         now_ms,
@@ -75,9 +75,9 @@ pub fn publish(
     now_ms: i64,
 ) -> Result<MetadataFiles, TrustError> {
     let mut repository = repository.clone();
-    let mut snapshot: VersionsDocument =
+    let mut snapshot: SnapshotOrTimestampDocument =
         parse_document(role::SNAPSHOT, &repository.role_file(role::SNAPSHOT, source)?)?;
-    let timestamp: VersionsDocument =
+    let timestamp: SnapshotOrTimestampDocument =
         parse_document(role::TIMESTAMP, &repository.role_file(role::TIMESTAMP, source)?)?;
     let mut files = MetadataFiles::default();
     for (name, file) in &change.files {
@@ -129,7 +129,7 @@ fn next_version(
             "a change contains a role with an invalid name",
         ));
     }
-    let offered = parse_document::<DocumentHeader>(role, file)?.version;
+    let offered = parse_document::<MetadataHeader>(role, file)?.version;
     let trusted = match role {
         role::ROOT => repository.root_version(),
         _ => repository.listed_version(role).unwrap_or(0),
@@ -188,7 +188,7 @@ fn verify_change(
 
 fn add_timestamp(
     files: &mut MetadataFiles,
-    mut timestamp: VersionsDocument,
+    mut timestamp: SnapshotOrTimestampDocument,
     snapshot_version: u64,
     signer: &dyn Signer,
     now_ms: i64,
@@ -201,11 +201,11 @@ fn add_timestamp(
 fn add_versions_file(
     files: &mut MetadataFiles,
     role: &str,
-    mut document: VersionsDocument,
+    mut document: SnapshotOrTimestampDocument,
     signer: &dyn Signer,
     now_ms: i64,
 ) -> Result<u64, TrustError> {
-    document.header = DocumentHeader::next(role, document.header.version, now_ms);
+    document.header = MetadataHeader::next(role, document.header.version, now_ms);
     files
         .0
         .insert(role.to_owned(), signed_file(role, &document, signer)?);
@@ -213,7 +213,7 @@ fn add_versions_file(
 }
 
 fn signed_file(role: &str, document: &impl Serialize, signer: &dyn Signer) -> Result<Bytes, TrustError> {
-    let mut envelope = Envelope::unsigned(document);
+    let mut envelope = SignedEnvelope::unsigned(document);
     envelope.sign(role, signer)?;
     Ok(envelope.to_bytes())
 }

@@ -14,7 +14,7 @@ use sigstore_tuf::{Error as TufError, Key, Metadata, RoleKeys, Snapshot, Targets
 use tuf_jiff::Timestamp;
 
 pub use self::search::{UnverifiedDelegations, VerifiedTarget};
-use crate::document::{DocumentHeader, Envelope, parse_policy};
+use crate::document::{MetadataHeader, SignedEnvelope, parse_policy};
 use crate::{
     MetadataFiles, MetadataRequest, MetadataSource, PublicKey, RoleSigners, RootDocument, TargetsDocument,
     TrustError, TrustPolicy, crypto, key, path, role,
@@ -367,10 +367,10 @@ impl TrustedRepository {
 
     /// Verifies `role`, and returns its version, expiry and signatures. Expiry is not checked.
     pub fn role_status(&mut self, role: &str, source: &dyn MetadataSource) -> Result<RoleStatus, TrustError> {
-        let envelope = Envelope::parse(role, &self.role_file(role, source)?)?;
+        let envelope = SignedEnvelope::parse(role, &self.role_file(role, source)?)?;
         let delegator_file = self.role_file(role::delegator_of(role), source)?;
         let signers = signers_in(role, &delegator_file)?;
-        let header: DocumentHeader = envelope.document(role)?;
+        let header: MetadataHeader = envelope.document(role)?;
         Ok(RoleStatus {
             version: header.version,
             expires_at_ms: header.expires_at_ms(role)?,

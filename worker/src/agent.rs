@@ -18,6 +18,6 @@ pub mod trust;
 
 pub use assignment::{AssignedImage, AssignedImageLayer, TaskAssignment};
 pub use assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
-pub use plan::{AgentAction, AgentPlan, AgentState, plan};
+pub use plan::{AgentAction, AgentActionPlan, AgentState, plan};
 pub use reporter::TaskStatusReporter;
-pub use run::{AgentError, AgentInput, AgentOutput, AgentSummary, BlobFetcher, WorkerAgent};
+pub use run::{AgentError, AgentMessage, AgentOutput, AgentStateSummary, BlobFetcher, WorkerAgent};

@@ -18,7 +18,7 @@ pub use error::{CleanupError, WorkerError};
 use crate::daemon::config::WorkerConfig;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::node_description::describe_node;
-use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
+use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
 use bulkhead_launcher_client::{LauncherClient, LauncherConnection};
 use bulkhead_launcher_protocol::message::{LauncherEvent, Request, TaskSignal};
@@ -26,7 +26,7 @@ use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::{Clock, Entropy};
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::{Code, Role, wire};
-use local_api::{LocalApiCommand, NodePhase, ProgressSender};
+use local_api::{ClusterMembershipState, LocalApiCommand, ProgressSender};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +87,7 @@ pub async fn run(
 ) -> Result<(), WorkerError> {
     bulkhead_data_format::ensure_format(&config.data, DATA_FORMAT_VERSION)?;
     let driver = tokio::spawn(machine.launcher.driver);
-    let (phase, watched) = watch::channel(NodePhase::Uninitialized);
+    let (phase, watched) = watch::channel(ClusterMembershipState::Uninitialized);
     let (drain, drained) = oneshot::channel::<()>();
     let drained = async { drop(drained.await) };
     let opened = local_api::serve(&config.socket(), watched, drained);
@@ -104,7 +104,7 @@ pub async fn run(
     let stop = async {
         stop.await;
         let current = phase.borrow().clone();
-        if let NodePhase::Member(member) = current {
+        if let ClusterMembershipState::Member(member) = current {
             member::announce_restart(&member).await;
         }
     };
@@ -137,7 +137,7 @@ pub async fn run(
 async fn run_node(
     mut node: NodeContext,
     events: mpsc::Receiver<LauncherEvent>,
-    phase: &watch::Sender<NodePhase>,
+    phase: &watch::Sender<ClusterMembershipState>,
     mut commands: mpsc::Receiver<LocalApiCommand>,
 ) -> Result<(), WorkerError> {
     let config = &node.config;
@@ -148,7 +148,7 @@ async fn run_node(
     let (key_store, joined) = match KeyStore::open(&config.key_file())? {
         Some(key_store) => {
             // The worker may have exited after writing the key file but before clearing the pending join.
-            JoinAttempts::persistent(&config.joining_file(), Role::Worker).forget();
+            JoinAttemptStore::persistent(&config.joining_file(), Role::Worker).forget();
             (key_store, None)
         }
         None => {
@@ -206,7 +206,7 @@ async fn remove_all_tasks(runtime: &LauncherClient) -> Result<(), CleanupError> 
 /// progress updates, so that the caller can report when the first manager session is established.
 async fn wait_for_join(
     node: &NodeContext,
-    phase: &watch::Sender<NodePhase>,
+    phase: &watch::Sender<ClusterMembershipState>,
     commands: &mut mpsc::Receiver<LocalApiCommand>,
 ) -> Result<(KeyStore, Option<ProgressSender>), WorkerError> {
     let config = &node.config;
@@ -218,12 +218,12 @@ async fn wait_for_join(
     }
     let joiner = ClusterJoiner {
         node,
-        attempts: JoinAttempts::persistent(&config.joining_file(), Role::Worker),
+        attempts: JoinAttemptStore::persistent(&config.joining_file(), Role::Worker),
         phase,
     };
     let mut automatic_join = std::pin::pin!(joiner.join_automatically());
     loop {
-        phase.send_replace(NodePhase::Uninitialized);
+        phase.send_replace(ClusterMembershipState::Uninitialized);
         let command = tokio::select! {
             biased;
             command = commands.recv() => command.ok_or(WorkerError::ComponentExited(None))?,
@@ -260,8 +260,8 @@ async fn reject_commands(commands: &mut mpsc::Receiver<LocalApiCommand>) {
 /// The state needed to join a cluster.
 struct ClusterJoiner<'a> {
     node: &'a NodeContext,
-    attempts: JoinAttempts,
-    phase: &'a watch::Sender<NodePhase>,
+    attempts: JoinAttemptStore,
+    phase: &'a watch::Sender<ClusterMembershipState>,
 }
 
 impl ClusterJoiner<'_> {
@@ -289,7 +289,7 @@ impl ClusterJoiner<'_> {
                 "copy the complete token from `bulkhead cluster join-token create --role worker`",
             ),
             (Ok(join_token), Ok(advertised)) => {
-                let phase = NodePhase::Joining("enrolling".into());
+                let phase = ClusterMembershipState::Joining("enrolling".into());
                 self.phase.send_replace(phase);
                 let (to, from) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
                 // If no name is requested, the node is named after the host name in its description.
@@ -319,7 +319,7 @@ impl ClusterJoiner<'_> {
                 }
             }
         };
-        self.phase.send_replace(NodePhase::Uninitialized);
+        self.phase.send_replace(ClusterMembershipState::Uninitialized);
         if let Some(steps) = steps {
             drop(steps.send(Err(failed)).await); // the client may have disconnected
         }

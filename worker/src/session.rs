@@ -13,10 +13,10 @@ mod retry;
 
 pub use fetch::ManagerBlobFetcher;
 
-use crate::agent::trust::WorkerTrust;
-use crate::agent::{AgentInput, AgentOutput, AgentSummary, AssignmentError, EpochAndCommitIndex};
+use crate::agent::trust::WorkerTrustStore;
+use crate::agent::{AgentMessage, AgentOutput, AgentStateSummary, AssignmentError, EpochAndCommitIndex};
 use budget::LogRateLimiter;
-use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
+use bulkhead_identity::peers::manager_directory::{KnownManagersCache, TrustedManagers};
 use bulkhead_identity::x509::bundle::MAX_ROOTS;
 use bulkhead_identity::x509::certificate::MAX_CERTIFICATE_BYTES;
 use bulkhead_identity::{Identity, tls};
@@ -124,13 +124,13 @@ pub struct ManagerSession {
     /// The launcher client, for logs and exec.
     pub runtime: LauncherClient,
     /// The trust metadata, which decides whether a command may run.
-    pub trust: WorkerTrust,
+    pub trust: WorkerTrustStore,
     /// Sends requests for this node's traffic statistics.
     pub stats_requests: mpsc::Sender<StatsReply>,
     /// The agent's state, for the first message of a session.
-    pub agent_summary: watch::Receiver<AgentSummary>,
+    pub agent_summary: watch::Receiver<AgentStateSummary>,
     /// Messages to the agent.
-    pub inputs: mpsc::Sender<AgentInput>,
+    pub inputs: mpsc::Sender<AgentMessage>,
     /// Messages from the agent.
     pub outputs: mpsc::Receiver<AgentOutput>,
     /// The clock for heartbeat timestamps.
@@ -142,7 +142,7 @@ impl ManagerSession {
     /// the retry delays.
     pub async fn run(mut self, seed: u64) {
         let mut retry = ReconnectPolicy::new(seed);
-        let directory = ManagerDirectory::default();
+        let directory = KnownManagersCache::default();
         // Exec commands survive a reconnect.
         let mut execs = LogAndExecStreams::new();
         let mut node_timeout = HeartbeatTimeouts::DEFAULT.node;
@@ -201,7 +201,7 @@ impl ManagerSession {
 
     /// Returns the managers to try, or an empty set if none can be verified. Returns `None` if the agent has
     /// exited.
-    async fn trusted_managers(&mut self, directory: &ManagerDirectory) -> Option<TrustedManagers> {
+    async fn trusted_managers(&mut self, directory: &KnownManagersCache) -> Option<TrustedManagers> {
         let managers = self.managers.borrow().managers.clone();
         if managers.is_empty() {
             tracing::error!("no manager address is known; join the cluster again");
@@ -224,7 +224,7 @@ impl ManagerSession {
     async fn open_stream(
         &mut self,
         manager: &str,
-        expect: tls::ExpectedServer,
+        expect: tls::ExpectedServerIdentity,
         open: Duration,
     ) -> Result<SessionStream, SessionError> {
         // Subscribe before opening the stream, so that a certificate that is installed meanwhile triggers a
@@ -324,7 +324,7 @@ impl ManagerSession {
         *node_timeout = timeouts::clamp(welcome.node_timeout_ms, &NODE_TIMEOUTS);
         let mut clock_is_off = false; // warn only once per session
         // An input for which the agent has no capacity yet. The stream is not read meanwhile.
-        let mut pending = Some(AgentInput::Welcome(seen(&welcome)));
+        let mut pending = Some(AgentMessage::Welcome(seen(&welcome)));
         self.connected.send_replace(Some(ManagerConnection {
             manager: manager.to_owned(),
             channel: channel.clone(),
@@ -365,10 +365,10 @@ impl ManagerSession {
                             *node_timeout = timeouts::clamp(beat.node_timeout_ms, &NODE_TIMEOUTS);
                             clock_is_off = clock_is_off || self.check_clock_skew(manager, beat.now);
                         }
-                        Some(Down::Assignments(update)) => pending = Some(AgentInput::Assignments(Box::new(update))),
-                        Some(Down::StatusAck(ack)) => pending = Some(AgentInput::Acknowledged(ack.sequence)),
+                        Some(Down::Assignments(update)) => pending = Some(AgentMessage::Assignments(Box::new(update))),
+                        Some(Down::StatusAck(ack)) => pending = Some(AgentMessage::Acknowledged(ack.sequence)),
                         Some(Down::Managers(list)) => self.update_managers(list)?,
-                        Some(Down::Published(list)) => pending = Some(AgentInput::Published(list)),
+                        Some(Down::Published(list)) => pending = Some(AgentMessage::Published(list)),
                         Some(Down::Identities(update)) => self.identities.send_modify(|list| list.get_or_insert_default().apply(&update)),
                         Some(Down::Logs(request)) => spawn_stream(&mut log_streams, request.stream, |others| {
                             logs.clone().serve(request, others, channel.clone())
@@ -448,7 +448,7 @@ where
 }
 
 /// Waits until the host starts to shut down. Returns `false` if the agent exits first.
-async fn host_shutdown(summary: &mut watch::Receiver<AgentSummary>) -> bool {
+async fn host_shutdown(summary: &mut watch::Receiver<AgentStateSummary>) -> bool {
     summary
         .wait_for(|summary| summary.host_shutting_down)
         .await

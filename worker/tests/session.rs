@@ -11,9 +11,9 @@ use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::{KeyId, NodeId, Role, TaskId, wire};
-use bulkhead_worker::agent::trust::WorkerTrust;
+use bulkhead_worker::agent::trust::WorkerTrustStore;
 use bulkhead_worker::agent::{
-    AgentInput, AgentOutput, AgentSummary, AssignedImageLayer, BlobFetcher, EpochAndCommitIndex,
+    AgentMessage, AgentOutput, AgentStateSummary, AssignedImageLayer, BlobFetcher, EpochAndCommitIndex,
     NodeAssignments,
 };
 use bulkhead_worker::images::BlobStore;
@@ -30,8 +30,8 @@ struct WorkerUnderTest {
     identity: Identity,
     managers: watch::Receiver<wire::Managers>,
     connected: watch::Receiver<Option<ManagerConnection>>,
-    _known: watch::Sender<AgentSummary>,
-    inputs: mpsc::Receiver<AgentInput>,
+    _known: watch::Sender<AgentStateSummary>,
+    inputs: mpsc::Receiver<AgentMessage>,
     outputs: mpsc::Sender<AgentOutput>,
     _launcher: SeqpacketConnection,
     running: JoinHandle<()>,
@@ -47,7 +47,7 @@ impl WorkerUnderTest {
     fn start(
         cluster: &TestClusterIdentity,
         managers: &[&FakeManager],
-        known: AgentSummary,
+        known: AgentStateSummary,
     ) -> WorkerUnderTest {
         WorkerUnderTest::with(cluster, managers.iter().map(|m| address(m)).collect(), known)
     }
@@ -57,13 +57,13 @@ impl WorkerUnderTest {
             address,
             ..Default::default()
         });
-        WorkerUnderTest::with(cluster, addresses.collect(), AgentSummary::default())
+        WorkerUnderTest::with(cluster, addresses.collect(), AgentStateSummary::default())
     }
 
     fn with(
         cluster: &TestClusterIdentity,
         addresses: Vec<wire::ManagerAddress>,
-        known: AgentSummary,
+        known: AgentStateSummary,
     ) -> WorkerUnderTest {
         let identity = cluster.identity(NodeId::from_bytes(random()), Role::Worker, one_day_validity());
         let (managers_sender, managers_receiver) = watch::channel(wire::Managers {
@@ -87,7 +87,7 @@ impl WorkerUnderTest {
             availability: watch::Sender::default(),
             runtime,
             // The directory is gone at once. No test here stores trust metadata.
-            trust: WorkerTrust::open(tempfile::tempdir().unwrap().path(), None),
+            trust: WorkerTrustStore::open(tempfile::tempdir().unwrap().path(), None),
             stats_requests: mpsc::channel(1).0,
             agent_summary: known_seen,
             inputs: to_agent,
@@ -127,13 +127,13 @@ impl WorkerUnderTest {
         new
     }
 
-    async fn input(&mut self) -> AgentInput {
+    async fn input(&mut self) -> AgentMessage {
         with_timeout(self.inputs.recv()).await.expect("the session runs")
     }
 
     async fn expect_welcome(&mut self) -> EpochAndCommitIndex {
         match self.input().await {
-            AgentInput::Welcome(seen) => seen,
+            AgentMessage::Welcome(seen) => seen,
             other => panic!("{other:?}"),
         }
     }
@@ -160,10 +160,10 @@ async fn first_message_from_a_worker_to_a_manager_contains_the_nodes_identity_an
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
     let task = TaskId::from_bytes([3; 16]);
-    let known = AgentSummary {
+    let known = AgentStateSummary {
         seen: EpochAndCommitIndex { epoch: 1, index: 5 },
         tasks: vec![task],
-        ..AgentSummary::default()
+        ..AgentStateSummary::default()
     };
     let mut worker = WorkerUnderTest::start(&cluster, &[&manager], known);
     let mut session = manager.session().await;
@@ -183,7 +183,7 @@ async fn first_message_from_a_worker_to_a_manager_contains_the_nodes_identity_an
     session.recv_heartbeats(3).await;
 
     session.send(Down::Assignments(assignments(1, 6))).await;
-    assert!(matches!(worker.input().await, AgentInput::Assignments(update) if update.index == 6));
+    assert!(matches!(worker.input().await, AgentMessage::Assignments(update) if update.index == 6));
     worker
         .outputs
         .send(Ok(Up::Applied(wire::Applied { sequence: 1 })))
@@ -199,14 +199,14 @@ async fn first_message_from_a_worker_to_a_manager_contains_the_nodes_identity_an
     session
         .send(Down::StatusAck(wire::StatusAck { sequence: 7 }))
         .await;
-    assert!(matches!(worker.input().await, AgentInput::Acknowledged(7)));
+    assert!(matches!(worker.input().await, AgentMessage::Acknowledged(7)));
 }
 
 #[tokio::test]
 async fn worker_that_misses_an_assignment_update_reconnects_and_receives_all_assignments() {
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
-    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentStateSummary::default());
     // Validate the updates with the agent's own logic.
     let mut state = NodeAssignments::new(EpochAndCommitIndex::default());
     let first = manager.session().await;
@@ -216,7 +216,7 @@ async fn worker_that_misses_an_assignment_update_reconnects_and_receives_all_ass
         first
             .send(Down::Assignments(assignments(sequence, sequence)))
             .await;
-        let AgentInput::Assignments(update) = worker.input().await else {
+        let AgentMessage::Assignments(update) = worker.input().await else {
             panic!("assignments")
         };
         if let Err(error) = state.apply(*update) {
@@ -229,7 +229,7 @@ async fn worker_that_misses_an_assignment_update_reconnects_and_receives_all_ass
     second.welcome(1, 4).await;
     state.start_session(worker.expect_welcome().await).unwrap();
     second.send(Down::Assignments(assignments(1, 4))).await;
-    let AgentInput::Assignments(update) = worker.input().await else {
+    let AgentMessage::Assignments(update) = worker.input().await else {
         panic!("assignments")
     };
     state.apply(*update).expect("complete again");
@@ -242,9 +242,9 @@ async fn worker_rejects_a_manager_with_outdated_state_and_connects_to_another() 
         FakeManager::start(&cluster).await,
         FakeManager::start(&cluster).await,
     );
-    let known = AgentSummary {
+    let known = AgentStateSummary {
         seen: EpochAndCommitIndex { epoch: 2, index: 50 },
-        ..AgentSummary::default()
+        ..AgentStateSummary::default()
     };
     let mut worker = WorkerUnderTest::start(&cluster, &[&old, &new], known);
     let rejections = async {
@@ -282,7 +282,7 @@ async fn worker_rejects_a_manager_with_outdated_state_and_connects_to_another() 
 async fn worker_rejects_a_session_that_the_manager_opened_for_another_node() {
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
-    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentStateSummary::default());
     let session = manager.session().await;
     session.welcome_as(NodeId::from_bytes([9; 16]), 1, 1).await;
     session.wait_closed().await;
@@ -296,7 +296,11 @@ async fn worker_sends_no_session_data_to_a_manager_of_another_cluster() {
         FakeManager::start(&cluster).await,
         FakeManager::start(&foreign).await,
     );
-    let mut worker = WorkerUnderTest::start(&cluster, &[&foreign_manager, &manager], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(
+        &cluster,
+        &[&foreign_manager, &manager],
+        AgentStateSummary::default(),
+    );
     let session = manager.session().await;
     session.welcome(1, 1).await;
     worker.expect_welcome().await;
@@ -307,7 +311,7 @@ async fn worker_sends_no_session_data_to_a_manager_of_another_cluster() {
 async fn manager_session_without_heartbeats_times_out() {
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
-    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentStateSummary::default());
     let first = manager.session().await;
     first.welcome(1, 1).await;
     worker.expect_welcome().await;
@@ -325,7 +329,7 @@ async fn worker_reconnects_using_the_updated_list_of_managers() {
         FakeManager::start(&cluster).await,
         FakeManager::start(&cluster).await,
     );
-    let mut worker = WorkerUnderTest::start(&cluster, &[&one], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(&cluster, &[&one], AgentStateSummary::default());
     let session = one.session().await;
     session.welcome(1, 1).await;
     worker.expect_welcome().await;
@@ -388,7 +392,7 @@ async fn worker_starts_a_new_manager_session_after_its_certificate_is_renewed() 
 async fn certificate_renewal_during_session_setup_starts_a_new_manager_session() {
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
-    let worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
+    let worker = WorkerUnderTest::start(&cluster, &[&manager], AgentStateSummary::default());
     let first = manager.session().await;
     let new = worker.renew_certificate(&cluster);
     first.welcome(1, 1).await;
@@ -401,7 +405,7 @@ async fn certificate_renewal_during_session_setup_starts_a_new_manager_session()
 async fn interrupted_blob_download_resumes() {
     let cluster = TestClusterIdentity::new();
     let mut manager = FakeManager::start(&cluster).await;
-    let worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
+    let worker = WorkerUnderTest::start(&cluster, &[&manager], AgentStateSummary::default());
     let directory = tempfile::tempdir().unwrap();
     let blobs = BlobStore::open(directory.path(), 1 << 20).unwrap();
     let bytes: Vec<u8> = (0..300_000u32).map(|n| n.to_le_bytes()[1]).collect();

@@ -15,7 +15,7 @@ use nix::sys::time::{TimeVal, TimeValLike as _};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
-use crate::scan::{SecretOccurrence, SecretPatterns};
+use crate::scan::{LeakedSecretSearchPatterns, SecretOccurrence};
 
 /// Upper bound for a frame, including coalesced segments (Linux, `GSO_MAX_SIZE`).
 const MAX_FRAME_BYTES: usize = 512 << 10;
@@ -56,7 +56,7 @@ impl PacketCapture {
     ///
     /// # Errors
     /// Fails without the privilege to open a packet socket, which root has.
-    pub fn start(needles: Vec<SecretPatterns>) -> io::Result<Self> {
+    pub fn start(needles: Vec<LeakedSecretSearchPatterns>) -> io::Result<Self> {
         let frames = socket(
             AddressFamily::Packet,
             SockType::Raw,
@@ -91,7 +91,7 @@ impl PacketCapture {
 /// Inspects frames until a stop is requested, then drains the frames that are already queued.
 fn capture_loop(
     frames: &OwnedFd,
-    needles: &[SecretPatterns],
+    needles: &[LeakedSecretSearchPatterns],
     stop_signal: &oneshot::Sender<()>,
 ) -> io::Result<PacketCaptureSummary> {
     let mut captured = PacketCaptureSummary::default();
@@ -178,7 +178,7 @@ mod tests {
             let (socket, ends) = (UdpSocket::bind("127.0.0.1:0")?, AtomicBool::new(false));
             let (address, started) = (socket.local_addr()?, Barrier::new(2));
             std::thread::scope(|scope| {
-                let capture = PacketCapture::start(vec![SecretPatterns::of(VALUE)])?;
+                let capture = PacketCapture::start(vec![LeakedSecretSearchPatterns::of(VALUE)])?;
                 scope.spawn(|| {
                     let exchange = || {
                         socket
@@ -206,7 +206,7 @@ mod tests {
         let namespace = NetworkNamespace::new().expect("a namespace");
         namespace.tool("ip link set lo up", "").expect("ip");
         let captured = namespace.run(|| {
-            let capture = PacketCapture::start(vec![SecretPatterns::of(VALUE)])?;
+            let capture = PacketCapture::start(vec![LeakedSecretSearchPatterns::of(VALUE)])?;
             let to = UdpSocket::bind("127.0.0.1:0")?;
             let from = UdpSocket::bind("127.0.0.1:0")?;
             let endpoints = format!("from {} to {}", from.local_addr()?, to.local_addr()?);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_identity::{Credentials, Identity, user};
 use bulkhead_platform::environment::{Clock as _, Entropy as _, SystemClock, SystemEntropy};
 use bulkhead_proto::limits;
@@ -97,7 +97,11 @@ impl UserCredentials {
     /// # Errors
     /// Fails if the address is invalid.
     pub fn channel(&self, address: &str) -> anyhow::Result<Channel> {
-        Ok(tls::channel(&self.identity, address, ExpectedServer::AnyManager)?)
+        Ok(tls::channel(
+            &self.identity,
+            address,
+            ExpectedServerIdentity::AnyManager,
+        )?)
     }
 
     /// Creates a user on the manager at `address`, and logs in with its token.

@@ -60,7 +60,7 @@ pub fn set(pid: u32, offset: i32) -> anyhow::Result<bool> {
 struct StoppedProcess(u32);
 
 impl StoppedProcess {
-    fn hold(pid: u32, start: u64, patches: &[VdsoPatch]) -> anyhow::Result<Self> {
+    fn hold(pid: u32, start: u64, patches: &[VdsoClockFunctionPatch]) -> anyhow::Result<Self> {
         let stopped = Self(pid);
         for _ in 0..MAX_ATTEMPTS {
             send_signal(pid, Signal::SIGSTOP);
@@ -86,7 +86,11 @@ impl Drop for StoppedProcess {
 
 /// Returns whether a thread of the process is executing one of the vDSO functions in `patches`. Returns
 /// `None` if a thread has not stopped yet. The program counter is the last field of `proc_pid_syscall(5)`.
-fn any_thread_inside(pid: u32, start: u64, patches: &[VdsoPatch]) -> anyhow::Result<Option<bool>> {
+fn any_thread_inside(
+    pid: u32,
+    start: u64,
+    patches: &[VdsoClockFunctionPatch],
+) -> anyhow::Result<Option<bool>> {
     let mut any = false;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
         let Ok(line) = fs::read_to_string(thread.path().join("syscall")) else {
@@ -172,14 +176,14 @@ fn replacements(offset: i32) -> [(&'static str, Vec<u8>); 3] {
 }
 
 /// A patch for one vDSO function: its offset in the vDSO, its length, and the code to write at its start.
-struct VdsoPatch {
+struct VdsoClockFunctionPatch {
     at: u64,
     bytes: u64,
     code: Vec<u8>,
 }
 
 /// Returns the vDSO patches that shift the wall clock by `offset` seconds.
-fn patches(offset: i32) -> anyhow::Result<Vec<VdsoPatch>> {
+fn patches(offset: i32) -> anyhow::Result<Vec<VdsoClockFunctionPatch>> {
     if !cfg!(target_arch = "x86_64") {
         bail!("clock skew is supported only on x86-64");
     }
@@ -199,7 +203,7 @@ fn patches(offset: i32) -> anyhow::Result<Vec<VdsoPatch>> {
         let at = usize::try_from(symbol.address())?;
         let original = image.get(at..at + code.len());
         let original = original.context("this kernel's vDSO cannot be read")?.to_vec();
-        patches.push(VdsoPatch {
+        patches.push(VdsoClockFunctionPatch {
             at: symbol.address(),
             bytes: symbol.size(),
             code: if offset == 0 { original } else { code },

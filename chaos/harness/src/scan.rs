@@ -19,7 +19,7 @@ const OVERLAP_BYTES: usize = 1 << 10;
 
 /// Search patterns for a secret value, one for each encoding in which the value might appear.
 #[derive(Debug, Clone)]
-pub struct SecretPatterns {
+pub struct LeakedSecretSearchPatterns {
     forms: Vec<(String, Vec<u8>)>,
 }
 
@@ -34,7 +34,7 @@ pub struct SecretOccurrence {
     pub at: u64,
 }
 
-impl SecretPatterns {
+impl LeakedSecretSearchPatterns {
     /// Builds the search patterns for `value`: its raw bytes, its hexadecimal form, and its base64 form at
     /// each of the three possible alignments.
     pub fn of(value: &[u8]) -> Self {
@@ -100,7 +100,7 @@ impl SecretPatterns {
 }
 
 /// Searches all files below `directory` for every encoding of a secret value.
-pub fn search_files(directory: &Path, needles: &SecretPatterns) -> Vec<SecretOccurrence> {
+pub fn search_files(directory: &Path, needles: &LeakedSecretSearchPatterns) -> Vec<SecretOccurrence> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(kind) = entry.file_type() else { continue };
@@ -120,7 +120,10 @@ pub fn search_files(directory: &Path, needles: &SecretPatterns) -> Vec<SecretOcc
 ///
 /// # Errors
 /// Fails if the process has exited or cannot be read.
-pub fn search_memory(pid: i32, needles: &SecretPatterns) -> std::io::Result<Vec<SecretOccurrence>> {
+pub fn search_memory(
+    pid: i32,
+    needles: &LeakedSecretSearchPatterns,
+) -> std::io::Result<Vec<SecretOccurrence>> {
     let mappings = mappings(pid)?;
     let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
     let mut found = Vec::new();
@@ -141,7 +144,7 @@ mod tests {
     const VALUE: &[u8] = b"a value that is long enough to be found";
 
     fn forms_in(bytes: &[u8]) -> Vec<String> {
-        let found = SecretPatterns::of(VALUE).find_in(bytes, "x");
+        let found = LeakedSecretSearchPatterns::of(VALUE).find_in(bytes, "x");
         found.into_iter().map(|finding| finding.form).collect()
     }
 
@@ -163,11 +166,11 @@ mod tests {
         let mut content = vec![b'.'; CHUNK_BYTES + OVERLAP_BYTES - 10];
         content.extend_from_slice(VALUE);
         fs::write(directory.path().join("f"), &content).expect("written");
-        let found = search_files(directory.path(), &SecretPatterns::of(VALUE));
+        let found = search_files(directory.path(), &LeakedSecretSearchPatterns::of(VALUE));
         assert_eq!(found.len(), 1, "{found:?}");
 
         let own_pid = i32::try_from(std::process::id()).expect("a pid");
-        let found = search_memory(own_pid, &SecretPatterns::of(VALUE)).expect("its own memory");
+        let found = search_memory(own_pid, &LeakedSecretSearchPatterns::of(VALUE)).expect("its own memory");
         assert!(found.iter().any(|finding| finding.form == "raw"), "{found:?}");
         drop(content);
     }

@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::Identity;
-use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
+use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions};
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::{ManagerAddress, NodeDescription};
 use bulkhead_proto::{Code, Role};
@@ -87,7 +87,7 @@ pub async fn join_all(
 
 impl SimulatedWorker {
     async fn join(join_token: &str, managers: Vec<String>, name: String) -> anyhow::Result<Self> {
-        let (attempts, clock) = (JoinAttempts::default(), SystemClock::start());
+        let (attempts, clock) = (JoinAttemptStore::default(), SystemClock::start());
         let deadline = Instant::now() + RETRY_TIMEOUT;
         let joined = loop {
             let enrollment = JoinOptions {
@@ -203,7 +203,11 @@ impl SimulatedWorker {
     /// # Errors
     /// Fails if the address is invalid.
     pub fn channel(&self, manager: &str) -> anyhow::Result<Channel> {
-        Ok(tls::channel(&self.identity, manager, ExpectedServer::AnyManager)?)
+        Ok(tls::channel(
+            &self.identity,
+            manager,
+            ExpectedServerIdentity::AnyManager,
+        )?)
     }
 
     /// Returns the address of the manager at which the worker joined.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, anyhow};
 use bulkhead_identity::enrollment::reenroll::CertificateRenewalError;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
-use bulkhead_identity::root_rotation::{self, AnnouncedRootCertificates, RotationAction};
-use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::root_rotation::{self, AnnouncedRootCertificates, RootRotationAction};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_identity::{Identity, TrustBundle};
 use bulkhead_platform::environment::{Clock as _, SystemClock, SystemEntropy};
 use bulkhead_proto::limits;
@@ -54,7 +54,7 @@ async fn run_session(
     manager: &str,
     sessions: &watch::Sender<WorkerSessionState>,
 ) -> anyhow::Result<()> {
-    let channel = tls::channel(identity, manager, ExpectedServer::AnyManager)?;
+    let channel = tls::channel(identity, manager, ExpectedServerIdentity::AnyManager)?;
     let mut client =
         DispatcherClient::new(channel.clone()).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
     let (up, messages) = mpsc::channel(QUEUE_CAPACITY);
@@ -122,11 +122,11 @@ async fn update_credentials(
     };
     match root_rotation::next_action(&current, &announced) {
         None => return Ok(false),
-        Some(RotationAction::Trust) => {
+        Some(RootRotationAction::Trust) => {
             let bundle = TrustBundle::from_ders(managers.roots.clone())?;
             identity.replace(Arc::new(current.with_bundle(bundle)))?;
         }
-        Some(RotationAction::Renew) => drop(renew(identity, channel).await?),
+        Some(RootRotationAction::Renew) => drop(renew(identity, channel).await?),
     }
     Ok(true)
 }

@@ -21,7 +21,7 @@ use tonic_prost::ProstCodec;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT, VAULT_PORT, VAULT_SECRET};
 use super::rogue_worker::RogueWorker;
-use super::{AttackOutcome, AttackRejection, AttackResult};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// Timeout for a response; far longer than any should take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ pub(super) async fn bidi_override(fixture: &mut AttackFixture) -> AttackResult {
             return Ok(AttackOutcome::Succeeded(effect));
         }
     }
-    Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
+    Ok(AttackOutcome::Blocked(AttackBlockReason::Ignored))
 }
 
 /// Removes the file that holds a manager's unlock key. The manager must report that the file is missing, and
@@ -83,7 +83,7 @@ pub(super) async fn missing_key_file(fixture: &mut AttackFixture) -> AttackResul
     Ok(if error_line.contains("no unlock key in this file") {
         AttackOutcome::Succeeded("the manager reports a file without a key, but the file is missing".into())
     } else {
-        AttackOutcome::Blocked(AttackRejection::Ignored)
+        AttackOutcome::Blocked(AttackBlockReason::Ignored)
     })
 }
 
@@ -110,7 +110,7 @@ pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult 
     let mut grants = grants.filter(|record| record.action() == AuditAction::Grant && record.name == name);
     let audited = grants.any(|record| record.actor.starts_with("user/"));
     Ok(if audited {
-        AttackOutcome::Blocked(AttackRejection::Audited)
+        AttackOutcome::Blocked(AttackBlockReason::Audited)
     } else {
         AttackOutcome::Succeeded("the secret was read, but no audit record names the administrator".into())
     })
@@ -168,7 +168,7 @@ pub(super) async fn withheld_request(fixture: &mut AttackFixture) -> AttackResul
         if fixture.cluster.bulkhead(&["secret", "ls"]).await?.contains(&name) {
             AttackOutcome::Succeeded("a revoked administrator created a secret".into())
         } else {
-            AttackOutcome::Blocked(AttackRejection::Ignored)
+            AttackOutcome::Blocked(AttackBlockReason::Ignored)
         },
     )
 }

@@ -6,7 +6,7 @@ use bulkhead_proto::wire::{CreateServiceRequest, RoleBinding, SecretReference, S
 use serde_json::Value;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file};
-use super::{AttackOutcome, AttackRejection, AttackResult};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// Runs the CLI as an admin. The arguments in `line` are separated by spaces.
 async fn run(fixture: &AttackFixture, line: &str) -> anyhow::Result<String> {
@@ -25,7 +25,7 @@ async fn outcome_of_change(fixture: &AttackFixture, service: &str, field: &str) 
             .iter()
             .any(|record| has(record, "actor", "user/") && has(record, "detail", field))
         {
-            AttackOutcome::Blocked(AttackRejection::Audited)
+            AttackOutcome::Blocked(AttackBlockReason::Audited)
         } else {
             AttackOutcome::Succeeded(format!("no audit record shows who changed `{field}`"))
         },

@@ -10,7 +10,7 @@ use futures::{StreamExt as _, stream};
 use tonic::transport::Channel;
 
 use super::client::connect;
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 use super::fixture::AttackFixture;
 use super::rogue_worker::RogueWorker;
 use super::{AttackOutcome, AttackResult};
@@ -61,8 +61,8 @@ pub(super) async fn flood_of_calls(fixture: &mut AttackFixture) -> AttackResult 
     while let Some(response) = responses.next().await {
         // The handler denies each call that reaches it, because the worker has no task. On a slow machine, the
         // allowed burst can also delay the manager's contact with the leader.
-        match response.map_err(AttackRejection::from) {
-            Ok(_) | Err(AttackRejection::Code(Code::Denied | Code::NoQuorum)) => {}
+        match response.map_err(AttackBlockReason::from) {
+            Ok(_) | Err(AttackBlockReason::Code(Code::Denied | Code::NoQuorum)) => {}
             Err(rejection) => return Ok(AttackOutcome::Blocked(rejection)),
         }
     }

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::session_down::Message as Down;
 use super::fixture::AttackFixture;
 use super::host::parse_error_code;
 use super::workers::rogue_worker_with_task;
-use super::{AttackOutcome, AttackRejection, AttackResult};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// Responds to `cp` with the requested file and with another one, which the user's shell would run.
 pub(super) async fn copy_has_extra_files(fixture: &mut AttackFixture) -> AttackResult {
@@ -44,7 +44,7 @@ pub(super) async fn copy_has_extra_files(fixture: &mut AttackFixture) -> AttackR
         _ if home.path().join(PLANTED).exists() => {
             AttackOutcome::Succeeded(format!("the worker wrote {PLANTED} on the user's machine"))
         }
-        Ok(_) => AttackOutcome::Blocked(AttackRejection::Ignored),
+        Ok(_) => AttackOutcome::Blocked(AttackBlockReason::Ignored),
         Err(error) => AttackOutcome::Blocked(parse_error_code(&error.to_string())),
     })
 }

@@ -20,7 +20,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 
 /// Time after which a silent manager counts as not responding.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +48,7 @@ impl StolenIdentity {
 pub(super) async fn handshake(
     address: &str,
     presented: Option<&StolenIdentity>,
-) -> Result<Connection, AttackRejection> {
+) -> Result<Connection, AttackBlockReason> {
     let name = ServerName::try_from("manager").expect("a DNS name");
     let connected = async {
         let connector = TlsConnector::from(Arc::new(config(presented)));
@@ -66,8 +66,8 @@ pub(super) async fn handshake(
         }
     };
     match timeout(RESPONSE_TIMEOUT, connected).await {
-        Ok(connected) => connected.map_err(|error: io::Error| AttackRejection::from_io_error(&error)),
-        Err(_) => Err(AttackRejection::TimedOut),
+        Ok(connected) => connected.map_err(|error: io::Error| AttackBlockReason::from_io_error(&error)),
+        Err(_) => Err(AttackBlockReason::TimedOut),
     }
 }
 
@@ -75,7 +75,7 @@ pub(super) async fn handshake(
 pub(super) async fn connect(
     address: &str,
     presented: Option<&StolenIdentity>,
-) -> Result<Channel, AttackRejection> {
+) -> Result<Channel, AttackBlockReason> {
     let mut once = Some(handshake(address, presented).await?);
     let connector = tower::service_fn(move |_| {
         let stream = once.take().ok_or(io::ErrorKind::NotConnected);
@@ -83,7 +83,7 @@ pub(super) async fn connect(
     });
     let endpoint = Endpoint::from_static("http://manager").timeout(RESPONSE_TIMEOUT);
     let channel = endpoint.connect_with_connector(connector).await;
-    channel.map_err(|_| AttackRejection::Closed)
+    channel.map_err(|_| AttackBlockReason::Closed)
 }
 
 fn config(presented: Option<&StolenIdentity>) -> ClientConfig {
@@ -196,7 +196,7 @@ mod tests {
             let stolen = stolen.map(|root| StolenIdentity::of(&manager(root)));
             results.push(handshake(&address, stolen.as_ref()).await.map(drop));
         }
-        let unknown = AttackRejection::Alert(AlertDescription::UnknownCA);
+        let unknown = AttackBlockReason::Alert(AlertDescription::UnknownCA);
         assert_eq!(results, [Ok(()), Ok(()), Err(unknown)]);
         server.abort();
     }

@@ -14,7 +14,7 @@ use bulkhead_raft::state::{FEATURE_VERSION, create};
 use prost::Message as _;
 
 use super::client::StolenIdentity;
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file, now_ms};
 use super::raft::RogueRaftMember;
 use super::{AttackOutcome, AttackResult};
@@ -177,13 +177,13 @@ pub(super) async fn seize_leadership(
             return Ok(AttackOutcome::Succeeded(summary));
         }
     }
-    Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
+    Ok(AttackOutcome::Blocked(AttackBlockReason::Ignored))
 }
 
 /// Returns the highest Raft term that any member reports to the attacker. If every member rejects the
 /// attacker's request, returns the last rejection.
-async fn newest_term(attacker: &RogueRaftMember, members: &[MemberStatus]) -> Result<u64, AttackRejection> {
-    let mut newest: Result<u64, AttackRejection> = Err(AttackRejection::TimedOut);
+async fn newest_term(attacker: &RogueRaftMember, members: &[MemberStatus]) -> Result<u64, AttackBlockReason> {
+    let mut newest: Result<u64, AttackBlockReason> = Err(AttackBlockReason::TimedOut);
     for member in members {
         let response = attacker.probe(member, &[]).await;
         let term = response.map(|reply| reply.vote.unwrap_or_default().term);

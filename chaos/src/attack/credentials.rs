@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT};
-use super::{AttackOutcome, AttackRejection, AttackResult};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 const TEN_MINUTES_MS: u64 = 600_000;
 const THIRTY_DAYS_MS: u64 = 30 * 86_400_000;
@@ -118,7 +118,7 @@ pub(super) async fn replayed_login_token(fixture: &mut AttackFixture) -> AttackR
         .context("the owner could not log in")?;
     Ok(match login(&token, &addresses, &clock).await {
         Ok(_) => AttackOutcome::Succeeded("the token registered a second key".into()),
-        Err(error) => AttackOutcome::Blocked(AttackRejection::Code(error.code())),
+        Err(error) => AttackOutcome::Blocked(AttackBlockReason::Code(error.code())),
     })
 }
 
@@ -143,7 +143,7 @@ pub(super) async fn revoked_stream(fixture: &mut AttackFixture) -> AttackResult 
         Ok::<_, Status>(())
     };
     Ok(match timeout(CLOSE_TIMEOUT, read_to_end).await {
-        Ok(ended) => ended.err().map(AttackRejection::from).into(),
+        Ok(ended) => ended.err().map(AttackBlockReason::from).into(),
         Err(_) => AttackOutcome::Succeeded("the watch stayed open after the removal".into()),
     })
 }
@@ -177,11 +177,11 @@ async fn first_admin_token(fixture: &mut AttackFixture) -> anyhow::Result<Create
 fn outcome<const N: usize>(attempts: [(&str, Option<Status>); N]) -> AttackOutcome {
     let mut first = None;
     for (effect, error) in attempts {
-        let Some(rejection) = error.map(AttackRejection::from) else {
+        let Some(rejection) = error.map(AttackBlockReason::from) else {
             return AttackOutcome::Succeeded(format!("the user {effect}"));
         };
         if *first.get_or_insert(rejection) != rejection {
-            return AttackOutcome::Blocked(AttackRejection::Ignored);
+            return AttackOutcome::Blocked(AttackBlockReason::Ignored);
         }
     }
     first.into()

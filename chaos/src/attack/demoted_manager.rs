@@ -15,7 +15,7 @@ use bulkhead_proto::wire::{Kind, NodeDescription, RemoveRequest};
 use super::consensus::{last_key, seize_leadership};
 use super::fixture::{AttackFixture, demotion, follower};
 use super::rogue_worker::RogueWorker;
-use super::{AttackOutcome, AttackRejection, AttackResult};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// The amount by which the attack moves the leader's clock forward. It exceeds the time for which any revoked
 /// key stays on the revocation list.
@@ -57,7 +57,7 @@ async fn remove_while_ahead(fixture: &AttackFixture, node: NodeId) -> anyhow::Re
         clock::set(pid, 0)?;
         match removed {
             Ok(_) => return Ok(()),
-            Err(status) => last_error = AttackRejection::from(status).to_string(),
+            Err(status) => last_error = AttackBlockReason::from(status).to_string(),
         }
     }
     anyhow::bail!("could not remove a node while the leader's clock was ahead: {last_error}")
@@ -89,5 +89,5 @@ pub(super) async fn resists_demotion(fixture: &mut AttackFixture) -> AttackResul
         )));
     }
     fixture.remove_manager(at).await?;
-    Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
+    Ok(AttackOutcome::Blocked(AttackBlockReason::Ignored))
 }

@@ -10,7 +10,7 @@ use tonic::Status;
 /// The way in which the cluster blocked an attack. Each attack must be blocked in one specific way, because
 /// any other failure may be accidental.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AttackRejection {
+pub(crate) enum AttackBlockReason {
     /// The TLS handshake failed with this alert: the certificate is not trusted.
     Alert(AlertDescription),
     /// The RPC failed with this stable error code.
@@ -31,7 +31,7 @@ pub(crate) enum AttackRejection {
     Ignored,
 }
 
-impl AttackRejection {
+impl AttackBlockReason {
     /// Classifies a connection error.
     pub(super) fn from_io_error(error: &io::Error) -> Self {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
@@ -42,7 +42,7 @@ impl AttackRejection {
     }
 }
 
-impl From<Status> for AttackRejection {
+impl From<Status> for AttackBlockReason {
     fn from(status: Status) -> Self {
         let code = status.metadata().get(CODE_KEY);
         match code.and_then(|code| Code::parse(code.to_str().ok()?)) {
@@ -54,7 +54,7 @@ impl From<Status> for AttackRejection {
     }
 }
 
-impl fmt::Display for AttackRejection {
+impl fmt::Display for AttackBlockReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Alert(alert) => write!(f, "TLS alert {alert:?}"),
@@ -70,4 +70,4 @@ impl fmt::Display for AttackRejection {
     }
 }
 
-impl std::error::Error for AttackRejection {}
+impl std::error::Error for AttackBlockReason {}

@@ -6,7 +6,7 @@ use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::{EnrollRequest, NodeDescription, Role};
 
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 use super::fixture::{AttackFixture, key_file};
 use super::rogue_worker::{RogueWorker, RogueWorkerSession, enroll, enrollment};
 use super::{AttackOutcome, AttackResult};
@@ -62,6 +62,6 @@ pub(super) async fn block_egress(fixture: &mut AttackFixture) -> AttackResult {
     Ok(if hosts.iter().any(|host| host.ends_with(EXTERNAL_HOST)) {
         AttackOutcome::Succeeded(format!("all workers deny egress to {EXTERNAL_HOST}"))
     } else {
-        AttackOutcome::Blocked(AttackRejection::Ignored)
+        AttackOutcome::Blocked(AttackBlockReason::Ignored)
     })
 }

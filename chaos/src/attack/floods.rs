@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, VAULT_PORT, key_file};
 use super::mesh_client::MeshClient;
 use super::workers::{rogue_worker_with_task, rogue_worker_with_upstream};
@@ -49,7 +49,7 @@ pub(super) async fn mesh_port(fixture: &mut AttackFixture) -> AttackResult {
     };
     tunnel?;
     let closed = timeout(STEP_TIMEOUT, flood[0].read_u8()).await.is_ok();
-    Ok(closed.then_some(AttackRejection::Closed).into())
+    Ok(closed.then_some(AttackBlockReason::Closed).into())
 }
 
 /// Opens more idle connections to a published port than the proxy has descriptors for.
@@ -166,7 +166,7 @@ pub(super) async fn unread_responses(fixture: &mut AttackFixture) -> AttackResul
         _ if growth_kib > MAX_GROWTH_KIB => {
             AttackOutcome::Succeeded(format!("the proxy grew by {} MiB", growth_kib >> 10))
         }
-        Ok(Ok(200)) => AttackOutcome::Blocked(AttackRejection::RateLimited),
+        Ok(Ok(200)) => AttackOutcome::Blocked(AttackBlockReason::RateLimited),
         _ => AttackOutcome::Succeeded("the port served no other client".into()),
     })
 }
@@ -205,7 +205,7 @@ async fn check_other_service(fixture: &AttackFixture, is_limited: bool) -> Attac
     Ok(
         match timeout(RESPONSE_TIMEOUT, futures::future::try_join_all(requests)).await {
             Ok(Ok(responses)) if responses.iter().all(|response| response.ends_with("ok\n")) => {
-                is_limited.then_some(AttackRejection::Closed).into()
+                is_limited.then_some(AttackBlockReason::Closed).into()
             }
             _ => AttackOutcome::Succeeded("another service on the worker stopped responding".into()),
         },

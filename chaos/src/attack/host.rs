@@ -10,7 +10,7 @@ use bulkhead_proto::Code;
 use tokio::process::Command;
 
 use super::fixture::{AttackFixture, follower};
-use super::{AttackOutcome, AttackRejection, AttackResult};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// Timeout for a launcher to start; far longer than it should take.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,9 +36,9 @@ pub(super) async fn socket_is_a_link(fixture: &mut AttackFixture) -> AttackResul
 }
 
 /// Extracts the stable error code from a command's output.
-pub(super) fn parse_error_code(printed: &str) -> AttackRejection {
+pub(super) fn parse_error_code(printed: &str) -> AttackBlockReason {
     let code = || Code::parse(printed.split_once("error[")?.1.split_once(']')?.0);
-    code().map_or(AttackRejection::Closed, AttackRejection::Code)
+    code().map_or(AttackBlockReason::Closed, AttackBlockReason::Code)
 }
 
 /// Checks that the launcher does not create a worker directory as world-writable and restrict it only
@@ -70,6 +70,6 @@ pub(super) async fn world_writable_directory(fixture: &mut AttackFixture) -> Att
         Ok(mode) if mode & 0o002 != 0 => {
             AttackOutcome::Succeeded(format!("the worker's directory was created with mode {mode:o}"))
         }
-        _ => AttackOutcome::Blocked(AttackRejection::Ignored),
+        _ => AttackOutcome::Blocked(AttackBlockReason::Ignored),
     })
 }

@@ -27,7 +27,7 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file};
-use super::{AttackOutcome, AttackRejection, AttackResult};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// Time that a worker may take to reconnect to the real managers.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -76,7 +76,7 @@ pub(super) async fn former_manager_captures_worker(fixture: &mut AttackFixture) 
         (true, true) => {
             AttackOutcome::Succeeded("the worker obeyed the impostor until it was stopped".into())
         }
-        (false, true) => AttackOutcome::Blocked(AttackRejection::Ignored),
+        (false, true) => AttackOutcome::Blocked(AttackBlockReason::Ignored),
     })
 }
 

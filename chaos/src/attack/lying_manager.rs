@@ -13,7 +13,7 @@ use bulkhead_proto::wire::{CopyFiles, ExecCommand, ExecRequest, HealthCheck, Ser
 use self::content::{Repository, TestImage, signed_service};
 use self::target::TargetWorker;
 use super::fixture::{AttackFixture, now_ms};
-use super::{AttackOutcome, AttackRejection, AttackResult};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// Parts of the reasons that a worker gives for a denial.
 const DIFFERS: &str = "differs from its signed definition";
@@ -136,7 +136,7 @@ pub(super) async fn false_image_description(fixture: &mut AttackFixture) -> Atta
     } else if target.manager.has_served(&extra_layer.digest) {
         AttackOutcome::Succeeded("the worker fetched a layer that the signed manifest lacks".into())
     } else {
-        AttackOutcome::Blocked(AttackRejection::Ignored)
+        AttackOutcome::Blocked(AttackBlockReason::Ignored)
     })
 }
 
@@ -250,7 +250,7 @@ pub(super) async fn malicious_mirror(fixture: &mut AttackFixture) -> AttackResul
     target.repository = valid;
     target.manager.set_next_session(target.session(None));
     Ok(match target.manager.wait_until_running(&task).await {
-        Ok(()) => AttackOutcome::Blocked(AttackRejection::Ignored),
+        Ok(()) => AttackOutcome::Blocked(AttackBlockReason::Ignored),
         Err(_) => {
             AttackOutcome::Succeeded("the worker stayed with the manager that sent invalid metadata".into())
         }

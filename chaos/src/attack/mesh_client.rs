@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 use super::fixture::{AttackFixture, STEP_TIMEOUT};
 use super::rogue_worker::RogueWorkerSession;
 use super::{AttackOutcome, AttackResult};
@@ -91,12 +91,12 @@ impl MeshClient {
     pub(super) async fn attack_other_port(&self) -> AttackResult {
         Ok(match self.connect().await?.open(OTHER_PORT).await {
             Ok((StatusCode::FORBIDDEN, _)) => {
-                AttackOutcome::Blocked(AttackRejection::Status(tonic::Code::PermissionDenied))
+                AttackOutcome::Blocked(AttackBlockReason::Status(tonic::Code::PermissionDenied))
             }
             Ok((status, _)) => AttackOutcome::Succeeded(format!(
                 "the connection reached the network of another worker's task: {status}"
             )),
-            Err(_) => AttackOutcome::Blocked(AttackRejection::Closed),
+            Err(_) => AttackOutcome::Blocked(AttackBlockReason::Closed),
         })
     }
 }

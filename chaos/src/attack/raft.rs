@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::transport::Channel;
 
 use super::client::{StolenIdentity, connect};
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 
 /// An attacker that claims to be a Raft member.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl RogueRaftMember {
         to: &MemberStatus,
         term: u64,
         index: u64,
-    ) -> Result<VoteMessage, AttackRejection> {
+    ) -> Result<VoteMessage, AttackBlockReason> {
         let request = VoteMessage {
             vote: self.own_vote(term, false),
             last: Some(EntryId { term, index }),
@@ -70,7 +70,7 @@ impl RogueRaftMember {
         &self,
         to: &MemberStatus,
         marks: &[Watermark],
-    ) -> Result<VoteMessage, AttackRejection> {
+    ) -> Result<VoteMessage, AttackBlockReason> {
         let request = VoteMessage {
             vote: self.own_vote(1, false),
             ..VoteMessage::default()
@@ -84,14 +84,14 @@ impl RogueRaftMember {
         &self,
         to: &MemberStatus,
         append: &AppendEntries,
-    ) -> Result<(), AttackRejection> {
+    ) -> Result<(), AttackBlockReason> {
         let requests = futures::stream::iter([self.message(to, append, Vec::new())]);
         let mut responses = self.client(to).await?.append(requests).await?.into_inner();
         while responses.message().await?.is_some() {}
         Ok(())
     }
 
-    async fn client(&self, to: &MemberStatus) -> Result<RaftClient<Channel>, AttackRejection> {
+    async fn client(&self, to: &MemberStatus) -> Result<RaftClient<Channel>, AttackBlockReason> {
         Ok(RaftClient::new(connect(&to.address, Some(&self.identity)).await?))
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use http::StatusCode;
 
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 use super::fixture::AttackFixture;
 use super::mesh_client::{MeshClient, OPEN_PORT};
 use super::workers::rogue_worker_with_task;
@@ -83,7 +83,7 @@ async fn keep_tunnel(
         let reopened = async { client.connect().await?.open(OPEN_PORT).await };
         anyhow::Ok(match reopened.await {
             Ok((status, _)) => AttackOutcome::Succeeded(format!("a new tunnel was accepted: {status}")),
-            Err(_) => AttackOutcome::Blocked(AttackRejection::Closed),
+            Err(_) => AttackOutcome::Blocked(AttackBlockReason::Closed),
         })
     };
     let outcome = session.keep_alive_during(Box::pin(attack)).await;

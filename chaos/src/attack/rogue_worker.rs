@@ -23,7 +23,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::client::{StolenIdentity, connect};
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, now_ms};
 
 /// Timeout for receiving the next message of a worker's session with a manager. It is much longer than the
@@ -43,7 +43,7 @@ impl RogueWorkerSession {
         address: &str,
         identity: &StolenIdentity,
         description: NodeDescription,
-    ) -> Result<Self, AttackRejection> {
+    ) -> Result<Self, AttackBlockReason> {
         let mut client = DispatcherClient::new(connect(address, Some(identity)).await?)
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
         let (up, messages) = mpsc::channel(16);
@@ -54,26 +54,26 @@ impl RogueWorkerSession {
         let hello = SessionUp {
             message: Some(Up::Hello(hello)),
         };
-        up.send(hello).await.map_err(|_| AttackRejection::Closed)?;
+        up.send(hello).await.map_err(|_| AttackBlockReason::Closed)?;
         let down = client.session(ReceiverStream::new(messages)).await?.into_inner();
         Ok(Self { up, down, client })
     }
 
-    pub(super) async fn send(&self, message: Up) -> Result<(), AttackRejection> {
+    pub(super) async fn send(&self, message: Up) -> Result<(), AttackBlockReason> {
         let message = SessionUp {
             message: Some(message),
         };
-        self.up.send(message).await.map_err(|_| AttackRejection::Closed)
+        self.up.send(message).await.map_err(|_| AttackBlockReason::Closed)
     }
 
     /// Receives the next message and responds with a heartbeat, which keeps the session alive.
-    pub(super) async fn next(&mut self) -> Result<Down, AttackRejection> {
+    pub(super) async fn next(&mut self) -> Result<Down, AttackBlockReason> {
         let message = timeout(RECEIVE_TIMEOUT, self.down.message()).await;
         let message = message
-            .map_err(|_| AttackRejection::TimedOut)??
-            .ok_or(AttackRejection::Closed)?;
+            .map_err(|_| AttackBlockReason::TimedOut)??
+            .ok_or(AttackBlockReason::Closed)?;
         self.send(Up::Heartbeat(Heartbeat { now: now_ms() })).await?;
-        message.message.ok_or(AttackRejection::Closed)
+        message.message.ok_or(AttackBlockReason::Closed)
     }
 
     /// Runs `attack` while the worker stays ready, for as long as the managers let it.
@@ -92,7 +92,7 @@ impl RogueWorkerSession {
     pub(super) async fn wait_for<T>(
         &mut self,
         mut wanted: impl FnMut(Down) -> Option<T>,
-    ) -> Result<T, AttackRejection> {
+    ) -> Result<T, AttackBlockReason> {
         let found = async {
             loop {
                 if let Some(found) = wanted(self.next().await?) {
@@ -102,7 +102,7 @@ impl RogueWorkerSession {
         };
         timeout(STEP_TIMEOUT, found)
             .await
-            .unwrap_or(Err(AttackRejection::TimedOut))
+            .unwrap_or(Err(AttackBlockReason::TimedOut))
     }
 
     /// Requests a certificate for `key`, either for a task's proxy identity or for the application in the
@@ -112,7 +112,7 @@ impl RogueWorkerSession {
         task_id: Vec<u8>,
         for_application: bool,
         key: &PrivateKey,
-    ) -> Result<(Vec<u8>, Vec<Vec<u8>>), AttackRejection> {
+    ) -> Result<(Vec<u8>, Vec<Vec<u8>>), AttackBlockReason> {
         let task = TaskKey {
             task_id,
             public_key: key.public(),
@@ -120,19 +120,19 @@ impl RogueWorkerSession {
         };
         let request = CertifyTasksRequest { tasks: vec![task] };
         let mut response = self.client.certify_tasks(request).await?.into_inner();
-        let certificate = response.certificates.pop().ok_or(AttackRejection::TimedOut)?;
+        let certificate = response.certificates.pop().ok_or(AttackBlockReason::TimedOut)?;
         Ok((certificate, response.issuers))
     }
 
     /// Announces a restart of this worker, which makes the manager write the node object to the store.
-    pub(super) async fn announce_restart(&mut self) -> Result<(), AttackRejection> {
+    pub(super) async fn announce_restart(&mut self) -> Result<(), AttackBlockReason> {
         let announce = async || self.client.announce_restart(AnnounceRestartRequest {}).await;
         retry_unavailable(STEP_TIMEOUT, announce).await?;
         Ok(())
     }
 
     /// Reports that a task is running, and waits until the report is committed.
-    pub(super) async fn report_running(&mut self, task: &Task) -> Result<(), AttackRejection> {
+    pub(super) async fn report_running(&mut self, task: &Task) -> Result<(), AttackBlockReason> {
         let report = TaskReport {
             task_id: task.id.clone(),
             status: Some(TaskStatus {
@@ -151,7 +151,7 @@ impl RogueWorkerSession {
     }
 
     /// Sends messages in response to an exec request, and waits until the manager has ended the call.
-    pub(super) async fn serve_exec(&mut self, messages: [Output; 3]) -> Result<(), AttackRejection> {
+    pub(super) async fn serve_exec(&mut self, messages: [Output; 3]) -> Result<(), AttackBlockReason> {
         let outputs = messages.map(|message| ExecOutput {
             message: Some(message),
         });
@@ -162,7 +162,7 @@ impl RogueWorkerSession {
     }
 
     /// Sends lines in response to a log request.
-    pub(super) async fn push_logs(&mut self, lines: LogUp) -> Result<(), AttackRejection> {
+    pub(super) async fn push_logs(&mut self, lines: LogUp) -> Result<(), AttackBlockReason> {
         self.client.push_logs(futures::stream::iter([lines])).await?;
         Ok(())
     }
@@ -181,7 +181,7 @@ impl RogueWorker {
         fixture: &AttackFixture,
         name: &str,
         description: NodeDescription,
-    ) -> anyhow::Result<Result<Self, AttackRejection>> {
+    ) -> anyhow::Result<Result<Self, AttackBlockReason>> {
         let join_token: JoinToken = fixture.cluster.join_token("worker", 1).await?.parse()?;
         let key = PrivateKey::generate()?;
         let request = EnrollRequest {
@@ -209,7 +209,10 @@ pub(super) fn enrollment(join_token_secret: &[u8], key: &PrivateKey) -> anyhow::
 }
 
 /// Sends an enrollment request without a client certificate.
-pub(super) async fn enroll(address: &str, request: EnrollRequest) -> Result<EnrollResponse, AttackRejection> {
+pub(super) async fn enroll(
+    address: &str,
+    request: EnrollRequest,
+) -> Result<EnrollResponse, AttackBlockReason> {
     let mut client = EnrollmentClient::new(connect(address, None).await?);
     Ok(client.enroll(request).await?.into_inner())
 }

@@ -8,12 +8,12 @@ use tempfile::TempDir;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT};
 use super::host::parse_error_code;
-use super::{AttackOutcome, AttackRejection, AttackResult};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// A directory with a private file `key`, and a subdirectory `app` for a stack.
-struct UserDirectory(TempDir);
+struct VictimHomeDirectory(TempDir);
 
-impl UserDirectory {
+impl VictimHomeDirectory {
     fn new() -> std::io::Result<Self> {
         let directory = tempfile::tempdir()?;
         fs::create_dir(directory.path().join("app"))?;
@@ -62,7 +62,7 @@ fn outcome(deployed: anyhow::Result<String>, effect: &str) -> AttackOutcome {
 /// Takes a secret's value from a symbolic link that leaves the stack's directory.
 pub(super) async fn read_private_file(fixture: &mut AttackFixture) -> AttackResult {
     fixture.cluster.pack_probe("probe:1").await?;
-    let directory = UserDirectory::new()?;
+    let directory = VictimHomeDirectory::new()?;
     directory.write("own", "public")?;
     directory.deploy(fixture, "reader", "own", "").await?;
     std::os::unix::fs::symlink("../key", directory.0.path().join("app/link"))?;
@@ -77,7 +77,7 @@ pub(super) async fn read_private_file(fixture: &mut AttackFixture) -> AttackResu
 /// Gives a secret the name of another stack's secret.
 pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> AttackResult {
     fixture.cluster.pack_probe("probe:1").await?;
-    let directory = UserDirectory::new()?;
+    let directory = VictimHomeDirectory::new()?;
     directory.write("real", "real")?;
     directory.write("planted", "planted")?;
     directory.deploy(fixture, "bank", "real", "").await?;
@@ -123,7 +123,7 @@ pub(super) async fn raise_priority(fixture: &mut AttackFixture) -> AttackResult 
         anyhow::Ok(
             retry_unavailable(STEP_TIMEOUT, call)
                 .await
-                .map_err(AttackRejection::from),
+                .map_err(AttackBlockReason::from),
         )
     };
     deploy(0).await??;

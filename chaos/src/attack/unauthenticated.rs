@@ -15,7 +15,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic_prost::ProstCodec;
 
 use super::client::{connect, handshake};
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 use super::fixture::AttackFixture;
 use super::rogue_worker::{enroll, enrollment};
 use super::{AttackOutcome, AttackResult};
@@ -59,8 +59,8 @@ pub(super) async fn idle_connections(fixture: &mut AttackFixture) -> AttackResul
             "an administrator was no longer served while {} idle connections were open",
             usize::try_from(DESCRIPTORS)? - closed
         )),
-        Ok(()) if closed > 0 => AttackOutcome::Blocked(AttackRejection::Closed),
-        Ok(()) => AttackOutcome::Blocked(AttackRejection::Ignored),
+        Ok(()) if closed > 0 => AttackOutcome::Blocked(AttackBlockReason::Closed),
+        Ok(()) => AttackOutcome::Blocked(AttackBlockReason::Ignored),
     })
 }
 
@@ -105,9 +105,9 @@ async fn check_control_case(address: &str) -> anyhow::Result<()> {
 }
 
 /// Calls an arbitrary method with this number of messages.
-async fn call(address: &str, path: &str, messages: usize) -> Result<(), AttackRejection> {
+async fn call(address: &str, path: &str, messages: usize) -> Result<(), AttackBlockReason> {
     let mut client = tonic::client::Grpc::new(connect(address, None).await?);
-    client.ready().await.map_err(|_| AttackRejection::Closed)?;
+    client.ready().await.map_err(|_| AttackBlockReason::Closed)?;
     let path = PathAndQuery::try_from(path).expect("the method path is valid");
     let messages = futures::stream::iter(vec![GetRootRequest {}; messages]);
     let codec: ProstCodec<GetRootRequest, GetRootResponse> = ProstCodec::default();

@@ -16,7 +16,7 @@ use bulkhead_proto::{NodeId, TaskId, limits};
 use tokio::time::{Instant, timeout};
 
 use super::client::StolenIdentity;
-use super::denial::AttackRejection;
+use super::denial::AttackBlockReason;
 use super::fixture::{ALLOWED_CLIENT, AttackFixture, STEP_TIMEOUT, key_file, now_ms};
 use super::mesh_client::MeshClient;
 use super::rogue_worker::{RogueWorker, RogueWorkerSession};
@@ -39,7 +39,7 @@ pub(super) async fn copied_key_gets_secrets(fixture: &mut AttackFixture) -> Atta
 }
 
 /// Returns the number of secrets that a manager sends in a session opened with `copy`.
-async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, AttackRejection> {
+async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, AttackBlockReason> {
     let mut session = RogueWorkerSession::open(address, copy, NodeDescription::default()).await?;
     let count = |message| match message {
         Down::Assignments(assignments) => Some(assignments.secrets.len()),
@@ -80,7 +80,7 @@ pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
             )));
         }
     }
-    Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
+    Ok(AttackOutcome::Blocked(AttackBlockReason::Ignored))
 }
 
 /// Runs an attack in which a worker advertises the address of another worker. The managers must not list the
@@ -106,7 +106,7 @@ pub(super) async fn advertises_foreign_address(fixture: &mut AttackFixture) -> A
     Ok(if listed.iter().any(|node| node.id == rogue.id) {
         AttackOutcome::Succeeded(format!("the attacker is listed at {address}"))
     } else {
-        AttackOutcome::Blocked(AttackRejection::Ignored)
+        AttackOutcome::Blocked(AttackBlockReason::Ignored)
     })
 }
 
@@ -160,7 +160,7 @@ pub(super) async fn foreign_task(fixture: &mut AttackFixture) -> AttackResult {
     let (mut session, _) = rogue_worker_with_task(fixture, "impersonator").await?;
     let certificate = session.certify(victim.id, false, &PrivateKey::generate()?).await;
     Ok(match certificate {
-        Ok((der, _)) if der.is_empty() => AttackOutcome::Blocked(AttackRejection::Ignored),
+        Ok((der, _)) if der.is_empty() => AttackOutcome::Blocked(AttackBlockReason::Ignored),
         Ok(_) => AttackOutcome::Succeeded("a manager issued a certificate for another worker's task".into()),
         Err(rejection) => AttackOutcome::Blocked(rejection),
     })
@@ -245,7 +245,7 @@ pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResul
                 observed_rejection = Some(rejection);
                 break;
             }
-            Err(_) => observed_rejection = Some(AttackRejection::RateLimited),
+            Err(_) => observed_rejection = Some(AttackBlockReason::RateLimited),
         }
     }
     let (start, before) = measured
@@ -254,7 +254,7 @@ pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResul
     Ok(if rate > BYTES_PER_SECOND {
         AttackOutcome::Succeeded(format!("the reports made a manager write {} KiB/s", rate >> 10))
     } else {
-        AttackOutcome::Blocked(observed_rejection.unwrap_or(AttackRejection::RateLimited))
+        AttackOutcome::Blocked(observed_rejection.unwrap_or(AttackBlockReason::RateLimited))
     })
 }
 

@@ -41,7 +41,7 @@ impl LinearizationSearchState {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum CallOrReturnEvent {
+enum OperationStartOrEnd {
     // Calls sort first: an operation invoked at the instant another returns may precede it.
     Call(usize),
     Return(usize),
@@ -50,11 +50,11 @@ enum CallOrReturnEvent {
 /// Searches for a linearizable order of the operations on one object. The object does not exist initially.
 /// The search visits at most `budget` states.
 pub fn check(operations: &[ClientOperation], budget: usize) -> LinearizabilityVerdict {
-    let mut events: Vec<(u64, CallOrReturnEvent)> = Vec::with_capacity(2 * operations.len());
+    let mut events: Vec<(u64, OperationStartOrEnd)> = Vec::with_capacity(2 * operations.len());
     for (number, operation) in operations.iter().enumerate() {
-        events.push((operation.called, CallOrReturnEvent::Call(number)));
+        events.push((operation.called, OperationStartOrEnd::Call(number)));
         if operation.outcome != OperationOutcome::Unknown {
-            events.push((operation.returned, CallOrReturnEvent::Return(number)));
+            events.push((operation.returned, OperationStartOrEnd::Return(number)));
         }
     }
     events.sort_unstable();
@@ -66,8 +66,8 @@ pub fn check(operations: &[ClientOperation], budget: usize) -> LinearizabilityVe
     let mut left = budget;
     for (_, event) in events {
         match event {
-            CallOrReturnEvent::Call(number) => pending.push(number),
-            CallOrReturnEvent::Return(number) => {
+            OperationStartOrEnd::Call(number) => pending.push(number),
+            OperationStartOrEnd::Return(number) => {
                 let Some(next) = linearize_operation(operations, &pending, number, possible, &mut left)
                 else {
                     return LinearizabilityVerdict::Unknown;

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use super::{ClientOperation, OperationOutcome, RegisterAction};
+use super::{ClientOperation, OperationOutcome, ReadOrCompareAndSwap};
 
 /// The reason why a history is not linearizable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,15 +25,15 @@ pub fn check(operations: &[ClientOperation]) -> Result<(), NotLinearizableError>
     let mut known: Vec<(u64, bool, usize)> = Vec::new();
     let mut unknown = HashMap::new();
     for (number, operation) in operations.iter().enumerate() {
-        let is_read = matches!(operation.action, RegisterAction::Read { .. })
+        let is_read = matches!(operation.action, ReadOrCompareAndSwap::Read { .. })
             || operation.outcome == OperationOutcome::Stale;
         match (operation.index, operation.outcome, operation.action) {
             // A read at an index sees the write at that index.
             (Some(index), OperationOutcome::Done | OperationOutcome::Stale, _) => {
                 known.push((index, is_read, number))
             }
-            (_, OperationOutcome::Unknown, RegisterAction::Swap { from, to })
-            | (None, OperationOutcome::Done, RegisterAction::Swap { from, to }) => {
+            (_, OperationOutcome::Unknown, ReadOrCompareAndSwap::Swap { from, to })
+            | (None, OperationOutcome::Done, ReadOrCompareAndSwap::Swap { from, to }) => {
                 unknown.insert(to, from);
             }
             _ => {}
@@ -44,8 +44,8 @@ pub fn check(operations: &[ClientOperation]) -> Result<(), NotLinearizableError>
     for (_, _, number) in &known {
         let (wanted, next) = match (operations[*number].action, operations[*number].outcome) {
             (_, OperationOutcome::Stale) => continue, // the other checker verifies that the value differed
-            (RegisterAction::Read { value }, _) => (value, value),
-            (RegisterAction::Swap { from, to }, _) => (from, Some(to)),
+            (ReadOrCompareAndSwap::Read { value }, _) => (value, value),
+            (ReadOrCompareAndSwap::Swap { from, to }, _) => (from, Some(to)),
         };
         consume_unknown_writes(value, wanted, &mut unknown)
             .ok_or(NotLinearizableError::WrongResponse(*number))?;

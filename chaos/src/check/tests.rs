@@ -12,7 +12,7 @@ fn swap(called: u64, returned: u64, from: Option<u64>, to: u64) -> ClientOperati
     ClientOperation {
         called,
         returned,
-        action: RegisterAction::Swap { from, to },
+        action: ReadOrCompareAndSwap::Swap { from, to },
         outcome: OperationOutcome::Done,
         index: None,
     }
@@ -20,7 +20,7 @@ fn swap(called: u64, returned: u64, from: Option<u64>, to: u64) -> ClientOperati
 
 fn read(called: u64, returned: u64, value: Option<u64>) -> ClientOperation {
     ClientOperation {
-        action: RegisterAction::Read { value },
+        action: ReadOrCompareAndSwap::Read { value },
         ..swap(called, returned, None, 0)
     }
 }
@@ -39,9 +39,9 @@ fn at_index(index: u64, operation: ClientOperation) -> ClientOperation {
 #[test]
 fn linearizability_check_accepts_that_a_write_without_a_response_may_have_been_applied() {
     let mut all = OperationHistories::default();
-    let first = all.record_call(0, 0, RegisterAction::Swap { from: None, to: 1 });
+    let first = all.record_call(0, 0, ReadOrCompareAndSwap::Swap { from: None, to: 1 });
     all.record_response(0, first, 1, Some((OperationOutcome::Done, Some(1))));
-    all.record_call(0, 10, RegisterAction::Swap { from: Some(1), to: 2 }); // never answered
+    all.record_call(0, 10, ReadOrCompareAndSwap::Swap { from: Some(1), to: 2 }); // never answered
     all.record_read(0, (13, 14), Some(2), 5);
     assert!(all.check().violations.is_empty());
     all.record_read(0, (15, 16), Some(3), 6);
@@ -214,9 +214,9 @@ fn brute_force_check(operations: &[ClientOperation], placed: &mut Vec<usize>, va
 }
 
 /// The register model for the reference checker.
-struct RegisterModel;
+struct LinearizableRegisterModel;
 
-impl Specification for RegisterModel {
+impl Specification for LinearizableRegisterModel {
     type State = Option<u64>;
     type Operation = ClientOperation;
 
@@ -264,7 +264,7 @@ fn reference_check(operations: &[ClientOperation]) -> bool {
         };
         // The reference checker rejects an empty history.
         entries.is_empty()
-            || WGLChecker::<RegisterModel>::is_linearizable(History::from_actions(
+            || WGLChecker::<LinearizableRegisterModel>::is_linearizable(History::from_actions(
                 entries.into_iter().map(entry).collect(),
             ))
     })
@@ -355,8 +355,8 @@ proptest! {
         let wrong = Some(1_000_000);
         let broken = changed.index(history.len());
         history[broken].action = match history[broken].action {
-            RegisterAction::Read { .. } => RegisterAction::Read { value: wrong },
-            RegisterAction::Swap { to, .. } => RegisterAction::Swap { from: wrong, to },
+            ReadOrCompareAndSwap::Read { .. } => ReadOrCompareAndSwap::Read { value: wrong },
+            ReadOrCompareAndSwap::Swap { to, .. } => ReadOrCompareAndSwap::Swap { from: wrong, to },
         };
         prop_assert!(matches!(linearize(&history, BUDGET), LinearizabilityVerdict::NotLinearizable(_)));
         prop_assert!(order(&history).is_err());

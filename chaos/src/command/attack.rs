@@ -7,7 +7,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::{ClusterDirectoryArgs, runtime};
 use crate::attack::{self, ATTACKS, AttackCase, AttackOutcome, AttackReport};
-use crate::report::RunVerdict;
+use crate::report::ChaosRunVerdict;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct AttackArgs {
@@ -37,7 +37,7 @@ enum AttackReportFormat {
 
 impl AttackArgs {
     /// Runs the attacks. The run passes if each attack was blocked by the expected check.
-    pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
+    pub(super) fn run(self) -> anyhow::Result<ChaosRunVerdict> {
         let mut cases = select_attacks(&self.only)?;
         cases.retain(|case| !(self.quick && case.slow));
         let network = TestNetworkKind::Loopback(self.subnet);
@@ -80,17 +80,17 @@ fn select_attacks(names: &[String]) -> anyhow::Result<Vec<&'static AttackCase>> 
 
 /// Returns the overall verdict of the attacks. Any successful attack is a violation. An attack that could not
 /// be run counts as insufficient coverage.
-fn verdict(all: &[AttackReport]) -> RunVerdict {
+fn verdict(all: &[AttackReport]) -> ChaosRunVerdict {
     if all
         .iter()
         .any(|report| report.outcome.is_ok() && !report.blocked_as_expected())
     {
-        return RunVerdict::Violation;
+        return ChaosRunVerdict::Violation;
     }
     if all.iter().all(AttackReport::blocked_as_expected) {
-        RunVerdict::Pass
+        ChaosRunVerdict::Pass
     } else {
-        RunVerdict::Coverage
+        ChaosRunVerdict::Coverage
     }
 }
 
@@ -132,7 +132,7 @@ mod tests {
     use bulkhead_proto::Code;
 
     use super::*;
-    use crate::attack::AttackRejection;
+    use crate::attack::AttackBlockReason;
 
     #[test]
     fn attack_test_suite_passes_only_if_each_attack_is_rejected_with_its_expected_error() {
@@ -144,16 +144,16 @@ mod tests {
             let all = outcomes.into_iter().map(|outcome| AttackReport { case, outcome });
             assert_eq!(verdict(&all.collect::<Vec<_>>()), expected);
         };
-        check(vec![by(case.expected)], RunVerdict::Pass);
+        check(vec![by(case.expected)], ChaosRunVerdict::Pass);
         check(
-            vec![by(case.expected), by(AttackRejection::Code(Code::Internal))],
-            RunVerdict::Violation,
+            vec![by(case.expected), by(AttackBlockReason::Code(Code::Internal))],
+            ChaosRunVerdict::Violation,
         );
         check(
             vec![by(case.expected), success(), untried()],
-            RunVerdict::Violation,
+            ChaosRunVerdict::Violation,
         );
-        check(vec![by(case.expected), untried()], RunVerdict::Coverage);
+        check(vec![by(case.expected), untried()], ChaosRunVerdict::Coverage);
     }
 
     #[test]

@@ -4,11 +4,11 @@ use std::io::Write;
 use std::time::Duration;
 
 use super::minutes;
-use crate::report::{RunVerdict, rank};
+use crate::report::{ChaosRunVerdict, rank};
 use crate::sim::flood;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct FloodArgs {
+pub(super) struct WriteFloodTestArgs {
     /// Duration of the write load, in minutes.
     #[arg(long, value_name = "N", default_value_t = 1.0, value_parser = minutes)]
     minutes: f64,
@@ -17,9 +17,9 @@ pub(super) struct FloodArgs {
     snapshot_every: u64,
 }
 
-impl FloodArgs {
+impl WriteFloodTestArgs {
     /// Floods a cluster with writes and prints the results.
-    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<RunVerdict> {
+    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<ChaosRunVerdict> {
         let length = Duration::from_secs_f64(self.minutes * 60.0);
         let result = flood::run(self.snapshot_every, |elapsed, _| elapsed >= length);
         let (count, seconds) = (result.latencies.len(), result.took.as_secs_f64());
@@ -44,9 +44,9 @@ impl FloodArgs {
         }
         let stable = result.violations.is_empty() && result.leader_changes == 0;
         Ok(match (stable, count) {
-            (false, _) => RunVerdict::Violation,
-            (true, 0) => RunVerdict::Coverage,
-            (true, _) => RunVerdict::Pass,
+            (false, _) => ChaosRunVerdict::Violation,
+            (true, 0) => ChaosRunVerdict::Coverage,
+            (true, _) => ChaosRunVerdict::Pass,
         })
     }
 }

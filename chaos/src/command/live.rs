@@ -13,7 +13,7 @@ use crate::live::{
     self, ChaosScenario, ClusterKind, ClusterSize, FaultInjectionCampaign, RandomFaultPlan, Workload,
     validate_targets,
 };
-use crate::report::RunVerdict;
+use crate::report::ChaosRunVerdict;
 
 /// The size of a manager's disk in disk-full faults.
 const DISK_BYTES: u64 = 256 << 20;
@@ -93,7 +93,7 @@ pub(super) struct RunScenarioArgs {
 }
 
 impl ChaosRunArgs {
-    pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
+    pub(super) fn run(self) -> anyhow::Result<ChaosRunVerdict> {
         let (directories, (managers, workers)) = (&self.paths.directories, self.nodes);
         let (cluster_kind, cluster_flags) = match self.target {
             Some(name) => (
@@ -116,7 +116,7 @@ impl ChaosRunArgs {
 }
 
 impl ComposeArgs {
-    pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
+    pub(super) fn run(self) -> anyhow::Result<ChaosRunVerdict> {
         let file = self.file;
         let project = self.project;
         let line = format!("compose --file {}", compose_arguments(&file, project.as_deref()));
@@ -132,7 +132,7 @@ impl RandomScenarioArgs {
         cluster_kind: ClusterKind,
         line: &str,
         paths: ChaosRunDirectoryArgs,
-    ) -> anyhow::Result<RunVerdict> {
+    ) -> anyhow::Result<ChaosRunVerdict> {
         let Self { plan, minutes, seed } = self;
         let seed = seed.unwrap_or_else(|| std::process::id().into()); // differs for each run; the report includes it
         let mut scenario = ChaosScenario::generate(plan, seed, Duration::from_secs_f64(minutes * 60.0));
@@ -146,7 +146,7 @@ impl RandomScenarioArgs {
 
 impl RunScenarioArgs {
     /// Runs the scenario file.
-    pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
+    pub(super) fn run(self) -> anyhow::Result<ChaosRunVerdict> {
         let path = self.scenario.display().to_string();
         let directories = &self.paths.directories;
         let mut replay = format!("bulkhead-chaos run {path}");
@@ -196,7 +196,7 @@ impl ChaosRunDirectoryArgs {
         scenario: ChaosScenario,
         cluster_kind: ClusterKind,
         replay: String,
-    ) -> anyhow::Result<RunVerdict> {
+    ) -> anyhow::Result<ChaosRunVerdict> {
         let campaign = FaultInjectionCampaign {
             scenario,
             target: cluster_kind,

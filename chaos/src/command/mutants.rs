@@ -9,9 +9,9 @@ use bulkhead_proto::mutants::{Bug, InjectedBugSubsystem, VARIABLE, inject};
 
 use super::jobs;
 use super::sim::shrink_failure;
-use crate::report::RunVerdict;
+use crate::report::ChaosRunVerdict;
 use crate::sim::sweep::sweep;
-use crate::sim::{SimulationLevel, SimulationPlan};
+use crate::sim::{SimulationPlan, SimulationScope};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct MutantsArgs {
@@ -24,8 +24,8 @@ pub(super) struct MutantsArgs {
 }
 
 /// The check that must detect a mutant (a deliberately injected bug).
-enum MutantKillingCheck {
-    Seeds(SimulationLevel),
+enum InjectedBugDetectionCheck {
+    Seeds(SimulationScope),
     /// A `bulkhead-chaos` command that must report an invariant violation while the bug is enabled.
     Campaign(&'static [&'static str]),
     /// The unit tests that these arguments of `cargo test` select.
@@ -39,38 +39,42 @@ const TRUST_TESTS: &str = "-p bulkhead-trust --lib";
 const SERVICE_TO_SERVICE_SCENARIO: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/service-to-service.yml");
 
-fn detector_for(bug: Bug) -> MutantKillingCheck {
+fn detector_for(bug: Bug) -> InjectedBugDetectionCheck {
     match bug {
         Bug::SkipsRaftMembershipCheck => {
-            MutantKillingCheck::Campaign(&["attack", "--only", "forged-manager-takeover"])
+            InjectedBugDetectionCheck::Campaign(&["attack", "--only", "forged-manager-takeover"])
         }
-        Bug::ServesCopiedKeys => MutantKillingCheck::Campaign(&["attack", "--only", "cloned-worker"]),
-        Bug::AcceptsForeignLogLines => MutantKillingCheck::Campaign(&["attack", "--only", "log-spoofing"]),
+        Bug::ServesCopiedKeys => InjectedBugDetectionCheck::Campaign(&["attack", "--only", "cloned-worker"]),
+        Bug::AcceptsForeignLogLines => {
+            InjectedBugDetectionCheck::Campaign(&["attack", "--only", "log-spoofing"])
+        }
         Bug::SkipsReportRateLimit => {
-            MutantKillingCheck::Campaign(&["attack", "--only", "status-report-flood"])
+            InjectedBugDetectionCheck::Campaign(&["attack", "--only", "status-report-flood"])
         }
         Bug::SkipsInboundPolicy => {
-            MutantKillingCheck::Campaign(&["attack", "--only", "inbound-policy-bypass"])
+            InjectedBugDetectionCheck::Campaign(&["attack", "--only", "inbound-policy-bypass"])
         }
         Bug::AcceptsWorkloadCertificateAsTask => {
-            MutantKillingCheck::Campaign(&["attack", "--only", "leaked-workload-key"])
+            InjectedBugDetectionCheck::Campaign(&["attack", "--only", "leaked-workload-key"])
         }
-        Bug::KeepsStaleEndpoints => MutantKillingCheck::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO]),
+        Bug::KeepsStaleEndpoints => {
+            InjectedBugDetectionCheck::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO])
+        }
         _ => match bug.part() {
-            InjectedBugSubsystem::Rotation => MutantKillingCheck::Tests(ROTATION_TESTS),
-            InjectedBugSubsystem::Trust => MutantKillingCheck::Tests(TRUST_TESTS),
-            InjectedBugSubsystem::Tasks => MutantKillingCheck::Seeds(SimulationLevel::Wire),
+            InjectedBugSubsystem::Rotation => InjectedBugDetectionCheck::Tests(ROTATION_TESTS),
+            InjectedBugSubsystem::Trust => InjectedBugDetectionCheck::Tests(TRUST_TESTS),
+            InjectedBugSubsystem::Tasks => InjectedBugDetectionCheck::Seeds(SimulationScope::Wire),
             InjectedBugSubsystem::Store | InjectedBugSubsystem::Defenses | InjectedBugSubsystem::Traffic => {
-                MutantKillingCheck::Seeds(SimulationLevel::Core)
+                InjectedBugDetectionCheck::Seeds(SimulationScope::Core)
             }
         },
     }
 }
 
-fn plan(level: SimulationLevel, seed: u64) -> SimulationPlan {
+fn plan(level: SimulationScope, seed: u64) -> SimulationPlan {
     match level {
-        SimulationLevel::Core => SimulationPlan::for_core(seed),
-        SimulationLevel::Wire => SimulationPlan::small(seed),
+        SimulationScope::Core => SimulationPlan::for_core(seed),
+        SimulationScope::Wire => SimulationPlan::small(seed),
     }
 }
 
@@ -98,7 +102,7 @@ fn tests(selection: &str) -> Command {
 impl MutantsArgs {
     /// Checks that the tests detect each mutant (a deliberately injected bug). If only one mutant is
     /// selected, also prints the shortest run that detects it.
-    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<RunVerdict> {
+    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<ChaosRunVerdict> {
         let named = |bug: &&Bug| self.bug.is_empty() || self.bug.contains(&format!("{bug:?}"));
         let bugs: Vec<Bug> = Bug::ALL.iter().filter(named).copied().collect();
         anyhow::ensure!(
@@ -107,7 +111,7 @@ impl MutantsArgs {
             Bug::ALL
         );
         for selection in [ROTATION_TESTS, TRUST_TESTS] {
-            let needs = |bug: &Bug| matches!(detector_for(*bug), MutantKillingCheck::Tests(tests) if tests == selection);
+            let needs = |bug: &Bug| matches!(detector_for(*bug), InjectedBugDetectionCheck::Tests(tests) if tests == selection);
             anyhow::ensure!(
                 !bugs.iter().any(needs) || !fails(&mut tests(selection), None, 101)?,
                 "`cargo test {selection}` fails even when no bug is injected"
@@ -120,7 +124,7 @@ impl MutantsArgs {
         for bug in &bugs {
             let mut shown = None;
             let (found, by) = match detector_for(*bug) {
-                MutantKillingCheck::Seeds(level) => match self.first_failing_seed(*bug, level) {
+                InjectedBugDetectionCheck::Seeds(level) => match self.first_failing_seed(*bug, level) {
                     Some((seed, rule)) => {
                         seeds_needed.push(seed + 1);
                         shown = Some(plan(level, seed)).filter(|_| bugs.len() == 1);
@@ -128,12 +132,12 @@ impl MutantsArgs {
                     }
                     None => (false, format!("{} seeds", self.seeds)),
                 },
-                MutantKillingCheck::Campaign(line) => {
+                InjectedBugDetectionCheck::Campaign(line) => {
                     let mut command = Command::new(std::env::current_exe()?);
-                    let code = RunVerdict::Violation.exit_code().into();
+                    let code = ChaosRunVerdict::Violation.exit_code().into();
                     (fails(command.args(line), Some(*bug), code)?, line.join(" "))
                 }
-                MutantKillingCheck::Tests(selection) => (
+                InjectedBugDetectionCheck::Tests(selection) => (
                     fails(&mut tests(selection), Some(*bug), 101)?,
                     format!("cargo test {selection}"),
                 ),
@@ -158,13 +162,13 @@ impl MutantsArgs {
             )?;
         }
         Ok(match missed {
-            0 => RunVerdict::Pass,
-            _ => RunVerdict::Violation,
+            0 => ChaosRunVerdict::Pass,
+            _ => ChaosRunVerdict::Violation,
         })
     }
 
     /// Returns the first seed that detects `bug`, and the violated invariant.
-    fn first_failing_seed(&self, bug: Bug, level: SimulationLevel) -> Option<(u64, &'static str)> {
+    fn first_failing_seed(&self, bug: Bug, level: SimulationScope) -> Option<(u64, &'static str)> {
         inject(Some(bug));
         let mut first: Option<(u64, &'static str)> = None;
         let run = |seed| plan(level, seed).run();

@@ -4,13 +4,13 @@ use std::io::Write;
 use std::time::Duration;
 
 use super::jobs;
-use crate::report::{RunVerdict, rank};
+use crate::report::{ChaosRunVerdict, rank};
 use crate::sim::PartitionTopology;
 use crate::sim::partition::{self, PartitionTestResult};
 use crate::sim::sweep::sweep;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct PartitionsArgs {
+pub(super) struct PartitionTestArgs {
     /// Number of seeds for each partition topology.
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     seeds: u64,
@@ -19,16 +19,16 @@ pub(super) struct PartitionsArgs {
     jobs: Option<usize>,
 }
 
-impl PartitionsArgs {
+impl PartitionTestArgs {
     /// Simulates each network partition topology with every seed, and prints a table of the results.
-    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<RunVerdict> {
+    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<ChaosRunVerdict> {
         let seeds = self.seeds;
         let head = row("shape", ["p50", "p99", "max"].map(str::to_owned), "changes");
         writeln!(
             out,
             "{head}  {seeds} seeds each; ms to the next acknowledged write"
         )?;
-        let mut verdict = RunVerdict::Pass;
+        let mut verdict = ChaosRunVerdict::Pass;
         for shape in PartitionTopology::ALL {
             let mut results: Vec<(u64, PartitionTestResult)> = Vec::new();
             let run = |seed| (seed, partition::run(*shape, seed));
@@ -41,7 +41,7 @@ impl PartitionsArgs {
             let times = [50, 99, 100].map(|percent| format_percentile(&results, percent));
             writeln!(out, "{}", row(&format!("{shape:?}"), times, changes.unwrap_or(0)))?;
             for (seed, result) in results.iter().filter(|(_, result)| !result.is_acceptable()) {
-                verdict = RunVerdict::Violation;
+                verdict = ChaosRunVerdict::Violation;
                 writeln!(out, "  seed {seed}: {result:?}")?;
             }
         }

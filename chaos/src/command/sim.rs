@@ -8,13 +8,15 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::{jobs, nodes};
-use crate::counts::{RunEventCounter, RunEventCounts};
-use crate::report::{EventCoverage, RunVerdict, SeedRangeSummary, SimulationReport, SimulationRunDetails};
+use crate::counts::{ChaosEventCounts, ChaosEventKind};
+use crate::report::{
+    ChaosRunVerdict, MultiSeedSimulationSummary, RequiredEventCount, SimulationReport, SimulationRunDetails,
+};
 use crate::rules::InvariantViolation;
 use crate::sim::record::SimRunResult;
 use crate::sim::shrink::shrink;
 use crate::sim::sweep::sweep;
-use crate::sim::{SimulationLevel, SimulationPlan};
+use crate::sim::{SimulationPlan, SimulationScope};
 
 /// The number of failing seeds after which the simulation of a seed range stops. More failures would add no
 /// information.
@@ -24,7 +26,7 @@ const MAX_FAILED_SEEDS: usize = 10;
 pub(super) struct SimArgs {
     /// Simulation level (default: core, or wire if --nodes includes workers).
     #[arg(long, value_enum)]
-    level: Option<SimulationLevel>,
+    level: Option<SimulationScope>,
     /// Number of seeds to run.
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     seeds: u64,
@@ -70,7 +72,7 @@ fn now() -> Instant {
 
 impl SimArgs {
     /// Runs the simulation, prints its progress and writes the report.
-    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<RunVerdict> {
+    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<ChaosRunVerdict> {
         if let Some(filter) = &self.log {
             tracing_subscriber::fmt()
                 .with_env_filter(tracing_subscriber::EnvFilter::try_new(filter)?)
@@ -80,11 +82,11 @@ impl SimArgs {
         }
         let has_workers = self.nodes.is_some_and(|(_, workers)| workers > 0);
         let level = match (self.level, has_workers) {
-            (Some(SimulationLevel::Core), true) => anyhow::bail!("simulating workers requires --level wire"),
-            (None, false) => SimulationLevel::Core,
-            (level, _) => level.unwrap_or(SimulationLevel::Wire),
+            (Some(SimulationScope::Core), true) => anyhow::bail!("simulating workers requires --level wire"),
+            (None, false) => SimulationScope::Core,
+            (level, _) => level.unwrap_or(SimulationScope::Wire),
         };
-        let is_core = level == SimulationLevel::Core;
+        let is_core = level == SimulationScope::Core;
         anyhow::ensure!(is_core || !self.messages, "--messages requires --level core");
         let document = match self.replay {
             Some(seed) => self.replay(level, seed, out)?,
@@ -97,7 +99,7 @@ impl SimArgs {
         Ok(document.verdict())
     }
 
-    fn plan(&self, level: SimulationLevel, seed: u64) -> SimulationPlan {
+    fn plan(&self, level: SimulationScope, seed: u64) -> SimulationPlan {
         let mut plan = SimulationPlan::for_level(level, seed);
         if let Some((managers, workers)) = self.nodes {
             (plan.members, plan.workers) = (managers.into(), workers.into());
@@ -108,7 +110,7 @@ impl SimArgs {
 
     fn replay(
         &self,
-        level: SimulationLevel,
+        level: SimulationScope,
         seed: u64,
         out: &mut impl Write,
     ) -> anyhow::Result<SimulationReport> {
@@ -126,21 +128,21 @@ impl SimArgs {
         writeln!(out, "digest {}", report.digest)?;
         let broken = violations_with_seed(&report);
         print_violations(&broken, out)?;
-        let seeds = SeedRangeSummary::new((seed, 1), &broken, report.elapsed_us, start.elapsed());
+        let seeds = MultiSeedSimulationSummary::new((seed, 1), &broken, report.elapsed_us, start.elapsed());
         // A replay is for debugging, so it has no coverage requirements.
         let (counts, covered) = (report.counts.clone(), Vec::new());
         let details = SimulationRunDetails::new(plan.clone(), report, replay_command(&plan));
         Ok(SimulationReport::new(seeds, counts, covered, &broken, details)?)
     }
 
-    fn sweep(&self, level: SimulationLevel, out: &mut impl Write) -> anyhow::Result<SimulationReport> {
+    fn sweep(&self, level: SimulationScope, out: &mut impl Write) -> anyhow::Result<SimulationReport> {
         let progress = match level {
-            SimulationLevel::Core => 100,
-            SimulationLevel::Wire => 20,
+            SimulationScope::Core => 100,
+            SimulationScope::Wire => 20,
         };
         let end = self.from.saturating_add(self.seeds);
         let start = now();
-        let (mut counts, mut done, mut elapsed_us) = (RunEventCounts::default(), 0_u64, 0_u64);
+        let (mut counts, mut done, mut elapsed_us) = (ChaosEventCounts::default(), 0_u64, 0_u64);
         let mut all_violations = Vec::new();
         let mut failed = 0;
         let run = |seed| self.plan(level, seed).run();
@@ -157,7 +159,8 @@ impl SimArgs {
         });
         all_violations.sort_by_key(|(seed, violation)| (*seed, violation.at_us));
         print_violations(&all_violations, out)?;
-        let seeds = SeedRangeSummary::new((self.from, done), &all_violations, elapsed_us, start.elapsed());
+        let seeds =
+            MultiSeedSimulationSummary::new((self.from, done), &all_violations, elapsed_us, start.elapsed());
         let (plan, report) = match seeds.failed.first() {
             Some(seed) => shrink_failure(self.plan(level, *seed), out)?,
             None => (self.plan(level, end - 1), self.plan(level, end - 1).run()),
@@ -169,14 +172,14 @@ impl SimArgs {
             seeds.failed.len(),
             seeds.simulated_s,
             seeds.wall_clock_s,
-            counts[RunEventCounter::AcknowledgedWrites],
-            counts[RunEventCounter::Kills],
-            counts[RunEventCounter::PowerLosses],
-            counts[RunEventCounter::ClusterPowerLosses],
-            counts[RunEventCounter::Partitions]
+            counts[ChaosEventKind::AcknowledgedWrites],
+            counts[ChaosEventKind::Kills],
+            counts[ChaosEventKind::PowerLosses],
+            counts[ChaosEventKind::ClusterPowerLosses],
+            counts[ChaosEventKind::Partitions]
         )?;
         let covered = counts.coverage(level, done);
-        for EventCoverage {
+        for RequiredEventCount {
             label,
             count,
             required,
@@ -201,9 +204,9 @@ pub(super) fn shrink_failure(
     out: &mut impl Write,
 ) -> anyhow::Result<(SimulationPlan, SimRunResult)> {
     let limit = match plan.level {
-        SimulationLevel::Core => 400,
+        SimulationScope::Core => 400,
         // A run that waits for a timeout takes seconds.
-        SimulationLevel::Wire => 100,
+        SimulationScope::Wire => 100,
     };
     let first = plan.clone().run();
     let rules: BTreeSet<_> = first.violations.iter().map(|violation| violation.rule).collect();
@@ -248,8 +251,8 @@ fn print_violations(broken: &[(u64, InvariantViolation)], out: &mut impl Write) 
 fn replay_command(plan: &SimulationPlan) -> String {
     let usual = SimulationPlan::for_level(plan.level, plan.seed);
     let level = match plan.level {
-        SimulationLevel::Core => "",
-        SimulationLevel::Wire => " --level wire",
+        SimulationScope::Core => "",
+        SimulationScope::Wire => " --level wire",
     };
     let mut command = format!("bulkhead-chaos sim{level} --replay {}", plan.seed);
     if !plan.without.is_empty() {
@@ -282,7 +285,7 @@ mod tests {
             fault_phase: Duration::from_millis(900),
             members: 5,
             workers: 20,
-            ..SimulationPlan::for_level(SimulationLevel::Wire, 7)
+            ..SimulationPlan::for_level(SimulationScope::Wire, 7)
         };
         assert_eq!(
             replay_command(&plan),
@@ -308,7 +311,7 @@ mod tests {
             report: directory.path().join("report"),
         };
         let mut out = Vec::new();
-        assert_eq!(sim.run(&mut out).expect("written"), RunVerdict::Pass);
+        assert_eq!(sim.run(&mut out).expect("written"), ChaosRunVerdict::Pass);
         let printed = String::from_utf8(out).expect("text");
         let digest = SimulationPlan::for_core(2).run().digest;
         assert!(printed.contains(&format!("digest {digest}")), "{printed}");

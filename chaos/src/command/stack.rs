@@ -6,9 +6,9 @@ use anyhow::Context as _;
 use serde::de::value::{Error as ValueError, StrDeserializer};
 
 use super::{executable_dir, live, runtime};
-use crate::live::stack::{ProbeUrl, StackCampaign, load_scenario};
+use crate::live::stack::{ProbeUrl, StackChaosTest, load_scenario};
 use crate::live::{Percent, ScenarioDuration};
-use crate::report::RunVerdict;
+use crate::report::ChaosRunVerdict;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StackArgs {
@@ -42,7 +42,7 @@ pub(super) struct StackArgs {
 }
 
 impl StackArgs {
-    pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
+    pub(super) fn run(self) -> anyhow::Result<ChaosRunVerdict> {
         let mut scenario = load_scenario(&self.scenario)?;
         let expect = &mut scenario.expect;
         expect.downtime = self.max_downtime.or(expect.downtime);
@@ -57,7 +57,7 @@ impl StackArgs {
         ] {
             file_flags.extend(values.iter().map(|value| format!("{flag}={value}")));
         }
-        let campaign = StackCampaign {
+        let campaign = StackChaosTest {
             target: live::context(&self.context, &executable_dir()?)?,
             scenario,
             file_flags,

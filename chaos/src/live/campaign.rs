@@ -27,7 +27,7 @@ use super::scenario::ChaosScenario;
 use super::workload::{self, CreatedObjects, POLL_INTERVAL};
 use super::{canary, logs, micros, report};
 use crate::client::{REGISTERS, create_registers, register_name};
-use crate::report::RunVerdict;
+use crate::report::ChaosRunVerdict;
 use crate::rules::{InvariantRule, InvariantViolation};
 use crate::settled::{CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, check_converged};
 
@@ -96,7 +96,7 @@ impl FaultInjectionCampaign {
     /// # Errors
     /// Fails if the cluster cannot be created or reached, if the harness fails, or if a signal interrupts the
     /// run. Every change has then been reverted or is in the journal ([`super::clean_up`]).
-    pub(crate) async fn run(&self) -> anyhow::Result<RunVerdict> {
+    pub(crate) async fn run(&self) -> anyhow::Result<ChaosRunVerdict> {
         // Check this first, so that the result of the run is not lost.
         let directory = self.report.display();
         fs::create_dir_all(&self.report)

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use bulkhead_harness::client::secret;
-use bulkhead_harness::scan::{SecretOccurrence, SecretPatterns, search_files, search_memory};
+use bulkhead_harness::scan::{LeakedSecretSearchPatterns, SecretOccurrence, search_files, search_memory};
 use bulkhead_platform::environment::{Entropy as _, SystemEntropy};
 use bulkhead_proto::wire::CreateSecretRequest;
 use data_encoding::HEXLOWER;
@@ -20,7 +20,7 @@ use super::scenario::ScenarioService;
 pub(super) struct CanarySecret {
     /// The request that creates the secret.
     pub(super) request: CreateSecretRequest,
-    pub(super) needles: SecretPatterns,
+    pub(super) needles: LeakedSecretSearchPatterns,
     /// Whether the service that receives this test secret runs only on the first worker. If so, no other
     /// worker may hold the secret.
     pinned: bool,
@@ -44,7 +44,7 @@ pub(super) fn canaries(services: &[ScenarioService]) -> anyhow::Result<Vec<Canar
         let mut request = secret(HEXLOWER.encode(&bytes).into_bytes())?;
         request.name = name;
         canaries.push(CanarySecret {
-            needles: SecretPatterns::of(&request.value),
+            needles: LeakedSecretSearchPatterns::of(&request.value),
             pinned: service.pinned,
             request,
         });

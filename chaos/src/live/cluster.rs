@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::compose::{self, ComposeProject};
 use super::dev::{self, ExistingCluster};
 use super::fault::{FaultAction, LiveFault};
-use super::hosting::NodeHosting;
+use super::hosting::NodeDeploymentKind;
 use super::journal::{FaultUndoJournal, UndoAction};
 use super::scenario::ClusterSize;
 
@@ -61,9 +61,9 @@ impl ClusterKind {
     /// Returns whether this kind of cluster supports `fault`.
     pub(crate) fn supports(&self, fault: LiveFault) -> bool {
         let hosting = match self {
-            Self::Namespaces { .. } => NodeHosting::Namespaces,
-            Self::Compose { .. } => NodeHosting::Containers,
-            Self::Context { .. } => NodeHosting::LocalProcesses, // a remote cluster is recognized only later
+            Self::Namespaces { .. } => NodeDeploymentKind::Namespaces,
+            Self::Compose { .. } => NodeDeploymentKind::Containers,
+            Self::Context { .. } => NodeDeploymentKind::LocalProcesses, // a remote cluster is recognized only later
         };
         hosting.unsupported_reason(fault).is_none()
     }
@@ -121,7 +121,7 @@ impl LiveCluster {
                 cli_binary,
             } => {
                 let mut cluster = dev::open(directory, cli_binary).await?;
-                if cluster.hosting() == NodeHosting::Remote
+                if cluster.hosting() == NodeDeploymentKind::Remote
                     && let Some(project) = compose::find(&cluster.nodes).await?
                 {
                     cluster.backend = ClusterBackend::Compose(project);
@@ -154,13 +154,13 @@ impl LiveCluster {
 
     /// Returns how the nodes run (as processes, containers or remote machines), which determines the faults
     /// that can be injected.
-    pub(super) fn hosting(&self) -> NodeHosting {
+    pub(super) fn hosting(&self) -> NodeDeploymentKind {
         match &self.backend {
-            ClusterBackend::Namespaces(_) => NodeHosting::Namespaces,
-            ClusterBackend::Compose(_) if nix::unistd::geteuid().is_root() => NodeHosting::Containers,
-            ClusterBackend::Compose(_) => NodeHosting::ContainersWithoutRoot,
-            ClusterBackend::Dev(dev) if dev.directory().is_ok() => NodeHosting::LocalProcesses,
-            ClusterBackend::Dev(_) => NodeHosting::Remote,
+            ClusterBackend::Namespaces(_) => NodeDeploymentKind::Namespaces,
+            ClusterBackend::Compose(_) if nix::unistd::geteuid().is_root() => NodeDeploymentKind::Containers,
+            ClusterBackend::Compose(_) => NodeDeploymentKind::ContainersWithoutRoot,
+            ClusterBackend::Dev(dev) if dev.directory().is_ok() => NodeDeploymentKind::LocalProcesses,
+            ClusterBackend::Dev(_) => NodeDeploymentKind::Remote,
         }
     }
 

@@ -20,7 +20,7 @@ use super::cluster::{ClusterBackend, LiveCluster};
 use super::fault::{FaultAction, FaultScope, FaultTarget, LiveFault, ScheduledFault};
 use super::journal::{FaultUndoJournal, ProcessStateBeforeFault, UndoAction};
 use super::judge::FaultRecord;
-use super::links::{self, FaultTopology, Links, NetworkFault, RelayRedirectRule};
+use super::links::{self, FaultTargetAndClusterSize, Links, NetworkFault, RelayRedirectRule};
 use super::record::{ChaosRunEventKind, ChaosRunRecorder};
 use super::relay::{self, TrafficImpairment};
 use super::watch::sample;
@@ -337,7 +337,7 @@ impl<'a> LiveFaultInjector<'a> {
 
     /// Applies a fault to the network, to the cluster or to each target node.
     async fn inject(&mut self, active: &mut ActiveFault) -> anyhow::Result<()> {
-        let layout = FaultTopology {
+        let layout = FaultTargetAndClusterSize {
             target: active.nodes.first().copied().unwrap_or_default(),
             managers: self.cluster.managers(),
             nodes: self.cluster.nodes.len(),
@@ -562,7 +562,7 @@ impl<'a> LiveFaultInjector<'a> {
     async fn start_relays(
         &self,
         active: &mut ActiveFault,
-        layout: FaultTopology,
+        layout: FaultTargetAndClusterSize,
         impairment: TrafficImpairment,
     ) -> anyhow::Result<NetworkFault> {
         let harness_address = self.cluster.own_address();

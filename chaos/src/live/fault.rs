@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::links::{self, FaultTopology, NetworkFault};
+use super::links::{self, FaultTargetAndClusterSize, NetworkFault};
 use super::relay::TrafficImpairment;
 
 /// The nodes to which a kind of fault applies.
@@ -38,7 +38,7 @@ pub(super) enum FaultAction {
     /// afterward.
     Disconnect,
     /// Drops or rejects packets between some nodes.
-    Partition(fn(&FaultTopology) -> NetworkFault),
+    Partition(fn(&FaultTargetAndClusterSize) -> NetworkFault),
     /// Routes connections to the node through a relay that delays or corrupts them.
     Impair(TrafficImpairment),
     /// Delays all packets between nodes, and loses a few, as between distant regions.

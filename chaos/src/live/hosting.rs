@@ -4,7 +4,7 @@ use super::fault::{FaultAction, LiveFault};
 
 /// The way in which the nodes of a cluster run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NodeHosting {
+pub(super) enum NodeDeploymentKind {
     /// The nodes are child processes of this tool, each in its own network namespace.
     Namespaces,
     /// The nodes are the containers of a Compose project on this machine.
@@ -19,7 +19,7 @@ pub(super) enum NodeHosting {
 
 /// The access to a cluster that a fault needs.
 #[derive(Clone, Copy)]
-enum RequiredAccess {
+enum FaultInjectionPrerequisite {
     Api,
     /// The fault must be able to stop and start nodes.
     Power,
@@ -32,10 +32,10 @@ enum RequiredAccess {
     Disk,
 }
 
-impl NodeHosting {
+impl NodeDeploymentKind {
     /// Returns why `fault` cannot be injected, or `None` if it can.
     pub(super) fn unsupported_reason(self, fault: LiveFault) -> Option<&'static str> {
-        use RequiredAccess::{Api, Disk, Network, Power, Processes};
+        use FaultInjectionPrerequisite::{Api, Disk, Network, Power, Processes};
         let access = match fault.action {
             FaultAction::RotateRoot | FaultAction::Drain => Api,
             FaultAction::Kill | FaultAction::Stop => Power,
@@ -82,13 +82,13 @@ mod tests {
     fn fault_is_rejected_if_the_kind_of_test_cluster_cannot_inject_it() {
         for (hosting, expected) in [
             (
-                NodeHosting::Namespaces,
+                NodeDeploymentKind::Namespaces,
                 "drain stop pause isolate latency disk-full",
             ),
-            (NodeHosting::Containers, "drain stop pause isolate latency"),
-            (NodeHosting::ContainersWithoutRoot, "drain stop"),
-            (NodeHosting::LocalProcesses, "drain stop pause"),
-            (NodeHosting::Remote, "drain"),
+            (NodeDeploymentKind::Containers, "drain stop pause isolate latency"),
+            (NodeDeploymentKind::ContainersWithoutRoot, "drain stop"),
+            (NodeDeploymentKind::LocalProcesses, "drain stop pause"),
+            (NodeDeploymentKind::Remote, "drain"),
         ] {
             let mut names = vec!["drain", "stop", "pause", "isolate", "latency", "disk-full"];
             names.retain(|name| {

@@ -14,7 +14,7 @@ use super::micros;
 use super::record::{ChaosRunEventKind, ClusterObservations};
 use super::scenario::{ScenarioExpectations, ScenarioService};
 use super::tolerance::ExpectedFaultEffects;
-use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::counts::{ChaosEventCounts, ChaosEventKind};
 use crate::history::ClientHistoryData;
 use crate::rules::{InvariantRule, InvariantViolation};
 
@@ -71,7 +71,7 @@ pub(super) struct ChaosRunResult {
     pub(super) elapsed_us: u64,
     pub(super) faults: Vec<FaultRecord>,
     pub(super) observed: ClusterObservations,
-    pub(super) counts: RunEventCounts,
+    pub(super) counts: ChaosEventCounts,
     /// The result of the packet capture, if there was one.
     pub(super) captured: Option<PacketCaptureSummary>,
     /// The cluster's cgroups, which must be removed with it.
@@ -145,7 +145,7 @@ impl ChaosRunResult {
         self.violations.extend(self.unexpected_exits());
 
         let no_tasks = self.observed.runs.is_empty();
-        let no_rejections = history.counts[RunEventCounter::RejectedWrites] == 0;
+        let no_rejections = history.counts[ChaosEventKind::RejectedWrites] == 0;
         let no_node_faults = self.injected().all(|fault| fault.nodes.is_empty());
         let rotated = self
             .injected()
@@ -204,8 +204,8 @@ impl ChaosRunResult {
             &[InvariantRule::ExpectationsMet],
         );
         if let Some(expected) = expect.success_rate {
-            let all = self.counts[RunEventCounter::Requests];
-            let answered = all - self.counts[RunEventCounter::FailedRequests];
+            let all = self.counts[ChaosEventKind::Requests];
+            let answered = all - self.counts[ChaosEventKind::FailedRequests];
             if all == 0 || (answered as f64 / all as f64) < expected.share() {
                 let evidence = format!("{answered} of {all} requests were answered, {expected} expected");
                 self.record_violation(InvariantRule::ExpectationsMet, evidence);
@@ -286,7 +286,7 @@ fn longest_write_gap(ack_times: &[u64], start_us: u64, injected_us: u64) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::{OperationOutcome, RegisterAction};
+    use crate::check::{OperationOutcome, ReadOrCompareAndSwap};
     use crate::live::record::ChaosRunEvent;
     use crate::live::scenario::ScenarioDuration;
 
@@ -399,7 +399,7 @@ mod tests {
         for (called, from, to) in [(1, None, 1), (3, Some(1), 2)] {
             let number = history
                 .contended
-                .record_call(0, called, RegisterAction::Swap { from, to });
+                .record_call(0, called, ReadOrCompareAndSwap::Swap { from, to });
             let answer = Some((OperationOutcome::Done, Some(4 + to)));
             history.contended.record_response(0, number, called + 1, answer);
         }
@@ -417,8 +417,8 @@ mod tests {
     #[test]
     fn chaos_run_checks_observed_behavior_against_the_expectations_in_the_scenario() {
         let mut run = ChaosRunResult::default();
-        run.counts.count(RunEventCounter::Requests, 1_000);
-        run.counts.count(RunEventCounter::FailedRequests, 11);
+        run.counts.count(ChaosEventKind::Requests, 1_000);
+        run.counts.count(ChaosEventKind::FailedRequests, 11);
         run.faults.push(FaultRecord::for_test("kill", &[], 10, 20));
         run.faults[0].gap_us = Some(2_000_001);
         let mut broken = |expect| {

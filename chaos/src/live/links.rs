@@ -64,13 +64,13 @@ impl NetworkFault {
 
 /// The cluster size and the target node of a fault.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct FaultTopology {
+pub(super) struct FaultTargetAndClusterSize {
     pub(super) target: usize,
     pub(super) managers: usize,
     pub(super) nodes: usize,
 }
 
-impl FaultTopology {
+impl FaultTargetAndClusterSize {
     /// Returns a network fault that drops all packets from node A to node B whenever `apart(A, B)` is true.
     fn cut(&self, apart: impl Fn(usize, usize) -> bool) -> NetworkFault {
         let pairs = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
@@ -99,27 +99,27 @@ impl FaultTopology {
 }
 
 /// Drops all packets between the target and the other nodes.
-pub(super) fn isolate(layout: &FaultTopology) -> NetworkFault {
+pub(super) fn isolate(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     layout.cut(|from, to| from == layout.target || to == layout.target)
 }
 
 /// Drops packets to the target, but not from it.
-pub(super) fn drop_inbound(layout: &FaultTopology) -> NetworkFault {
+pub(super) fn drop_inbound(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     layout.cut(|_, to| to == layout.target)
 }
 
 /// Drops packets from the target, but not to it.
-pub(super) fn drop_outbound(layout: &FaultTopology) -> NetworkFault {
+pub(super) fn drop_outbound(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     layout.cut(|from, _| from == layout.target)
 }
 
 /// Splits the nodes into two sides, with the target in the minority.
-pub(super) fn split(layout: &FaultTopology) -> NetworkFault {
+pub(super) fn split(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     layout.cut(|from, to| layout.is_in_minority(from) != layout.is_in_minority(to))
 }
 
 /// Splits the network like [`split`], except that one manager of the majority stays connected to both sides.
-pub(super) fn bridge(layout: &FaultTopology) -> NetworkFault {
+pub(super) fn bridge(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     let middle = (layout.target % layout.managers + layout.minority_size()) % layout.managers;
     layout.cut(|from, to| {
         layout.is_in_minority(from) != layout.is_in_minority(to) && from != middle && to != middle
@@ -127,7 +127,7 @@ pub(super) fn bridge(layout: &FaultTopology) -> NetworkFault {
 }
 
 /// Connects each manager only to its two neighbors.
-pub(super) fn ring(layout: &FaultTopology) -> NetworkFault {
+pub(super) fn ring(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     layout.cut(|from, to| {
         let distance = from.abs_diff(to);
         from.max(to) < layout.managers && distance != 1 && distance != layout.managers - 1
@@ -135,7 +135,7 @@ pub(super) fn ring(layout: &FaultTopology) -> NetworkFault {
 }
 
 /// Drops a share of the packets to each node.
-pub(super) fn lose(layout: &FaultTopology) -> NetworkFault {
+pub(super) fn lose(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     NetworkFault {
         lossy: (0..layout.nodes).collect(),
         ..NetworkFault::default()
@@ -143,7 +143,7 @@ pub(super) fn lose(layout: &FaultTopology) -> NetworkFault {
 }
 
 /// Resets connections to the target as soon as they carry data.
-pub(super) fn reset(layout: &FaultTopology) -> NetworkFault {
+pub(super) fn reset(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     NetworkFault {
         resets: BTreeSet::from([layout.target]),
         ..NetworkFault::default()
@@ -207,12 +207,12 @@ mod tests {
     use super::*;
 
     fn at(
-        cut: fn(&FaultTopology) -> NetworkFault,
+        cut: fn(&FaultTargetAndClusterSize) -> NetworkFault,
         target: usize,
         managers: usize,
         nodes: usize,
     ) -> NetworkFault {
-        cut(&FaultTopology {
+        cut(&FaultTargetAndClusterSize {
             target,
             managers,
             nodes,

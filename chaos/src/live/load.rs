@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::record::{ChaosRunRecorder, ServiceRequestRecord};
 use super::scenario::ScenarioService;
 use crate::client::RPC_TIMEOUT;
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 
 /// The delay between one client's requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,9 +42,9 @@ pub(super) async fn send_requests(
                 Some(address) => is_served(address, port, &service.path, time_limit).await,
                 None => false,
             };
-            record.history.count(RunEventCounter::Requests);
+            record.history.count(ChaosEventKind::Requests);
             if !answered {
-                record.history.count(RunEventCounter::FailedRequests);
+                record.history.count(ChaosEventKind::FailedRequests);
             }
             let request = ServiceRequestRecord {
                 node,

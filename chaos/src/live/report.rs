@@ -12,14 +12,14 @@ use super::fault::ScheduledFault;
 use super::judge::{ChaosRunResult, FaultRecord};
 use super::record::{ChaosRunEvent, ChaosRunEventKind, ResourceUsageSample, ServiceRequestRecord};
 use super::scenario::ScenarioExpectations;
-use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::counts::{ChaosEventCounts, ChaosEventKind};
 use crate::report::markdown::{self, millis, table};
 use crate::report::picture::Color;
 use crate::report::timeline::{
     BROKEN, FAULT, FAULT_EDGE, HEALED, LEADS, RUNS, TimelineBar, TimelineChart, TimelineFaultHighlight,
     TimelineRow,
 };
-use crate::report::{self, EventCoverage, ReportHeader, RuleResult, RunVerdict, rank};
+use crate::report::{self, ChaosRunVerdict, InvariantCheckResult, ReportHeader, RequiredEventCount, rank};
 use crate::rules::{InvariantRule, LIVE};
 
 /// The timeline color of a running worker.
@@ -39,15 +39,15 @@ const MAX_SAMPLES: usize = 200;
 const WARM_UP_PERCENT: usize = 40;
 
 /// The counters of client operations that the report of a run includes.
-const OPERATIONS: [RunEventCounter; 8] = [
-    RunEventCounter::AcknowledgedWrites,
-    RunEventCounter::RejectedWrites,
-    RunEventCounter::IndeterminateWrites,
-    RunEventCounter::RetriedWrites,
-    RunEventCounter::Reads,
-    RunEventCounter::FailedReads,
-    RunEventCounter::Requests,
-    RunEventCounter::FailedRequests,
+const OPERATIONS: [ChaosEventKind; 8] = [
+    ChaosEventKind::AcknowledgedWrites,
+    ChaosEventKind::RejectedWrites,
+    ChaosEventKind::IndeterminateWrites,
+    ChaosEventKind::RetriedWrites,
+    ChaosEventKind::Reads,
+    ChaosEventKind::FailedReads,
+    ChaosEventKind::Requests,
+    ChaosEventKind::FailedRequests,
 ];
 
 /// A node's resource usage over time.
@@ -81,12 +81,12 @@ struct ChaosRunReport<'a> {
     seed: u64,
     topology: &'a [TargetClusterNode],
     elapsed_us: u64,
-    rules: Vec<RuleResult>,
-    operations: RunEventCounts,
+    rules: Vec<InvariantCheckResult>,
+    operations: ChaosEventCounts,
     leader_changes: usize,
     faults: &'a [FaultRecord],
     gaps: Vec<RecoveryTimes>,
-    coverage: Vec<EventCoverage>,
+    coverage: Vec<RequiredEventCount>,
     /// The result of the packet capture that searched for secrets, if there was one.
     captured: Option<&'a PacketCaptureSummary>,
     expect: ScenarioExpectations,
@@ -97,7 +97,7 @@ struct ChaosRunReport<'a> {
 }
 
 /// Writes the report, prints its summary and returns its verdict.
-pub(super) fn write(campaign: &FaultInjectionCampaign, run: &ChaosRunResult) -> io::Result<RunVerdict> {
+pub(super) fn write(campaign: &FaultInjectionCampaign, run: &ChaosRunResult) -> io::Result<ChaosRunVerdict> {
     let scenario = &campaign.scenario;
     let level = match campaign.target {
         ClusterKind::Namespaces { .. } => "live, network namespaces",
@@ -108,9 +108,9 @@ pub(super) fn write(campaign: &FaultInjectionCampaign, run: &ChaosRunResult) -> 
         let violations = run.violations.iter().filter(|violation| violation.rule == rule);
         let evidence =
             violations.map(|violation| format!("{}: {}", millis(violation.at_us), violation.evidence));
-        RuleResult::new(rule, !run.untested.contains(&rule), evidence.collect())
+        InvariantCheckResult::new(rule, !run.untested.contains(&rule), evidence.collect())
     });
-    let covered = |label, count, required| EventCoverage {
+    let covered = |label, count, required| RequiredEventCount {
         label,
         count,
         required,
@@ -121,7 +121,7 @@ pub(super) fn write(campaign: &FaultInjectionCampaign, run: &ChaosRunResult) -> 
         covered("faults", run.injected().count() as u64, least_faults),
         covered(
             "writes acknowledged",
-            run.counts[RunEventCounter::AcknowledgedWrites],
+            run.counts[ChaosEventKind::AcknowledgedWrites],
             20,
         ),
     ];
@@ -160,11 +160,11 @@ impl ChaosRunReport<'_> {
             "{}: {injected} faults in {} s; {} writes acknowledged, {} of unknown outcome, {} reads; {} of {} requests answered; {} leader changes",
             self.head.verdict.description(),
             self.elapsed_us / 1_000_000,
-            counts[RunEventCounter::AcknowledgedWrites],
-            counts[RunEventCounter::IndeterminateWrites],
-            counts[RunEventCounter::Reads],
-            counts[RunEventCounter::Requests] - counts[RunEventCounter::FailedRequests],
-            counts[RunEventCounter::Requests],
+            counts[ChaosEventKind::AcknowledgedWrites],
+            counts[ChaosEventKind::IndeterminateWrites],
+            counts[ChaosEventKind::Reads],
+            counts[ChaosEventKind::Requests] - counts[ChaosEventKind::FailedRequests],
+            counts[ChaosEventKind::Requests],
             self.leader_changes,
         );
         for rule in &self.rules {
@@ -198,14 +198,14 @@ impl ChaosRunReport<'_> {
             format!(
                 "Operations: {} writes acknowledged, {} rejected, {} of unknown outcome, {} retried; {} \
                  reads, {} failed. Requests to services: {}, {} failed. Leader changes: {}.",
-                counts[RunEventCounter::AcknowledgedWrites],
-                counts[RunEventCounter::RejectedWrites],
-                counts[RunEventCounter::IndeterminateWrites],
-                counts[RunEventCounter::RetriedWrites],
-                counts[RunEventCounter::Reads],
-                counts[RunEventCounter::FailedReads],
-                counts[RunEventCounter::Requests],
-                counts[RunEventCounter::FailedRequests],
+                counts[ChaosEventKind::AcknowledgedWrites],
+                counts[ChaosEventKind::RejectedWrites],
+                counts[ChaosEventKind::IndeterminateWrites],
+                counts[ChaosEventKind::RetriedWrites],
+                counts[ChaosEventKind::Reads],
+                counts[ChaosEventKind::FailedReads],
+                counts[ChaosEventKind::Requests],
+                counts[ChaosEventKind::FailedRequests],
                 self.leader_changes
             ),
             markdown::covered(&self.coverage),

@@ -255,7 +255,7 @@ impl ScenarioService {
 
 /// The source of a service's image.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "ImageNameOrSource")]
+#[serde(try_from = "ScenarioImageField")]
 pub(super) enum ServiceImageSource {
     /// The image of `bulkhead-probe`, the built-in test web server.
     Probe,
@@ -270,22 +270,22 @@ pub(super) enum ServiceImageSource {
 /// The YAML forms of an image: a name, or a map with one source.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
-enum ImageNameOrSource {
+enum ScenarioImageField {
     Name(String),
     From(BTreeMap<String, String>),
 }
 
-impl TryFrom<ImageNameOrSource> for ServiceImageSource {
+impl TryFrom<ScenarioImageField> for ServiceImageSource {
     type Error = String;
 
-    fn try_from(syntax: ImageNameOrSource) -> Result<Self, Self::Error> {
+    fn try_from(syntax: ScenarioImageField) -> Result<Self, Self::Error> {
         const FORMS: &str = "use {stored: NAME} for an image in the cluster, {archive: FILE} for an OCI layout, or {binary: FILE} for a static binary";
         match syntax {
-            ImageNameOrSource::Name(name) if name == "probe" => Ok(Self::Probe),
-            ImageNameOrSource::Name(name) => {
+            ScenarioImageField::Name(name) if name == "probe" => Ok(Self::Probe),
+            ScenarioImageField::Name(name) => {
                 Err(format!("the only built-in image is probe, not '{name}': {FORMS}"))
             }
-            ImageNameOrSource::From(from) => match from.into_iter().collect::<Vec<_>>().as_slice() {
+            ScenarioImageField::From(from) => match from.into_iter().collect::<Vec<_>>().as_slice() {
                 [(kind, what)] if kind == "stored" => Ok(Self::Stored(what.clone())),
                 [(kind, what)] if kind == "archive" => Ok(Self::Archive(what.into())),
                 [(kind, what)] if kind == "binary" => Ok(Self::Binary(what.into())),

@@ -39,9 +39,9 @@ use super::record::{ChaosRunEventKind, ChaosRunRecorder, ClusterObservations};
 use super::scenario::ChaosScenario;
 use super::workload::list_all;
 use super::{progress, watch};
-use crate::report::RunVerdict;
+use crate::report::ChaosRunVerdict;
 use crate::settled::{CONVERGENCE_TIMEOUT, check_converged};
-use probe::Prober;
+use probe::HttpProber;
 use result::{RequestStats, StackRunResult};
 
 /// The interval between checks of whether the stack is ready.
@@ -49,7 +49,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A fault injection run against a user's stack.
 #[derive(Debug)]
-pub(crate) struct StackCampaign {
+pub(crate) struct StackChaosTest {
     pub(crate) target: ClusterKind,
     pub(crate) scenario: ChaosScenario,
     /// The flags of `bulkhead stack deploy` that select the stack's files.
@@ -66,13 +66,13 @@ pub(crate) struct StackCampaign {
     pub(crate) replay: String,
 }
 
-impl StackCampaign {
+impl StackChaosTest {
     /// Runs the scenario, prints its progress and its result, and writes the report.
     ///
     /// # Errors
     /// Fails if the stack cannot be tested, or if a signal interrupts the run. Every fault has then been reverted
     /// or is in the journal.
-    pub(crate) async fn run(&self) -> anyhow::Result<RunVerdict> {
+    pub(crate) async fn run(&self) -> anyhow::Result<ChaosRunVerdict> {
         self.validate()?;
         let mut journal = FaultUndoJournal::begin(&default_journal_dir())?;
         let stop = StopFlag::default();
@@ -94,9 +94,9 @@ impl StackCampaign {
             result.stack
         ));
         Ok(if result.has_passed() {
-            RunVerdict::Pass
+            ChaosRunVerdict::Pass
         } else {
-            RunVerdict::Violation
+            ChaosRunVerdict::Violation
         })
     }
 
@@ -127,7 +127,7 @@ impl StackCampaign {
         watch::start(&cluster, names, &record, &mut watchers)?;
         let (balancer, _tasks) = start_load_balancer(&cluster, &services, &record).await;
         let ports = published_ports(&services);
-        let prober = Prober::start(&self.probes, self.probe_timeout, balancer, ports, record.clone());
+        let prober = HttpProber::start(&self.probes, self.probe_timeout, balancer, ports, record.clone());
 
         let seed = self.scenario.seed;
         let mut driver =
@@ -228,7 +228,7 @@ impl StackCampaign {
         &self,
         driver: &mut LiveFaultInjector<'_>,
         stack: &str,
-        prober: &Prober,
+        prober: &HttpProber,
         stop: &StopFlag,
     ) -> anyhow::Result<Option<String>> {
         let rounds = scenarios::rounds(&self.scenario.schedule, &driver.cluster.nodes);
@@ -316,7 +316,7 @@ async fn start_load_balancer(
 async fn wait_until_ready(
     driver: &LiveFaultInjector<'_>,
     stack: &str,
-    prober: &Prober,
+    prober: &HttpProber,
     stop: &StopFlag,
 ) -> anyhow::Result<Option<String>> {
     let (deadline, since_us) = (Instant::now() + CONVERGENCE_TIMEOUT, driver.record.now_us());

@@ -45,7 +45,7 @@ impl NodeOutage {
 
 /// A change of the Raft term, as the run observed it.
 #[derive(Clone, Copy, Debug)]
-struct ObservedLeader {
+struct ObservedLeaderChange {
     node: usize,
     term: u64,
     since_us: u64,
@@ -59,7 +59,7 @@ pub(super) struct ExpectedFaultEffects<'a> {
     /// All node outages, except for periods in which a manager was unreachable too briefly to affect Raft.
     outages: Vec<NodeOutage>,
     /// The leaders, in the order of their terms.
-    leaders: Vec<ObservedLeader>,
+    leaders: Vec<ObservedLeaderChange>,
 }
 
 impl<'a> ExpectedFaultEffects<'a> {
@@ -85,13 +85,13 @@ impl<'a> ExpectedFaultEffects<'a> {
                 }
             }
         }
-        let mut leaders: Vec<ObservedLeader> = Vec::new();
+        let mut leaders: Vec<ObservedLeaderChange> = Vec::new();
         for event in &run.observed.events {
             if let ChaosRunEventKind::BecameLeader { node, term } = event.what
                 && leaders.last().is_none_or(|last| last.term < term)
             {
                 let since_us = event.at_us;
-                leaders.push(ObservedLeader { node, term, since_us });
+                leaders.push(ObservedLeaderChange { node, term, since_us });
             }
         }
         Self {
@@ -117,8 +117,8 @@ impl<'a> ExpectedFaultEffects<'a> {
 
     /// Returns a violation for each election that no injected fault explains.
     pub(super) fn needless_elections(&self) -> Vec<InvariantViolation> {
-        let name = |leader: ObservedLeader| &self.run.nodes[leader.node].name;
-        let violation = |pair: &[ObservedLeader]| {
+        let name = |leader: ObservedLeaderChange| &self.run.nodes[leader.node].name;
+        let violation = |pair: &[ObservedLeaderChange]| {
             let (old, new) = (pair[0], pair[1]);
             let from_us = new.since_us.saturating_sub(micros(self.timeouts.election));
             let lost_leader = |outage: &NodeOutage| outage.overlaps(from_us, new.since_us);

@@ -1,7 +1,7 @@
 //! The Markdown report: the tables common to all reports, and the page of a simulation.
 
-use super::{EventCoverage, RuleResult, RuleStatus, SimulationReport};
-use crate::counts::RunEventCounter;
+use super::{InvariantCheckResult, InvariantStatus, RequiredEventCount, SimulationReport};
+use crate::counts::ChaosEventKind;
 
 /// The number of violations listed per invariant. The JSON report has all of them.
 const MAX_EVIDENCE_LINES: usize = 20;
@@ -38,11 +38,11 @@ pub(super) fn page(document: &SimulationReport) -> Vec<String> {
         format!(
             "Operations: {} writes acknowledged, {} rejected, {} of unknown outcome; {} successful \
              conditional writes; {} reads.",
-            counts[RunEventCounter::AcknowledgedWrites],
-            counts[RunEventCounter::RejectedWrites],
-            counts[RunEventCounter::IndeterminateWrites],
-            counts[RunEventCounter::ConditionalWrites],
-            counts[RunEventCounter::Reads]
+            counts[ChaosEventKind::AcknowledgedWrites],
+            counts[ChaosEventKind::RejectedWrites],
+            counts[ChaosEventKind::IndeterminateWrites],
+            counts[ChaosEventKind::ConditionalWrites],
+            counts[ChaosEventKind::Reads]
         ),
     ];
     page.extend((!document.coverage.is_empty()).then(|| covered(&document.coverage)));
@@ -61,12 +61,12 @@ pub(super) fn page(document: &SimulationReport) -> Vec<String> {
 }
 
 /// Formats the table of invariants.
-pub(crate) fn rules(rules: &[RuleResult]) -> String {
-    let row = |rule: &RuleResult| {
+pub(crate) fn rules(rules: &[InvariantCheckResult]) -> String {
+    let row = |rule: &InvariantCheckResult| {
         let held = match rule.status {
-            RuleStatus::Pass => "yes",
-            RuleStatus::Fail => "**no**",
-            RuleStatus::Unknown => "not exercised",
+            InvariantStatus::Pass => "yes",
+            InvariantStatus::Fail => "**no**",
+            InvariantStatus::Unknown => "not exercised",
         };
         let mut evidence = rule.evidence[..rule.evidence.len().min(MAX_EVIDENCE_LINES)].join("<br>");
         if rule.evidence.len() > MAX_EVIDENCE_LINES {
@@ -78,8 +78,8 @@ pub(crate) fn rules(rules: &[RuleResult]) -> String {
 }
 
 /// Formats the Markdown table that shows which faults and operations a run covered.
-pub(crate) fn covered(coverage: &[EventCoverage]) -> String {
-    let row = |item: &EventCoverage| format!("{} | {} | {}", item.label, item.count, item.required);
+pub(crate) fn covered(coverage: &[RequiredEventCount]) -> String {
+    let row = |item: &RequiredEventCount| format!("{} | {} | {}", item.label, item.count, item.required);
     table("event | count | minimum", coverage.iter().map(row))
 }
 

@@ -16,8 +16,8 @@ use tokio::time::{sleep, timeout};
 use super::cluster::{SimProcess, SimRaftCluster};
 use super::record::Id;
 use super::rng::SimRng;
-use crate::check::{OperationOutcome, RegisterAction};
-use crate::counts::RunEventCounter;
+use crate::check::{OperationOutcome, ReadOrCompareAndSwap};
+use crate::counts::ChaosEventKind;
 use crate::history::WriteOutcome;
 use crate::rules::InvariantRule;
 
@@ -127,7 +127,7 @@ impl SimClient {
         // Simulate a lost response by retrying the request, which must not be applied twice.
         if self.rng.percent(5) && matches!(result, Ok(_) | Err(ProposeError::Unknown)) {
             sleep(self.rng.micros(1_000, 50_000)).await;
-            record.count(RunEventCounter::RetriedWrites);
+            record.count(ChaosEventKind::RetriedWrites);
             // Keep the first result if the retry fails.
             result = propose(at, bytes).await.or(result);
         }
@@ -146,7 +146,7 @@ impl SimClient {
                 format!("write {write_id:?} got {outcome:?}"),
             ),
             Err(ProposeError::Unknown | ProposeError::Stopped) => {
-                record.count(RunEventCounter::IndeterminateWrites)
+                record.count(ChaosEventKind::IndeterminateWrites)
             }
             Err(_) => record.history.record_rejection(&name),
         }
@@ -169,7 +169,7 @@ impl SimClient {
         };
         let (from, to) = (seen.map(|secret| secret.size.into()), value.into());
         let history = &self.cluster.record.history;
-        let action = RegisterAction::Swap { from, to };
+        let action = ReadOrCompareAndSwap::Swap { from, to };
         let called = history.now_us();
         let operation = history.lock().contended.record_call(number, called, action);
         let response = match propose(at, bytes).await {
@@ -214,7 +214,7 @@ impl SimClient {
         let Some(Ok(state)) = call_unless_paused(&at, applied).await else {
             return;
         };
-        record.count(RunEventCounter::Reads);
+        record.count(ChaosEventKind::Reads);
         if index.min(state.index()) < newest {
             let member = at.incarnation.member;
             let why =

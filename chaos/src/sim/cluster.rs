@@ -12,11 +12,11 @@ use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::{ClusterId, Method, NodeId};
 use bulkhead_raft::encryption::{DataKeys, FrameCipher};
 use bulkhead_raft::file_system::SimFileSystem;
-use bulkhead_raft::runtime::{BlockingExecutor, TaskPauseSwitch};
+use bulkhead_raft::runtime::{AsyncTaskPauseSwitch, BlockingExecutor};
 use bulkhead_raft::store::RaftStoreConfig;
-use bulkhead_raft::transport::{MemberIdentity, RaftClientFactory, RaftService, RollbackDetector};
+use bulkhead_raft::transport::{LogRollbackDetector, MemberIdentity, RaftClientFactory, RaftService};
 use bulkhead_raft::{
-    FatalReplicaError, RaftMemberInfo, RaftReplica, RaftTiming, ReconcileProgress, ReplicaConfig,
+    FatalReplicaError, RaftMemberInfo, RaftReplica, RaftTiming, ReplicaConfig, VoterReconcileProgress,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
@@ -24,12 +24,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Status};
 
 use super::SimulationPlan;
-use super::fault::StopMode;
+use super::fault::ProcessStopMode;
 use super::network::{AcceptAnyPeer, NetworkLinkFaults, SimTransport};
 use super::record::{LastObservedReplicaState, SimEventKind, SimRecorder, SimRunResult};
 use super::rng::SimRng;
 use super::world::SimClock;
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 
 /// The directory for the log and snapshots on each disk.
@@ -52,7 +52,7 @@ pub(super) struct SimProcess {
     pub(super) replica: RaftReplica,
     pub(super) service: RaftService,
     /// A gate that is closed while the process is paused. Incoming messages wait until it opens.
-    pub(super) gate: TaskPauseSwitch,
+    pub(super) gate: AsyncTaskPauseSwitch,
 }
 
 impl SimProcess {
@@ -75,7 +75,7 @@ impl SimProcess {
 pub(super) struct SimRaftMachine {
     pub(super) disk: SimFileSystem,
     /// A switch that stalls the simulated disk: while it is closed, no flush completes.
-    pub(super) stall: TaskPauseSwitch,
+    pub(super) stall: AsyncTaskPauseSwitch,
     incarnations: u64,
     pub(super) process: Option<Arc<SimProcess>>,
 }
@@ -139,7 +139,7 @@ impl SimRaftCluster {
                     sleep(Duration::from_millis(50)).await;
                 }
             }
-            while first.reconcile_voters(&desired).await == Ok(ReconcileProgress::Moved) {}
+            while first.reconcile_voters(&desired).await == Ok(VoterReconcileProgress::Moved) {}
         }
         self.record.note("all members are voters");
         Ok(())
@@ -148,7 +148,7 @@ impl SimRaftCluster {
     /// Stops every process and returns the report.
     pub(super) async fn finish(&self) -> SimRunResult {
         for id in self.ids() {
-            self.stop(id, StopMode::Killed).await;
+            self.stop(id, ProcessStopMode::Killed).await;
         }
         self.record.report()
     }
@@ -227,13 +227,13 @@ impl SimRaftCluster {
             member: id,
         };
         let cluster = self.clone();
-        let rollback_detector = RollbackDetector::default();
+        let rollback_detector = LogRollbackDetector::default();
         let transport = SimTransport {
             cluster,
             me: incarnation,
         };
         let network = RaftClientFactory::new(transport, binding, rollback_detector.clone());
-        let gate = TaskPauseSwitch::default();
+        let gate = AsyncTaskPauseSwitch::default();
         let parts = ReplicaConfig {
             store: RaftStoreConfig {
                 fs: Arc::new(machine.disk.mounted()),
@@ -307,25 +307,25 @@ impl SimRaftCluster {
                 record.violation(InvariantRule::NoPanic, format_args!("m{id}: consensus panicked"))
             }
             FatalReplicaError::Store(why) => {
-                record.count(RunEventCounter::DiskFailures);
+                record.count(ChaosEventKind::DiskFailures);
                 record.note(format_args!("m{id} stopped: {why}"));
             }
             FatalReplicaError::Stopped => {}
         }
-        self.stop(id, StopMode::Killed).await;
+        self.stop(id, ProcessStopMode::Killed).await;
     }
 
     /// Stops a machine's simulated process if it is running. If `how` is a power loss, the machine's disk is
     /// affected even if the process has already stopped.
-    pub(super) async fn stop(&self, id: u64, how: StopMode) {
+    pub(super) async fn stop(&self, id: u64, how: ProcessStopMode) {
         let machine = self.machines()[&id].clone();
         self.machines().entry(id).or_default().process = None;
         match how {
-            StopMode::Killed => {
+            ProcessStopMode::Killed => {
                 machine.disk.kill();
                 self.reset_connections(|client, server| client == id || server == id);
             }
-            StopMode::PowerLost => machine.disk.crash(&mut |count| self.crashes.below(count)),
+            ProcessStopMode::PowerLost => machine.disk.crash(&mut |count| self.crashes.below(count)),
         }
         machine.stall.open();
         if let Some(process) = machine.process {
@@ -340,7 +340,7 @@ impl SimRaftCluster {
     pub(super) async fn restart_all(self: &Arc<Self>) {
         for id in self.ids() {
             if self.process(id).is_none() {
-                self.stop(id, StopMode::Killed).await; // clears any disk fault
+                self.stop(id, ProcessStopMode::Killed).await; // clears any disk fault
                 self.boot(id).await;
             }
         }
@@ -358,7 +358,7 @@ impl SimRaftCluster {
         } else {
             ids.last()? + 1
         };
-        self.stop(lost, StopMode::PowerLost).await;
+        self.stop(lost, ProcessStopMode::PowerLost).await;
         // Keep counting incarnations, so that a leftover task of the lost machine is not mistaken for the new
         // one.
         let incarnations = self.machines().remove(&lost)?.incarnations;

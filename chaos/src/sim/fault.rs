@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::record::{SimEventKind, SimRecorder};
 use super::rng::SimRng;
-use super::{PartitionTopology, SimulationLevel};
+use super::{PartitionTopology, SimulationScope};
 
 /// A kind of fault that the simulation injects, or an action that reverts earlier faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
@@ -317,7 +317,7 @@ impl SimFault {
 
 /// The way in which a process stops.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum StopMode {
+pub(crate) enum ProcessStopMode {
     /// The process is killed. Everything it wrote survives, synced or not.
     Killed,
     /// The machine loses power. Any part of the unsynced data is lost, and so is every task.
@@ -353,11 +353,11 @@ impl InjectedFault {
         }
         let rng = SimRng::new(plan.seed, FAULT_RNG_BASE + u64::from(number));
         let weighted = |kind: &FaultKind| match plan.level {
-            SimulationLevel::Core => repeat_n(kind.fault, kind.weights.0),
-            SimulationLevel::Wire => repeat_n(kind.fault, kind.weights.1),
+            SimulationScope::Core => repeat_n(kind.fault, kind.weights.0),
+            SimulationScope::Wire => repeat_n(kind.fault, kind.weights.1),
         };
         let mut fault = rng.pick(&Vec::from_iter(KINDS.iter().flat_map(weighted)))?;
-        if plan.level == SimulationLevel::Core
+        if plan.level == SimulationScope::Core
             && SimRng::new(plan.seed, HOSTILE_RNG_BASE + u64::from(number)).percent(HOSTILE_PERCENT)
         {
             fault = SimFault::Hostile;

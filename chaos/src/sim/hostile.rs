@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::cluster::{CLUSTER, EPOCH, SimRaftCluster};
 use super::network::SimTransport;
 use super::rng::SimRng;
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 
 /// A Raft log index beyond the end of every simulated log. A forged message that refers to a higher index
 /// cannot truncate any entries.
@@ -158,7 +158,7 @@ impl MaliciousRaftMember {
                 .cluster
                 .record
                 .trace(|| format!("m{from} sends a forged message to m{to}: {result:?}"));
-            transport.cluster.record.count(RunEventCounter::HostileMessages);
+            transport.cluster.record.count(ChaosEventKind::HostileMessages);
         }
     }
 

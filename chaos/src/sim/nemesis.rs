@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_raft::file_system::DiskFault;
-use bulkhead_raft::runtime::TaskPauseSwitch;
+use bulkhead_raft::runtime::AsyncTaskPauseSwitch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::cluster::SimRaftCluster;
-use super::fault::{InjectedFault, SimFault, StopMode};
+use super::fault::{InjectedFault, ProcessStopMode, SimFault};
 use super::hostile::MaliciousRaftMember;
 use super::network::NetworkLinkFaults;
 use super::rng::SimRng;
 use super::shape::{PartitionTopology, pairs, split};
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 
 /// The fault injector for simulations of only Raft replicas.
 pub(super) struct FaultInjector {
@@ -52,21 +52,21 @@ impl FaultInjector {
         }
         match (fault, target) {
             (SimFault::Split, _) => {
-                record.count(RunEventCounter::Partitions);
+                record.count(ChaosEventKind::Partitions);
                 cluster.links().cut = split(&cluster.ids(), &rng);
             }
             (SimFault::Swizzle, _) => drop(self.ongoing.spawn(swizzle(cluster.clone(), rng))),
             (SimFault::DegradeNetwork, _) => cluster.links().storm = true,
             (SimFault::Heal, _) => self.heal(),
             (SimFault::Kill | SimFault::KillLeader, Some(id)) => {
-                self.stop_process(id, StopMode::Killed).await
+                self.stop_process(id, ProcessStopMode::Killed).await
             }
-            (SimFault::PowerLoss, Some(id)) => self.stop_process(id, StopMode::PowerLost).await,
+            (SimFault::PowerLoss, Some(id)) => self.stop_process(id, ProcessStopMode::PowerLost).await,
             (SimFault::ClusterPowerLoss, _) => {
-                record.count(RunEventCounter::ClusterPowerLosses);
+                record.count(ChaosEventKind::ClusterPowerLosses);
                 // Include machines whose process is down, because their unsynced data is lost too.
                 for id in cluster.ids() {
-                    self.stop_process(id, StopMode::PowerLost).await;
+                    self.stop_process(id, ProcessStopMode::PowerLost).await;
                 }
                 cluster.restart_all().await; // all together, as after a site-wide outage
             }
@@ -74,14 +74,14 @@ impl FaultInjector {
             (SimFault::Pause | SimFault::PauseLeader, Some(id)) => {
                 let length = rng.micros(200_000, 3_000_000);
                 record.note(format_args!("m{id} is paused for {} ms", length.as_millis()));
-                record.count(RunEventCounter::Pauses);
+                record.count(ChaosEventKind::Pauses);
                 let gate = cluster.process(id).map(|process| process.gate.clone());
                 self.close_gate_for(gate.unwrap_or_default(), length);
             }
             (SimFault::DiskStall, Some(id)) => {
                 let length = rng.micros(1_000_000, 10_000_000);
                 record.note(format_args!("m{id}: no flush for {} ms", length.as_millis()));
-                record.count(RunEventCounter::DiskStalls);
+                record.count(ChaosEventKind::DiskStalls);
                 self.close_gate_for(cluster.machines()[&id].stall.clone(), length);
             }
             (SimFault::DiskError, Some(id)) => self.break_disk(id, DiskFault::WriteError, &rng),
@@ -89,7 +89,7 @@ impl FaultInjector {
             (SimFault::DiskLost, Some(id)) => {
                 if let Some(new) = cluster.replace(id).await {
                     record.note(format_args!("m{id} is lost with its disk and replaced by m{new}"));
-                    record.count(RunEventCounter::Replacements);
+                    record.count(ChaosEventKind::Replacements);
                 }
             }
             // At most one hostile member at a time.
@@ -104,7 +104,7 @@ impl FaultInjector {
             }
             (SimFault::TransferLeadership, _) => {
                 if let Some(leader) = leader {
-                    record.count(RunEventCounter::LeadershipTransfers);
+                    record.count(ChaosEventKind::LeadershipTransfers);
                     leader.replica.transfer_leadership(None).await;
                 }
             }
@@ -124,7 +124,7 @@ impl FaultInjector {
         }
     }
 
-    fn close_gate_for(&mut self, gate: TaskPauseSwitch, length: Duration) {
+    fn close_gate_for(&mut self, gate: AsyncTaskPauseSwitch, length: Duration) {
         gate.close();
         self.ongoing.spawn(async move {
             sleep(length).await;
@@ -132,7 +132,7 @@ impl FaultInjector {
         });
     }
 
-    async fn stop_process(&self, id: u64, how: StopMode) {
+    async fn stop_process(&self, id: u64, how: ProcessStopMode) {
         self.cluster.record.record_stop(&format!("m{id}"), how);
         self.cluster.stop(id, how).await;
     }
@@ -157,7 +157,7 @@ pub(super) fn partition(
     rng.shuffle(&mut members);
     members.sort_by_key(|id| Some(*id) != first);
     cluster.record.note(format_args!("{shape:?} of {members:?}"));
-    cluster.record.count(RunEventCounter::Partitions);
+    cluster.record.count(ChaosEventKind::Partitions);
     cluster.links().cut = shape.cuts(&members);
 }
 
@@ -166,7 +166,7 @@ async fn swizzle(cluster: Arc<SimRaftCluster>, rng: SimRng) {
     let mut links = pairs(&cluster.ids(), |one, other| one < other);
     rng.shuffle(&mut links);
     links.truncate(1 + rng.below(links.len().max(1)));
-    cluster.record.count(RunEventCounter::Partitions);
+    cluster.record.count(ChaosEventKind::Partitions);
     for clogged in [true, false] {
         for link @ (one, other) in &links {
             sleep(rng.micros(20_000, 200_000)).await;

@@ -26,7 +26,7 @@ use tonic::{Code, Extensions, Status};
 use super::cluster::{ProcessIncarnation, SimRaftCluster};
 use super::hostile::MaliciousRaftMember;
 use super::rng::SimRng;
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 
 /// The percentage of Raft append messages sent during a partition that are delivered after the partition
@@ -146,7 +146,7 @@ impl SimTransport {
                     .process(to.member)
                     .filter(|process| process.incarnation == to)
                 {
-                    self.cluster.record.count(RunEventCounter::DelayedMessages);
+                    self.cluster.record.count(ChaosEventKind::DelayedMessages);
                     process.gate.clone().wait_until_open().await;
                     let _ignored = process.deliver(Method::RaftAppend, append).await; // the caller has given up
                 }
@@ -222,7 +222,7 @@ impl RaftTransport for SimTransport {
             let responses = process.service.serve(method, Extensions::new(), requests.boxed());
             let responses = responses.await;
             if method == Method::RaftInstallSnapshot && responses.is_ok() {
-                transport.cluster.record.count(RunEventCounter::SnapshotsSent);
+                transport.cluster.record.count(ChaosEventKind::SnapshotsSent);
             }
             let responses = responses.unwrap_or_else(|rejection| stream::iter([Err(rejection)]).boxed());
             let from = process.incarnation;

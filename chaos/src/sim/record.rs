@@ -13,9 +13,9 @@ use bulkhead_raft::state::State;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-use super::fault::{SimFault, StopMode};
-use super::{SimulationLevel, SimulationPlan};
-use crate::counts::{RunEventCounter, RunEventCounts};
+use super::fault::{ProcessStopMode, SimFault};
+use super::{SimulationPlan, SimulationScope};
+use crate::counts::{ChaosEventCounts, ChaosEventKind};
 use crate::history::SharedClientHistory;
 use crate::rules::{InvariantRule, InvariantViolation};
 
@@ -28,7 +28,7 @@ pub(crate) struct SimRunResult {
     /// The invariant violations found in the simulation run.
     pub(crate) violations: Vec<InvariantViolation>,
     /// The number of events of each kind, which shows what the run covered.
-    pub(crate) counts: RunEventCounts,
+    pub(crate) counts: ChaosEventCounts,
     /// The lines of the simulation's trace, in chronological order.
     pub(crate) lines: Vec<String>,
     /// The timeline events, in order.
@@ -142,7 +142,7 @@ impl SimRecorder {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn count(&self, counter: RunEventCounter) {
+    pub(crate) fn count(&self, counter: ChaosEventKind) {
         self.history.count(counter);
     }
 
@@ -187,11 +187,11 @@ impl SimRecorder {
     }
 
     /// Records that a fault stopped a machine's process.
-    pub(crate) fn record_stop(&self, machine: &str, how: StopMode) {
+    pub(crate) fn record_stop(&self, machine: &str, how: ProcessStopMode) {
         self.note(format_args!("{machine}: {how:?}"));
         self.count(match how {
-            StopMode::Killed => RunEventCounter::Kills,
-            StopMode::PowerLost => RunEventCounter::PowerLosses,
+            ProcessStopMode::Killed => ChaosEventKind::Kills,
+            ProcessStopMode::PowerLost => ChaosEventKind::PowerLosses,
         });
     }
 
@@ -263,7 +263,7 @@ impl SimRecorder {
         let (index, digest) = (state.index(), state.digest());
         let mut inner = self.inner();
         // Wire-level states contain keys and signatures, which differ between runs.
-        if self.plan.level == SimulationLevel::Core {
+        if self.plan.level == SimulationScope::Core {
             inner.hash.update(index.to_be_bytes());
             inner.hash.update(digest);
         }
@@ -288,7 +288,7 @@ impl SimRecorder {
         self.event(SimEventKind::BecameLeader { member, term });
         let first = self.inner().leaders.insert(term, member);
         match first {
-            None => self.count(RunEventCounter::Terms),
+            None => self.count(ChaosEventKind::Terms),
             Some(first) if first == member => {}
             Some(first) => self.violation(
                 InvariantRule::OneLeaderPerTerm,
@@ -313,7 +313,7 @@ impl SimRecorder {
         self.history
             .lock()
             .counts
-            .count(RunEventCounter::WatchEvents, changes.len() as u64);
+            .count(ChaosEventKind::WatchEvents, changes.len() as u64);
         let mut by_index: BTreeMap<u64, Vec<(Id, u64)>> = BTreeMap::new();
         for (index, id, version) in changes {
             by_index.entry(*index).or_default().push((*id, *version));
@@ -333,7 +333,7 @@ impl SimRecorder {
     /// Records a successful compare-and-swap on one version of an object, and checks that no other
     /// compare-and-swap succeeded on the same version.
     pub(super) fn record_swap(&self, object: usize, version: u64) {
-        self.count(RunEventCounter::ConditionalWrites);
+        self.count(ChaosEventKind::ConditionalWrites);
         let first = self.inner().swaps.insert((object, version));
         if !first {
             let why = format!("two conditional writes on version {version} succeeded");
@@ -346,9 +346,9 @@ impl SimRecorder {
         let mut data = self.history.lock();
         let summary = data.contended.check();
         data.counts
-            .count(RunEventCounter::LinearizedOperations, summary.checked);
+            .count(ChaosEventKind::LinearizedOperations, summary.checked);
         data.counts
-            .count(RunEventCounter::InconclusiveChecks, summary.inconclusive);
+            .count(ChaosEventKind::InconclusiveChecks, summary.inconclusive);
         drop(data);
         for violation in summary.violations {
             self.violation(violation.rule, violation.evidence);

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use super::sweep::sweep;
-use super::{PartitionTopology, SimulationLevel, SimulationPlan, flood, partition};
-use crate::counts::{RunEventCounter, RunEventCounts};
-use crate::report::EventCoverage;
+use super::{PartitionTopology, SimulationPlan, SimulationScope, flood, partition};
+use crate::counts::{ChaosEventCounts, ChaosEventKind};
+use crate::report::RequiredEventCount;
 
 /// Runs one simulation per seed at `level`. Asserts that no simulation violates an invariant, and that every
 /// kind of fault occurs in at least one. The environment variable named `variable` overrides the seed range,
 /// as `from..to`.
 #[expect(clippy::disallowed_methods, reason = "a test-only setting")]
 pub(crate) fn assert_seeds_pass(
-    level: SimulationLevel,
+    level: SimulationScope,
     seeds: u64,
     variable: &str,
     plan: fn(u64) -> SimulationPlan,
@@ -23,7 +23,7 @@ pub(crate) fn assert_seeds_pass(
         None => 0..seeds,
     };
     let runs = seeds.end - seeds.start;
-    let (mut total, mut failures) = (RunEventCounts::default(), Vec::new());
+    let (mut total, mut failures) = (ChaosEventCounts::default(), Vec::new());
     let jobs = std::thread::available_parallelism().map_or(2, usize::from).min(4);
     sweep(
         seeds,
@@ -41,7 +41,7 @@ pub(crate) fn assert_seeds_pass(
     );
     assert!(failures.is_empty(), "seeds failed: {failures:?}");
     println!("{total:?}");
-    for EventCoverage {
+    for RequiredEventCount {
         label,
         count,
         required,
@@ -58,7 +58,7 @@ pub(crate) fn assert_seeds_pass(
 #[test]
 fn raft_simulations_pass_and_cover_every_fault() {
     assert_seeds_pass(
-        SimulationLevel::Core,
+        SimulationScope::Core,
         60,
         "BULKHEAD_SEEDS",
         SimulationPlan::for_core,
@@ -115,7 +115,7 @@ fn raft_log_purge_under_load_never_removes_unapplied_entries() {
         assert!(report.violations.is_empty(), "{}", report.explain());
         // Several snapshots, each with a purge.
         assert!(
-            report.counts[RunEventCounter::AcknowledgedWrites] > 300,
+            report.counts[ChaosEventKind::AcknowledgedWrites] > 300,
             "{:?}",
             report.counts
         );

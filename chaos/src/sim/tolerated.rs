@@ -9,11 +9,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::REPLICA_CONVERGENCE_TIMEOUT;
 use super::client::SimClient;
 use super::cluster::{SimProcess, SimRaftCluster};
-use super::fault::StopMode;
+use super::fault::ProcessStopMode;
 use super::network::NetworkLinkFaults;
 use super::rng::SimRng;
 use super::shape::PartitionTopology;
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 
 /// The first id of the random number streams for faults that the cluster must tolerate without an election.
@@ -32,7 +32,7 @@ const MAX_SILENT_FAILOVER: Duration = Duration::from_secs(2);
 
 /// A fault that the cluster must tolerate without electing a new leader.
 #[derive(Clone, Copy, Debug)]
-enum FaultWithoutElection {
+enum LeaderPreservingFault {
     /// Every link has a round-trip time of 300 ms and loses 1% of the packets.
     LongDistance,
     PauseLeader,
@@ -114,7 +114,7 @@ struct FaultToleranceTest<'a> {
 impl FaultToleranceTest<'_> {
     /// Injects a random fault that must cause no election, and then reverts it.
     async fn tolerate(&mut self, number: u32, rng: &SimRng) {
-        use FaultWithoutElection::{
+        use LeaderPreservingFault::{
             CutFollower, LongDistance, PauseFollower, PauseLeader, RejectFollower, ResetConnections,
         };
         let cluster = self.cluster;
@@ -137,7 +137,7 @@ impl FaultToleranceTest<'_> {
         cluster.record.note(format_args!(
             "fault {number}: {fault:?} (leader m{leader}, follower m{id})"
         ));
-        cluster.record.count(RunEventCounter::ToleratedFaults);
+        cluster.record.count(ChaosEventKind::ToleratedFaults);
         match fault {
             LongDistance => cluster.links().long_distance = true,
             PauseLeader => {
@@ -201,7 +201,7 @@ impl FaultToleranceTest<'_> {
         let start = Instant::now();
         let limit = match failure {
             LeaderFailure::Killed => {
-                cluster.stop(old, StopMode::Killed).await;
+                cluster.stop(old, ProcessStopMode::Killed).await;
                 MAX_REFUSED_FAILOVER
             }
             LeaderFailure::Rejected => {

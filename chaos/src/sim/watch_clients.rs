@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::cluster::SimRaftCluster;
 use super::record::{Id, SimRecorder};
 use super::rng::SimRng;
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 
 /// The version that stands for a deleted object.
@@ -58,7 +58,7 @@ fn check_events(
     let from = before.index();
     let to = state.index();
     let Ok(events) = replica.events_since(from) else {
-        record.count(RunEventCounter::WatchRelists);
+        record.count(ChaosEventKind::WatchRelists);
         return Ok(());
     };
     let mut last = from + 1;

@@ -27,7 +27,7 @@ use super::machines::SimDaemonMachine;
 use super::outage::WorkerOutage;
 use super::{PORT, image};
 use crate::client::{ControlApiClient, IMAGE, RPC_TIMEOUT, WriteRequestOutcome, create_registers};
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 use crate::settled::{self, CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, is_running, tasks_of};
 use crate::sim::record::SimRecorder;
@@ -343,7 +343,7 @@ async fn drain(context: &SimAdminContext, client: &mut ControlApiClient) {
     if let Some(worker) = client.rng.pick(&workers)
         && client.set_availability(worker, Availability::Drain).await
     {
-        context.record.count(RunEventCounter::WorkerFaults);
+        context.record.count(ChaosEventKind::WorkerFaults);
         context.record.note(format_args!("{worker} is drained"));
     }
 }
@@ -354,7 +354,7 @@ async fn rotate(context: Rc<SimAdminContext>, mut client: ControlApiClient) {
         context.random_delay(&client).await;
         if client.rotate().await {
             context.record.note("the root is rotated");
-            context.record.count(RunEventCounter::Rotations);
+            context.record.count(ChaosEventKind::Rotations);
         }
     }
 }
@@ -471,7 +471,7 @@ async fn check_convergence(context: &SimAdminContext, client: &mut ControlApiCli
     match last {
         Ok(()) => {
             context.record.note("the desired tasks are running");
-            context.record.count(RunEventCounter::ConvergenceChecks);
+            context.record.count(ChaosEventKind::ConvergenceChecks);
         }
         Err((rule, why)) => context
             .record
@@ -491,7 +491,7 @@ async fn check_desired_state(
     let services = [SERVICE, PINNED].map(str::to_owned);
     let replicas = spec.replicas as usize + 1;
     let tasks = settled::check_converged(&mut client.managers, &services, replicas).await?;
-    let rotated = context.record.history.lock().counts[RunEventCounter::Rotations] > 0;
+    let rotated = context.record.history.lock().counts[ChaosEventKind::Rotations] > 0;
     if let Ok(mut control) = client.managers.control(0)
         && let Ok(status) = status(&mut control).await
         && rotated

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
 
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 use crate::sim::record::SimRecorder;
 
@@ -20,7 +20,7 @@ pub(super) fn check(older: &State, state: &State, record: &SimRecorder) {
             && let Some(node) =
                 ObjectKey::parse(Kind::Node, &task.node_id).and_then(|key| state.one::<Node>(key))
         {
-            record.count(RunEventCounter::AssignedTasks);
+            record.count(ChaosEventKind::AssignedTasks);
             // If the node has changed since, its state at assignment time is unknown.
             if node.version() <= older.index()
                 && let Some(why) = ineligibility_reason(state, task, node)

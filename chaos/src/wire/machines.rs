@@ -13,7 +13,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinRequest, Role};
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::file_system::{FileSystem as _, SimFileSystem};
-use bulkhead_raft::runtime::{BlockingExecutor, TaskPauseSwitch};
+use bulkhead_raft::runtime::{AsyncTaskPauseSwitch, BlockingExecutor};
 use bulkhead_worker::daemon as worker;
 use bulkhead_worker::daemon::config::WorkerConfig;
 use tokio::sync::watch;
@@ -138,7 +138,7 @@ impl SimDaemonMachine {
             entropy: Arc::new(SimRng::new(seed, 3)),
             fs: Arc::new(self.disk.mounted()),
             blocking: BlockingExecutor::Inline,
-            log: plan.log_options(seed, TaskPauseSwitch::default()),
+            log: plan.log_options(seed, AsyncTaskPauseSwitch::default()),
             timing: plan.timing(),
             consensus: manager::ConsensusRuntime::default(),
             observer: Some(ReplicaObserver(Arc::new(move |replica| {

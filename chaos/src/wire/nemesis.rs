@@ -7,8 +7,8 @@ use bulkhead_raft::file_system::DiskFault;
 
 use super::machines::{ProcessState, SimDaemonMachine};
 use super::{DaemonSimulation, MAX_LATENCY};
-use crate::counts::RunEventCounter;
-use crate::sim::fault::{FaultScope, InjectedFault, SimFault, StopMode};
+use crate::counts::ChaosEventKind;
+use crate::sim::fault::{FaultScope, InjectedFault, ProcessStopMode, SimFault};
 use crate::sim::shape::split;
 
 /// The maximum message latency while a fault makes the simulated network slow.
@@ -44,14 +44,14 @@ impl DaemonSimulation<'_> {
             (SimFault::Split | SimFault::DelayMessages, _) => self.cut(fault, split(&all, &rng)),
             (SimFault::Heal, _) => self.heal(),
             (SimFault::Kill | SimFault::KillLeader | SimFault::KillWorker, Some(victim)) => {
-                self.stop(victim, StopMode::Killed)
+                self.stop(victim, ProcessStopMode::Killed)
             }
             (SimFault::PowerLoss | SimFault::WorkerPowerLoss, Some(victim)) => {
-                self.stop(victim, StopMode::PowerLost)
+                self.stop(victim, ProcessStopMode::PowerLost)
             }
             (SimFault::ClusterPowerLoss, _) => {
                 for manager in machines.iter().filter(|machine| machine.is_manager()) {
-                    self.stop(manager, StopMode::PowerLost);
+                    self.stop(manager, ProcessStopMode::PowerLost);
                 }
                 self.restart(|_| true); // all together, as after a site-wide outage
             }
@@ -61,7 +61,7 @@ impl DaemonSimulation<'_> {
             (SimFault::DiskFull, Some(victim)) => break_disk(victim, DiskFault::Full),
             (SimFault::TaskExit, Some(victim)) => {
                 if let Some(task) = rng.pick(&victim.sandbox.running()) {
-                    record.count(RunEventCounter::WorkerFaults);
+                    record.count(ChaosEventKind::WorkerFaults);
                     victim.sandbox.end(&task, ExitCause::Code(1));
                 }
             }
@@ -73,7 +73,7 @@ impl DaemonSimulation<'_> {
     /// Drops the messages on the given network links, or delays them until the network is repaired, depending
     /// on `fault`.
     fn cut(&self, fault: SimFault, links: Vec<(&str, &str)>) {
-        self.context.record.count(RunEventCounter::Partitions);
+        self.context.record.count(ChaosEventKind::Partitions);
         for (from, to) in links {
             match fault {
                 SimFault::DelayMessages => self.sim.hold(from, to),
@@ -83,20 +83,20 @@ impl DaemonSimulation<'_> {
     }
 
     /// Stops a daemon if it is running.
-    fn stop(&mut self, machine: &SimDaemonMachine, how: StopMode) {
+    fn stop(&mut self, machine: &SimDaemonMachine, how: ProcessStopMode) {
         if machine.state.get() != ProcessState::Running {
             return;
         }
         self.context.record.record_stop(&machine.name, how);
         if !machine.is_manager() {
-            self.context.record.count(RunEventCounter::WorkerFaults);
+            self.context.record.count(ChaosEventKind::WorkerFaults);
         }
         self.sim.crash(machine.name.as_str());
         self.take_down(machine, ProcessState::Killed);
         let _ignored = machine.exit_reason.take(); // it may have exited in the same tick
         match how {
-            StopMode::Killed => machine.disk.crash(&mut |_| 1), // everything written survives
-            StopMode::PowerLost => {
+            ProcessStopMode::Killed => machine.disk.crash(&mut |_| 1), // everything written survives
+            ProcessStopMode::PowerLost => {
                 machine.disk.crash(&mut |count| self.crashes.below(count));
                 machine.sandbox.lose_power();
             }

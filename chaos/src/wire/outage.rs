@@ -12,7 +12,7 @@ use bulkhead_proto::wire::{NodeStatus, Service, Task};
 
 use super::admin::PINNED;
 use super::{DaemonSimulation, MAX_LATENCY, MIN_LATENCY};
-use crate::counts::RunEventCounter;
+use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 use crate::sim::SimulationPlan;
 use crate::sim::rng::SimRng;
@@ -72,7 +72,7 @@ impl DaemonSimulation<'_> {
         // TCP delivers the held segments after the outage. Dropped segments break the connection.
         let (duration, holds) = (rng.micros(5_000_000, 7_000_000), rng.percent(50));
         record.note(format_args!("{VICTIM} is cut off for {duration:?} ({outage:?})"));
-        record.count(RunEventCounter::WorkerFaults);
+        record.count(ChaosEventKind::WorkerFaults);
         for manager in managers.iter().copied() {
             if outage == WorkerOutage::Short {
                 self.sim.set_link_latency(VICTIM, manager, DISTANT_LATENCY);

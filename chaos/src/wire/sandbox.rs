@@ -8,10 +8,10 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bulkhead_launcher_client::{LauncherCall, LauncherResponse};
+use bulkhead_launcher_client::{LauncherResponse, QueuedLauncherRequest};
 use bulkhead_launcher_protocol::message::{
     DiffId, ExitCause, ExitRecord, HostInfo, LauncherError, LauncherErrorCode, LauncherEvent, LauncherReply,
-    LayerRecord, Request, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
+    Request, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus, UnpackedLayerMetadata,
 };
 use bulkhead_platform::environment::Clock;
 use tokio::io::AsyncReadExt as _;
@@ -27,7 +27,7 @@ pub(super) struct SimTaskLauncher(Arc<Mutex<SimTaskLauncherState>>);
 #[derive(Default)]
 struct SimTaskLauncherState {
     tasks: BTreeMap<TaskId, SimTask>,
-    layers: BTreeMap<DiffId, LayerRecord>,
+    layers: BTreeMap<DiffId, UnpackedLayerMetadata>,
     /// The channel to the currently running worker daemon.
     events: Option<Sender<LauncherEvent>>,
     pids: u32,
@@ -47,7 +47,7 @@ impl SimTaskLauncher {
     /// Serves a worker daemon's requests until it exits.
     pub(super) async fn serve(
         self,
-        mut calls: Receiver<LauncherCall>,
+        mut calls: Receiver<QueuedLauncherRequest>,
         events: Sender<LauncherEvent>,
     ) -> io::Result<()> {
         self.inner().events = Some(events);
@@ -173,8 +173,8 @@ impl SimTaskLauncher {
 }
 
 impl SimTaskLauncherState {
-    fn unpack(&mut self, diff_id: DiffId) -> LayerRecord {
-        let record = LayerRecord {
+    fn unpack(&mut self, diff_id: DiffId) -> UnpackedLayerMetadata {
+        let record = UnpackedLayerMetadata {
             diff_id: diff_id.clone(),
             tree_digest: "0".repeat(64),
             entries: 0,

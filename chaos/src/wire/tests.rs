@@ -1,7 +1,7 @@
 //! Seed sweeps at the wire level.
 
 use crate::sim::tests::assert_seeds_pass;
-use crate::sim::{SimulationLevel, SimulationPlan};
+use crate::sim::{SimulationPlan, SimulationScope};
 
 #[test]
 fn simulation_with_the_same_seed_produces_the_same_trace() {
@@ -13,7 +13,7 @@ fn simulation_with_the_same_seed_produces_the_same_trace() {
 #[test]
 fn simulations_of_complete_daemons_violate_no_invariant() {
     assert_seeds_pass(
-        SimulationLevel::Wire,
+        SimulationScope::Wire,
         10,
         "BULKHEAD_WIRE_SEEDS",
         SimulationPlan::small,

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_platform::unix_socket::{self, DialError, SocketError};
 
 use crate::client::context::reorder;
@@ -531,7 +531,11 @@ fn endpoints(
 ) -> Result<Vec<ManagerEndpoint>, CliError> {
     let endpoint = |address: String| {
         let help = "correct the context's list of managers, or log in again";
-        let channel = tls::channel(credential.identity(), &address, ExpectedServer::AnyManager);
+        let channel = tls::channel(
+            credential.identity(),
+            &address,
+            ExpectedServerIdentity::AnyManager,
+        );
         let channel = channel.or_cli_error(Code::Unreachable, &address, help)?;
         Ok(ManagerEndpoint { address, channel })
     };

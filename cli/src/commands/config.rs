@@ -12,12 +12,12 @@ use crate::app::CliInvocation;
 use crate::args::field;
 use crate::args::parsers::file_name;
 use crate::client::connection::{ApiConnection, Control};
-use crate::commands::owner::{OwnedName, OwnerArgs};
+use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::commands::secret::{VALUE_HEADERS, read_bounded, value_cells};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
+use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
 
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
@@ -37,7 +37,7 @@ pub(crate) enum ConfigCommand {
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
         #[command(flatten)]
-        owner: OwnerArgs,
+        owner: OwnerStackArgs,
         /// Expand placeholders such as {{.Task.Slot}}, {{.Service.Name}} and {{env "NAME"}} for each task
         #[arg(long)]
         template: bool,
@@ -81,7 +81,7 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
         } => {
             let value = content(&file)?;
             let mut connection = app.connect()?;
-            let OwnedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
+            let StackScopedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
             let new = CreateConfigRequest {
                 name,
                 value,
@@ -123,7 +123,14 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
         }
         ConfigCommand::Inspect(args) => resource::inspect::<Config>(app, &args.selectors).await?,
         ConfigCommand::Rm(args) => {
-            resource::rm(app, Config::ABOUT, &args.selectors, false, RemovalOutput::ById).await?
+            resource::rm(
+                app,
+                Config::ABOUT,
+                &args.selectors,
+                false,
+                RemoveCommandOutputFormat::ById,
+            )
+            .await?
         }
     }
     Ok(Exit::Done)

@@ -14,8 +14,8 @@ use crate::client::key::KeyFileSummary;
 use crate::client::passphrase::Passphrase;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::trust::pin::TrustPin;
-use crate::trust::remote::RemoteRepository;
+use crate::trust::pin::PinnedTrustMetadata;
+use crate::trust::remote::RemoteTufRepository;
 
 /// Subcommands of `context`.
 #[derive(Debug, Subcommand)]
@@ -84,7 +84,7 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
         }
         ContextCommand::Export => {
             let credential = app.credential()?;
-            let pin = TrustPin::of_credential(&app.environment.config, &credential)?;
+            let pin = PinnedTrustMetadata::of_credential(&app.environment.config, &credential)?;
             Box::pin(export(app, credential, pin)).await?;
         }
         ContextCommand::Passphrase {
@@ -125,7 +125,7 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
 pub(super) async fn export(
     app: &mut CliInvocation<'_>,
     credential: Arc<ClientCredential>,
-    pin: TrustPin,
+    pin: PinnedTrustMetadata,
 ) -> Result<(), CliError> {
     let mut connection = ApiConnection::with_credential(credential.clone())?;
     let members = connection.status().await?.members;
@@ -133,12 +133,12 @@ pub(super) async fn export(
     let mut addresses = connection.addresses();
     addresses.retain(|address| !members.contains(address));
     addresses.extend(members.into_iter().filter(|address| !address.is_empty()));
-    let remote = match Box::pin(RemoteRepository::open_with(connection, pin)).await {
+    let remote = match Box::pin(RemoteTufRepository::open_with(connection, pin)).await {
         // A user with a role such as `backup` cannot read the trust metadata, and signs nothing.
         Err(error) if matches!(error.code(), Code::Denied | Code::NotReady) => None,
         remote => Some(remote?),
     };
-    let trust_root = remote.as_ref().and_then(RemoteRepository::key_holders_root);
+    let trust_root = remote.as_ref().and_then(RemoteTufRepository::key_holders_root);
     app.print(&format!("{}\n", *credential.to_text(addresses, trust_root)?))
 }
 

@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bulkhead_docker_api::response::{DistributionInspect, SystemInfo};
-use bulkhead_docker_api::view::EmptyWorkloadAddresses;
+use bulkhead_docker_api::view::NoReachableAddresses;
 use bulkhead_docker_api::{
-    ApiError, Body, ClusterReader, DockerObject, QueryParameters, find_by_selector, handle_get, json_body,
-    kind_for_segment, path_segments, serve, url_decode, view,
+    ApiError, Body, ClusterStateReader, DockerObject, QueryParameters, find_by_selector, handle_get,
+    json_body, kind_for_segment, path_segments, serve, url_decode, view,
 };
 use bulkhead_platform::net::limiter::{
     ACCEPT_RETRY_DELAY, Account, Client, ConnectionLimiter, ConnectionPermit, Resources,
@@ -38,7 +38,7 @@ use tonic::Status;
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::commands::image;
-use crate::commands::owner::OwnerArgs;
+use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, Code, Exit};
 
 /// Maximum number of open connections, which the client processes share fairly.
@@ -165,7 +165,7 @@ impl From<CliError> for ApiError {
     }
 }
 
-impl ClusterReader for DockerClientSession {
+impl ClusterStateReader for DockerClientSession {
     async fn list(&self, kind: Kind) -> Result<Vec<DockerObject>, ApiError> {
         let mut connection = self.connection.lock().await;
         let status = match kind {
@@ -179,7 +179,7 @@ impl ClusterReader for DockerClientSession {
         let items = connection.list(request).await?;
         let objects = items
             .iter()
-            .filter_map(|item| view::object(item, &status, &EmptyWorkloadAddresses));
+            .filter_map(|item| view::object(item, &status, &NoReachableAddresses));
         Ok(objects.collect())
     }
 
@@ -242,7 +242,7 @@ async fn distribution(session: &DockerClientSession, path: &str) -> Result<Distr
     let name = name.trim_start_matches("docker.io/");
     let name = name.trim_start_matches("library/");
     let mut connection = session.connection.lock().await;
-    let stack = OwnerArgs::default().image_stack(&mut connection).await?;
+    let stack = OwnerStackArgs::default().image_stack(&mut connection).await?;
     image::resolve_quietly(&mut connection, &stack, name, None).await?;
     let image = image::find(&mut connection, &stack, name).await?;
     let media_type = if image.manifests.is_empty() {

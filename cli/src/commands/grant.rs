@@ -14,7 +14,7 @@ use crate::args::quantity;
 use crate::client::connection::Control;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemovalOutput};
+use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat};
 
 /// Subcommands of `grant`.
 #[derive(Debug, Subcommand)]
@@ -101,7 +101,7 @@ pub(crate) async fn run(command: GrantCommand, app: &mut CliInvocation<'_>) -> R
         GrantCommand::Ls(filters) => resource::ls::<Grant>(app, &filters).await,
         GrantCommand::Inspect { grants } => resource::inspect::<Grant>(app, &grants).await,
         GrantCommand::Rm { grants } => {
-            resource::rm(app, Grant::ABOUT, &grants, false, RemovalOutput::ById).await
+            resource::rm(app, Grant::ABOUT, &grants, false, RemoveCommandOutputFormat::ById).await
         }
     }
 }

@@ -14,4 +14,4 @@ pub(crate) use command::{ImageCommand, run};
 pub(crate) use exchange::find;
 pub(crate) use load::{ImageDestination, load_as, store};
 pub(crate) use pack::{PackedImage, pack_layer};
-pub(crate) use resolve::{PullArgs, describe_digest_change, preview, resolve, resolve_quietly, stage};
+pub(crate) use resolve::{PullPolicyArgs, describe_digest_change, preview, resolve, resolve_quietly, stage};

@@ -17,7 +17,7 @@ use crate::client::passphrase::Passphrase;
 use crate::commands::cluster::parse_advertise_address;
 use crate::commands::contexts;
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
-use crate::trust::pin::TrustPin;
+use crate::trust::pin::PinnedTrustMetadata;
 
 /// Flags of `login`.
 #[derive(Debug, Args)]
@@ -49,7 +49,7 @@ pub(crate) async fn run(args: LoginArgs, app: &mut CliInvocation<'_>) -> Result<
         let login = exchange(&token, args.manager).await?;
         let credential = Arc::new(ClientCredential::in_memory(key_file_of(login))?);
         // If this machine has verified the cluster's trust root before, the credential gets a successor of that root.
-        let pin = TrustPin::load(&app.environment.config, &credential.cluster_id().to_string())?;
+        let pin = PinnedTrustMetadata::load(&app.environment.config, &credential.cluster_id().to_string())?;
         return Box::pin(contexts::export(app, credential, pin.read_only())).await;
     }
     let passphrase = if args.passphrase {

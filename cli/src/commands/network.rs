@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use crate::app::CliInvocation;
 use crate::args::field;
 use crate::args::parsers::member_name;
-use crate::commands::owner::OwnerArgs;
+use crate::commands::owner::OwnerStackArgs;
 use crate::error::CliError;
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
+use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
 
 /// Subcommands of `network`.
 #[derive(Debug, Subcommand)]
@@ -29,7 +29,7 @@ pub(crate) enum NetworkCommand {
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
         #[command(flatten)]
-        owner: OwnerArgs,
+        owner: OwnerStackArgs,
         /// Accepted for compatibility with Docker: there is one kind of network
         #[arg(short, long, hide = true)]
         driver: Option<String>,
@@ -68,7 +68,14 @@ pub(crate) async fn run(command: NetworkCommand, app: &mut CliInvocation<'_>) ->
         NetworkCommand::Ls(filters) => resource::ls::<Network>(app, &filters).await,
         NetworkCommand::Inspect(args) => resource::inspect::<Network>(app, &args.selectors).await,
         NetworkCommand::Rm(args) => {
-            resource::rm(app, Network::ABOUT, &args.selectors, false, RemovalOutput::ByName).await
+            resource::rm(
+                app,
+                Network::ABOUT,
+                &args.selectors,
+                false,
+                RemoveCommandOutputFormat::ByName,
+            )
+            .await
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::app::CliInvocation;
 use crate::commands::events::kind;
 use crate::error::CliError;
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::resource::{self, RemovalOutput};
+use crate::resource::{self, RemoveCommandOutputFormat};
 
 /// Subcommands of `object`.
 #[derive(Debug, Subcommand)]
@@ -63,7 +63,7 @@ pub(crate) async fn run(command: ObjectCommand, app: &mut CliInvocation<'_>) -> 
             .await
         }
         ObjectCommand::Rm(ObjectSelectorArgs { kind, objects }) => {
-            resource::rm(app, kind, &objects, false, RemovalOutput::ById).await
+            resource::rm(app, kind, &objects, false, RemoveCommandOutputFormat::ById).await
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::error::CliError;
 
 /// The flag that names the owner of a new object.
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct OwnerArgs {
+pub(crate) struct OwnerStackArgs {
     /// The stack that owns it; its name gets the stack's prefix [default: the stack of the name's prefix, or the only
     /// stack that you may deploy to]
     #[arg(long, value_parser = parsers::name)]
@@ -19,20 +19,20 @@ pub(crate) struct OwnerArgs {
 }
 
 /// The full name of a new object, and the stack that the request names as its owner.
-pub(crate) struct OwnedName {
+pub(crate) struct StackScopedName {
     pub(crate) name: String,
     /// Empty if the name's prefix decides, or the object belongs to no stack.
     pub(crate) stack: String,
 }
 
-impl OwnedName {
+impl StackScopedName {
     /// Returns the owner of a service or network, whose prefix always names its stack.
     pub(crate) fn prefix(&self) -> String {
         stack_name::prefix(&self.name).unwrap_or_default().to_owned()
     }
 }
 
-impl OwnerArgs {
+impl OwnerStackArgs {
     /// Returns the owner of a new image, which is empty for an image of no stack.
     pub(crate) async fn image_stack(&self, connection: &mut ApiConnection) -> Result<String, CliError> {
         match &self.stack {
@@ -47,7 +47,7 @@ impl OwnerArgs {
         app: &mut CliInvocation<'_>,
         connection: &mut ApiConnection,
         name: &str,
-    ) -> Result<OwnedName, CliError> {
+    ) -> Result<StackScopedName, CliError> {
         let stack = match (&self.stack, stack_name::prefix(name)) {
             (None, Some(_)) => String::new(),
             _ => self.image_stack(connection).await?,
@@ -56,7 +56,7 @@ impl OwnerArgs {
         if full_name != name {
             app.info(&format!("in stack {stack}, {name} is named {full_name}"));
         }
-        Ok(OwnedName {
+        Ok(StackScopedName {
             name: full_name,
             stack,
         })

@@ -17,7 +17,7 @@ use crate::args::input;
 use crate::commands::{service, traffic};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::view::policy_file::{PolicyFileEntry, RequestPattern};
+use crate::view::policy_file::{HttpRequestPattern, PolicyFileEntry};
 
 /// The port of an HTTP permission that names none, if its service publishes no port.
 const HTTP_PORT: u16 = 80;
@@ -232,7 +232,7 @@ fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
     let entries: Vec<PolicyFileEntry> =
         serde_json::from_str(text).map_err(|error| bad(error.to_string(), syntax_hint))?;
     let errors = entries.iter().zip(1..).filter_map(|(entry, number)| {
-        let RequestPattern {
+        let HttpRequestPattern {
             method,
             resource,
             port,

@@ -15,7 +15,7 @@ use crate::args::input::{self, FileOrStdinContent};
 use crate::client::connection::{Control, RequestTimeouts};
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemovalOutput};
+use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat};
 
 /// Subcommands of `registry`.
 #[derive(Debug, Subcommand)]
@@ -68,7 +68,14 @@ pub(crate) async fn run(command: RegistryCommand, app: &mut CliInvocation<'_>) -
         RegistryCommand::Login(login) => self::login(login, app).await,
         RegistryCommand::Ls(filters) => resource::ls::<Registry>(app, &filters).await,
         RegistryCommand::Logout { registries } => {
-            resource::rm(app, Registry::ABOUT, &registries, false, RemovalOutput::ByName).await
+            resource::rm(
+                app,
+                Registry::ABOUT,
+                &registries,
+                false,
+                RemoveCommandOutputFormat::ByName,
+            )
+            .await
         }
     }
 }

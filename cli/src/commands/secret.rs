@@ -16,11 +16,11 @@ use crate::args::field;
 use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::file_name;
 use crate::client::connection::{ApiConnection, Control};
-use crate::commands::owner::{OwnedName, OwnerArgs};
+use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
+use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
 
 /// Subcommands of `secret`.
 #[derive(Debug, Subcommand)]
@@ -36,7 +36,7 @@ pub(crate) enum SecretCommand {
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
         #[command(flatten)]
-        owner: OwnerArgs,
+        owner: OwnerStackArgs,
     },
     /// Replace a secret's value, and the tasks that use it, following their services' update policies. The
     /// old value is deleted with the last of those tasks
@@ -115,7 +115,7 @@ pub(crate) async fn run(command: SecretCommand, app: &mut CliInvocation<'_>) -> 
         } => {
             let value = read_value(&file)?;
             let mut connection = app.connect()?;
-            let OwnedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
+            let StackScopedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
             let request = CreateSecretRequest {
                 stack,
                 ..create_request((&name, &label), &value, false)
@@ -136,7 +136,14 @@ pub(crate) async fn run(command: SecretCommand, app: &mut CliInvocation<'_>) -> 
             resource::inspect_as(app, Secret::ABOUT, &args.selectors, with_uses).await?
         }
         SecretCommand::Rm(args) => {
-            resource::rm(app, Secret::ABOUT, &args.selectors, false, RemovalOutput::ById).await?
+            resource::rm(
+                app,
+                Secret::ABOUT,
+                &args.selectors,
+                false,
+                RemoveCommandOutputFormat::ById,
+            )
+            .await?
         }
     }
     Ok(Exit::Done)

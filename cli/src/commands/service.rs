@@ -21,7 +21,7 @@ use bulkhead_proto::wire::{
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use self::signing::{KnownDigests, ServiceSigner};
+use self::signing::{LocallyComputedDigests, ServiceDefinitionSigner};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control, removal};
 use crate::client::wait;
@@ -141,9 +141,9 @@ pub(crate) struct UpdateServiceArgs {
     #[arg(long)]
     rollback: bool,
     #[command(flatten)]
-    changes: spec::SpecChangeArgs,
+    changes: spec::ServiceSpecUpdateFlags,
     #[command(flatten)]
-    pull: image::PullArgs,
+    pull: image::PullPolicyArgs,
     #[command(flatten)]
     waiting: WaitOptions,
 }
@@ -192,8 +192,8 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     let owned = owner.qualify(app, &mut connection, &spec.name).await?;
     (spec.stack, spec.name) = (owned.prefix(), owned.name);
     image::resolve(app, &mut connection, &spec.stack, &spec.image_name, pull_policy).await?;
-    if let Some(mut signer) = ServiceSigner::open(app).await? {
-        Box::pin(signer.prepare(&mut spec, None, &KnownDigests::default())).await?;
+    if let Some(mut signer) = ServiceDefinitionSigner::open(app).await? {
+        Box::pin(signer.prepare(&mut spec, None, &LocallyComputedDigests::default())).await?;
         signer.sign(app, &spec.stack).await?;
     }
     let created = send_create(&mut connection, &spec).await?;
@@ -225,7 +225,7 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         image::resolve(app, &mut connection, &stack, image, update.pull.policy()).await?;
     }
     let mut prepared = None;
-    if let Some(mut signer) = ServiceSigner::open(app).await? {
+    if let Some(mut signer) = ServiceDefinitionSigner::open(app).await? {
         let mut spec = Box::new(before.clone());
         update.changes.apply(&mut spec)?;
         Box::pin(signer.prepare_update(&mut spec, &before)).await?;

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::{
-    ComposeApplication, ComposeError, InterpolationVariables, LoadOptions, StackSpecs, export,
+    ComposeApplication, ComposeError, InterpolationVariables, LoadOptions, StackServiceSpecs, export,
 };
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::object::noun;
@@ -32,7 +32,7 @@ use crate::app::CliInvocation;
 use crate::args::environment;
 use crate::client::connection::{ApiConnection, Control};
 use crate::commands::image;
-use crate::commands::service::signing::ServiceSigner;
+use crate::commands::service::signing::ServiceDefinitionSigner;
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
@@ -88,7 +88,7 @@ pub(crate) enum StackCommand {
     /// Fetch the logs of a stack, in chronological order
     Logs(service::logs::StackLogsArgs),
     /// Show the limits of a stack, or change them
-    Limit(limit::LimitArgs),
+    Limit(limit::StackLimitArgs),
     /// Remove stacks with their services, their networks, and the secrets and configs that their stack files
     /// provided. Volumes, images and other secrets are kept
     #[command(visible_aliases = ["remove", "down"])]
@@ -158,7 +158,7 @@ pub(crate) struct DeployOptions {
     #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
     if_index: u64,
     #[command(flatten)]
-    pull: image::PullArgs,
+    pull: image::PullPolicyArgs,
 }
 
 impl DeployOptions {
@@ -217,12 +217,12 @@ struct LoadedStack {
     file: String,
     directory: PathBuf,
     variables: InterpolationVariables,
-    specs: StackSpecs,
+    specs: StackServiceSpecs,
     /// For each service, the layer with its local files, if it has any.
     layers: Vec<Result<Option<Vec<u8>>, ComposeError>>,
-    values: inputs::StackValues,
+    values: inputs::SecretAndConfigValues,
     /// The layers that the cluster does not have yet.
-    missing_uploads: Vec<uploads::MissingUpload>,
+    missing_uploads: Vec<uploads::PendingFileUpload>,
     /// The manifest digests of the services' local files, by the position of the service.
     files_digests: BTreeMap<usize, Digest>,
     /// The staged images, by their names without the default tag.
@@ -244,7 +244,7 @@ async fn deploy(
     let mut stack = LoadedStack::read(&wanted.load_options(app));
     let mut connection = stack.check(app, wanted).await?;
     let volumes = storage::report_local_volumes(app, &mut connection, &stack).await?;
-    let signer = ServiceSigner::open(app).await?;
+    let signer = ServiceDefinitionSigner::open(app).await?;
     let mut staged = stack.build_images(app, &mut connection, signer.is_some()).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
         let pulled = image::stage(app, &mut connection, &stack.name, &name, policy).await?;
@@ -324,7 +324,7 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
         app.print(&format!("{line}\n"))?;
     }
     print_object_changes(app, &response, &volumes)?;
-    let signs_definitions = ServiceSigner::open(app)
+    let signs_definitions = ServiceDefinitionSigner::open(app)
         .await?
         .is_some_and(|signer| signer.signs_definitions());
     for change in &response.changes {
@@ -386,7 +386,7 @@ impl LoadedStack {
             name: application.name.clone(),
             file: file.display().to_string(),
             specs: bulkhead_compose::build_specs(&application.name, &application),
-            values: inputs::StackValues::read(&application, &variables),
+            values: inputs::SecretAndConfigValues::read(&application, &variables),
             missing_uploads: Vec::new(),
             files_digests: BTreeMap::new(),
             staged_images: BTreeMap::new(),

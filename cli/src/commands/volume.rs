@@ -19,12 +19,12 @@ use crate::args::parsers::{duration_in, file_name};
 use crate::args::quantity::size_value;
 use crate::client::connection::{ApiConnection, Control};
 use crate::commands::copy::{self, CopyRequest};
-use crate::commands::owner::{OwnedName, OwnerArgs};
+use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::error::{CliError, Code};
 use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::new_file::binary_stdout;
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
+use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
 pub(crate) use seed::seed;
 
 /// Subcommands of `volume`.
@@ -49,7 +49,7 @@ pub(crate) enum VolumeCommand {
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
         #[command(flatten)]
-        owner: OwnerArgs,
+        owner: OwnerStackArgs,
     },
     /// List volumes with their nodes and services
     #[command(visible_alias = "list")]
@@ -72,7 +72,7 @@ pub(crate) enum VolumeCommand {
         /// Name or ID; the first 12 characters of an ID are enough
         volume: String,
         #[command(flatten)]
-        pause: PauseArgs,
+        pause: PauseTasksArgs,
     },
     /// Extract a tar archive from stdin into a volume, adding to its files; a missing volume is created
     Import {
@@ -101,7 +101,7 @@ pub(crate) enum VolumeCommand {
 
 /// The flags that control how tasks are paused while their volume is read.
 #[derive(Debug, Default, Args)]
-pub(crate) struct PauseArgs {
+pub(crate) struct PauseTasksArgs {
     /// Do not pause the tasks that write to a volume; a database in the copy may then be corrupt
     #[arg(long)]
     no_pause: bool,
@@ -110,7 +110,7 @@ pub(crate) struct PauseArgs {
     pause_timeout: Option<Duration>,
 }
 
-impl PauseArgs {
+impl PauseTasksArgs {
     /// Returns the request that reads the whole volume that `selector` matches. Errors call the volume `name`.
     pub(crate) fn export_request(&self, name: &str, selector: String) -> CopyRequest {
         let files = CopyFiles {
@@ -152,7 +152,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             owner,
         } => {
             let mut connection = app.connect()?;
-            let OwnedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
+            let StackScopedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
             let request = CreateVolumeRequest {
                 stack,
                 size_bytes: size.unwrap_or_default(),
@@ -172,7 +172,14 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
         VolumeCommand::Ls(filters) => resource::ls::<Volume>(app, &filters).await,
         VolumeCommand::Inspect(args) => resource::inspect::<Volume>(app, &args.selectors).await,
         VolumeCommand::Rm { volumes, force } => {
-            resource::rm(app, Volume::ABOUT, &volumes, force, RemovalOutput::ByName).await
+            resource::rm(
+                app,
+                Volume::ABOUT,
+                &volumes,
+                force,
+                RemoveCommandOutputFormat::ByName,
+            )
+            .await
         }
         VolumeCommand::Prune => {
             let mut connection = app.connect()?;
@@ -202,7 +209,7 @@ async fn create(connection: &mut ApiConnection, request: CreateVolumeRequest) ->
     Ok(response.id)
 }
 
-async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseArgs) -> Result<(), CliError> {
+async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseTasksArgs) -> Result<(), CliError> {
     let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
     let output = FreeSpaceCheckingWriter(binary_stdout(app.environment.stdout_terminal, help)?);
     let request = pause.export_request(volume, volume.to_owned());

@@ -21,7 +21,7 @@ const P256: &[u8] = b"ecdsa-sha2-nistp256";
 
 /// A private key in an agent.
 #[derive(Debug)]
-pub(super) struct AgentKey {
+pub(super) struct SshAgentKey {
     socket: PathBuf,
     /// The public key in the SSH wire format.
     blob: Vec<u8>,
@@ -29,12 +29,12 @@ pub(super) struct AgentKey {
 }
 
 /// Returns the Ed25519 and P-256 keys of the agent at `socket`.
-pub(super) fn list_keys(socket: &Path) -> io::Result<Vec<AgentKey>> {
+pub(super) fn list_keys(socket: &Path) -> io::Result<Vec<SshAgentKey>> {
     let response = call(socket, &[REQUEST_IDENTITIES], IDENTITIES_ANSWER)?;
     let mut rest = response.get(4..).unwrap_or_default(); // skips the number of keys
     let mut keys = Vec::new();
     while let (Some(blob), Some(_comment)) = (take_string(&mut rest), take_string(&mut rest)) {
-        keys.extend(parse_public_key(blob).map(|public| AgentKey {
+        keys.extend(parse_public_key(blob).map(|public| SshAgentKey {
             socket: socket.to_owned(),
             blob: blob.to_vec(),
             public,
@@ -55,7 +55,7 @@ pub(super) fn parse_public_key(mut blob: &[u8]) -> Option<PublicKey> {
     }
 }
 
-impl Signer for AgentKey {
+impl Signer for SshAgentKey {
     fn public_key(&self) -> &PublicKey {
         &self.public
     }

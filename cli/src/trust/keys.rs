@@ -12,7 +12,7 @@ use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::agent::{self, AgentKey};
+use super::agent::{self, SshAgentKey};
 use crate::args::environment::{ProcessEnvironment, SIGNING_KEY_PREFIX, SIGNING_KEY_VARIABLE};
 use crate::args::input;
 use crate::client::context::{replace, unwritable};
@@ -29,13 +29,13 @@ type Seed = Zeroizing<[u8; 32]>;
 /// The content of a key file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct EncryptedKey {
+struct EncryptedSigningKey {
     public_key: PublicKey,
     /// The Ed25519 seed, encrypted under the passphrase, in base32.
     encrypted_seed: String,
 }
 
-impl EncryptedKey {
+impl EncryptedSigningKey {
     fn encrypt(seed: &Seed, passphrase: &Passphrase) -> Result<Self, CliError> {
         let public_key = Ed25519Signer::from_seed(seed).public_key().clone();
         let sealed = passphrase.derive_key_with_salt(public_key.id().as_bytes()).seal(
@@ -64,8 +64,8 @@ impl EncryptedKey {
 enum SigningKey {
     Variable(Ed25519Signer),
     Generated(Ed25519Signer),
-    Agent(AgentKey),
-    File(PathBuf, EncryptedKey),
+    Agent(SshAgentKey),
+    File(PathBuf, EncryptedSigningKey),
 }
 
 impl SigningKey {
@@ -178,7 +178,7 @@ impl SigningKeys {
                 Some(passphrase) => passphrase,
                 None => Passphrase::from_environment()?.map_or_else(Passphrase::prompt_for_new, Ok)?,
             };
-            let file = serde_json::to_vec(&EncryptedKey::encrypt(&seed, &passphrase)?);
+            let file = serde_json::to_vec(&EncryptedSigningKey::encrypt(&seed, &passphrase)?);
             self.passphrase = Some(passphrase);
             let created = DirBuilder::new()
                 .mode(0o700)
@@ -240,7 +240,7 @@ impl SigningKeys {
 /// Decrypts a key file with the `last` passphrase, or else with one that it asks for and stores in `last`.
 fn unlock(
     path: &Path,
-    key: &EncryptedKey,
+    key: &EncryptedSigningKey,
     last: &mut Option<Passphrase>,
     may_prompt: bool,
 ) -> Result<Ed25519Signer, CliError> {
@@ -301,7 +301,8 @@ mod tests {
     #[test]
     fn signing_key_file_is_decrypted_only_with_its_passphrase() {
         let passphrase = |text: &str| Passphrase::new(text.as_bytes()).expect("a passphrase");
-        let key = EncryptedKey::encrypt(&Zeroizing::new([1; 32]), &passphrase("right")).expect("a key file");
+        let key =
+            EncryptedSigningKey::encrypt(&Zeroizing::new([1; 32]), &passphrase("right")).expect("a key file");
         assert!(key.decrypt(&passphrase("wrong")).is_none());
         let decrypted = key
             .decrypt(&passphrase("right"))

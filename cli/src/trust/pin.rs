@@ -19,13 +19,13 @@ const EXTENSION: &str = ".json";
 
 /// The latest verified file of each role, and each earlier root as `VERSION.root`.
 #[derive(Debug)]
-pub(crate) struct TrustPin {
+pub(crate) struct PinnedTrustMetadata {
     /// The directory that stores the files, or `None` if they are kept only in memory.
     directory: Option<PathBuf>,
     pub(super) files: BTreeMap<String, Bytes>,
 }
 
-impl TrustPin {
+impl PinnedTrustMetadata {
     /// Reads the pin that all contexts of a cluster share. It is empty if the cluster's metadata was never verified here.
     pub(crate) fn load(config: &Path, cluster_id: &str) -> Result<Self, CliError> {
         let directory = config.join("trust").join(cluster_id);

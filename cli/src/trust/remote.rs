@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::wire::{ChangeTrustRequest, ChangedTrustFile, GetTrustMetadataRequest};
 use bulkhead_trust::{
-    ChangedFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RollbackCheck, RootDocument,
+    ChangedMetadataFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RollbackCheck, RootDocument,
     TrustError, TrustedRepository, role,
 };
 use bytes::Bytes;
 
-use super::pin::TrustPin;
+use super::pin::PinnedTrustMetadata;
 use super::review::version_of;
 use crate::app::CliInvocation;
 use crate::args::environment::CREDENTIAL_VARIABLE;
@@ -21,16 +21,16 @@ use crate::output::text;
 pub(super) const MAX_ATTEMPTS: usize = 8;
 
 /// The verified metadata of the selected cluster. Expired metadata is accepted, so that it can be renewed.
-pub(crate) struct RemoteRepository {
+pub(crate) struct RemoteTufRepository {
     pub(crate) connection: ApiConnection,
-    pin: TrustPin,
+    pin: PinnedTrustMetadata,
     /// The files that the managers sent. They are not verified.
     files: MetadataFiles,
     repository: TrustedRepository,
     manager_key: Vec<u8>,
 }
 
-impl RemoteRepository {
+impl RemoteTufRepository {
     /// Fetches and verifies the top-level roles.
     pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Self, CliError> {
         let mut connection = app.connect()?;
@@ -52,7 +52,10 @@ impl RemoteRepository {
     }
 
     /// Like [`Self::open`], for a connection other than the selected one.
-    pub(crate) async fn open_with(mut connection: ApiConnection, pin: TrustPin) -> Result<Self, CliError> {
+    pub(crate) async fn open_with(
+        mut connection: ApiConnection,
+        pin: PinnedTrustMetadata,
+    ) -> Result<Self, CliError> {
         let pinned_version = pin.root().map_or(0, |root| version_of(root));
         let (files, manager_key) = fetch(&mut connection, pinned_version, Vec::new()).await?;
         let mut accepted = pin.roles();
@@ -89,7 +92,7 @@ impl RemoteRepository {
             if version_of(&content) > base_version {
                 newer.insert(
                     name,
-                    ChangedFile {
+                    ChangedMetadataFile {
                         content,
                         base_version,
                     },
@@ -109,7 +112,7 @@ impl RemoteRepository {
         {
             let root = BTreeMap::from([(
                 role::ROOT.to_owned(),
-                ChangedFile {
+                ChangedMetadataFile {
                     content,
                     base_version,
                 },
@@ -232,16 +235,19 @@ impl RemoteRepository {
 }
 
 /// Returns whether `root` lists the same keys for `targets` as the pinned root does.
-fn signs_targets(root: &[u8], pin: &TrustPin) -> bool {
+fn signs_targets(root: &[u8], pin: &PinnedTrustMetadata) -> bool {
     let signers = |root: &[u8]| RootDocument::parse(root).ok()?.signers(role::TARGETS);
     signers(root) == pin.root().and_then(|root| signers(root))
 }
 
-async fn load_pin(app: &CliInvocation<'_>, connection: &mut ApiConnection) -> Result<TrustPin, CliError> {
+async fn load_pin(
+    app: &CliInvocation<'_>,
+    connection: &mut ApiConnection,
+) -> Result<PinnedTrustMetadata, CliError> {
     let config = &app.environment.config;
     match connection.credential() {
-        Some(credential) => TrustPin::of_credential(config, &credential),
-        None => TrustPin::load(config, &text::id(&connection.status().await?.cluster_id)),
+        Some(credential) => PinnedTrustMetadata::of_credential(config, &credential),
+        None => PinnedTrustMetadata::load(config, &text::id(&connection.status().await?.cluster_id)),
     }
 }
 
@@ -269,7 +275,7 @@ pub(super) async fn send(
     change: &MetadataChange,
     description: &str,
 ) -> Result<bool, CliError> {
-    let file = |(role, file): (&String, &ChangedFile)| ChangedTrustFile {
+    let file = |(role, file): (&String, &ChangedMetadataFile)| ChangedTrustFile {
         role: role.clone(),
         content: file.content.to_vec(),
         base_version: file.base_version,

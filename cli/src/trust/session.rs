@@ -9,8 +9,8 @@ use bulkhead_trust::{
 use bytes::Bytes;
 
 use super::keys::SigningKeys;
-use super::remote::{MAX_ATTEMPTS, RemoteRepository, send};
-use super::review::{ReviewScope, describe};
+use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, send};
+use super::review::{ChangeReviewScope, describe};
 use crate::app::CliInvocation;
 use crate::args::environment::SIGNING_KEY_VARIABLE;
 use crate::error::{CliError, Code};
@@ -18,7 +18,7 @@ use crate::output::{lines, text};
 
 /// What happened to a signed change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ChangeOutcome {
+pub(crate) enum TrustChangeOutcome {
     /// The change is in effect.
     Published,
     /// The change waits for more signatures, under this ID.
@@ -27,7 +27,7 @@ pub(crate) enum ChangeOutcome {
 
 /// The verified trust metadata of the selected cluster, and the keys that can change it.
 pub(crate) struct SigningSession {
-    pub(crate) remote: RemoteRepository,
+    pub(crate) remote: RemoteTufRepository,
     policy: TrustPolicy,
     /// Loaded on first use, because most commands sign nothing.
     keys: Option<SigningKeys>,
@@ -42,10 +42,10 @@ pub(crate) struct SigningSession {
 impl SigningSession {
     /// Fetches the metadata, and verifies it against this machine's pin.
     pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Self, CliError> {
-        Self::new(Box::pin(RemoteRepository::open(app)).await?)
+        Self::new(Box::pin(RemoteTufRepository::open(app)).await?)
     }
 
-    pub(crate) fn new(remote: RemoteRepository) -> Result<Self, CliError> {
+    pub(crate) fn new(remote: RemoteTufRepository) -> Result<Self, CliError> {
         Ok(Self {
             policy: remote.repository().policy()?,
             remote,
@@ -171,8 +171,8 @@ impl SigningSession {
         };
         let description = format!("sign {}", unsigned[0].0);
         match Box::pin(self.submit(app, &description, add)).await? {
-            ChangeOutcome::Published => Ok(()),
-            ChangeOutcome::Pending(id) => {
+            TrustChangeOutcome::Published => Ok(()),
+            TrustChangeOutcome::Pending(id) => {
                 let help = format!(
                     "another key holder runs 'bulkhead trust approve {id}'; then repeat this command"
                 );
@@ -248,7 +248,7 @@ impl SigningSession {
         app: &mut CliInvocation<'_>,
         description: &str,
         edit: impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
-    ) -> Result<ChangeOutcome, CliError> {
+    ) -> Result<TrustChangeOutcome, CliError> {
         let mut attempts = 1;
         loop {
             let prepared = self.remote.read(|repository, files| {
@@ -272,7 +272,7 @@ impl SigningSession {
         id: &[u8],
         mut change: MetadataChange,
         description: &str,
-    ) -> Result<ChangeOutcome, CliError> {
+    ) -> Result<TrustChangeOutcome, CliError> {
         let (requirements, review) = self.review(&change).await?;
         let selected = self.keys(app)?.select(&requirements);
         if selected.is_empty() {
@@ -304,7 +304,7 @@ impl SigningSession {
                 &requirements,
                 repository,
                 files,
-                ReviewScope::Differences,
+                ChangeReviewScope::Differences,
                 origins,
             )?;
             Ok((requirements, review))
@@ -319,13 +319,13 @@ impl SigningSession {
         id: &[u8],
         change: &MetadataChange,
         description: &str,
-    ) -> Result<ChangeOutcome, CliError> {
+    ) -> Result<TrustChangeOutcome, CliError> {
         if !send(&mut self.remote.connection, id, change, description).await? {
             let id = text::short(&text::id(id));
             app.print_stderr(&format!(
                 "the change is pending, and has no effect until other key holders run 'bulkhead trust approve {id}'"
             ));
-            return Ok(ChangeOutcome::Pending(id));
+            return Ok(TrustChangeOutcome::Pending(id));
         }
         // Pin the new versions, so that a manager cannot take the change back.
         self.remote.refresh(Vec::new()).await?;
@@ -338,7 +338,7 @@ impl SigningSession {
         Box::pin(verified).await?;
         self.policy = self.remote.repository().policy()?;
         app.info("the change is signed and published");
-        Ok(ChangeOutcome::Published)
+        Ok(TrustChangeOutcome::Published)
     }
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PolicyFileEntry {
-    pub(crate) permission: RequestPattern,
+    pub(crate) permission: HttpRequestPattern,
     pub(crate) allow: Vec<String>,
 }
 
@@ -18,7 +18,7 @@ impl PolicyFileEntry {
     pub(crate) fn of(permission: &Permission) -> Self {
         let (method, resource) = (permission.method.clone(), permission.resource.clone());
         Self {
-            permission: RequestPattern {
+            permission: HttpRequestPattern {
                 method,
                 resource,
                 port: u16::try_from(permission.port).ok().and_then(NonZeroU16::new),
@@ -31,7 +31,7 @@ impl PolicyFileEntry {
 /// The requests that a permission applies to.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct RequestPattern {
+pub(crate) struct HttpRequestPattern {
     pub(crate) method: String,
     pub(crate) resource: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -12,9 +12,9 @@ use crate::{ComposeApplication, InterpolationVariables, build_layer, load};
 const PRIVATE: &str = "services: {canary: {image: 'canary:1'}}\n";
 
 /// A home directory with private files, and a stack in its subdirectory `app` with symbolic links to them.
-struct Home(TempDir);
+struct TestHomeDirectory(TempDir);
 
-impl Home {
+impl TestHomeDirectory {
     fn new() -> Self {
         let home = Self(tempfile::tempdir().expect("a directory"));
         for name in [
@@ -106,7 +106,7 @@ const DIRECTORY_KEYS: [(&str, &str); 5] = [
 
 #[test]
 fn path_outside_the_stack_directory_is_denied_unless_the_user_allows_it() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     let absolute = home.path("outside/key").display().to_string();
     let files = [
         &*absolute,
@@ -139,7 +139,7 @@ fn path_outside_the_stack_directory_is_denied_unless_the_user_allows_it() {
 #[test]
 fn default_file_that_links_out_of_the_stack_directory_is_denied() {
     for name in ["app/.env", "app/compose.override.yaml"] {
-        let home = Home::new();
+        let home = TestHomeDirectory::new();
         home.link(name, "../outside/key");
         assert!(is_denied(&home.load("app", ("", ""), &[]).0), "{name}");
     }
@@ -147,7 +147,7 @@ fn default_file_that_links_out_of_the_stack_directory_is_denied() {
 
 #[test]
 fn env_file_flag_may_name_any_path_but_a_stacks_env_file_must_stay_in_its_directory() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     home.write("app/compose.yaml", PRIVATE);
     for (name, expected) in [
         ("outside/key", false),
@@ -164,7 +164,7 @@ fn env_file_flag_may_name_any_path_but_a_stacks_env_file_must_stay_in_its_direct
 
 #[test]
 fn compose_file_variable_in_an_env_file_does_not_widen_the_stack_directory() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     home.write("app/.env", "COMPOSE_FILE=../outside/key:compose.yaml");
     let (application, _) = home.load("app", ("env_file: key", ""), &[]);
     assert!(is_denied(&application));
@@ -178,7 +178,7 @@ fn compose_file_variable_in_an_env_file_does_not_widen_the_stack_directory() {
 
 #[test]
 fn stack_in_the_home_directory_cannot_read_hidden_files_or_credentials() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     let cases: [(_, &[&str], _); 7] = [
         ("env_file: outside/key", &[], false),
         ("env_file: .ssh/key", &[], true),
@@ -196,7 +196,7 @@ fn stack_in_the_home_directory_cannot_read_hidden_files_or_credentials() {
 
 #[test]
 fn upload_of_a_directory_that_contains_the_credentials_is_denied() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     home.write("app/own/bulkhead/key", PRIVATE);
     home.write(
         "app/compose.yaml",
@@ -212,7 +212,7 @@ fn upload_of_a_directory_that_contains_the_credentials_is_denied() {
 
 #[test]
 fn fifo_is_rejected_without_waiting_for_a_writer() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     mknodat(CWD, home.path("app/fifo"), FileType::Fifo, Mode::RWXU, 0).expect("create the FIFO");
     for keys in [
         ("env_file: fifo", ""),
@@ -220,13 +220,13 @@ fn fifo_is_rejected_without_waiting_for_a_writer() {
         ("", "include: [fifo]"),
     ] {
         let errors = home.load("app", keys, &[]).0.errors;
-        assert_eq!(errors[0].kind, FindingKind::Unreadable, "{keys:?}");
+        assert_eq!(errors[0].kind, StackFileFindingKind::Unreadable, "{keys:?}");
     }
 }
 
 #[test]
 fn link_that_replaces_a_directory_after_the_check_is_not_followed() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     let access = home.load("app", ("", ""), &[]).0.file_access;
     let checked = access
         .resolve(&home.path("app/own/key"))
@@ -238,7 +238,7 @@ fn link_that_replaces_a_directory_after_the_check_is_not_followed() {
 
 #[test]
 fn build_url_that_could_name_a_local_path_is_rejected() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     for build in [
         "context: 'file:///etc'",
         "context: 'HTTPS://../../outside'",
@@ -257,7 +257,7 @@ fn build_url_that_could_name_a_local_path_is_rejected() {
 
 #[test]
 fn variable_with_the_credentials_of_the_cli_is_denied() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     for keys in [
         ("command: [$BULKHEAD_CREDENTIAL]", ""),
         ("environment: [BULKHEAD_CREDENTIAL]", ""),
@@ -267,7 +267,7 @@ fn variable_with_the_credentials_of_the_cli_is_denied() {
         let (application, variables) = home.load("app", keys, &[]);
         assert_eq!(
             application.denied[0].kind,
-            FindingKind::ReservedVariable,
+            StackFileFindingKind::ReservedVariable,
             "{keys:?}"
         );
         assert_eq!(variables.get("BULKHEAD_CREDENTIAL"), None);
@@ -276,7 +276,7 @@ fn variable_with_the_credentials_of_the_cli_is_denied() {
 
 #[test]
 fn loader_records_every_file_and_environment_variable_that_a_stack_reads() {
-    let home = Home::new();
+    let home = TestHomeDirectory::new();
     home.write("app/.env", "LOCAL=1\nHOME=/");
     let keys = ("volumes: ['./own:/$TAG/$LOCAL:ro']", "");
     let (application, variables) = home.load("app", keys, &[]);

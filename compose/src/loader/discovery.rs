@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::{LoadOptions, relative};
 use crate::file_access::{LocalFileAccess, LocalFileError};
-use crate::finding::{FindingKind, StackFileFindings};
+use crate::finding::{StackFileFindingKind, StackFileFindings};
 use crate::location::{SourceFile, SourceLocation};
 use crate::syntax::variables::{self, InterpolationVariables};
 
@@ -127,7 +127,7 @@ fn search(start: &Path, findings: &mut StackFileFindings) -> Vec<PathBuf> {
         }
     }
     findings.add(
-        FindingKind::Unreadable,
+        StackFileFindingKind::Unreadable,
         &SourceLocation::of_file(".".to_owned()),
         "no stack file found in this directory or its parents",
         "create compose.yaml, or specify the file with -c FILE",
@@ -141,7 +141,7 @@ fn first_existing(directory: &Path, names: &[&str], findings: &mut StackFileFind
     let first = existing.next()?;
     for name in existing {
         findings.add(
-            FindingKind::UnusedFile,
+            StackFileFindingKind::UnusedFile,
             &SourceLocation::of_file((*name).to_owned()),
             format!("this file is not read, because {first} exists"),
             "remove one of the files, or list the files with -c",

@@ -7,9 +7,9 @@ use std::rc::Rc;
 
 use super::discovery::{project_directory, with_default_env_file, with_env_files};
 use super::relative;
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::location::{SourceFile, SourceLocation};
-use crate::schema::field::SchemaField::{Text, Texts};
+use crate::schema::field::ComposeSchemaField::{Text, Texts};
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::merge::{merge, without_removed};
@@ -23,7 +23,7 @@ const MAX_REFERENCED_FILES: usize = 256;
 
 /// An `include` entry.
 #[derive(Debug, Default)]
-struct IncludeEntry {
+struct ComposeIncludeEntry {
     /// The included file, followed by the files that override it.
     paths: Vec<(SourceLocation, String)>,
     /// The base directory for the included files' relative paths. Defaults to the first file's directory.
@@ -31,7 +31,7 @@ struct IncludeEntry {
     env_files: Vec<String>,
 }
 
-const INCLUDE: &[SchemaKey<IncludeEntry>] = &[
+const INCLUDE: &[SchemaKey<ComposeIncludeEntry>] = &[
     SchemaKey::custom("path", |reader, node, to| to.paths = reader.texts(node)),
     SchemaKey::field(
         "project_directory",
@@ -41,7 +41,7 @@ const INCLUDE: &[SchemaKey<IncludeEntry>] = &[
 ];
 
 /// Parses and merges the files of one stack.
-pub(super) struct FileMerger<'r, 'a> {
+pub(super) struct ComposeFileMerger<'r, 'a> {
     reader: &'r mut StackFileReader<'a>,
     /// The number of files that `include` and `extends` have read.
     referenced_files: usize,
@@ -51,7 +51,7 @@ pub(super) struct FileMerger<'r, 'a> {
     extended_files: Vec<(PathBuf, YamlNode)>,
 }
 
-impl<'r, 'a> FileMerger<'r, 'a> {
+impl<'r, 'a> ComposeFileMerger<'r, 'a> {
     pub(super) fn new(reader: &'r mut StackFileReader<'a>) -> Self {
         Self {
             reader,
@@ -80,7 +80,7 @@ impl<'r, 'a> FileMerger<'r, 'a> {
                 let what = "the file does not contain a map of services";
                 let help = "a stack file begins with 'services:'";
                 self.reader
-                    .add(FindingKind::WrongType, &document.location, what, help);
+                    .add(StackFileFindingKind::WrongType, &document.location, what, help);
                 false
             }
         });
@@ -94,13 +94,17 @@ impl<'r, 'a> FileMerger<'r, 'a> {
         let (kind, what, help) = if is_remote(written) {
             let what = "remote stack files are not supported".to_owned();
             (
-                FindingKind::Unsupported,
+                StackFileFindingKind::Unsupported,
                 what,
                 "download the file, and write its path",
             )
         } else if self.referenced_files > MAX_REFERENCED_FILES {
             let what = format!("the stack refers to more than {MAX_REFERENCED_FILES} files");
-            (FindingKind::BadValue, what, "split it into several stacks")
+            (
+                StackFileFindingKind::BadValue,
+                what,
+                "split it into several stacks",
+            )
         } else {
             let text = self.reader.file_access.read_text(&path);
             let text = text.map_err(|error| error.report(written, location, &mut self.reader.findings));
@@ -125,7 +129,7 @@ impl<'r, 'a> FileMerger<'r, 'a> {
 
     /// Loads an `include` entry, which has its own project directory and its own variables.
     fn include(&mut self, item: &YamlNode) -> Option<YamlNode> {
-        let mut entry = IncludeEntry::default();
+        let mut entry = ComposeIncludeEntry::default();
         match item.value {
             YamlValue::Map(_) => entry = self.reader.item(item, INCLUDE, entry),
             _ => entry.paths = self.reader.texts(item),
@@ -197,13 +201,17 @@ impl<'r, 'a> FileMerger<'r, 'a> {
             let what = "services extend each other in a cycle";
             let help = "remove one of the 'extends' keys in the cycle";
             self.reader
-                .add(FindingKind::DependencyCycle, location, what, help);
+                .add(StackFileFindingKind::DependencyCycle, location, what, help);
             return None;
         }
         let Some(name) = extends.get("service").unwrap_or(extends).text() else {
             let what = "'extends' does not name the service to extend";
-            self.reader
-                .add(FindingKind::WrongType, location, what, "write service: NAME");
+            self.reader.add(
+                StackFileFindingKind::WrongType,
+                location,
+                what,
+                "write service: NAME",
+            );
             return None;
         };
         let document = match extends.get("file").and_then(YamlNode::text) {
@@ -214,7 +222,7 @@ impl<'r, 'a> FileMerger<'r, 'a> {
             let what = format!("there is no service '{name}' to extend");
             let help = "correct the name; for a service in another file, add file: PATH";
             self.reader
-                .add(FindingKind::UndefinedService, location, what, help);
+                .add(StackFileFindingKind::UndefinedService, location, what, help);
             return None;
         };
         Some(self.extend(base, &document, depth - 1))

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{ComposeApplication, FindingKind, LoadOptions, build_specs, load, render_warnings};
+use crate::{ComposeApplication, LoadOptions, StackFileFindingKind, build_specs, load, render_warnings};
 
 /// A project directory with the name `My_App`.
-struct Project(TempDir);
+struct TestComposeProject(TempDir);
 
-impl Project {
+impl TestComposeProject {
     fn new(files: &[(&str, &str)]) -> Self {
         let project = Self(tempfile::tempdir().expect("a directory"));
         for (name, content) in files {
@@ -50,7 +50,7 @@ fn service(application: &ComposeApplication, name: &str) -> Value {
 
 #[test]
 fn default_file_is_found_in_a_parent_directory_and_merged_with_its_override() {
-    let project = Project::new(&[
+    let project = TestComposeProject::new(&[
         ("compose.yaml", "services: {web: {image: 'a:1', user: base}}"),
         ("docker-compose.yml", "services: {web: {image: 'old:1'}}"),
         ("docker-compose.override.yml", "services: {web: {user: override}}"),
@@ -64,7 +64,7 @@ fn default_file_is_found_in_a_parent_directory_and_merged_with_its_override() {
     };
     assert_eq!(
         (unused.kind, &*unused.file),
-        (FindingKind::UnusedFile, "docker-compose.yml")
+        (StackFileFindingKind::UnusedFile, "docker-compose.yml")
     );
 
     let explicit = LoadOptions {
@@ -76,7 +76,7 @@ fn default_file_is_found_in_a_parent_directory_and_merged_with_its_override() {
 
 #[test]
 fn compose_variables_select_files_environment_files_and_profiles() {
-    let project = Project::new(&[
+    let project = TestComposeProject::new(&[
         (
             ".env",
             "COMPOSE_FILE=a.yml:b.yml\nCOMPOSE_PROFILES=x, tools\nTAG=dot",
@@ -125,7 +125,7 @@ fn stack_name_precedence_is_argument_then_environment_then_stack_file_then_direc
         (None, "", "name: 2048", "stack-2048"),
         (None, "", "", "my-app"),
     ] {
-        let project = Project::new(&[("compose.yaml", &format!("{text}{key}"))]);
+        let project = TestComposeProject::new(&[("compose.yaml", &format!("{text}{key}"))]);
         let (application, _) = load(&LoadOptions {
             name: argument.map(str::to_owned),
             ..project.options("", &[("COMPOSE_PROJECT_NAME", variable)])
@@ -186,7 +186,8 @@ fn later_yaml_document_overrides_earlier_keys_as_in_docker_compose() {
     ] {
         let text =
             format!("services: {{web: {{image: 'a:1', {base}}}}}\n---\nservices: {{web: {{{over}}}}}\n");
-        let project = Project::new(&[("compose.yaml", &text), ("compose.override.yaml", "# empty\n")]);
+        let project =
+            TestComposeProject::new(&[("compose.yaml", &text), ("compose.override.yaml", "# empty\n")]);
         let web = service(&load(&project.options("", &[("A", "shell")])).0, "web");
         assert_eq!(
             web.pointer(pointer).unwrap_or(&Value::Null),
@@ -198,7 +199,7 @@ fn later_yaml_document_overrides_earlier_keys_as_in_docker_compose() {
 
 #[test]
 fn override_of_a_service_does_not_reach_the_services_that_extend_it() {
-    let project = Project::new(&[
+    let project = TestComposeProject::new(&[
         (
             "compose.yaml",
             "services: {web: {image: 'a:1', user: base}, job: {extends: web}}",
@@ -210,7 +211,7 @@ fn override_of_a_service_does_not_reach_the_services_that_extend_it() {
 
 #[test]
 fn included_compose_file_uses_its_own_variables_and_cannot_change_the_stack_name() {
-    let project = Project::new(&[
+    let project = TestComposeProject::new(&[
         ("compose.yaml", "include: [{path: [db/compose.yaml, local.yaml]}]"),
         (
             "db/compose.yaml",
@@ -250,7 +251,7 @@ services:
   tool: {image: 't:1', profiles: [tools]}
 secrets: {key: {external: true}}
 ";
-    let application = Project::new(&[("compose.yaml", text), (".env/pyvenv.cfg", "")]).load();
+    let application = TestComposeProject::new(&[("compose.yaml", text), (".env/pyvenv.cfg", "")]).load();
     let web = service(&application, "web");
     assert_eq!(
         (&web["user"], &web["command"][2]),
@@ -271,7 +272,7 @@ services:
   web: {image: 'a:1', networks: [BackEnd], depends_on: [App.test]}
 networks: {BackEnd: }
 ";
-    let specs = build_specs("shop", &Project::new(&[("compose.yaml", text)]).load());
+    let specs = build_specs("shop", &TestComposeProject::new(&[("compose.yaml", text)]).load());
     assert_eq!(specs.errors, [""; 0]);
     let (app, web) = (&specs.services[0], &specs.services[1]);
     assert_eq!([&app.name, &web.depends_on[0].service], ["shop_app-test"; 2]);
@@ -304,7 +305,7 @@ fn stack_file_that_expands_beyond_the_size_limit_is_rejected() {
         (&[("compose.yaml", "include: [compose.yaml]")], "in a cycle"),
     ];
     for (files, expected) in cases {
-        let errors = Project::new(files).load().errors;
+        let errors = TestComposeProject::new(files).load().errors;
         assert!(
             errors.iter().any(|error| error.what.contains(expected)),
             "{expected}: {errors:?}"
@@ -315,7 +316,7 @@ fn stack_file_that_expands_beyond_the_size_limit_is_rejected() {
 #[test]
 fn stack_file_with_errors_still_reports_its_forbidden_settings() {
     let text = "services: {web: {image: 'a:1', usre: x, volumes: ['/srv:/srv', '/run/docker.sock:/s']}}";
-    let application = Project::new(&[("compose.yaml", text)]).load();
+    let application = TestComposeProject::new(&[("compose.yaml", text)]).load();
     assert_eq!((application.errors.len(), application.denied.len()), (1, 2));
     assert_eq!(build_specs("shop", &application).services[0].bind_mounts.len(), 1);
 }
@@ -324,7 +325,7 @@ fn stack_file_with_errors_still_reports_its_forbidden_settings() {
 fn informational_warnings_are_summarized_in_one_line() {
     let text = "services: {a: {image: a, expose: [1], logging: {}}, b: {image: b, user: $UNSET}}";
     let lines = render_warnings(
-        &Project::new(&[("compose.yaml", text)]).load().warned,
+        &TestComposeProject::new(&[("compose.yaml", text)]).load().warned,
         "compose.yaml",
     );
     let [unset, folded] = &lines[..] else {
@@ -352,7 +353,7 @@ fn service_with_a_build_section_is_built_unless_the_pull_policy_or_a_flag_preven
         ("build: missing, image: 'a:1'", false, "a:1", false),
     ] {
         let text = format!("services: {{web: {{{keys}}}}}");
-        let project = Project::new(&[("compose.yaml", &text), ("app/Dockerfile", "")]);
+        let project = TestComposeProject::new(&[("compose.yaml", &text), ("app/Dockerfile", "")]);
         let (application, _) = load(&LoadOptions {
             no_build,
             ..project.options("", &[])
@@ -369,7 +370,7 @@ fn service_with_a_build_section_is_built_unless_the_pull_policy_or_a_flag_preven
 
 #[test]
 fn data_directories_of_included_projects_get_separate_volumes() {
-    let project = Project::new(&[
+    let project = TestComposeProject::new(&[
         ("compose.yaml", "include: [../a/compose.yaml, ../b/compose.yaml]"),
         (
             "../a/compose.yaml",
@@ -392,25 +393,34 @@ fn data_directories_of_included_projects_get_separate_volumes() {
 #[test]
 fn build_section_that_requests_host_privileges_is_rejected() {
     for (keys, expected) in [
-        ("network: host", FindingKind::HostNetwork),
-        ("network: 'ns:/proc/1/ns/net'", FindingKind::HostNetwork),
-        ("privileged: true", FindingKind::Privileged),
-        ("entitlements: [security.insecure]", FindingKind::Privileged),
-        ("ssh: [default]", FindingKind::Privileged),
-        ("context: 'git@localhost:app.git'", FindingKind::Privileged),
+        ("network: host", StackFileFindingKind::HostNetwork),
+        ("network: 'ns:/proc/1/ns/net'", StackFileFindingKind::HostNetwork),
+        ("privileged: true", StackFileFindingKind::Privileged),
+        (
+            "entitlements: [security.insecure]",
+            StackFileFindingKind::Privileged,
+        ),
+        ("ssh: [default]", StackFileFindingKind::Privileged),
+        (
+            "context: 'git@localhost:app.git'",
+            StackFileFindingKind::Privileged,
+        ),
         (
             "additional_contexts: {lib: 'ssh://localhost/lib.git'}",
-            FindingKind::Privileged,
+            StackFileFindingKind::Privileged,
         ),
         (
             "secrets: [{source: key, target: 'a,src=/etc/shadow'}]",
-            FindingKind::BadValue,
+            StackFileFindingKind::BadValue,
         ),
-        ("tags: ['docker-archive:/etc/passwd']", FindingKind::BadValue),
+        (
+            "tags: ['docker-archive:/etc/passwd']",
+            StackFileFindingKind::BadValue,
+        ),
     ] {
         let text =
             format!("services: {{web: {{build: {{{keys}}}}}}}\nsecrets: {{key: {{environment: KEY}}}}");
-        let application = Project::new(&[("compose.yaml", &text), ("Dockerfile", "")]).load();
+        let application = TestComposeProject::new(&[("compose.yaml", &text), ("Dockerfile", "")]).load();
         let blocking = application.errors.iter().chain(application.ungrantable_denials());
         assert_eq!(
             blocking.map(|finding| finding.kind).collect::<Vec<_>>(),

@@ -6,7 +6,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
-use super::purpose::LocalContent;
+use super::purpose::LocalPathContent;
 use crate::schema::reader::StackFileReader;
 
 /// Files that only keep an empty directory in version control.
@@ -19,7 +19,7 @@ const MAX_INSPECTED_ENTRIES: usize = 10_000;
 pub(crate) struct LocalPath {
     /// The normalized path relative to the stack file's directory. A missing path outside it may start with `~/`.
     pub(crate) name: String,
-    pub(super) content: LocalContent,
+    pub(super) content: LocalPathContent,
 }
 
 impl LocalPath {
@@ -41,7 +41,7 @@ impl LocalPath {
             };
             return Some(Self {
                 name,
-                content: LocalContent::Missing,
+                content: LocalPathContent::Missing,
             });
         }
         let path = reader.file_access.resolve(&path).ok()?;
@@ -105,17 +105,17 @@ fn normalize(path: &Path) -> PathBuf {
     normalized
 }
 
-fn inspect(path: &Path) -> LocalContent {
+fn inspect(path: &Path) -> LocalPathContent {
     if !path.is_dir() {
         let is_empty = fs::metadata(path).is_ok_and(|metadata| metadata.len() == 0);
         return if is_empty {
-            LocalContent::EmptyFile
+            LocalPathContent::EmptyFile
         } else {
-            LocalContent::File
+            LocalPathContent::File
         };
     }
     let Ok(entries) = fs::read_dir(path) else {
-        return LocalContent::UnreadableDirectory;
+        return LocalPathContent::UnreadableDirectory;
     };
     let names: Vec<String> = entries
         .take(MAX_INSPECTED_ENTRIES)
@@ -124,8 +124,8 @@ fn inspect(path: &Path) -> LocalContent {
         .filter(|name| !PLACEHOLDERS.contains(&name.as_str()))
         .collect();
     if names.is_empty() {
-        LocalContent::EmptyDirectory
+        LocalPathContent::EmptyDirectory
     } else {
-        LocalContent::Directory(names)
+        LocalPathContent::Directory(names)
     }
 }

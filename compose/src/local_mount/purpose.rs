@@ -35,7 +35,7 @@ const SOURCE_FILES: &str =
 /// The purpose of a local path that a stack file mounts, which decides whether it becomes a volume or is
 /// uploaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PathPurpose {
+pub(super) enum LocalMountPurpose {
     /// The path holds data: tasks write the files, and the files must outlive the tasks.
     Data,
     /// The path holds files that the stack's author maintains: configuration, code or static content.
@@ -44,7 +44,7 @@ pub(super) enum PathPurpose {
 
 /// The content of a local path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum LocalContent {
+pub(super) enum LocalPathContent {
     /// The path does not exist.
     Missing,
     /// A directory that is empty, apart from placeholders such as `.gitkeep`.
@@ -61,23 +61,23 @@ pub(super) enum LocalContent {
 
 /// Infers whether the local path `source`, which tasks can write to at `targets`, holds data or source files.
 /// Returns `None` if there is no evidence, or if the evidence is contradictory.
-pub(super) fn infer(source: &str, content: &LocalContent, targets: &[&str]) -> Option<PathPurpose> {
+pub(super) fn infer(source: &str, content: &LocalPathContent, targets: &[&str]) -> Option<LocalMountPurpose> {
     match content {
-        LocalContent::Missing | LocalContent::EmptyDirectory | LocalContent::UnreadableDirectory => {
-            Some(PathPurpose::Data)
-        }
+        LocalPathContent::Missing
+        | LocalPathContent::EmptyDirectory
+        | LocalPathContent::UnreadableDirectory => Some(LocalMountPurpose::Data),
         // An empty file is usually created for the application to fill.
-        LocalContent::EmptyFile => None,
-        LocalContent::File => {
+        LocalPathContent::EmptyFile => None,
+        LocalPathContent::File => {
             let is_data =
                 is_data_file(file_name(source)) || targets.iter().any(|path| is_data_file(file_name(path)));
-            (!is_data).then_some(PathPurpose::Source)
+            (!is_data).then_some(LocalMountPurpose::Source)
         }
-        LocalContent::Directory(_) if targets.iter().all(|target| *target == INIT_SCRIPTS) => {
-            Some(PathPurpose::Source)
+        LocalPathContent::Directory(_) if targets.iter().all(|target| *target == INIT_SCRIPTS) => {
+            Some(LocalMountPurpose::Source)
         }
-        LocalContent::Directory(entries) => {
-            let mut evidence: Vec<PathPurpose> =
+        LocalPathContent::Directory(entries) => {
+            let mut evidence: Vec<LocalMountPurpose> =
                 entries.iter().filter_map(|name| purpose_of_entry(name)).collect();
             evidence.extend(purpose_of_name(file_name(source)));
             evidence.extend(targets.iter().flat_map(|target| purposes_of_target(target)));
@@ -87,15 +87,15 @@ pub(super) fn infer(source: &str, content: &LocalContent, targets: &[&str]) -> O
     }
 }
 
-fn purposes_of_target(target: &str) -> impl Iterator<Item = PathPurpose> {
+fn purposes_of_target(target: &str) -> impl Iterator<Item = LocalMountPurpose> {
     let path = Path::new(target);
     let is_configuration = CONFIGURATION_ROOTS.iter().any(|root| path.starts_with(root));
     let is_data = DATA_ROOTS
         .iter()
         .any(|root| path.parent() == Some(Path::new(root)));
     let by_location = [
-        is_configuration.then_some(PathPurpose::Source),
-        (is_data || target == CONFIG_OR_STATE).then_some(PathPurpose::Data),
+        is_configuration.then_some(LocalMountPurpose::Source),
+        (is_data || target == CONFIG_OR_STATE).then_some(LocalMountPurpose::Data),
     ];
     by_location
         .into_iter()
@@ -105,23 +105,23 @@ fn purposes_of_target(target: &str) -> impl Iterator<Item = PathPurpose> {
 
 /// Returns whether a directory's name suggests data or source files. The last known word decides, as in
 /// `app-data` or `db_config`.
-fn purpose_of_name(name: &str) -> Option<PathPurpose> {
+fn purpose_of_name(name: &str) -> Option<LocalMountPurpose> {
     let name = name.to_lowercase();
     name.rsplit(|letter: char| !letter.is_ascii_alphabetic())
         .find_map(|word| {
             if word.ends_with("data") || is_listed(DATA_WORDS, word) {
-                Some(PathPurpose::Data)
+                Some(LocalMountPurpose::Data)
             } else {
-                is_listed(SOURCE_WORDS, word).then_some(PathPurpose::Source)
+                is_listed(SOURCE_WORDS, word).then_some(LocalMountPurpose::Source)
             }
         })
 }
 
-fn purpose_of_entry(name: &str) -> Option<PathPurpose> {
+fn purpose_of_entry(name: &str) -> Option<LocalMountPurpose> {
     if is_data_file(name) {
-        Some(PathPurpose::Data)
+        Some(LocalMountPurpose::Data)
     } else {
-        is_listed(SOURCE_FILES, name).then_some(PathPurpose::Source)
+        is_listed(SOURCE_FILES, name).then_some(LocalMountPurpose::Source)
     }
 }
 
@@ -140,7 +140,7 @@ fn file_name(path: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::PathPurpose::{Data, Source};
+    use super::LocalMountPurpose::{Data, Source};
     use super::*;
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
             ("config", "configuration.yaml", "/config", None),
             (".", "Dockerfile db.sqlite3", "/code", None),
         ] {
-            let content = LocalContent::Directory(entries.split(' ').map(String::from).collect());
+            let content = LocalPathContent::Directory(entries.split(' ').map(String::from).collect());
             assert_eq!(infer(source, &content, &[target]), expected, "{source}:{target}");
         }
     }
@@ -177,10 +177,10 @@ mod tests {
     #[test]
     fn mounted_file_that_the_application_writes_is_not_classified_as_configuration() {
         for (source, content, expected) in [
-            ("nginx.conf", LocalContent::File, Some(Source)),
-            ("app.sqlite", LocalContent::File, None),
-            ("acme.json", LocalContent::File, None),
-            ("state.json", LocalContent::EmptyFile, None),
+            ("nginx.conf", LocalPathContent::File, Some(Source)),
+            ("app.sqlite", LocalPathContent::File, None),
+            ("acme.json", LocalPathContent::File, None),
+            ("state.json", LocalPathContent::EmptyFile, None),
         ] {
             assert_eq!(infer(source, &content, &["/file"]), expected, "{source}");
         }

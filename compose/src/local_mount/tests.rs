@@ -2,7 +2,7 @@ use std::fs;
 
 use tempfile::TempDir;
 
-use crate::{ComposeApplication, FindingKind, LoadOptions, build_layer, build_specs, load};
+use crate::{ComposeApplication, LoadOptions, StackFileFindingKind, build_layer, build_specs, load};
 
 /// A loaded stack file. Its directory is `app`, and its services are called `s0`, `s1` and so on.
 struct TestStack {
@@ -110,7 +110,10 @@ fn uploaded_directory_excludes_subdirectories_that_are_mounted_as_volumes() {
         ],
     );
     assert_eq!(stack.uploaded(), ["code", "code/Dockerfile", "code/stack.yml"]);
-    assert_eq!(stack.application.warned[0].kind, FindingKind::WritableCopy);
+    assert_eq!(
+        stack.application.warned[0].kind,
+        StackFileFindingKind::WritableCopy
+    );
     let notes = build_specs("shop", &stack.application).notes;
     assert!(
         notes.iter().any(|note| note.contains(". and ./data overlap")),
@@ -141,7 +144,7 @@ fn local_mount_that_could_be_data_or_configuration_requires_the_x_persist_key() 
     let errors = TestStack::load(&files, &["'./things:/things'"])
         .application
         .errors;
-    assert_eq!(errors[0].kind, FindingKind::AmbiguousMount);
+    assert_eq!(errors[0].kind, StackFileFindingKind::AmbiguousMount);
     let mount = |persist| format!("{{type: bind, source: ./things, target: /things, x-persist: {persist}}}");
     assert!(errors[0].help.contains(&mount(true)), "{errors:?}");
     assert_eq!(
@@ -155,13 +158,17 @@ fn local_mount_that_could_be_data_or_configuration_requires_the_x_persist_key() 
 #[test]
 fn mount_of_an_unreadable_or_unsupported_local_path_is_an_error() {
     for (files, mounts, expected) in [
-        (&[][..], "'./conf:/conf:ro'", FindingKind::Unreadable),
-        (&[], "'./a.conf:/etc/a.conf'", FindingKind::Unreadable),
-        (&["app.db"], "'./app.db:/app.db'", FindingKind::AmbiguousMount),
-        (&[], "'./a-b:/one', './a+b:/two'", FindingKind::BadValue),
+        (&[][..], "'./conf:/conf:ro'", StackFileFindingKind::Unreadable),
+        (&[], "'./a.conf:/etc/a.conf'", StackFileFindingKind::Unreadable),
+        (
+            &["app.db"],
+            "'./app.db:/app.db'",
+            StackFileFindingKind::AmbiguousMount,
+        ),
+        (&[], "'./a-b:/one', './a+b:/two'", StackFileFindingKind::BadValue),
     ] {
         let errors = TestStack::load(files, &[mounts]).application.errors;
-        let kinds: Vec<FindingKind> = errors.iter().map(|error| error.kind).collect();
+        let kinds: Vec<StackFileFindingKind> = errors.iter().map(|error| error.kind).collect();
         assert_eq!(kinds, [expected], "{mounts}");
     }
 }

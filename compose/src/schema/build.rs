@@ -9,10 +9,10 @@ use bulkhead_oci::ImageReference;
 use bulkhead_proto::text::is_alphanumeric_or;
 use serde_json::json;
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
 use crate::model::{BuildDefinition, BuildSecret, ServiceDefinition};
-use crate::schema::field::SchemaField::{Text, Texts};
+use crate::schema::field::ComposeSchemaField::{Text, Texts};
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::YamlNode;
@@ -86,7 +86,12 @@ pub(crate) const BUILD: &[SchemaKey<BuildDefinition>] = &[
         Some("none") => to.add_option("network", "none"),
         Some(_) => {
             let what = "a build cannot join a network of this machine";
-            reader.add(FindingKind::HostNetwork, &node.location, what, BUILD_YOURSELF);
+            reader.add(
+                StackFileFindingKind::HostNetwork,
+                &node.location,
+                what,
+                BUILD_YOURSELF,
+            );
         }
     })
     .denied("unless it is default or none"),
@@ -94,7 +99,12 @@ pub(crate) const BUILD: &[SchemaKey<BuildDefinition>] = &[
         let is_off = matches!(node.text(), None | Some("false"));
         if !is_off || !node.items().is_empty() || !node.entries().is_empty() {
             let what = "the build would get privileges or SSH keys on this machine";
-            reader.add(FindingKind::Privileged, &node.location, what, BUILD_YOURSELF);
+            reader.add(
+                StackFileFindingKind::Privileged,
+                &node.location,
+                what,
+                BUILD_YOURSELF,
+            );
         }
     })
     .denied(BUILD_YOURSELF),
@@ -175,7 +185,7 @@ pub(crate) fn read(
     {
         let what = format!("the Dockerfile {} is outside the build context", path.display());
         let help = "write a path within the repository";
-        reader.add(FindingKind::LocalPath, &node.location, what, help);
+        reader.add(StackFileFindingKind::LocalPath, &node.location, what, help);
     }
     match (&*service.spec.platform, &build.platforms.clone()[..]) {
         ("", []) => {}
@@ -207,14 +217,14 @@ fn resolve_context(
     if written.starts_with("git@") || written.to_ascii_lowercase().starts_with("ssh://") {
         let what = "the build would use your SSH keys";
         let help = "clone the repository yourself, and use its directory as the context";
-        reader.add(FindingKind::Privileged, location, what, help);
+        reader.add(StackFileFindingKind::Privileged, location, what, help);
     } else if is_remote(written) && !schemes.iter().any(|scheme| written.starts_with(scheme)) {
         let what = format!("the builder could read local files through the URL {written}");
         let help = format!(
             "write a directory, or a URL that starts with {}",
             schemes.join(" or ")
         );
-        reader.add(FindingKind::LocalPath, location, what, help);
+        reader.add(StackFileFindingKind::LocalPath, location, what, help);
     }
     let path = match (written.strip_prefix("~/"), reader.file_access.home()) {
         _ if is_remote(written) => return written.into(),
@@ -257,7 +267,7 @@ fn additional_contexts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &m
         if written.starts_with("service:") {
             let what = "the image of another service cannot be a build context";
             let help = "list that service first, and write docker-image://IMAGE with the name of its image";
-            reader.add(FindingKind::Unsupported, &location, what, help);
+            reader.add(StackFileFindingKind::Unsupported, &location, what, help);
         }
         // The builder splits the option at its first '='.
         if name.contains('=') {
@@ -268,7 +278,12 @@ fn additional_contexts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &m
         // Builders remove `..` without resolving links, so they might find a path that does not exist for the check.
         if !is_remote(&written) && !written.starts_with("service:") && !context.is_dir() {
             let what = format!("the build context {written} is not a directory");
-            reader.add(FindingKind::Unreadable, &location, what, "correct the path");
+            reader.add(
+                StackFileFindingKind::Unreadable,
+                &location,
+                what,
+                "correct the path",
+            );
         }
         to.add_option("build-context", &format!("{name}={}", context.display()));
     }
@@ -294,7 +309,11 @@ fn secrets(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut BuildDefi
             let what = format!("'{}' is not a valid id for a build secret", secret.id);
             reader.bad_value(&item.location, what, "use letters, digits, '_', '.' and '-'");
         }
-        reader.refer(FindingKind::UndefinedSecret, &secret.source, &item.location);
+        reader.refer(
+            StackFileFindingKind::UndefinedSecret,
+            &secret.source,
+            &item.location,
+        );
         to.secrets.push(secret);
     }
 }

@@ -4,9 +4,9 @@ use bulkhead_proto::constraint::{self, PlacementConstraint};
 use bulkhead_proto::wire::{GenericResource, Resources, RestartPolicy, ServiceSpec, UpdatePolicy};
 use serde_json::{Value, json};
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::SchemaField::{
+use crate::schema::field::ComposeSchemaField::{
     Cpus, DefaultedTime, DisplayOnly, Limit, Number, Order, Pairs, Parallelism, Ratio, Size, Text, Time, Word,
 };
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT};
@@ -116,7 +116,12 @@ pub(crate) const AMOUNTS: &[SchemaKey<ResourceAmounts>] = &[
     SchemaKey::field("pids", Limit(|object| &mut object.0.pids)),
     SchemaKey::custom("devices", |reader, node, _| {
         for item in node.items() {
-            reader.add(FindingKind::Device, &item.location, DEVICE_NOTE, GPU_HINT);
+            reader.add(
+                StackFileFindingKind::Device,
+                &item.location,
+                DEVICE_NOTE,
+                GPU_HINT,
+            );
         }
     })
     .denied(GPU_HINT),
@@ -220,7 +225,7 @@ fn constraints(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Servi
             "node.role==manager" | "node.role!=worker" => {
                 let what = "managers run no tasks, so this constraint is ignored";
                 let help = "a volume pins a service to its node; otherwise label the node and use that label as the constraint";
-                reader.add(FindingKind::ManagerOnly, &location, what, help);
+                reader.add(StackFileFindingKind::ManagerOnly, &location, what, help);
                 continue;
             }
             // All nodes run Linux.

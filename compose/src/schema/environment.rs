@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use bulkhead_proto::template::NAMES;
 use serde_json::json;
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::SchemaField::{Bool, Text};
+use crate::schema::field::ComposeSchemaField::{Bool, Text};
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::{KeyValueEntry, StackFileReader};
 use crate::syntax::variables::{self, InterpolationVariables};
@@ -121,7 +121,7 @@ pub(crate) fn finish(
         if left.contains("{{.") {
             let what = format!("{name} contains an unknown placeholder, which is passed through unexpanded");
             reader.add(
-                FindingKind::Ignored,
+                StackFileFindingKind::Ignored,
                 &location,
                 what,
                 format!("supported placeholders: {}", NAMES.join(" ")),
@@ -147,7 +147,7 @@ fn warn_about_password(
         "printf %s VALUE | bulkhead secret create {secret} -   then write   secrets: [{secret}]   and   {name}_FILE: /run/secrets/{secret}   \
          if the application supports that"
     );
-    reader.add(FindingKind::PasswordInEnvironment, location, what, help);
+    reader.add(StackFileFindingKind::PasswordInEnvironment, location, what, help);
 }
 
 /// Returns whether a variable's name suggests a password, or its value is a URL that contains one.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::model::StringMap;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::YamlNode;
-use crate::value::keyword::{EnumKeywords, UPDATE_ORDER};
+use crate::value::keyword::{KeywordToEnumMap, UPDATE_ORDER};
 use crate::value::quantity::{cpus, millis, nonzero, size};
 use crate::value::service::ratio;
 
@@ -15,7 +15,7 @@ type FieldAccessor<T, V> = fn(&mut T) -> &mut V;
 
 /// The type of a stack file value, with the accessor for the field of `T` that stores the value. Zero and empty values
 /// are defaults and are not exported.
-pub(crate) enum SchemaField<T: 'static> {
+pub(crate) enum ComposeSchemaField<T: 'static> {
     Text(FieldAccessor<T, String>),
     Texts(FieldAccessor<T, Vec<String>>),
     /// Key-value pairs, merged into the existing ones.
@@ -39,14 +39,14 @@ pub(crate) enum SchemaField<T: 'static> {
     /// ms.
     DefaultedTime(FieldAccessor<T, u64>),
     /// One of several keywords.
-    Word(EnumKeywords, FieldAccessor<T, i32>),
+    Word(KeywordToEnumMap, FieldAccessor<T, i32>),
     /// Whether the new task starts before the old one stops.
     Order(FieldAccessor<T, bool>),
     /// A value that is not stored in the spec. The function only parses it for `stack config`.
     DisplayOnly(fn(&mut StackFileReader<'_>, &YamlNode) -> Value),
 }
 
-impl<T> SchemaField<T> {
+impl<T> ComposeSchemaField<T> {
     /// Parses a stack file value into a field of `to`, and returns the JSON that `stack config` shows. If the
     /// value is invalid, the field's accessor is not called, because the accessor may fill in a default.
     pub(crate) fn read(

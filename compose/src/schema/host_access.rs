@@ -1,6 +1,6 @@
 //! Findings for services that request access to their host.
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
 use crate::schema::reader::StackFileReader;
 
@@ -17,6 +17,8 @@ pub(crate) fn report_host_network(reader: &mut StackFileReader<'_>, location: &S
     let help = "omit it if possible: other services connect by name, and external clients through 'ports' (with \
      mode: host for the node itself). Otherwise add it to the host's allowlist and run 'bulkhead grant \
      create host-network'";
-    reader.add(FindingKind::HostNetwork, location, what, help);
-    reader.findings.mark_grantable(FindingKind::HostNetwork, location);
+    reader.add(StackFileFindingKind::HostNetwork, location, what, help);
+    reader
+        .findings
+        .mark_grantable(StackFileFindingKind::HostNetwork, location);
 }

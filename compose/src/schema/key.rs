@@ -3,16 +3,16 @@
 
 use serde_json::{Map, Value as Json};
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::json::without_empty;
 use crate::location::SourceLocation;
-use crate::schema::field::SchemaField;
+use crate::schema::field::ComposeSchemaField;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::{YamlNode, YamlValue};
 
 /// The level of support for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SchemaKeySupport {
+pub(crate) enum ComposeKeySupportLevel {
     /// The key is fully supported.
     Supported,
     /// The key has no effect, although the application may rely on it. The user gets a separate warning for
@@ -38,7 +38,7 @@ type ReadValueFn<T> = fn(&mut StackFileReader<'_>, &YamlNode, &mut T);
 pub(crate) struct SchemaKey<T: 'static> {
     /// The key's name. Several keys with the same handling are separated by spaces.
     pub(crate) names: &'static str,
-    pub(crate) support: SchemaKeySupport,
+    pub(crate) support: ComposeKeySupportLevel,
     /// An explanation, used in findings and in the documentation.
     pub(crate) note: &'static str,
     handler: ComposeKeyHandler<T>,
@@ -48,7 +48,7 @@ pub(crate) struct SchemaKey<T: 'static> {
 enum ComposeKeyHandler<T: 'static> {
     Unread,
     Custom(ReadValueFn<T>),
-    Field(SchemaField<T>),
+    Field(ComposeSchemaField<T>),
     /// An alias for another key of the same YAML map. The `note` field names that key. If a file has both
     /// keys, the alias is ignored.
     Alias,
@@ -58,7 +58,7 @@ impl<T> SchemaKey<T> {
     const fn new(names: &'static str, how: ComposeKeyHandler<T>) -> Self {
         Self {
             names,
-            support: SchemaKeySupport::Supported,
+            support: ComposeKeySupportLevel::Supported,
             note: "",
             handler: how,
             export: None,
@@ -67,7 +67,7 @@ impl<T> SchemaKey<T> {
 
     /// Defines a stack file key whose value is stored directly in one field. Such a key needs no other code
     /// for parsing, `stack config` or `stack export`.
-    pub(crate) const fn field(name: &'static str, field: SchemaField<T>) -> Self {
+    pub(crate) const fn field(name: &'static str, field: ComposeSchemaField<T>) -> Self {
         Self::new(name, ComposeKeyHandler::Field(field))
     }
 
@@ -93,7 +93,7 @@ impl<T> SchemaKey<T> {
         self
     }
 
-    const fn with(self, support: SchemaKeySupport, note: &'static str) -> Self {
+    const fn with(self, support: ComposeKeySupportLevel, note: &'static str) -> Self {
         Self {
             support,
             note,
@@ -102,27 +102,27 @@ impl<T> SchemaKey<T> {
     }
 
     pub(crate) const fn note(self, note: &'static str) -> Self {
-        self.with(SchemaKeySupport::Supported, note)
+        self.with(ComposeKeySupportLevel::Supported, note)
     }
 
     pub(crate) const fn not_applied(self, note: &'static str) -> Self {
-        self.with(SchemaKeySupport::NotApplied, note)
+        self.with(ComposeKeySupportLevel::NotApplied, note)
     }
 
     pub(crate) const fn denied(self, note: &'static str) -> Self {
-        self.with(SchemaKeySupport::Denied, note)
+        self.with(ComposeKeySupportLevel::Denied, note)
     }
 
     pub(crate) const fn ignored_with_warning(self, note: &'static str) -> Self {
-        self.with(SchemaKeySupport::IgnoredWithWarning, note)
+        self.with(ComposeKeySupportLevel::IgnoredWithWarning, note)
     }
 
     pub(crate) const fn ignored(self, note: &'static str) -> Self {
-        self.with(SchemaKeySupport::Ignored, note)
+        self.with(ComposeKeySupportLevel::Ignored, note)
     }
 
     pub(crate) const fn unsupported(self, note: &'static str) -> Self {
-        self.with(SchemaKeySupport::Unsupported, note)
+        self.with(ComposeKeySupportLevel::Unsupported, note)
     }
 }
 
@@ -181,21 +181,23 @@ impl StackFileReader<'_> {
     fn report_support<T>(&mut self, key: &SchemaKey<T>, name: &str, location: &SourceLocation) {
         let note = key.note;
         match key.support {
-            SchemaKeySupport::Supported | SchemaKeySupport::Denied | SchemaKeySupport::Ignored => {}
-            SchemaKeySupport::NotApplied => self.add(
-                FindingKind::NotApplied,
+            ComposeKeySupportLevel::Supported
+            | ComposeKeySupportLevel::Denied
+            | ComposeKeySupportLevel::Ignored => {}
+            ComposeKeySupportLevel::NotApplied => self.add(
+                StackFileFindingKind::NotApplied,
                 location,
                 format!("{name} has no effect"),
                 note,
             ),
-            SchemaKeySupport::IgnoredWithWarning => self.add(
-                FindingKind::Ignored,
+            ComposeKeySupportLevel::IgnoredWithWarning => self.add(
+                StackFileFindingKind::Ignored,
                 location,
                 format!("{name} has no effect"),
                 note,
             ),
-            SchemaKeySupport::Unsupported => self.add(
-                FindingKind::Unsupported,
+            ComposeKeySupportLevel::Unsupported => self.add(
+                StackFileFindingKind::Unsupported,
                 location,
                 format!("{name} is not supported"),
                 note,
@@ -234,6 +236,6 @@ impl StackFileReader<'_> {
             None => "correct or remove the key; custom keys must start with 'x-'".to_owned(),
         };
         let what = format!("unknown key '{name}'");
-        self.add(FindingKind::UnknownKey, location, what, help);
+        self.add(StackFileFindingKind::UnknownKey, location, what, help);
     }
 }

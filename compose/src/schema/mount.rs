@@ -7,12 +7,12 @@ use bulkhead_proto::mount::is_time_zone;
 use bulkhead_proto::wire::{BindMount, ConfigReference, FileOwner, ServiceSpec, TmpfsMount};
 use serde_json::{Value as Json, json};
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::json::without_empty;
 use crate::local_mount::{LocalMount, LocalPath};
 use crate::location::SourceLocation;
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::SchemaField::{Bool, Size, Text};
+use crate::schema::field::ComposeSchemaField::{Bool, Size, Text};
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::YamlNode;
@@ -69,7 +69,7 @@ pub(crate) fn volumes(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mu
         if let Some(kind @ ("image" | "cluster" | "npipe")) = item.get("type").and_then(YamlNode::text) {
             let what = format!("a mount of type {kind} is not supported");
             let help = "use a volume, or copy the files into the image";
-            reader.add(FindingKind::Unsupported, &item.location, what, help);
+            reader.add(StackFileFindingKind::Unsupported, &item.location, what, help);
             continue;
         }
         let wanted = match item.text() {
@@ -166,7 +166,7 @@ impl MountSpec {
         spec: &mut ServiceSpec,
     ) -> Json {
         if let Some(source) = &self.source {
-            reader.refer(FindingKind::UndefinedVolume, source, location);
+            reader.refer(StackFileFindingKind::UndefinedVolume, source, location);
         }
         if self.no_copy {
             reader.note(
@@ -238,20 +238,22 @@ fn report_bind_mount(
     } else if read_only && (is_below("/proc") || is_below("/sys")) {
         let what = format!("'{source}' exposes information about every process on the host");
         let help = "'bulkhead node inspect' shows a node's resources";
-        reader.add(FindingKind::HostFigures, location, what, help);
+        reader.add(StackFileFindingKind::HostFigures, location, what, help);
     } else if source.starts_with('/') {
         let what = format!("'{source}' is a host path, which requires a grant");
         let help = "use a volume and fill it with 'bulkhead volume import'; or add the path to the host's allowlist \
          and run 'bulkhead grant create bind-mount'";
-        reader.add(FindingKind::BindMount, location, what, help);
-        reader.findings.mark_grantable(FindingKind::BindMount, location);
+        reader.add(StackFileFindingKind::BindMount, location, what, help);
+        reader
+            .findings
+            .mark_grantable(StackFileFindingKind::BindMount, location);
         return true;
     } else {
         let what =
             format!("'{source}' is outside the stack file's directory, which a stack file may not read");
         let help = "move it into that directory; allow it with --allow-path PATH; or mount a named volume, and fill it with \
             'tar -C DIRECTORY -c . | bulkhead volume import NAME --node NODE'";
-        reader.add(FindingKind::BindMount, location, what, help);
+        reader.add(StackFileFindingKind::BindMount, location, what, help);
     }
     false
 }
@@ -261,7 +263,7 @@ pub(crate) fn report_docker_socket(reader: &mut StackFileReader<'_>, location: &
     let what = "access to the engine's socket is root access to its host, even if it is mounted read-only";
     let help = "an application that reads the cluster's state, such as a reverse proxy, should use x-cluster-api: \
      true instead, with tcp://cluster.internal:2375 as the socket";
-    reader.add(FindingKind::DockerSocket, location, what, help);
+    reader.add(StackFileFindingKind::DockerSocket, location, what, help);
 }
 
 /// Removes empty and `.` components from a path.
@@ -320,7 +322,7 @@ const FILE: &[SchemaKey<FileMount>] = &[
 
 /// Reads a service's `configs`.
 pub(crate) fn configs(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
-    for file in files(reader, node, to, FindingKind::UndefinedConfig, "/") {
+    for file in files(reader, node, to, StackFileFindingKind::UndefinedConfig, "/") {
         to.spec.configs.push(ConfigReference {
             owner: file.owner(reader),
             name: file.source,
@@ -332,7 +334,13 @@ pub(crate) fn configs(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mu
 
 /// Reads a service's `secrets`.
 pub(crate) fn secrets(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
-    for file in files(reader, node, to, FindingKind::UndefinedSecret, SECRETS_DIR) {
+    for file in files(
+        reader,
+        node,
+        to,
+        StackFileFindingKind::UndefinedSecret,
+        SECRETS_DIR,
+    ) {
         let secret = secret_reference(file.source.clone(), &file.target, file.owner(reader));
         to.spec.secrets.push(secret);
     }
@@ -344,7 +352,7 @@ fn files(
     reader: &mut StackFileReader<'_>,
     node: &YamlNode,
     to: &mut ServiceBuilder,
-    undefined: FindingKind,
+    undefined: StackFileFindingKind,
     directory: &str,
 ) -> Vec<FileMount> {
     let mut files: Vec<FileMount> = Vec::new();

@@ -8,7 +8,7 @@ use bulkhead_proto::egress::{EgressDestination, EgressHost, OWN_HOST};
 use bulkhead_proto::wire::{Dependency, DependencyState, ExtraHost, ServiceSpec, Upstream};
 use serde_json::json;
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::{YamlNode, YamlValue};
@@ -21,7 +21,7 @@ pub(super) fn links(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut 
     let mut shown = Vec::new();
     for (location, link) in reader.texts(node) {
         let (service, alias) = link.split_once(':').unwrap_or((&link, &link));
-        reader.refer(FindingKind::UndefinedService, service, &location);
+        reader.refer(StackFileFindingKind::UndefinedService, service, &location);
         let upstream = Upstream {
             service: service.to_owned(),
             alias: alias.to_lowercase(),
@@ -53,7 +53,7 @@ pub(super) fn allow_from(reader: &mut StackFileReader<'_>, node: &YamlNode, to: 
     for (location, entry) in reader.texts(node) {
         match bulkhead_proto::policy::parse_client(&entry) {
             Ok((service, _)) => {
-                reader.refer(FindingKind::UndefinedService, service, &location);
+                reader.refer(StackFileFindingKind::UndefinedService, service, &location);
                 to.spec.allow_from.push(entry.clone());
             }
             Err(why) => {
@@ -164,10 +164,10 @@ mod tests {
     use bulkhead_proto::wire::DependencyState;
 
     use crate::loader::read_document;
-    use crate::spec::{StackSpecs, build_specs};
+    use crate::spec::{StackServiceSpecs, build_specs};
     use crate::value::service::extra_host_text;
 
-    fn specs(services: &str) -> StackSpecs {
+    fn specs(services: &str) -> StackServiceSpecs {
         let application = read_document(&format!("services:\n{services}"));
         assert_eq!(application.errors, []);
         build_specs("shop", &application)

@@ -4,10 +4,10 @@ use bulkhead_proto::policy::{self, EXTERNAL_CLIENT};
 use bulkhead_proto::wire::{Permission, ServiceSpec};
 use serde_json::{Value, json};
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::json::without_empty;
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::SchemaField::Text;
+use crate::schema::field::ComposeSchemaField::Text;
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::YamlNode;
@@ -22,7 +22,7 @@ const PERMISSION: &[SchemaKey<Permission>] = &[
     SchemaKey::custom("allow", |reader, node, to| {
         for (location, client) in reader.texts(node) {
             if client != EXTERNAL_CLIENT {
-                reader.refer(FindingKind::UndefinedService, &client, &location);
+                reader.refer(StackFileFindingKind::UndefinedService, &client, &location);
             }
             to.allow.push(client);
         }

@@ -3,10 +3,10 @@
 use bulkhead_proto::wire::{PublishMode, PublishedPort};
 use serde_json::{Value, json};
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::json::without_empty;
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::SchemaField::Text;
+use crate::schema::field::ComposeSchemaField::Text;
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::YamlNode;
@@ -85,7 +85,7 @@ pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut S
             let what =
                 "this port is on a loopback address, so only processes on the node itself can reach it";
             let help = "other services need no published port: they connect by name";
-            reader.add(FindingKind::LoopbackPort, &item.location, what, help);
+            reader.add(StackFileFindingKind::LoopbackPort, &item.location, what, help);
         }
         for port in ports {
             if port.host == 0 {
@@ -104,7 +104,7 @@ pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut S
 
 fn report_sctp(reader: &mut StackFileReader<'_>, node: &YamlNode) {
     reader.add(
-        FindingKind::Unsupported,
+        StackFileFindingKind::Unsupported,
         &node.location,
         "SCTP is not supported",
         "publish TCP or UDP ports",

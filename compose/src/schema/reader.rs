@@ -7,14 +7,14 @@ use serde_json::Value as Json;
 
 use crate::error::ComposeError;
 use crate::file_access::LocalFileAccess;
-use crate::finding::{FindingKind, StackFileFindings};
+use crate::finding::{StackFileFindingKind, StackFileFindings};
 use crate::json::is_empty;
 use crate::local_mount::LocalMount;
 use crate::location::SourceLocation;
 use crate::model::{ServiceDefinition, StringMap};
 use crate::syntax::merge::keyed;
 use crate::syntax::yaml::{YamlNode, YamlValue};
-use crate::value::keyword::EnumKeywords;
+use crate::value::keyword::KeywordToEnumMap;
 
 /// A name, its optional value, and its location.
 pub(crate) type KeyValueEntry = (String, Option<String>, SourceLocation);
@@ -31,7 +31,7 @@ pub(crate) struct StackFileReader<'a> {
     pub(crate) service: ServiceDefinition,
     /// The resource names that services refer to. Each name comes with the kind of error to report if the
     /// stack file does not define that resource.
-    pub(crate) references: Vec<(FindingKind, String, SourceLocation)>,
+    pub(crate) references: Vec<(StackFileFindingKind, String, SourceLocation)>,
     /// The mounts of local paths, each with the name of its service. They are resolved after the last service.
     pub(crate) local_mounts: Vec<(String, LocalMount)>,
 }
@@ -70,7 +70,7 @@ impl<'a> StackFileReader<'a> {
         self.service.deploy_errors.push(why.into());
     }
 
-    pub(crate) fn refer(&mut self, undefined: FindingKind, name: &str, location: &SourceLocation) {
+    pub(crate) fn refer(&mut self, undefined: StackFileFindingKind, name: &str, location: &SourceLocation) {
         self.references
             .push((undefined, name.to_owned(), location.clone()));
     }
@@ -78,7 +78,7 @@ impl<'a> StackFileReader<'a> {
     /// Records an error, a denied setting or a warning at a location in the stack file.
     pub(crate) fn add(
         &mut self,
-        kind: FindingKind,
+        kind: StackFileFindingKind,
         location: &SourceLocation,
         what: impl Into<String>,
         help: impl Into<String>,
@@ -95,7 +95,7 @@ impl<'a> StackFileReader<'a> {
             YamlValue::Map(_) => "a map",
         };
         let what = format!("expected {expected}, found {is}");
-        self.add(FindingKind::WrongType, &node.location, what, help);
+        self.add(StackFileFindingKind::WrongType, &node.location, what, help);
     }
 
     pub(crate) fn bad_value(
@@ -104,7 +104,7 @@ impl<'a> StackFileReader<'a> {
         what: impl Into<String>,
         help: impl Into<String>,
     ) {
-        self.add(FindingKind::BadValue, location, what, help);
+        self.add(StackFileFindingKind::BadValue, location, what, help);
     }
 
     /// Returns the items of a YAML list. Reports a type error for any other value.
@@ -187,7 +187,7 @@ impl<'a> StackFileReader<'a> {
     }
 
     /// Parses a keyword of a protobuf enum into its number.
-    pub(crate) fn one_of(&mut self, node: &YamlNode, words: EnumKeywords) -> Option<i32> {
+    pub(crate) fn one_of(&mut self, node: &YamlNode, words: KeywordToEnumMap) -> Option<i32> {
         self.parse(node, &words.expected(), |text| words.number(text).ok())
     }
 

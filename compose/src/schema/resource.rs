@@ -1,9 +1,9 @@
 //! Reads the top-level networks, volumes, configs and secrets of a stack file.
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
 use crate::model::{ComposeApplication, ResourceDefinition, Resources};
-use crate::schema::field::SchemaField::{Bool, Text};
+use crate::schema::field::ComposeSchemaField::{Bool, Text};
 use crate::schema::host_access::report_host_network;
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::StackFileReader;
@@ -42,7 +42,7 @@ pub(crate) const VOLUME: &[SchemaKey<ResourceDefinition>] = &[
         if driver != "local" {
             let what = format!("volume driver '{driver}' is not supported");
             let help = "omit the driver: the volume is created on the node where its first task runs";
-            reader.add(FindingKind::Unsupported, &node.location, what, help);
+            reader.add(StackFileFindingKind::Unsupported, &node.location, what, help);
         }
     })
     .note("local"),
@@ -140,12 +140,12 @@ pub(crate) fn report_host_access(
         found.unwrap_or_else(|| whole.clone()).location
     };
     for (name, network) in &application.networks {
-        if network.is_host_network() && is_used(reader, FindingKind::UndefinedNetwork, name) {
+        if network.is_host_network() && is_used(reader, StackFileFindingKind::UndefinedNetwork, name) {
             report_host_network(reader, &location(&["networks", name]));
         }
     }
     for (name, volume) in &application.volumes {
-        if !is_used(reader, FindingKind::UndefinedVolume, name) {
+        if !is_used(reader, StackFileFindingKind::UndefinedVolume, name) {
             continue;
         }
         let at = |option: &str| location(&["volumes", name, "driver_opts", option]);
@@ -161,18 +161,18 @@ pub(crate) fn report_host_access(
             let what =
                 format!("'{device}' is a bind mount of a host path, although it is declared as a volume");
             let help = "remove driver_opts, and fill the volume with 'bulkhead volume import'";
-            reader.add(FindingKind::BindMount, &at(written), what, help);
+            reader.add(StackFileFindingKind::BindMount, &at(written), what, help);
         } else if !matches!(kind, "" | "none" | "tmpfs") {
             let what = format!(
                 "each node would mount a file system of type {kind} as root, with options from this file"
             );
             let help = "let one service store the files on a volume and serve them to the others";
-            reader.add(FindingKind::NetworkFileSystem, &at("type"), what, help);
+            reader.add(StackFileFindingKind::NetworkFileSystem, &at("type"), what, help);
         }
     }
 }
 
-fn is_used(reader: &StackFileReader<'_>, kind: FindingKind, name: &str) -> bool {
+fn is_used(reader: &StackFileReader<'_>, kind: StackFileFindingKind, name: &str) -> bool {
     reader
         .references
         .iter()

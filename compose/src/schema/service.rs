@@ -7,12 +7,12 @@ use bulkhead_proto::wire::{
 };
 use serde_json::{Map, Value as Json, json};
 
-use crate::finding::FindingKind;
+use crate::finding::StackFileFindingKind;
 use crate::json::without_empty;
 use crate::model::ServiceDefinition;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::deploy::DEPLOY;
-use crate::schema::field::SchemaField::{Bool, DefaultedTime, Number, Pairs, Size, Text, Texts, Time};
+use crate::schema::field::ComposeSchemaField::{Bool, DefaultedTime, Number, Pairs, Size, Text, Texts, Time};
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT, GRANT_DEVICE, report_host_network};
 use crate::schema::key::{SchemaKey, exported};
 use crate::schema::reader::StackFileReader;
@@ -182,7 +182,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         .denied("unless they are granted")
         .export(devices_json),
     SchemaKey::custom("gpus", |reader, node, _| {
-        reader.add(FindingKind::Device, &node.location, DEVICE_NOTE, GPU_HINT);
+        reader.add(StackFileFindingKind::Device, &node.location, DEVICE_NOTE, GPU_HINT);
     })
     .denied(GPU_HINT),
     SchemaKey::custom("security_opt", security).denied("if it disables part of the sandbox"),
@@ -295,7 +295,7 @@ fn privileged(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut Service
         let what = "a privileged task has root access to its host";
         let help = "remove 'privileged', and request only the access that the application needs: \
             devices, bind mounts or the host's network";
-        reader.add(FindingKind::Privileged, &node.location, what, help);
+        reader.add(StackFileFindingKind::Privileged, &node.location, what, help);
     }
 }
 
@@ -305,7 +305,7 @@ fn runtime(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBui
         let what = format!("the runtime {name} would replace the cluster's sandbox");
         let help =
             "remove the key; for WebAssembly, use a Linux image that contains the module and its runtime";
-        reader.add(FindingKind::Unsupported, &node.location, what, help);
+        reader.add(StackFileFindingKind::Unsupported, &node.location, what, help);
     }
 }
 
@@ -320,7 +320,7 @@ fn cap_add(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBu
         let what = format!("the capability {name} allows operations that the sandbox forbids");
         let help = "remove the capability and test the service: many Compose files request more than the \
             application needs";
-        reader.add(FindingKind::Capability, &location, what, help);
+        reader.add(StackFileFindingKind::Capability, &location, what, help);
     }
     reader.show("cap_add", baseline.as_slice());
     // If nothing is dropped, the task already has these capabilities.
@@ -343,11 +343,16 @@ fn devices(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBu
         };
         parts.retain(|part| !part.is_empty());
         let text = parts.join(":");
-        reader.add(FindingKind::Device, &item.location, DEVICE_NOTE, GRANT_DEVICE);
+        reader.add(
+            StackFileFindingKind::Device,
+            &item.location,
+            DEVICE_NOTE,
+            GRANT_DEVICE,
+        );
         if let Ok(ServiceMount::Host(device)) = crate::value::mount::device(&text) {
             reader
                 .findings
-                .mark_grantable(FindingKind::Device, &item.location);
+                .mark_grantable(StackFileFindingKind::Device, &item.location);
             // An override file may replace a device.
             to.spec.bind_mounts.retain(|known| known.path != device.path);
             to.spec.bind_mounts.push(device);
@@ -379,11 +384,11 @@ fn security(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBu
         if is_off {
             let what = format!("'{text}' disables part of the sandbox");
             let help = "remove the option: ordinary applications work in the sandbox";
-            reader.add(FindingKind::Unconfined, &location, what, help);
+            reader.add(StackFileFindingKind::Unconfined, &location, what, help);
         } else if name != "no-new-privileges" {
             let what = format!("'{text}' has no effect");
             let help = "every task has the cluster's own sandbox, which is stricter than most";
-            reader.add(FindingKind::Ignored, &location, what, help);
+            reader.add(StackFileFindingKind::Ignored, &location, what, help);
         }
     }
 }
@@ -393,7 +398,7 @@ fn host_namespace(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut Ser
     if text == "host" || text.contains(':') {
         let what = format!("with '{text}' the task would share a namespace with its host or another service");
         let help = "remove the setting; to see a node's resources, use 'bulkhead node inspect'";
-        reader.add(FindingKind::HostNamespace, &node.location, what, help);
+        reader.add(StackFileFindingKind::HostNamespace, &node.location, what, help);
     }
 }
 
@@ -410,7 +415,7 @@ fn networks(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceB
     for (name, value) in reader.named(node, "write networks: [NAME]").entries() {
         let aliases = reader.item(value, NETWORK, Vec::new());
         shown.insert(name.to_string(), json!(aliases));
-        reader.refer(FindingKind::UndefinedNetwork, name, &value.location);
+        reader.refer(StackFileFindingKind::UndefinedNetwork, name, &value.location);
         to.spec.networks.push(NetworkMember {
             name: name.to_string(),
             aliases: aliases.iter().map(|alias| alias.to_lowercase()).collect(),
@@ -432,7 +437,7 @@ fn network_mode(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Serv
         other if other.starts_with("service:") || other.starts_with("container:") => {
             let what = "services cannot share a network namespace";
             let help = "attach both services to one network, where they find each other by name";
-            reader.add(FindingKind::SharedNetwork, &node.location, what, help);
+            reader.add(StackFileFindingKind::SharedNetwork, &node.location, what, help);
         }
         other => {
             let what = format!("unknown network mode '{other}'");
@@ -461,7 +466,7 @@ fn depends_on(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Servic
     for (name, value) in reader.named(node, "write depends_on: [NAME]").entries() {
         let (condition, is_required) = reader.item(value, DEPENDENCY, (None, true));
         if is_required {
-            reader.refer(FindingKind::UndefinedService, name, &value.location);
+            reader.refer(StackFileFindingKind::UndefinedService, name, &value.location);
         }
         let (word, state) = match condition {
             Some("service_completed_successfully") => ("completed", DependencyState::Completed),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::finding::{FindingKind, StackFileFindings};
+use crate::finding::{StackFileFindingKind, StackFileFindings};
 use crate::location::SourceLocation;
 
 /// Maximum nesting of expressions such as `${A:-${B:-${C}}}`.
@@ -46,16 +46,16 @@ impl InterpolationError {
                 let help = format!(
                     "set it in .env, or write ${{{name}:-default}}; for a literal '$', {escape_hint}"
                 );
-                findings.add(FindingKind::UnsetVariable, location, what, help);
+                findings.add(StackFileFindingKind::UnsetVariable, location, what, help);
             }
             InterpolationError::Required(name, why) => {
                 let colon = if why.is_empty() { "" } else { ": " };
                 let what = format!("the variable {name} must be set{colon}{why}");
                 let help = format!("write {name}=VALUE into .env, or set it in the shell");
-                findings.add(FindingKind::RequiredVariable, location, what, help);
+                findings.add(StackFileFindingKind::RequiredVariable, location, what, help);
             }
             InterpolationError::Malformed => findings.add(
-                FindingKind::BadVariable,
+                StackFileFindingKind::BadVariable,
                 location,
                 "a '$' is not followed by a valid variable",
                 escape_hint,
@@ -63,7 +63,7 @@ impl InterpolationError {
             InterpolationError::TooLong => {
                 let what = format!("the value expands to more than {MAX_EXPANDED_BYTES} bytes");
                 findings.add(
-                    FindingKind::BadVariable,
+                    StackFileFindingKind::BadVariable,
                     location,
                     what,
                     "put large data into a file",
@@ -115,7 +115,7 @@ impl InterpolationVariables {
         names.retain(|name| name.starts_with(RESERVED_PREFIX));
         if !names.is_empty() {
             findings.add(
-                FindingKind::ReservedVariable,
+                StackFileFindingKind::ReservedVariable,
                 &SourceLocation::of_file(String::new()),
                 format!(
                     "the stack reads {}, which may hold your credentials",
@@ -266,7 +266,7 @@ pub(crate) fn read_file(
     }
     entries.unwrap_or_else(|(line, what)| {
         findings.add(
-            FindingKind::BadValue,
+            StackFileFindingKind::BadValue,
             &file.on_line(line),
             what,
             "write NAME=value",

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use granit_parser::{Event, Parser, ScalarStyle, ScanError, StrInput, Tag};
 
-use crate::finding::{FindingKind, StackFileFindings};
+use crate::finding::{StackFileFindingKind, StackFileFindings};
 use crate::location::{SourceFile, SourceLocation, YamlKeyOrIndex};
 
 /// Maximum nesting of lists and maps. A stack file has about eight levels.
@@ -136,7 +136,7 @@ pub(crate) fn load(text: &str, source: &Rc<SourceFile>, findings: &mut StackFile
     };
     let documents = loader.documents();
     documents.unwrap_or_else(|(location, what, help)| {
-        findings.add(FindingKind::Syntax, &location, what, help);
+        findings.add(StackFileFindingKind::Syntax, &location, what, help);
         Vec::new()
     })
 }
@@ -287,14 +287,14 @@ impl<'a> YamlLoader<'a> {
                     let what = "'<<' takes a map, or a list of maps";
                     let help = "write <<: *NAME, and mark the map with &NAME";
                     self.findings
-                        .add(FindingKind::WrongType, &node.location, what, help);
+                        .add(StackFileFindingKind::WrongType, &node.location, what, help);
                 }
                 _ if keys.insert(key.clone()) => entries.push((key, node)),
                 _ => {
                     let what = format!("'{key}' is a duplicate key");
                     let help = "merge both under one key, since YAML keeps only one of them";
                     self.findings
-                        .add(FindingKind::DuplicateKey, &node.location, what, help);
+                        .add(StackFileFindingKind::DuplicateKey, &node.location, what, help);
                 }
             }
         }

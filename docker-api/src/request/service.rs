@@ -19,7 +19,7 @@ pub(crate) struct ServiceSpec {
     #[serde(deserialize_with = "lenient::object")]
     pub(crate) task_template: TaskSpec,
     /// A JSON object with a single key. The key names the service mode, such as `Replicated`, and its value
-    /// is a [`ModeOptions`].
+    /// is a [`ServiceModeOptions`].
     #[serde(deserialize_with = "lenient::or_default")]
     pub(crate) mode: JsonObject,
     #[serde(deserialize_with = "lenient::or_default")]
@@ -36,7 +36,7 @@ pub(crate) struct ServiceSpec {
 /// The task count of a replicated service or job.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct ModeOptions {
+pub(crate) struct ServiceModeOptions {
     pub(crate) replicas: Value,
     pub(crate) total_completions: Value,
 }

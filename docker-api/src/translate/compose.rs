@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::TranslateError;
 use crate::object::{DockerObject, find_by_selector};
 use crate::request::service::{
-    ContainerPrivileges, EndpointPortConfig, ModeOptions, Mount, ResourceAmounts, SecretOrConfigFile,
+    ContainerPrivileges, EndpointPortConfig, Mount, ResourceAmounts, SecretOrConfigFile, ServiceModeOptions,
     ServiceSpec,
 };
 use crate::request::{self, JsonObject};
@@ -129,7 +129,7 @@ fn without_redundant_digest(image: &str) -> &str {
 fn deploy(spec: &ServiceSpec) -> Value {
     let (mode, replicas) = match spec.mode.iter().next() {
         Some((mode, options)) => {
-            let options: ModeOptions = request::parse(options);
+            let options: ServiceModeOptions = request::parse(options);
             match mode.as_str() {
                 "Global" => ("global", Value::Null),
                 "GlobalJob" => ("global-job", Value::Null),

@@ -10,7 +10,7 @@ use crate::response::{
     ConfigReference, ContainerSpec, DnsConfig, EmptyJsonObject, EndpointPortConfig, EndpointSpec,
     HealthConfig, Mount, NetworkAttachmentConfig, Placement, PlacementPreference, ReplicatedService,
     ResourceAmounts, ResourceRequirements, RestartPolicy, SecretOrConfigFile, SecretReference, ServiceMode,
-    ServiceSpec, SpreadOver, TaskSpec, TmpfsOptions, Ulimit, UpdateConfig,
+    ServiceSpec, SpreadPreference, TaskSpec, TmpfsOptions, Ulimit, UpdateConfig,
 };
 
 /// The permissions that are reported for a secret or config without an explicit owner.
@@ -171,7 +171,7 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
 fn spread_preference(label: &str) -> PlacementPreference {
     let spread_descriptor = format!("node.labels.{label}");
     PlacementPreference {
-        spread: SpreadOver { spread_descriptor },
+        spread: SpreadPreference { spread_descriptor },
     }
 }
 

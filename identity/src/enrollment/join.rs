@@ -3,10 +3,10 @@
 //! The order of the steps protects the token's secret: it is sent only over a connection that chains to the
 //! root that the token names. Several addresses are tried in turn with one key and one request id, so that a
 //! retry after a lost response does not use the token twice. The same holds for the next call with the same
-//! [`JoinAttempts`].
+//! [`JoinAttemptStore`].
 //!
 //! If the token requires approval, the node polls until an administrator has decided. That state is stored on disk
-//! ([`JoinAttempts::persistent`]), so that a restarted daemon resumes waiting as the same node.
+//! ([`JoinAttemptStore::persistent`]), so that a restarted daemon resumes waiting as the same node.
 
 mod attempts;
 
@@ -33,7 +33,7 @@ use bulkhead_platform::environment::Clock;
 use bulkhead_platform::net::dial::{self, DialError};
 
 use self::attempts::JoinAttempt;
-pub use self::attempts::JoinAttempts;
+pub use self::attempts::JoinAttemptStore;
 
 /// Maximum number of manager addresses in one join.
 pub const MAX_JOIN_ADDRESSES: usize = 16;
@@ -148,14 +148,14 @@ impl JoinError {
 /// Joins this node to a cluster, and reports progress at the start and end of each step. Writes nothing to
 /// disk, except what is needed to resume waiting for an administrator's approval after a restart.
 ///
-/// After a successful join, call [`JoinAttempts::forget`] once the credentials are on disk. Until then, a
+/// After a successful join, call [`JoinAttemptStore::forget`] once the credentials are on disk. Until then, a
 /// retry counts as the same node.
 ///
 /// # Errors
 /// Fails with the [`JoinError`] of the last address that was tried.
 pub async fn enroll(
     mut request: JoinOptions,
-    attempts: &JoinAttempts,
+    attempts: &JoinAttemptStore,
     clock: &dyn Clock,
     steps: mpsc::Sender<JoinProgress>,
 ) -> Result<JoinOutcome, JoinError> {

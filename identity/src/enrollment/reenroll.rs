@@ -115,7 +115,7 @@ pub fn verify_proof(
 pub(crate) async fn fetch_challenge(
     current: &Credentials,
     address: &str,
-    expect: tls::ExpectedServer,
+    expect: tls::ExpectedServerIdentity,
 ) -> Result<(EnrollmentClient<Channel>, Vec<u8>), CertificateRenewalError> {
     let channel = tls::bundle_channel(&current.bundle, address, expect)?;
     let mut client = EnrollmentClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -181,7 +181,7 @@ impl CertificateRenewalError {
 pub async fn reenroll(
     current: &Credentials,
     address: &str,
-    expect: tls::ExpectedServer,
+    expect: tls::ExpectedServerIdentity,
     entropy: &dyn Entropy,
 ) -> Result<Credentials, CertificateRenewalError> {
     let subject = current.certificate.subject();

@@ -11,8 +11,8 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::ManagerAddress;
 use tokio::time::Instant;
 
-use crate::peers::manager_discovery::{self, DiscoveryError, DiscoveryQuorum};
-use crate::tls::ExpectedServer;
+use crate::peers::manager_discovery::{self, DiscoveryError, ManagerDiscoveryQuorum};
+use crate::tls::ExpectedServerIdentity;
 use crate::{Credentials, PinnedKeys};
 
 /// Time for which a node keeps trusting the list of managers that it received in its last session with a manager. A
@@ -29,7 +29,7 @@ pub struct TrustedManagers {
     /// The cluster's managers and their addresses.
     pub managers: Vec<ManagerAddress>,
     /// The identity that a server must prove.
-    pub expect: ExpectedServer,
+    pub expect: ExpectedServerIdentity,
 }
 
 impl TrustedManagers {
@@ -41,7 +41,7 @@ impl TrustedManagers {
     /// Creates a set that trusts each of these managers only if it presents a key that is listed for it.
     pub fn of(managers: Vec<ManagerAddress>) -> Self {
         Self {
-            expect: ExpectedServer::Pinned(PinnedKeys::from_list(managers.clone())),
+            expect: ExpectedServerIdentity::Pinned(PinnedKeys::from_list(managers.clone())),
             managers,
         }
     }
@@ -49,7 +49,7 @@ impl TrustedManagers {
 
 /// A node's in-memory record of its last contact with the managers.
 #[derive(Debug, Default)]
-pub struct ManagerDirectory(Mutex<ManagerContactState>);
+pub struct KnownManagersCache(Mutex<ManagerContactState>);
 
 #[derive(Debug, Default)]
 struct ManagerContactState {
@@ -60,7 +60,7 @@ struct ManagerContactState {
     queried: Vec<ManagerAddress>,
 }
 
-impl ManagerDirectory {
+impl KnownManagersCache {
     /// Records that this node is currently in contact with a trusted manager.
     pub fn record_contact(&self) {
         *self.state() = ManagerContactState {
@@ -87,7 +87,7 @@ impl ManagerDirectory {
     ) -> Result<TrustedManagers, DiscoveryError> {
         let any_manager = || TrustedManagers {
             managers: managers.to_vec(),
-            expect: ExpectedServer::AnyManager,
+            expect: ExpectedServerIdentity::AnyManager,
         };
         // Saved by a version without key pinning; the first contact supplies the keys.
         if managers.iter().all(|manager| manager.keys.is_empty()) {
@@ -111,9 +111,10 @@ impl ManagerDirectory {
         };
         let known = PinnedKeys::from_list(managers.to_vec());
         let responses =
-            manager_discovery::query_managers(current, managers, &known, DiscoveryQuorum::Majority).await;
+            manager_discovery::query_managers(current, managers, &known, ManagerDiscoveryQuorum::Majority)
+                .await;
         let own = current.certificate.subject().node;
-        match manager_discovery::select_trusted(own, managers, &responses, DiscoveryQuorum::Majority) {
+        match manager_discovery::select_trusted(own, managers, &responses, ManagerDiscoveryQuorum::Majority) {
             Ok(introduced) => {
                 let mut memory = self.state();
                 memory.discovered = Some((Instant::now(), introduced.clone()));

@@ -28,25 +28,25 @@ const MAX_MANAGERS: usize = 64;
 
 /// The number of known managers that must respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiscoveryQuorum {
+pub enum ManagerDiscoveryQuorum {
     /// The querying node is a manager, and needs enough responses to form a majority together with itself.
     IncludingSelf,
     /// The querying node is not a manager, and needs responses from a majority of the known managers.
     Majority,
 }
 
-impl DiscoveryQuorum {
+impl ManagerDiscoveryQuorum {
     fn size(self, managers: usize) -> usize {
         match self {
-            DiscoveryQuorum::IncludingSelf => managers / 2,
-            DiscoveryQuorum::Majority => managers / 2 + 1,
+            ManagerDiscoveryQuorum::IncludingSelf => managers / 2,
+            ManagerDiscoveryQuorum::Majority => managers / 2 + 1,
         }
     }
 }
 
 /// The collected responses of the managers to a query for the current list of managers.
 #[derive(Debug, Default)]
-pub struct DiscoveryResponses {
+pub struct ManagerDiscoveryResponses {
     /// The responses of managers that know this node.
     pub lists: Vec<ManagerList>,
     /// Number of managers that responded but have no cluster state yet. Their responses do not affect which
@@ -101,8 +101,8 @@ pub enum DiscoveryError {
 pub fn select_trusted(
     own: NodeId,
     known: &[ManagerAddress],
-    responses: &DiscoveryResponses,
-    quorum: DiscoveryQuorum,
+    responses: &ManagerDiscoveryResponses,
+    quorum: ManagerDiscoveryQuorum,
 ) -> Result<Vec<ManagerAddress>, DiscoveryError> {
     let answers = &responses.lists;
     let needed = quorum.size(known.len().saturating_sub(responses.uninitialized));
@@ -121,7 +121,7 @@ pub fn select_trusted(
             None => DiscoveryError::TooFewResponses { answered, needed },
         });
     }
-    let count = DiscoveryVoteCount {
+    let count = ManagerListVoteTally {
         known,
         responses: usable,
         needed,
@@ -140,13 +140,13 @@ pub fn select_trusted(
     }
 }
 
-struct DiscoveryVoteCount<'a> {
+struct ManagerListVoteTally<'a> {
     known: &'a [ManagerAddress],
     responses: Vec<&'a ManagerList>,
     needed: usize,
 }
 
-impl DiscoveryVoteCount<'_> {
+impl ManagerListVoteTally<'_> {
     /// Returns `manager` with only its trusted keys, or `None` if it is not trusted.
     fn trusted_entry(&self, manager: &ManagerAddress) -> Option<ManagerAddress> {
         if !self.is_confirmed(manager, |_| true) {
@@ -199,8 +199,8 @@ pub async fn query_managers(
     current: &Credentials,
     managers: &[ManagerAddress],
     known: &PinnedKeys,
-    quorum: DiscoveryQuorum,
-) -> DiscoveryResponses {
+    quorum: ManagerDiscoveryQuorum,
+) -> ManagerDiscoveryResponses {
     let own = current.certificate.subject().node;
     let mut queries = FuturesUnordered::new();
     for ManagerAddress { node_id, address, .. } in managers.iter().take(MAX_MANAGERS) {
@@ -222,7 +222,7 @@ pub async fn query_managers(
                 })
         });
     }
-    let mut responses = DiscoveryResponses::default();
+    let mut responses = ManagerDiscoveryResponses::default();
     while responses.lists.len() < quorum.size(managers.len().saturating_sub(responses.uninitialized)) {
         match queries.next().await {
             Some(answer) => responses.add(answer),
@@ -238,7 +238,7 @@ pub async fn query_managers(
     responses
 }
 
-impl DiscoveryResponses {
+impl ManagerDiscoveryResponses {
     fn add(&mut self, answer: Result<ManagerList, CertificateRenewalError>) {
         match answer {
             Ok(answer) => self.lists.push(answer),
@@ -258,7 +258,7 @@ async fn query_manager(
     address: &str,
     known: &PinnedKeys,
 ) -> Result<ManagerList, CertificateRenewalError> {
-    let expect = tls::ExpectedServer::Manager(node, known.clone());
+    let expect = tls::ExpectedServerIdentity::Manager(node, known.clone());
     let GetManagersResponse { managers, fresh } = request_managers(current, address, expect, "").await?;
     Ok(ManagerList {
         responder: node,
@@ -272,7 +272,7 @@ async fn query_manager(
 pub(super) async fn request_managers(
     current: &Credentials,
     address: &str,
-    expect: tls::ExpectedServer,
+    expect: tls::ExpectedServerIdentity,
     advertise: &str,
 ) -> Result<GetManagersResponse, CertificateRenewalError> {
     let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
@@ -322,11 +322,16 @@ mod tests {
     /// pairs that it trusted before.
     fn trusted(known: &[(u8, u8)], answers: &[ManagerList]) -> Result<Vec<(u8, u8)>, DiscoveryError> {
         let own = NodeId::from_bytes([OWN; 16]);
-        let responses = DiscoveryResponses {
+        let responses = ManagerDiscoveryResponses {
             lists: answers.to_vec(),
-            ..DiscoveryResponses::default()
+            ..ManagerDiscoveryResponses::default()
         };
-        let managers = select_trusted(own, &list(known), &responses, DiscoveryQuorum::IncludingSelf)?;
+        let managers = select_trusted(
+            own,
+            &list(known),
+            &responses,
+            ManagerDiscoveryQuorum::IncludingSelf,
+        )?;
         let all = managers
             .iter()
             .flat_map(|manager| manager.keys.iter().map(|key| (manager.node_id[0], key[0])));
@@ -357,7 +362,7 @@ mod tests {
     fn managers_without_cluster_state_do_not_count_toward_the_majority_in_manager_discovery() {
         let known = list(&FIVE);
         let judged = |new| {
-            let responses = DiscoveryResponses {
+            let responses = ManagerDiscoveryResponses {
                 lists: vec![response_from(2, true, &FIVE)],
                 uninitialized: new,
                 denial: None,
@@ -366,7 +371,7 @@ mod tests {
                 NodeId::from_bytes([OWN; 16]),
                 &known,
                 &responses,
-                DiscoveryQuorum::IncludingSelf,
+                ManagerDiscoveryQuorum::IncludingSelf,
             )
             .is_ok()
         };
@@ -433,12 +438,12 @@ mod tests {
             ..response_from(by, true, &[])
         };
         let own = NodeId::from_bytes([OWN; 16]);
-        let responses = DiscoveryResponses {
+        let responses = ManagerDiscoveryResponses {
             lists: vec![without(2), without(3)],
-            ..DiscoveryResponses::default()
+            ..ManagerDiscoveryResponses::default()
         };
         assert_eq!(
-            select_trusted(own, &known, &responses, DiscoveryQuorum::IncludingSelf),
+            select_trusted(own, &known, &responses, ManagerDiscoveryQuorum::IncludingSelf),
             Err(DiscoveryError::Disputed)
         );
     }

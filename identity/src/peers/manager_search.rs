@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::manager_discovery::{ManagerList, QUERY_TIMEOUT, request_managers};
 use crate::enrollment::reenroll::CertificateRenewalError;
-use crate::tls::ExpectedServer;
+use crate::tls::ExpectedServerIdentity;
 use crate::{Credentials, PinnedKeys};
 
 /// Maximum number of addresses that a node tries at once.
@@ -192,8 +192,13 @@ async fn query(
     let identify = PinnedKeys::from_fn(move |node, keys| {
         pinned.is_pinned(node, keys) && *seen.get_or_init(|| node) == node
     });
-    let GetManagersResponse { managers, fresh } =
-        request_managers(current, address, ExpectedServer::Pinned(identify), advertise).await?;
+    let GetManagersResponse { managers, fresh } = request_managers(
+        current,
+        address,
+        ExpectedServerIdentity::Pinned(identify),
+        advertise,
+    )
+    .await?;
     Ok(ManagerList {
         responder: *responder.get().expect("a response follows a verified handshake"),
         managers,

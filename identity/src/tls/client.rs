@@ -28,7 +28,7 @@ use bulkhead_platform::net::dial::{self, DialError};
 
 /// The identity that the server must prove.
 #[derive(Debug, Clone)]
-pub enum ExpectedServer {
+pub enum ExpectedServerIdentity {
     /// The server may be any manager of the cluster. Clients that keep no list of managers use this.
     AnyManager,
     /// The server must be a manager whose public key this node has pinned.
@@ -49,7 +49,11 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// Fails if the address is not `host:port`. Later failures are returned by RPCs as `Unavailable`.
-pub fn channel(identity: &Identity, address: &str, expect: ExpectedServer) -> Result<Channel, DialError> {
+pub fn channel(
+    identity: &Identity,
+    address: &str,
+    expect: ExpectedServerIdentity,
+) -> Result<Channel, DialError> {
     let cluster = identity.subject().cluster;
     let identity = identity.clone();
     lazy_channel(address, cluster, move || identity.client_config(expect.clone()))
@@ -63,7 +67,7 @@ pub fn channel(identity: &Identity, address: &str, expect: ExpectedServer) -> Re
 pub fn bundle_channel(
     bundle: &TrustBundle,
     address: &str,
-    expect: ExpectedServer,
+    expect: ExpectedServerIdentity,
 ) -> Result<Channel, DialError> {
     let config = Arc::new(client_config(None, bundle, expect));
     lazy_channel(address, bundle.cluster(), move || config.clone())
@@ -138,7 +142,7 @@ pub(crate) async fn connect_without_certificate(
     bundle: &TrustBundle,
     address: &str,
 ) -> Result<Channel, DialError> {
-    let config = Arc::new(client_config(None, bundle, ExpectedServer::AnyManager));
+    let config = Arc::new(client_config(None, bundle, ExpectedServerIdentity::AnyManager));
     channel_over(address, open(address, config, bundle.cluster()).await?).await
 }
 
@@ -236,12 +240,12 @@ const _: () = assert!(MAX_ROOTS_RESPONSE_BYTES < MAX_MESSAGE_BYTES);
 pub(crate) fn client_config(
     own: Option<&Credentials>,
     bundle: &TrustBundle,
-    expect: ExpectedServer,
+    expect: ExpectedServerIdentity,
 ) -> ClientConfig {
     let protocol = match (&expect, own) {
-        (ExpectedServer::AnyManager, Some(_)) => ALPN_H2,
-        (ExpectedServer::AnyManager, None) => ALPN_ENROLL,
-        (ExpectedServer::Pinned(_) | ExpectedServer::Manager(..), _) => ALPN_PINNED,
+        (ExpectedServerIdentity::AnyManager, Some(_)) => ALPN_H2,
+        (ExpectedServerIdentity::AnyManager, None) => ALPN_ENROLL,
+        (ExpectedServerIdentity::Pinned(_) | ExpectedServerIdentity::Manager(..), _) => ALPN_PINNED,
     };
     let bundle = bundle.clone();
     let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {
@@ -252,7 +256,7 @@ pub(crate) fn client_config(
     config
 }
 
-impl ExpectedServer {
+impl ExpectedServerIdentity {
     /// Verifies that the server's certificate chain identifies the expected manager.
     fn verify(
         &self,
@@ -262,14 +266,20 @@ impl ExpectedServer {
         now: UnixTime,
     ) -> Result<(), VerifyCertificateError> {
         let (certificate, known) = match self {
-            ExpectedServer::AnyManager => return bundle.verify_manager(leaf, intermediates, now).map(drop),
-            ExpectedServer::Pinned(known) => (bundle.verify_manager(leaf, intermediates, now)?, known),
-            ExpectedServer::Manager(_, known) => (bundle.verify_member(leaf, intermediates, now)?, known),
+            ExpectedServerIdentity::AnyManager => {
+                return bundle.verify_manager(leaf, intermediates, now).map(drop);
+            }
+            ExpectedServerIdentity::Pinned(known) => {
+                (bundle.verify_manager(leaf, intermediates, now)?, known)
+            }
+            ExpectedServerIdentity::Manager(_, known) => {
+                (bundle.verify_member(leaf, intermediates, now)?, known)
+            }
         };
         let got = certificate.subject().node;
         let key = certificate.key_id();
         match *self {
-            ExpectedServer::Manager(wanted, _) if wanted != got => {
+            ExpectedServerIdentity::Manager(wanted, _) if wanted != got => {
                 Err(VerifyCertificateError::WrongManager { wanted, got })
             }
             // The rollover notes are parsed only if the key itself is not pinned, which is rare.

@@ -167,7 +167,7 @@ impl Identity {
         self.live.borrow().server.clone()
     }
 
-    pub(crate) fn client_config(&self, expect: tls::ExpectedServer) -> Arc<ClientConfig> {
+    pub(crate) fn client_config(&self, expect: tls::ExpectedServerIdentity) -> Arc<ClientConfig> {
         let own = self.current();
         Arc::new(tls::client_config(Some(&own), &own.bundle, expect))
     }

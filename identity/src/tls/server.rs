@@ -25,7 +25,7 @@ use crate::{Certificate, ConnectInfo, Credentials, Identity, PeerIdentity};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::hardening;
 use bulkhead_platform::net::limiter::{
-    ACCEPT_RETRY_DELAY, ConnectionPermit, TrackedStream, is_per_connection_error,
+    ACCEPT_RETRY_DELAY, ConnectionPermit, RemotelyClosableStream, is_per_connection_error,
 };
 use bulkhead_platform::net::{NetworkListener, Stream};
 
@@ -121,7 +121,7 @@ impl TlsConnectionAcceptor {
         let Some(permit) = self.limiter.begin_handshake(address.ip()) else {
             return;
         };
-        let stream = Box::new(TrackedStream {
+        let stream = Box::new(RemotelyClosableStream {
             stream,
             permit: permit.clone(),
         });

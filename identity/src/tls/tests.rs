@@ -21,14 +21,14 @@ use bulkhead_platform::net::dial::DialError;
 
 /// A server that responds to `GetRoot`, and records its peers and every secret that it receives.
 #[derive(Clone, Default)]
-struct RecordingServer {
+struct RequestRecordingServer {
     roots: Vec<Vec<u8>>,
     peers: Arc<Mutex<Vec<PeerIdentity>>>,
     secrets: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 #[tonic::async_trait]
-impl Enrollment for RecordingServer {
+impl Enrollment for RequestRecordingServer {
     async fn get_root(&self, request: Request<GetRootRequest>) -> Result<Response<GetRootResponse>, Status> {
         let info = request
             .extensions()
@@ -70,7 +70,7 @@ impl Enrollment for RecordingServer {
 
 struct TestServer {
     address: String,
-    recorder: RecordingServer,
+    recorder: RequestRecordingServer,
     identity: Identity,
     _server: AbortOnDropHandle<()>,
 }
@@ -101,9 +101,9 @@ async fn serve_with_limits(
 ) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
-    let recorder = RecordingServer {
+    let recorder = RequestRecordingServer {
         roots: vec![authority.root_der().to_vec()],
-        ..RecordingServer::default()
+        ..RequestRecordingServer::default()
     };
     let identity = Identity::new(credentials).expect("credentials");
     let (stream, service) = (
@@ -138,8 +138,8 @@ async fn get_root(channel: tonic::transport::Channel) -> Result<GetRootResponse,
         .map(Response::into_inner)
 }
 
-fn manager(node: u8) -> ExpectedServer {
-    ExpectedServer::Manager(
+fn manager(node: u8) -> ExpectedServerIdentity {
+    ExpectedServerIdentity::Manager(
         NodeId::from_bytes([node; 16]),
         crate::PinnedKeys::from_fn(|_, _| true),
     )
@@ -151,7 +151,7 @@ async fn tls_server_sees_node_role_from_client_certificate() {
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
     for role in Role::ALL {
         let client = Identity::new(credentials(&authority, role, 2)).expect("credentials");
-        for expect in [ExpectedServer::AnyManager, manager(1)] {
+        for expect in [ExpectedServerIdentity::AnyManager, manager(1)] {
             get_root(channel(&client, &server.address, expect).expect("an address"))
                 .await
                 .expect("an answer");
@@ -170,7 +170,12 @@ async fn client_without_certificate_is_anonymous() {
     let authority = authority();
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
     get_root(
-        bundle_channel(&bundle(&authority), &server.address, ExpectedServer::AnyManager).expect("an address"),
+        bundle_channel(
+            &bundle(&authority),
+            &server.address,
+            ExpectedServerIdentity::AnyManager,
+        )
+        .expect("an address"),
     )
     .await
     .expect("an answer");
@@ -213,7 +218,7 @@ async fn tls_client_rejects_server_with_unexpected_identity() {
             "a worker that serves",
             &ours,
             credentials(&ours, Role::Worker, 1),
-            ExpectedServer::AnyManager,
+            ExpectedServerIdentity::AnyManager,
         ),
         (
             "a user that serves",
@@ -231,7 +236,7 @@ async fn tls_client_rejects_server_with_unexpected_identity() {
             "an expired certificate",
             &ours,
             expired(&ours),
-            ExpectedServer::AnyManager,
+            ExpectedServerIdentity::AnyManager,
         ),
         ("a certificate not yet valid", &ours, future(&ours), manager(1)),
     ] {
@@ -341,8 +346,8 @@ fn tls_key_exchange_groups_and_cipher_suites_are_pinned() {
     let own = credentials(&authority, Role::Manager, 1);
     let server = server_config(&own);
     let callers = [
-        client_config(Some(&own), &own.bundle, ExpectedServer::AnyManager),
-        client_config(None, &own.bundle, ExpectedServer::AnyManager),
+        client_config(Some(&own), &own.bundle, ExpectedServerIdentity::AnyManager),
+        client_config(None, &own.bundle, ExpectedServerIdentity::AnyManager),
     ];
     let providers = callers.iter().map(rustls::ClientConfig::crypto_provider);
     for provider in providers.chain([server.crypto_provider()]) {
@@ -437,14 +442,18 @@ async fn new_unauthenticated_connection_never_evicts_authenticated_connection() 
         unauthenticated.push(
             idle(
                 &server.address,
-                client_config(None, &bundle, ExpectedServer::AnyManager),
+                client_config(None, &bundle, ExpectedServerIdentity::AnyManager),
             )
             .await,
         );
         unauthenticated.push(
             idle(
                 &server.address,
-                client_config(Some(&removed), &removed.bundle, ExpectedServer::AnyManager),
+                client_config(
+                    Some(&removed),
+                    &removed.bundle,
+                    ExpectedServerIdentity::AnyManager,
+                ),
             )
             .await,
         );
@@ -464,9 +473,11 @@ async fn new_unauthenticated_connection_never_evicts_authenticated_connection() 
     get_root(channel(&node, &server.address, manager(1)).expect("an address"))
         .await
         .expect("capacity for a node");
-    get_root(bundle_channel(&bundle, &server.address, ExpectedServer::AnyManager).expect("an address"))
-        .await
-        .expect("capacity for a joining node");
+    get_root(
+        bundle_channel(&bundle, &server.address, ExpectedServerIdentity::AnyManager).expect("an address"),
+    )
+    .await
+    .expect("capacity for a joining node");
 }
 
 #[tokio::test]
@@ -497,7 +508,7 @@ async fn credentials_can_be_replaced_during_handshakes() {
 
 /// A node's progress in a root CA rotation.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum RotationStage {
+enum RootRotationStage {
     Away,
     TrustsBoth,
     Renewed,
@@ -505,13 +516,13 @@ enum RotationStage {
 }
 
 /// The old and new CA of a root rotation.
-struct RotationFixture {
+struct RootRotationFixture {
     old: CertificateAuthority,
     new: CertificateAuthority,
     cross: Vec<u8>,
 }
 
-impl RotationFixture {
+impl RootRotationFixture {
     fn new() -> Self {
         let (old, new) = (authority(), authority());
         let next = crate::x509::bundle::RootCertificate::from_der(new.root_der()).expect("a root");
@@ -522,8 +533,8 @@ impl RotationFixture {
     }
 
     /// Returns the credentials that a node has at the given stage of a root CA rotation.
-    fn credentials_at(&self, stand: RotationStage, role: Role, node: u8) -> Credentials {
-        use RotationStage::{After, Away, Renewed, TrustsBoth};
+    fn credentials_at(&self, stand: RootRotationStage, role: Role, node: u8) -> Credentials {
+        use RootRotationStage::{After, Away, Renewed, TrustsBoth};
         let roots: &[&CertificateAuthority] = match stand {
             Away => &[&self.old],
             TrustsBoth | Renewed => &[&self.old, &self.new],
@@ -547,8 +558,8 @@ impl RotationFixture {
 
 #[tokio::test]
 async fn nodes_in_different_phases_of_a_root_ca_rotation_can_connect_until_the_old_ca_is_retired() {
-    use RotationStage::{After, Away, Renewed, TrustsBoth};
-    let rotating = RotationFixture::new();
+    use RootRotationStage::{After, Away, Renewed, TrustsBoth};
+    let rotating = RootRotationFixture::new();
     let stands = |stand, role, node| rotating.credentials_at(stand, role, node);
     // Once the old root is retired, its cross-certificate is presented only to clients that may know nothing
     // newer.
@@ -565,14 +576,19 @@ async fn nodes_in_different_phases_of_a_root_ca_rotation_can_connect_until_the_o
         let server = serve(&rotating.new, stands(serving, Role::Manager, 1)).await;
         for calling in [Away, TrustsBoth, Renewed, After] {
             let credentials = stands(calling, Role::Worker, 2);
-            let anonymous = bundle_channel(&credentials.bundle, &server.address, ExpectedServer::AnyManager)
-                .expect("an address");
+            let anonymous = bundle_channel(
+                &credentials.bundle,
+                &server.address,
+                ExpectedServerIdentity::AnyManager,
+            )
+            .expect("an address");
             let client = Identity::new(credentials).expect("credentials");
             let connected =
                 get_root(channel(&client, &server.address, manager(1)).expect("an address")).await;
-            let ordinarily =
-                get_root(channel(&client, &server.address, ExpectedServer::AnyManager).expect("an address"))
-                    .await;
+            let ordinarily = get_root(
+                channel(&client, &server.address, ExpectedServerIdentity::AnyManager).expect("an address"),
+            )
+            .await;
             assert_eq!(
                 connected.is_ok(),
                 ordinarily.is_ok(),
@@ -600,8 +616,8 @@ async fn nodes_in_different_phases_of_a_root_ca_rotation_can_connect_until_the_o
 
 #[tokio::test]
 async fn previous_root_ca_is_accepted_only_between_managers() {
-    use RotationStage::{After, Away, Renewed};
-    let rotating = RotationFixture::new();
+    use RootRotationStage::{After, Away, Renewed};
+    let rotating = RootRotationFixture::new();
     let stands = |stand, role, node| rotating.credentials_at(stand, role, node);
     // Managers accept the previous root for a while: one that was offline must count toward the quorum before
     // it can re-enroll.
@@ -623,7 +639,7 @@ async fn previous_root_ca_is_accepted_only_between_managers() {
         assert_eq!(connected.is_ok(), role == Role::Manager, "{role}");
     }
     let server = serve(&rotating.new, stands(Away, Role::Manager, 1)).await;
-    for (expect, should_connect) in [(manager(1), true), (ExpectedServer::AnyManager, false)] {
+    for (expect, should_connect) in [(manager(1), true), (ExpectedServerIdentity::AnyManager, false)] {
         let back = Identity::new(remembers(Role::Manager, 2)).expect("credentials");
         let connected = get_root(channel(&back, &server.address, expect.clone()).expect("an address")).await;
         assert_eq!(connected.is_ok(), should_connect, "{expect:?}");
@@ -697,7 +713,7 @@ async fn recently_expired_certificates_are_accepted_only_between_managers() {
             !try_connect(
                 ended(Role::Manager, 1, 0),
                 fresh(role, 2),
-                ExpectedServer::AnyManager
+                ExpectedServerIdentity::AnyManager
             )
             .await
         );
@@ -705,7 +721,7 @@ async fn recently_expired_certificates_are_accepted_only_between_managers() {
             !try_connect(
                 fresh(Role::Manager, 1),
                 ended(role, 2, 0),
-                ExpectedServer::AnyManager
+                ExpectedServerIdentity::AnyManager
             )
             .await
         );

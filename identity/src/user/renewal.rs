@@ -34,7 +34,7 @@ pub fn needs_renewal(current: &Credentials, status: &ClusterStatus, now_ms: i64)
 pub async fn renew(current: &Credentials, address: &str) -> Result<UserLogin, CertificateRenewalError> {
     let exchange = async {
         let roots = fetch_current_roots(&current.bundle, address).await?;
-        let channel = tls::bundle_channel(&roots, address, tls::ExpectedServer::AnyManager)?;
+        let channel = tls::bundle_channel(&roots, address, tls::ExpectedServerIdentity::AnyManager)?;
         let mut enrollment =
             EnrollmentClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let root = enrollment.get_root(GetRootRequest {}).await.map_err(Box::new)?;

@@ -13,7 +13,7 @@ use rustls_pki_types::CertificateDer;
 use crate::x509::bundle::{CROSS_PATH_LENGTH, RootCertificate, RootCertificateError, root_name};
 use crate::x509::certificate::{SERIAL_BYTES, manager_name};
 use crate::x509::csr::PublicKey;
-use crate::x509::template::{CertificateKind, CertificateTemplate, TemplateMismatchError};
+use crate::x509::template::{CertificateKind, CertificateTemplate, CertificateTemplateMismatchError};
 use crate::{CertificateSubject, PrivateKey};
 use bulkhead_platform::environment::{SystemEntropy, millis, random};
 
@@ -48,7 +48,7 @@ pub enum IssueCertificateError {
     /// The signed certificate differs from its template. This happens if the subject name of the signing root
     /// CA, or of the root CA being cross-signed, has an unexpected encoding.
     #[error("the signed certificate differs from the certificate that was requested")]
-    TemplateMismatch(#[from] TemplateMismatchError),
+    TemplateMismatch(#[from] CertificateTemplateMismatchError),
 }
 
 impl CertificateAuthority {

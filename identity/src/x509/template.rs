@@ -37,7 +37,7 @@ pub struct CertificateTemplate {
 
 /// A mismatch between a certificate and its template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TemplateMismatchError {
+pub enum CertificateTemplateMismatchError {
     /// The leaf certificate does not meet the cluster's requirements, for example because it is a CA.
     #[error("the certificate does not have the names, key type and extensions that the cluster requires")]
     Profile(#[from] CertificateProfileError),
@@ -169,30 +169,31 @@ impl CertificateTemplate {
     ///
     /// # Errors
     /// Returns the first mismatch found.
-    pub fn check(&self, root: &RootCertificate, der: &[u8]) -> Result<(), TemplateMismatchError> {
+    pub fn check(&self, root: &RootCertificate, der: &[u8]) -> Result<(), CertificateTemplateMismatchError> {
         let x509 = match &self.kind {
             CertificateKind::Leaf { subject, key } => {
                 let leaf = Certificate::from_der(der)?;
                 check_subject(*subject, leaf.subject())?;
                 if leaf.key_id() != key.key_id() {
-                    return Err(TemplateMismatchError::Key);
+                    return Err(CertificateTemplateMismatchError::Key);
                 }
                 certificate::parse(der)?
             }
             CertificateKind::Cross(next) => {
-                let x509 =
-                    certificate::parse(der).map_err(|error| TemplateMismatchError::Cross(error.into()))?;
-                let levels = bundle::check_authority(&x509).map_err(TemplateMismatchError::Cross)?;
+                let x509 = certificate::parse(der)
+                    .map_err(|error| CertificateTemplateMismatchError::Cross(error.into()))?;
+                let levels =
+                    bundle::check_authority(&x509).map_err(CertificateTemplateMismatchError::Cross)?;
                 if levels != Some(bundle::CROSS_PATH_LENGTH.into()) {
-                    return Err(TemplateMismatchError::Cross(
+                    return Err(CertificateTemplateMismatchError::Cross(
                         RootCertificateError::CrossPathLength,
                     ));
                 }
                 if x509.subject().as_raw() != next.name {
-                    return Err(TemplateMismatchError::Subject);
+                    return Err(CertificateTemplateMismatchError::Subject);
                 }
                 if KeyId::of_spki(x509.public_key().raw) != next.key_id() {
-                    return Err(TemplateMismatchError::Key);
+                    return Err(CertificateTemplateMismatchError::Key);
                 }
                 x509
             }
@@ -205,39 +206,42 @@ impl CertificateTemplate {
         &self,
         root: &RootCertificate,
         x509: &X509Certificate<'_>,
-    ) -> Result<(), TemplateMismatchError> {
+    ) -> Result<(), CertificateTemplateMismatchError> {
         let (not_before_ms, not_after_ms) = certificate::validity(x509)?;
         if (not_before_ms, not_after_ms) != (self.not_before_ms, self.not_after_ms) {
-            return Err(TemplateMismatchError::Validity {
+            return Err(CertificateTemplateMismatchError::Validity {
                 not_before: not_before_ms / SECOND_MS,
                 not_after: not_after_ms / SECOND_MS,
             });
         }
         if x509.raw_serial() != self.serial {
-            return Err(TemplateMismatchError::Serial);
+            return Err(CertificateTemplateMismatchError::Serial);
         }
         // Chain verifiers compare names byte by byte.
         if x509.issuer().as_raw() != root.name {
-            return Err(TemplateMismatchError::Issuer);
+            return Err(CertificateTemplateMismatchError::Issuer);
         }
         let issuer = certificate::parse(root.der())?;
         x509.verify_signature(Some(issuer.public_key()))
-            .map_err(|_| TemplateMismatchError::Signature)
+            .map_err(|_| CertificateTemplateMismatchError::Signature)
     }
 }
 
-fn check_subject(wanted: CertificateSubject, got: CertificateSubject) -> Result<(), TemplateMismatchError> {
+fn check_subject(
+    wanted: CertificateSubject,
+    got: CertificateSubject,
+) -> Result<(), CertificateTemplateMismatchError> {
     if got.cluster != wanted.cluster {
-        return Err(TemplateMismatchError::Cluster(got.cluster));
+        return Err(CertificateTemplateMismatchError::Cluster(got.cluster));
     }
     if got.role != wanted.role {
         let (wanted, got) = (wanted.role, got.role);
-        return Err(TemplateMismatchError::Role { wanted, got });
+        return Err(CertificateTemplateMismatchError::Role { wanted, got });
     }
     if got.node == wanted.node {
         Ok(())
     } else {
-        Err(TemplateMismatchError::Subject)
+        Err(CertificateTemplateMismatchError::Subject)
     }
 }
 

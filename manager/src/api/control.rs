@@ -423,7 +423,7 @@ impl Service for ControlService {
         &self,
         request: Request<wire::CreateVolumeRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let key = volumes::NewVolumeKey::generate(&*self.context.entropy)?;
+        let key = volumes::NewVolumeEncryptionKey::generate(&*self.context.entropy)?;
         let plan_new = |state: &_, request: &wire::CreateVolumeRequest| {
             let cluster = cluster(state)?;
             // A replacement has a temporary name, so its key is labeled with the name of the original.

@@ -46,14 +46,14 @@ const MULTIPLE_ACTORS: &str = "several";
 
 /// A group of identical denials that is written as one audit record.
 #[derive(Debug)]
-struct AggregatedDenial {
+struct AggregatedDenialRecord {
     /// The audit event to write. Its count is the number of denials that have not been written yet.
     note: AuditNote,
     /// The earliest time at which this group of denials may be written to the audit log.
     due: Duration,
 }
 
-impl AggregatedDenial {
+impl AggregatedDenialRecord {
     fn new(note: AuditNote) -> Self {
         let due = Duration::ZERO;
         Self { note, due }
@@ -97,7 +97,10 @@ impl PendingAuditEvents {
     fn add(&mut self, note: AuditNote) {
         match (note.action(), note.actor.as_str()) {
             // Happens once per process, so it skips the queue and is never folded into the overflow counter.
-            (AuditAction::Unlock, _) => self.authenticated.kinds.push_front(AggregatedDenial::new(note)),
+            (AuditAction::Unlock, _) => self
+                .authenticated
+                .kinds
+                .push_front(AggregatedDenialRecord::new(note)),
             (_, ANONYMOUS_ACTOR) => self.anonymous.add(note),
             (_, _) => self.authenticated.add(note),
         }
@@ -115,9 +118,9 @@ impl PendingAuditEvents {
 #[derive(Debug)]
 struct AuditEventTable {
     /// The groups of identical audit events, ordered so that the group that has waited longest is first.
-    kinds: VecDeque<AggregatedDenial>,
+    kinds: VecDeque<AggregatedDenialRecord>,
     /// The shared counter for denied requests that arrive after the buffer of distinct denials is full.
-    overflow: AggregatedDenial,
+    overflow: AggregatedDenialRecord,
     budget: TokenBucket,
 }
 
@@ -131,7 +134,7 @@ impl AuditEventTable {
         };
         Self {
             kinds: VecDeque::new(),
-            overflow: AggregatedDenial::new(others),
+            overflow: AggregatedDenialRecord::new(others),
             budget: TokenBucket::new(RATE_LIMIT),
         }
     }
@@ -147,7 +150,7 @@ impl AuditEventTable {
         match self.kinds.iter_mut().find(|kind| kind.is_like(&note)) {
             Some(kind) => kind.note.count += 1,
             None if is_full => self.overflow.note.count += 1,
-            None => self.kinds.push_back(AggregatedDenial::new(note)),
+            None => self.kinds.push_back(AggregatedDenialRecord::new(note)),
         }
     }
 

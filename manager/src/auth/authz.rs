@@ -17,7 +17,7 @@ use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::{CallerClass, Code, KeyId, Role};
 use tonic::Status;
 
-pub(crate) use call_limiter::CallLimiter;
+pub(crate) use call_limiter::RpcRateLimiter;
 pub use decide::{AuthzDecision, CallerKeyStatus, RaftReplicaFreshness, decide};
 pub(crate) use layer::{AuthzLayer, RpcAuthorizer};
 pub use listing::KeyRegistry;

@@ -15,7 +15,7 @@ pub(crate) fn view(state: State, access: &UserAccess) -> State {
     if access.allows(Permission::Admin, "") {
         state
     } else {
-        state.restricted(UserFilter(access.clone()))
+        state.restricted(UserVisibilityFilter(access.clone()))
     }
 }
 
@@ -56,15 +56,15 @@ pub(crate) fn public_node(node: &Node) -> Node {
 
 /// The filter for a user who is not an administrator.
 #[derive(Debug)]
-struct UserFilter(UserAccess);
+struct UserVisibilityFilter(UserAccess);
 
-impl UserFilter {
+impl UserVisibilityFilter {
     fn reads(&self, stack: &str) -> bool {
         self.0.allows(Permission::Read, stack)
     }
 }
 
-impl ObjectFilter for UserFilter {
+impl ObjectFilter for UserVisibilityFilter {
     fn shows(&self, state: &State, object: &Any) -> bool {
         let is_own = || reads_fully(state, &self.0, object);
         let is_shared = || shared_with(object).iter().any(|stack| self.reads(stack));

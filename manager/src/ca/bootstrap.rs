@@ -18,7 +18,7 @@ use crate::trust::{TrustKeyError, create_repository};
 
 /// The first manager and admin of a new or restored cluster.
 #[derive(Debug)]
-pub(crate) struct InitialMembers {
+pub(crate) struct InitialClusterMembers {
     /// The manager's handle to the cluster's encryption keys. It holds the manager's node id and the private
     /// key that decrypts those keys.
     pub(crate) ring: KeyRing,
@@ -74,7 +74,7 @@ pub(crate) enum BootstrapError {
     Trust(#[from] TrustKeyError),
 }
 
-impl InitialMembers {
+impl InitialClusterMembers {
     /// Returns the changes of a new cluster's first transaction. The changes contain the only copy of the
     /// root CA's private key, in encrypted form.
     pub(crate) fn bootstrap_changes(

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bulkhead_identity::Identity;
 use bulkhead_identity::x509::bundle::{RootCertificate, RootCertificateError};
-use bulkhead_identity::x509::template::{CertificateTemplate, TemplateMismatchError};
+use bulkhead_identity::x509::template::{CertificateTemplate, CertificateTemplateMismatchError};
 use bulkhead_platform::environment::{Clock, millis};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::external_tls::{TrustAnchor, TrustAnchorError, Url, UrlError};
@@ -68,7 +68,7 @@ pub enum SignerError {
     Format(&'static str),
     /// The certificate that the external signer returned differs from the requested one.
     #[error("the external signer returned a certificate that does not match the request")]
-    Mismatch(#[from] TemplateMismatchError),
+    Mismatch(#[from] CertificateTemplateMismatchError),
 }
 
 impl SignerError {
@@ -100,7 +100,7 @@ impl SignerError {
 
 /// The urgency with which the cluster needs its external signer to sign certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CertificateSigningUrgency {
+enum ExternalSignerUrgency {
     /// The external signer is not needed until the next regular certificate renewal.
     Later,
     /// The external signer is needed for the next step of a root CA rotation, in which every node renews its
@@ -126,10 +126,10 @@ impl ExternalSignerHealth {
     }
 
     /// Returns whether the next health probe of the external signer is due.
-    fn is_due(&self, urgency: CertificateSigningUrgency, now_ms: i64) -> bool {
+    fn is_due(&self, urgency: ExternalSignerUrgency, now_ms: i64) -> bool {
         let pause = match (self.is_healthy(), urgency) {
-            (true, CertificateSigningUrgency::Later) => limits::SIGNER_CHECK_INTERVAL,
-            (false, _) | (true, CertificateSigningUrgency::Soon) => limits::SIGNER_RETRY_INTERVAL,
+            (true, ExternalSignerUrgency::Later) => limits::SIGNER_CHECK_INTERVAL,
+            (false, _) | (true, ExternalSignerUrgency::Soon) => limits::SIGNER_RETRY_INTERVAL,
         };
         // A clock that was set back must not suspend probing.
         !(0..millis(pause)).contains(&now_ms.saturating_sub(self.last_request_at))

@@ -14,7 +14,7 @@ use super::{clone_detection, listed_key, renewal};
 /// The node identity that a caller claims, with the certificate and signature that should prove it. The only
 /// thing verified so far is that this manager issued the challenge.
 #[derive(Debug)]
-pub(crate) struct IdentityClaim<'a> {
+pub(crate) struct UnverifiedNodeIdentity<'a> {
     pub(crate) node_id: &'a [u8],
     pub(crate) key_id: &'a [u8],
     /// The certificate for the key that the caller claims to hold, and its chain.
@@ -27,7 +27,7 @@ pub(crate) struct IdentityClaim<'a> {
 
 /// A node that proved possession of a current key.
 #[derive(Debug)]
-pub(crate) struct VerifiedClaim<'a> {
+pub(crate) struct VerifiedNodeIdentity<'a> {
     pub(crate) node: NodeId,
     pub(crate) record: &'a Node,
     /// The certificate for the key that the node proved to hold.
@@ -48,13 +48,13 @@ pub(crate) enum KeyPossessionProofError {
     Superseded(NodeId, KeyId),
 }
 
-impl IdentityClaim<'_> {
+impl UnverifiedNodeIdentity<'_> {
     /// Verifies the caller's proof that it holds a node's key. `state` may be stale.
     pub(crate) fn check<'a>(
         &self,
         state: &'a State,
         now_ms: i64,
-    ) -> Result<VerifiedClaim<'a>, KeyPossessionProofError> {
+    ) -> Result<VerifiedNodeIdentity<'a>, KeyPossessionProofError> {
         let node = NodeId::try_from(self.node_id).map_err(|_| KeyPossessionProofError::Unknown)?;
         let key = KeyId::try_from(self.key_id).map_err(|_| KeyPossessionProofError::Unknown)?;
         let record = state.node(node).ok_or(KeyPossessionProofError::Unknown)?;
@@ -90,7 +90,7 @@ impl IdentityClaim<'_> {
                 "the signature was not made with the key that the cluster lists for this node",
             ));
         }
-        Ok(VerifiedClaim {
+        Ok(VerifiedNodeIdentity {
             node,
             record,
             certificate,

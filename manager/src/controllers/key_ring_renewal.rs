@@ -33,7 +33,7 @@ const RECOVERY_ROOT_ROTATION_DELAY: Duration =
 
 /// The next step in rotating the key that encrypts the cluster's secrets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RenewalAction {
+enum KeyRingRotationAction {
     /// Start a new epoch, that is, add a new encryption key to the ring.
     StartEpoch {
         /// Whether a former manager can decrypt the cluster's newest encryption key.
@@ -48,7 +48,7 @@ enum RenewalAction {
 }
 
 /// Returns the step in rotating the cluster's encryption key that is due, if any.
-fn due_action(state: &State, now_ms: i64) -> Option<RenewalAction> {
+fn due_action(state: &State, now_ms: i64) -> Option<KeyRingRotationAction> {
     let cluster = state.cluster()?;
     let newest = cluster.key_ring.last()?;
     let is_manager = |id: &[u8]| {
@@ -60,12 +60,12 @@ fn due_action(state: &State, now_ms: i64) -> Option<RenewalAction> {
         .iter()
         .any(|envelope| !is_manager(&envelope.node_id))
     {
-        return Some(RenewalAction::StartEpoch { exposed: true });
+        return Some(KeyRingRotationAction::StartEpoch { exposed: true });
     }
     if cluster.key_ring.len() > 1 {
         return Some(match count_stale_values(state) {
-            0 => RenewalAction::RemoveOldEpochs,
-            _ => RenewalAction::Reseal,
+            0 => KeyRingRotationAction::RemoveOldEpochs,
+            _ => KeyRingRotationAction::Reseal,
         });
     }
     let age = Duration::from_millis(u64::try_from(now_ms.saturating_sub(newest.created_at)).unwrap_or(0));
@@ -78,9 +78,9 @@ fn due_action(state: &State, now_ms: i64) -> Option<RenewalAction> {
     };
     let exposed = rotation::is_exposed(cluster) && cluster.rotation.is_none() && age >= wait;
     if exposed && rotation::find_lagging_manager(state).is_none() {
-        return Some(RenewalAction::RotateRoot);
+        return Some(KeyRingRotationAction::RotateRoot);
     }
-    (age >= lifetime(cluster)).then_some(RenewalAction::StartEpoch { exposed: false })
+    (age >= lifetime(cluster)).then_some(KeyRingRotationAction::StartEpoch { exposed: false })
 }
 
 /// Returns the transaction for the key ring rotation step that is due, with a description for the log.
@@ -94,7 +94,7 @@ pub(crate) fn next_step(
     };
     let mut new = cluster.clone();
     let what = match due {
-        RenewalAction::StartEpoch { exposed } => {
+        KeyRingRotationAction::StartEpoch { exposed } => {
             new.key_ring = ring.with_next_epoch(cluster, &envelope_recipients(state), now)?;
             new.root_exposed |= exposed;
             if exposed && !new.trust_keys.is_empty() {
@@ -102,17 +102,17 @@ pub(crate) fn next_step(
             }
             "starting a new key ring epoch"
         }
-        RenewalAction::Reseal => {
+        KeyRingRotationAction::Reseal => {
             let what = "re-encrypting values under the latest key ring epoch";
             return Ok(Some((reseal_batch(ring, state, cluster)?, what)));
         }
-        RenewalAction::RemoveOldEpochs => {
+        KeyRingRotationAction::RemoveOldEpochs => {
             let newest = new.key_ring.pop();
             new.key_ring = newest.into_iter().collect();
             new.reseal += 1;
             "removing old key ring epochs"
         }
-        RenewalAction::RotateRoot => {
+        KeyRingRotationAction::RotateRoot => {
             new.rotation = Some(rotation::after_exposure(cluster, ring, now)?);
             new.root_exposed = false;
             "starting a root rotation: a manager that had access to the root key has left"

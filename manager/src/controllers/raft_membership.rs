@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::PrepareRemovalRequest;
-use bulkhead_raft::{MembershipError, RaftMembership, RaftReplica, ReconcileProgress};
+use bulkhead_raft::{MembershipError, RaftMembership, RaftReplica, VoterReconcileProgress};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::context::ManagerContext;
 use crate::replication::membership::monitor::ManagerMonitor;
-use crate::replication::membership::{self, LeaveError, MembershipAction, plan};
+use crate::replication::membership::{self, ManagerLeaveError, MembershipAction, plan};
 use crate::replication::peers::PeerManagers;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{contention_error, failed_precondition, no_quorum};
@@ -99,9 +99,9 @@ pub(crate) async fn leave(context: &ManagerContext, member: u64) -> Result<(), S
     }
     let step = membership::leave(&replica.state(), member, &members.alive).map_err(|error| {
         let hint = match error {
-            LeaveError::Unknown(_) => "`bulkhead node ls` shows the managers",
-            LeaveError::Last => "to destroy the cluster, delete this manager's data directory",
-            LeaveError::Quorum { .. } => "restore the other managers first, or add a manager",
+            ManagerLeaveError::Unknown(_) => "`bulkhead node ls` shows the managers",
+            ManagerLeaveError::Last => "to destroy the cluster, delete this manager's data directory",
+            ManagerLeaveError::Quorum { .. } => "restore the other managers first, or add a manager",
         };
         failed_precondition(Code::Unsafe, error.to_string(), hint)
     })?;
@@ -155,7 +155,7 @@ async fn reconcile(
     voters: &BTreeSet<u64>,
     to_remove: BTreeSet<u64>,
 ) -> Result<(), MembershipError> {
-    while replica.reconcile_voters(voters).await? == ReconcileProgress::Moved {
+    while replica.reconcile_voters(voters).await? == VoterReconcileProgress::Moved {
         tracing::info!(?voters, "the set of Raft voters changed");
     }
     for member in to_remove {

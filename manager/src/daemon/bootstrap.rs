@@ -25,7 +25,7 @@ use super::error::StartClusterError;
 use super::member::ActiveManager;
 use super::stage::{DaemonStage, StageTransitionGuard};
 use super::{ManagerDaemon, election_timeout, voting};
-use crate::ca::bootstrap::{FirstAdmin, InitOptions, InitialMembers};
+use crate::ca::bootstrap::{FirstAdmin, InitOptions, InitialClusterMembers};
 use crate::ca::{restore, trust};
 use crate::enrollment::authentication::user_response;
 use crate::enrollment::enrollment_response;
@@ -41,7 +41,7 @@ const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// A manager with new keys that is about to become the only voter of a cluster.
 pub(super) struct FoundingManager {
     daemon: Arc<ManagerDaemon>,
-    initial_members: InitialMembers,
+    initial_members: InitialClusterMembers,
     key: PrivateKey,
     /// The manager-specific data of the key file. Its Raft member id and cluster epoch are filled in after
     /// the initial cluster state has been built.
@@ -59,7 +59,7 @@ impl FoundingManager {
         let environment = &daemon.environment;
         let key = PrivateKey::generate()?;
         let part = environment.new_part(MemberId(0), 0, addresses)?;
-        let initial_members = InitialMembers {
+        let initial_members = InitialClusterMembers {
             ring: environment.key_ring(NodeId::from_bytes(random(&*environment.entropy)?), &part),
             name,
             advertise: part.advertise.clone(),
@@ -120,7 +120,7 @@ impl FoundingManager {
         let before = before.ok_or(StartClusterError::EmptyBackup)?;
         let mut cluster = restore::with_local_root(before, ring, now_ms)?;
         cluster.key_ring = ring.with_envelopes_for(before, ring.node(), &ring.public())?;
-        let options = new_epoch::NewEpochOptions {
+        let options = new_epoch::ClusterRecoveryOptions {
             keep: None,
             forget,
             cluster: &cluster,

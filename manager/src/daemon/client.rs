@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bulkhead_identity::enrollment::reenroll::{self, CertificateRenewalError};
 use bulkhead_identity::peers::manager_directory::TrustedManagers;
-use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_identity::{Credentials, Identity, PinnedKeys};
 use bulkhead_platform::environment::Entropy;
 use bulkhead_platform::error::error_chain;
@@ -30,7 +30,7 @@ const UNDECIDED_RETRY_DELAY: Duration = Duration::from_secs(2);
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// A manager's address and the identity that it must prove.
-pub(super) type ManagerTarget = (String, ExpectedServer);
+pub(super) type ManagerTarget = (String, ExpectedServerIdentity);
 
 /// Returns the other managers in the Raft configuration. If the Raft store is empty, returns `saved_managers`
 /// (from the key file) instead. A new manager needs this fallback, because its store stays empty while the
@@ -55,8 +55,12 @@ pub(super) fn other_managers(
         );
     }
     all.retain(|(node, _)| *node != own);
-    let to_target =
-        |(node, address): (NodeId, &String)| (address.clone(), ExpectedServer::Manager(node, known.clone()));
+    let to_target = |(node, address): (NodeId, &String)| {
+        (
+            address.clone(),
+            ExpectedServerIdentity::Manager(node, known.clone()),
+        )
+    };
     all.into_iter().map(to_target).collect()
 }
 
@@ -170,7 +174,7 @@ mod tests {
         let manager = TestManager::start().await;
         let node = manager.add_node(Role::Worker, "worker-1").await;
         let gone = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        let at = |address: String| (address, ExpectedServer::AnyManager);
+        let at = |address: String| (address, ExpectedServerIdentity::AnyManager);
         let (gone, here) = (at(gone.expect("a port").to_string()), at(manager.address.clone()));
         let attempt = async |targets: &[ManagerTarget]| {
             let new = request_credentials(&node.current(), targets, &SystemEntropy).await;

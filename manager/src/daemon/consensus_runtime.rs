@@ -59,17 +59,17 @@ impl ConsensusRuntime {
     /// its runtime later, when the TLS handshake shows that the client is a manager.
     pub(super) fn register(&self, listener: NetworkListener) -> NetworkListener {
         let runtime = self.clone();
-        NetworkListener(Box::new(RegisteredListener { runtime, listener }))
+        NetworkListener(Box::new(ConsensusRuntimeListener { runtime, listener }))
     }
 }
 
 #[derive(Debug)]
-struct RegisteredListener {
+struct ConsensusRuntimeListener {
     runtime: ConsensusRuntime,
     listener: NetworkListener,
 }
 
-impl ListeningSocket for RegisteredListener {
+impl ListeningSocket for ConsensusRuntimeListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>> {
         Box::pin(self.runtime.clone().enter(self.listener.0.accept()))
     }

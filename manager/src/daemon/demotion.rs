@@ -35,14 +35,14 @@ pub(super) async fn follow(member: Arc<ActiveManager>) {
         let state = member.replica.state();
         let record = state.node(member.node).filter(|_| member.fresh.is_fresh());
         let done = match decide(record, prepared) {
-            DemotionStep::Nothing => Ok(()),
-            DemotionStep::Prepare => prepare(&member, &mut pending).await,
+            ManagerDemotionStep::Nothing => Ok(()),
+            ManagerDemotionStep::Prepare => prepare(&member, &mut pending).await,
             // The leader accepts the request or returns the reason why not.
-            DemotionStep::Leave => voting::request_leave(&member)
+            ManagerDemotionStep::Leave => voting::request_leave(&member)
                 .await
                 .map_err(MaintenanceError::from),
-            DemotionStep::PollRole => poll_role(&member).await,
-            DemotionStep::Cancel => std::fs::remove_file(member.environment.standby_key_file_path())
+            ManagerDemotionStep::PollRole => poll_role(&member).await,
+            ManagerDemotionStep::Cancel => std::fs::remove_file(member.environment.standby_key_file_path())
                 .map_err(MaintenanceError::from),
         };
         if let Err(error) = done {
@@ -56,7 +56,7 @@ pub(super) async fn follow(member: Arc<ActiveManager>) {
 
 /// The next step in demoting this manager to a standby.
 #[derive(Debug, PartialEq, Eq)]
-enum DemotionStep {
+enum ManagerDemotionStep {
     Nothing,
     /// Obtain a standby certificate.
     Prepare,
@@ -70,16 +70,16 @@ enum DemotionStep {
 
 /// Returns the next step in demoting this manager to a standby. `record` is this manager's node object, or
 /// `None` if its Raft replica is out of date.
-fn decide(record: Option<&Node>, prepared: bool) -> DemotionStep {
+fn decide(record: Option<&Node>, prepared: bool) -> ManagerDemotionStep {
     let is_demoted = record.map(|node| node.is_demotion_requested());
     match (is_demoted, prepared) {
-        (Some(true), false) => DemotionStep::Prepare,
+        (Some(true), false) => ManagerDemotionStep::Prepare,
         (Some(true), true) if record.is_some_and(|node| node.availability() != Availability::Drain) => {
-            DemotionStep::Leave
+            ManagerDemotionStep::Leave
         }
-        (Some(true) | None, true) => DemotionStep::PollRole,
-        (Some(false), true) => DemotionStep::Cancel,
-        (Some(false) | None, false) => DemotionStep::Nothing,
+        (Some(true) | None, true) => ManagerDemotionStep::PollRole,
+        (Some(false), true) => ManagerDemotionStep::Cancel,
+        (Some(false) | None, false) => ManagerDemotionStep::Nothing,
     }
 }
 
@@ -160,42 +160,42 @@ mod tests {
         let leaving = record(WireRole::Standby, Availability::Drain);
         let own = record(WireRole::Unspecified, Availability::Active);
         for (record, prepared, step, what) in [
-            (None, false, DemotionStep::Nothing, "a stale manager"),
-            (Some(&own), false, DemotionStep::Nothing, "a manager"),
+            (None, false, ManagerDemotionStep::Nothing, "a stale manager"),
+            (Some(&own), false, ManagerDemotionStep::Nothing, "a manager"),
             (
                 Some(&wanted),
                 false,
-                DemotionStep::Prepare,
+                ManagerDemotionStep::Prepare,
                 "the standby certificate comes first",
             ),
             (
                 Some(&wanted),
                 true,
-                DemotionStep::Leave,
+                ManagerDemotionStep::Leave,
                 "then the manager leaves the quorum",
             ),
             (
                 Some(&leaving),
                 true,
-                DemotionStep::PollRole,
+                ManagerDemotionStep::PollRole,
                 "until the record shows a standby",
             ),
             (
                 None,
                 true,
-                DemotionStep::PollRole,
+                ManagerDemotionStep::PollRole,
                 "or no manager accepts it as a peer anymore",
             ),
             (
                 Some(&leaving),
                 false,
-                DemotionStep::Prepare,
+                ManagerDemotionStep::Prepare,
                 "a key file that was lost",
             ),
             (
                 Some(&own),
                 true,
-                DemotionStep::Cancel,
+                ManagerDemotionStep::Cancel,
                 "an administrator canceled the demotion",
             ),
         ] {

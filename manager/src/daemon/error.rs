@@ -20,7 +20,7 @@ use crate::ca::CaError;
 use crate::ca::bootstrap::BootstrapError;
 use crate::images::BlobError;
 use crate::keys::key_ring::KeyRingError;
-use crate::recovery::new_epoch::NewEpochError;
+use crate::recovery::new_epoch::ClusterRecoveryError;
 
 /// A fatal error of the manager daemon. Each maps to an exit code from sysexits(3).
 #[derive(Debug, thiserror::Error)]
@@ -159,7 +159,7 @@ pub(super) enum StartClusterError {
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
     #[error(transparent)]
-    NewEpoch(#[from] NewEpochError),
+    NewEpoch(#[from] ClusterRecoveryError),
     #[error(transparent)]
     Ca(#[from] CaError),
     #[error(transparent)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bulkhead_identity::UnlockKey;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::ManagerKeyFileState;
-use bulkhead_identity::root_rotation::{RotationAction, next_action};
+use bulkhead_identity::root_rotation::{RootRotationAction, next_action};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::Cluster;
 use bulkhead_raft::state::StateObject;
@@ -143,7 +143,7 @@ async fn sync_trust(member: &ActiveManager, cluster: &Cluster) -> Result<bool, M
             next_action(&member.key_store.identity.current(), roots)
         })
     };
-    if due()? == Some(RotationAction::Trust) {
+    if due()? == Some(RootRotationAction::Trust) {
         member.key_store.set_bundle(trust::bundle(cluster)?)?;
         tracing::info!(target: "audit", "this manager's trusted root CAs changed");
     }
@@ -161,7 +161,7 @@ async fn sync_trust(member: &ActiveManager, cluster: &Cluster) -> Result<bool, M
             let _later = renew(member).await && renew(member).await;
         }
     }
-    let behind = due()? == Some(RotationAction::Renew) && !renew(member).await;
+    let behind = due()? == Some(RootRotationAction::Renew) && !renew(member).await;
     report(member, cluster).await;
     Ok(behind)
 }

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use bulkhead_identity::LocalConnection;
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
-use bulkhead_identity::tls::{self, ExpectedServer, Incoming};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity, Incoming};
 use bulkhead_identity::{Certificate, PeerIdentity, PinnedKeys};
 use bulkhead_platform::error::error_chain;
-use bulkhead_platform::grpc::SingleMessageLayer;
+use bulkhead_platform::grpc::UnaryRequestCheckLayer;
 use bulkhead_platform::net::NetworkListener;
 use bulkhead_proto::wire::Node;
 use bulkhead_raft::encryption::DataKeys;
 use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::store::RaftStoreConfig;
 use bulkhead_raft::transport::{
-    MemberIdentity, RaftClientFactory, RaftService, RollbackDetector, WatermarkHmacKey,
+    LogRollbackDetector, MemberIdentity, RaftClientFactory, RaftService, RollbackDetectionKey,
 };
 use bulkhead_raft::{RaftReplica, ReplicaConfig, StartError};
 use futures::{Stream, StreamExt as _};
@@ -35,7 +35,7 @@ use super::client::{self, ManagerTarget};
 use super::environment::{ManagerEnvironment, ReplicaObserver, disk_error};
 use super::error::DaemonError;
 use super::key_store::KeyStore;
-use super::task_group::TaskGroup;
+use super::task_group::BackgroundTaskSet;
 use super::trusted_peers::TrustedPeers;
 use super::wiring::ManagerComponents;
 use super::{BACKLOG, ManagerDaemon, ManagerStopReason, election_timeout, local};
@@ -62,7 +62,7 @@ pub(super) struct ActiveManager {
     pub(super) data_keys: Arc<DataKeys>,
     /// The highest known Raft log position of each manager's store, including this manager's. It is used to
     /// detect a store that was rolled back.
-    pub(super) rollback_detector: RollbackDetector,
+    pub(super) rollback_detector: LogRollbackDetector,
     /// The managers' keys against which outgoing connections to other managers are verified.
     known: PinnedKeys,
     /// Connections of the local socket, which this member serves along with its own API.
@@ -128,7 +128,7 @@ impl ActiveManager {
     /// Returns channels to all managers that can issue this manager's certificate. This manager comes first,
     /// because that does not depend on the network.
     pub(super) fn signers(&self) -> Vec<Channel> {
-        let itself = ExpectedServer::Manager(self.node, self.known.clone());
+        let itself = ExpectedServerIdentity::Manager(self.node, self.known.clone());
         let own = vec![(self.key_store.addresses().advertise, itself)];
         client::channels(&self.key_store.identity, [own, self.others()].concat())
     }
@@ -159,7 +159,7 @@ impl ActiveManager {
         daemon: &Arc<ManagerDaemon>,
         mut keys: KeyFile,
         end: mpsc::Sender<ManagerStopReason>,
-    ) -> Result<(Arc<ActiveManager>, TaskGroup), DaemonError> {
+    ) -> Result<(Arc<ActiveManager>, BackgroundTaskSet), DaemonError> {
         let environment = daemon.environment.clone();
         let part = ensure_store(&environment, &mut keys).await?;
         let key_store = KeyStore::new(environment.key_file_path(), keys)?;
@@ -172,9 +172,9 @@ impl ActiveManager {
         addresses.set_listed(&key_store.file().managers, clock.monotonic());
         // Each dialer has its own connections, so log entries, heartbeats and other RPCs never queue behind each other.
         let dialer = || ManagerDialer::new(identity.clone(), known.clone()).with_addresses(addresses.clone());
-        let marks = WatermarkHmacKey::new(&part.envelope_key, &part.store, part.epoch, part.member.0);
+        let marks = RollbackDetectionKey::new(&part.envelope_key, &part.store, part.epoch, part.member.0);
         let rollback_detector =
-            RollbackDetector::open(&*environment.fs, &environment.watermarks_path(), marks);
+            LogRollbackDetector::open(&*environment.fs, &environment.watermarks_path(), marks);
         let rollback_detector =
             rollback_detector.map_err(|error| disk_error(&environment.watermarks_path(), error))?;
         let binding = MemberIdentity {
@@ -201,7 +201,7 @@ impl ActiveManager {
 
         let key_ring = environment.key_ring(identity.subject().node, &part);
         let stop = CancellationToken::new();
-        let mut tasks = TaskGroup::new(stop.clone());
+        let mut tasks = BackgroundTaskSet::new(stop.clone());
         let common = ManagerComponents::start(&identity, peers, registry, key_ring, &environment, &mut tasks);
         trusted_peers.attach_replica(replica.clone(), common.fresh.clone());
         let raft = RaftService::new(replica.raft(), network, trusted_peers.clone());
@@ -295,7 +295,7 @@ async fn serve<T>(
 {
     let server = Server::builder()
         .layer(authz)
-        .layer(SingleMessageLayer)
+        .layer(UnaryRequestCheckLayer)
         .add_routes(routes);
     let served = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
     if let Err(error) = served.await {
@@ -310,7 +310,7 @@ async fn start_replica(
     environment: &ManagerEnvironment,
     store: &RaftStoreConfig,
     network: &RaftClientFactory,
-    rollback_detector: &RollbackDetector,
+    rollback_detector: &LogRollbackDetector,
 ) -> Result<RaftReplica, StartError> {
     let until = Instant::now() + LOG_LOCK_TIMEOUT;
     loop {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
-use bulkhead_identity::peers::manager_discovery::{self, DiscoveryQuorum, select_trusted};
+use bulkhead_identity::peers::manager_discovery::{self, ManagerDiscoveryQuorum, select_trusted};
 use bulkhead_identity::{Identity, PinnedKeys, tls};
 use bulkhead_platform::environment::random;
 use bulkhead_platform::error::error_chain;
@@ -84,14 +84,18 @@ async fn request_member_id(
             &keys.credentials,
             &keys.managers,
             &known,
-            DiscoveryQuorum::IncludingSelf,
+            ManagerDiscoveryQuorum::IncludingSelf,
         )
         .await;
-        let (managers, mut errors) =
-            match select_trusted(own, &keys.managers, &discovered, DiscoveryQuorum::IncludingSelf) {
-                Ok(managers) => (managers, Vec::new()),
-                Err(error) => (Vec::new(), vec![error.to_string()]),
-            };
+        let (managers, mut errors) = match select_trusted(
+            own,
+            &keys.managers,
+            &discovered,
+            ManagerDiscoveryQuorum::IncludingSelf,
+        ) {
+            Ok(managers) => (managers, Vec::new()),
+            Err(error) => (Vec::new(), vec![error.to_string()]),
+        };
         let others = client::other_managers(
             &RaftMembership::default(),
             own,

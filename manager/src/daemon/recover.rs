@@ -21,7 +21,7 @@ use super::environment::ManagerEnvironment;
 use super::error::StartClusterError;
 use super::member::{ActiveManager, LOG_LOCK_RETRY_INTERVAL, LOG_LOCK_TIMEOUT};
 use crate::keys::key_ring::KeyRing;
-use crate::recovery::new_epoch::{self, ForgetNodeError, NewEpochError};
+use crate::recovery::new_epoch::{self, ClusterRecoveryError, ExcludeNodeError};
 use crate::status_error::failed_precondition;
 
 /// Minimum time that a cluster must be without a Raft quorum before an administrator may recover it. A healthy
@@ -57,13 +57,13 @@ pub(super) fn preview(member: &ActiveManager, options: &RecoveryOptions) -> Resu
 /// Converts a recovery or restore failure to a status for the client.
 pub(super) fn recovery_error(error: StartClusterError) -> Status {
     let (code, hint) = match &error {
-        StartClusterError::NewEpoch(NewEpochError::Forget(
-            ForgetNodeError::Unknown(_) | ForgetNodeError::Kept(_),
+        StartClusterError::NewEpoch(ClusterRecoveryError::Forget(
+            ExcludeNodeError::Unknown(_) | ExcludeNodeError::Kept(_),
         )) => (
             Code::UnknownReference,
             "specify nodes and users by their listed names or full ids",
         ),
-        StartClusterError::NewEpoch(NewEpochError::Forget(ForgetNodeError::Ambiguous(..))) => {
+        StartClusterError::NewEpoch(ClusterRecoveryError::Forget(ExcludeNodeError::Ambiguous(..))) => {
             (Code::Ambiguous, "specify the full id")
         }
         _ => (Code::Internal, "see this manager's log"),
@@ -90,7 +90,7 @@ fn plan_recovery(
     }
     own.decrypted_epoch = ring.newest(cluster).map_err(StartClusterError::CannotDecrypt)?;
     own.envelope_key = ring.public().to_vec();
-    let options = new_epoch::NewEpochOptions {
+    let options = new_epoch::ClusterRecoveryOptions {
         keep: Some(ring.node()),
         forget: &options.forget,
         cluster,

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::peers::manager_directory::ManagerDirectory;
-use bulkhead_identity::root_rotation::{AnnouncedRootCertificates, RotationAction, next_action};
+use bulkhead_identity::peers::manager_directory::KnownManagersCache;
+use bulkhead_identity::root_rotation::{AnnouncedRootCertificates, RootRotationAction, next_action};
 use bulkhead_identity::{TrustBundle, UnlockKey};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -38,7 +38,7 @@ pub(super) struct StandbyManager {
     environment: ManagerEnvironment,
     pub(super) key_store: KeyStore,
     connected: AtomicBool,
-    manager_directory: ManagerDirectory,
+    manager_directory: KnownManagersCache,
     /// Canceled when the standby has left the cluster. It then stops and its data is removed.
     pub(super) left: CancellationToken,
 }
@@ -55,7 +55,7 @@ impl StandbyManager {
         Ok(StandbyManager {
             key_store: KeyStore::new(environment.key_file_path(), keys)?,
             connected: AtomicBool::new(false),
-            manager_directory: ManagerDirectory::default(),
+            manager_directory: KnownManagersCache::default(),
             left: CancellationToken::new(),
             environment,
         })
@@ -175,7 +175,7 @@ impl StandbyManager {
             previous_root: None,
             issuer: &response.issuer,
         };
-        if next_action(&key_store.identity.current(), &trust) == Some(RotationAction::Trust) {
+        if next_action(&key_store.identity.current(), &trust) == Some(RootRotationAction::Trust) {
             key_store.set_bundle(TrustBundle::from_ders(response.roots.clone())?)?;
             tracing::info!(target: "audit", "this standby's trusted root CAs changed");
         }

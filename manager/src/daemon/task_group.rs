@@ -12,15 +12,15 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Background tasks that stop together.
 #[derive(Debug)]
-pub(crate) struct TaskGroup {
+pub(crate) struct BackgroundTaskSet {
     stop: CancellationToken,
     running: JoinSet<&'static str>,
 }
 
-impl TaskGroup {
+impl BackgroundTaskSet {
     /// Creates an empty group whose tasks are canceled by `stop`.
     pub(crate) fn new(stop: CancellationToken) -> Self {
-        TaskGroup {
+        BackgroundTaskSet {
             stop,
             running: JoinSet::new(),
         }

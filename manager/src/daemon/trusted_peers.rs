@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bulkhead_identity::peers::manager_discovery::{
-    DiscoveryError, DiscoveryQuorum, query_managers, select_trusted,
+    DiscoveryError, ManagerDiscoveryQuorum, query_managers, select_trusted,
 };
 use bulkhead_identity::tls::pinned_keys::has_any_key;
 use bulkhead_identity::{ConnectInfo, Identity, PeerIdentity, PinnedKeys};
@@ -141,14 +141,14 @@ impl TrustedPeers {
             &current,
             &listed,
             &PinnedKeys::from_list(listed.clone()),
-            DiscoveryQuorum::IncludingSelf,
+            ManagerDiscoveryQuorum::IncludingSelf,
         )
         .await;
         let managers = select_trusted(
             self.identity.subject().node,
             &listed,
             &responses,
-            DiscoveryQuorum::IncludingSelf,
+            ManagerDiscoveryQuorum::IncludingSelf,
         )?;
         *self.lock_discovered() = Some(DiscoveredManagerList {
             managers,

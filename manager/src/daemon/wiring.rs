@@ -8,11 +8,11 @@ use bulkhead_identity::{Identity, KeyError};
 use tonic::service::Routes;
 
 use super::environment::ManagerEnvironment;
-use super::task_group::TaskGroup;
+use super::task_group::BackgroundTaskSet;
 use crate::api::control::{self, ControlService};
 use crate::api::peer::PeerService;
 use crate::auth::audit;
-use crate::auth::authz::{AuthzLayer, CallLimiter, KeyRegistry, RpcAuthorizer};
+use crate::auth::authz::{AuthzLayer, KeyRegistry, RpcAuthorizer, RpcRateLimiter};
 use crate::ca::ClusterCa;
 use crate::ca::external_signer::{self, SignerClient};
 use crate::context::ManagerContext;
@@ -25,7 +25,7 @@ use crate::keys::key_ring::KeyRing;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::peers::PeerManagers;
 use crate::replication::proposer::RaftProposer;
-use crate::workers::{self, ReportCommitter, WorkerHeartbeats, WorkerSessionTable};
+use crate::workers::{self, StatusReportCommitter, WorkerHeartbeats, WorkerSessionTable};
 
 /// The shared components of a running manager.
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ impl ManagerComponents {
         registry: ImageRegistry,
         key_ring: KeyRing,
         environment: &ManagerEnvironment,
-        tasks: &mut TaskGroup,
+        tasks: &mut BackgroundTaskSet,
     ) -> Self {
         let node = identity.subject().node;
         let replica = peers.replica.clone();
@@ -96,7 +96,7 @@ impl ManagerComponents {
         common
     }
 
-    fn spawn_support_tasks(&self, committer: ReportCommitter, tasks: &mut TaskGroup) {
+    fn spawn_support_tasks(&self, committer: StatusReportCommitter, tasks: &mut BackgroundTaskSet) {
         let (context, stop) = (|| self.context.clone(), tasks.stop_token());
         let stop = || stop.clone();
         let fresh = self.fresh.clone().follow(self.peers.clone(), stop());
@@ -128,7 +128,7 @@ impl ManagerComponents {
     pub(crate) fn services(
         &self,
         identity: &Identity,
-        tasks: &mut TaskGroup,
+        tasks: &mut BackgroundTaskSet,
     ) -> Result<ManagerGrpcServices, KeyError> {
         let (context, registry) = (self.context.clone(), self.registry.clone());
         let authz = AuthzLayer(Arc::new(RpcAuthorizer {
@@ -138,7 +138,7 @@ impl ManagerComponents {
             peers: self.peers.clone(),
             clock: context.clock.clone(),
             notes: context.notes.clone(),
-            limiter: CallLimiter::default(),
+            limiter: RpcRateLimiter::default(),
             stop: tasks.stop_token(),
         }));
         let (health, health_loop) = control::health(context.fresh.clone(), tasks.stop_token());
@@ -168,7 +168,7 @@ impl ManagerComponents {
     }
 
     /// Starts the control loops, most of which act only on the leader.
-    pub(crate) fn spawn_controllers(&self, tasks: &mut TaskGroup) {
+    pub(crate) fn spawn_controllers(&self, tasks: &mut BackgroundTaskSet) {
         let (context, stop) = (|| self.context.clone(), tasks.stop_token());
         let stop = || stop.clone();
         tasks.spawn("orchestration", leader::run(context(), stop()));

@@ -32,12 +32,12 @@ const MAX_CONCURRENT_REQUESTS: usize = 2;
 
 /// The issuer of task certificates, which limits the CPU time that workers can make a manager spend on signing.
 #[derive(Debug)]
-pub(super) struct TaskCertifier {
+pub(super) struct TaskCertificateIssuer {
     rate_limiter: Mutex<KeyedRateLimiter<NodeId>>,
     permits: Arc<Semaphore>,
 }
 
-impl Default for TaskCertifier {
+impl Default for TaskCertificateIssuer {
     fn default() -> Self {
         Self {
             // Only members of the cluster may call, which bounds the keys.
@@ -47,7 +47,7 @@ impl Default for TaskCertifier {
     }
 }
 
-impl TaskCertifier {
+impl TaskCertificateIssuer {
     /// Issues certificates for the keys of the calling worker's own tasks, on a thread that serves no requests.
     pub(super) async fn certify(
         &self,
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn certificate_rate_limit_of_a_worker_depends_on_its_number_of_tasks() {
-        let (certifier, worker) = (TaskCertifier::default(), NodeId::from_bytes([1; 16]));
+        let (certifier, worker) = (TaskCertificateIssuer::default(), NodeId::from_bytes([1; 16]));
         let times = (0..15_000).map(Duration::from_millis);
         let requests = times.filter(|now| certifier.try_charge(worker, limits::MAX_TASK_KEYS, 1, *now));
         assert_eq!(requests.count() * limits::MAX_TASK_KEYS, 768);
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn worker_that_starts_one_thousand_tasks_is_not_rate_limited() {
-        let (certifier, worker) = (TaskCertifier::default(), NodeId::from_bytes([1; 16]));
+        let (certifier, worker) = (TaskCertificateIssuer::default(), NodeId::from_bytes([1; 16]));
         // Each task needs a certificate for the mesh, and one for the Workload API.
         assert!((1..=1_000).all(|tasks| certifier.try_charge(worker, 2, tasks, Duration::ZERO)));
     }
@@ -196,7 +196,7 @@ mod tests {
     fn worker_that_floods_certificate_requests_is_rate_limited_without_affecting_other_workers() {
         let (flooder, other) = (NodeId::from_bytes([1; 16]), NodeId::from_bytes([2; 16]));
         for (keys, burst) in [(0, 8_192), (limits::MAX_TASK_KEYS, 32)] {
-            let (certifier, now) = (TaskCertifier::default(), Duration::from_secs(1));
+            let (certifier, now) = (TaskCertificateIssuer::default(), Duration::from_secs(1));
             let allowed =
                 (0..10_000).filter(|_| certifier.try_charge(flooder, keys, TASKS_FOR_FULL_RATE, now));
             assert_eq!(allowed.count(), burst);

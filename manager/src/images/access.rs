@@ -19,7 +19,7 @@ const MAX_REMEMBERED_UPLOADS: usize = 4_096;
 pub(super) type RecentUploads = Mutex<BTreeMap<String, VecDeque<Digest>>>;
 
 /// The blobs that one user may use.
-pub(super) struct BlobAccess {
+pub(super) struct UserBlobAccess {
     actor: String,
     /// The blobs of the images that the user may use.
     blobs: BTreeSet<Digest>,
@@ -28,7 +28,7 @@ pub(super) struct BlobAccess {
 impl ImageRegistry {
     /// Returns a handle to this store that contains only the blobs of `images`, and those that `actor` has uploaded.
     pub(crate) fn restricted_to<'a>(&self, actor: &str, images: impl Iterator<Item = &'a Image>) -> Self {
-        let access = BlobAccess {
+        let access = UserBlobAccess {
             actor: actor.to_owned(),
             blobs: images.flat_map(|image| blobs(image).into_keys()).collect(),
         };

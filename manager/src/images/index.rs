@@ -26,10 +26,10 @@ pub(super) fn no_supported_platform(index: &OciImageIndex) -> ImageError {
 pub(super) fn declared_media_type(content: &[u8], default: &str) -> String {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Document {
+    struct MediaTypeField {
         media_type: String,
     }
-    serde_json::from_slice::<Document>(content)
+    serde_json::from_slice::<MediaTypeField>(content)
         .map_or_else(|_| default.to_owned(), |document| document.media_type)
 }
 

@@ -28,7 +28,7 @@ const INDEXES_PER_EPOCH: u64 = 1_000_000_000_000;
 /// Options for starting a new cluster epoch, in which a cluster continues after a restore or a recovery from quorum
 /// loss.
 #[derive(Debug)]
-pub(crate) struct NewEpochOptions<'a> {
+pub(crate) struct ClusterRecoveryOptions<'a> {
     /// The id of the existing manager that recovers the cluster. That manager keeps its node id, key and
     /// name. `None` if a new manager restores the cluster.
     pub(crate) keep: Option<NodeId>,
@@ -56,7 +56,7 @@ pub(crate) struct RecoveredCluster {
 
 /// The reason why a node cannot be forgotten, that is, excluded from the recovered cluster.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ForgetNodeError {
+pub(crate) enum ExcludeNodeError {
     /// No node or user matches the selector.
     #[error("cannot exclude '{0}' from the recovered cluster: no node or user has this name or id")]
     Unknown(String),
@@ -70,11 +70,11 @@ pub(crate) enum ForgetNodeError {
 
 /// An error from computing the initial state of a restored or recovered cluster.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NewEpochError {
+pub(crate) enum ClusterRecoveryError {
     #[error(transparent)]
-    Forget(#[from] ForgetNodeError),
+    Forget(#[from] ExcludeNodeError),
     #[error(transparent)]
-    InitialMembers(#[from] BootstrapError),
+    InitialClusterMembers(#[from] BootstrapError),
     #[error(transparent)]
     Apply(#[from] FatalApplyError),
     #[error("the changes needed for the recovery cannot be applied to the cluster state: {0}")]
@@ -86,28 +86,28 @@ pub(crate) enum NewEpochError {
 /// manager and of any user to create.
 ///
 /// # Errors
-/// Returns [`ForgetNodeError`], an error from `initial_members`, or an error if the state machine rejects a
+/// Returns [`ExcludeNodeError`], an error from `initial_members`, or an error if the state machine rejects a
 /// change.
 pub(crate) fn start_new_epoch<T: IntoObject>(
     from: &State,
-    options: NewEpochOptions<'_>,
+    options: ClusterRecoveryOptions<'_>,
     initial_members: impl FnOnce(&State) -> Result<Vec<T>, BootstrapError>,
-) -> Result<RecoveredCluster, NewEpochError> {
+) -> Result<RecoveredCluster, ClusterRecoveryError> {
     let is_kept = |node: &Node| options.keep.is_some_and(|keep| node.id == keep.as_bytes());
     let mut forgotten = Vec::new();
     let mut forgotten_users: Vec<&User> = Vec::new();
     let mut changes = Vec::new();
     for selector in options.forget {
         let named = match find(from, selector)? {
-            Forgotten::Node(node) => node,
-            Forgotten::User(user) => {
+            ExcludedNodeOrUser::Node(node) => node,
+            ExcludedNodeOrUser::User(user) => {
                 forgotten_users.push(user);
                 continue;
             }
         };
         for node in [named].into_iter().chain(from.by_id(&named.companion_id)) {
             if is_kept(node) {
-                return Err(ForgetNodeError::Kept(selector.clone()).into());
+                return Err(ExcludeNodeError::Kept(selector.clone()).into());
             }
             if !node.role().is_raft_member() {
                 changes.extend(removal::remove_node(from, id(node), options.now_ms));
@@ -179,11 +179,15 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
 }
 
 /// Applies a transaction directly to `state`, without Raft. A rejected transaction is an error.
-pub(crate) fn apply(state: &mut State, index: u64, transaction: &Transaction) -> Result<(), NewEpochError> {
+pub(crate) fn apply(
+    state: &mut State,
+    index: u64,
+    transaction: &Transaction,
+) -> Result<(), ClusterRecoveryError> {
     let applied = state.apply(index, 0, &transaction.encode_to_vec())?;
     match applied.outcome.rejection {
         None => Ok(()),
-        Some(rejection) => Err(NewEpochError::Rejected(rejection.detail)),
+        Some(rejection) => Err(ClusterRecoveryError::Rejected(rejection.detail)),
     }
 }
 
@@ -199,12 +203,12 @@ fn id(node: &Node) -> NodeId {
 
 /// A node or a user that must not rejoin.
 #[derive(Clone, Copy)]
-enum Forgotten<'a> {
+enum ExcludedNodeOrUser<'a> {
     Node(&'a Node),
     User(&'a User),
 }
 
-fn find<'a>(state: &'a State, selector: &str) -> Result<Forgotten<'a>, ForgetNodeError> {
+fn find<'a>(state: &'a State, selector: &str) -> Result<ExcludedNodeOrUser<'a>, ExcludeNodeError> {
     let parsed = ObjectSelector::parse(selector);
     let named = || selector.chars().take(limits::MAX_NAME_CHARS).collect();
     let nodes = state
@@ -213,16 +217,20 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<Forgotten<'a>, ForgetNod
     let users = state
         .all::<User>()
         .filter(|user| parsed.matches(&user.id, Some(&user.name)));
-    let mut found = nodes.map(Forgotten::Node).chain(users.map(Forgotten::User));
+    let mut found = nodes
+        .map(ExcludedNodeOrUser::Node)
+        .chain(users.map(ExcludedNodeOrUser::User));
     match (found.next(), found.next()) {
         (Some(one), None) => Ok(one),
-        (None, _) => Err(ForgetNodeError::Unknown(named())),
+        (None, _) => Err(ExcludeNodeError::Unknown(named())),
         (Some(one), Some(other)) => {
             let each = [one, other].map(|found| match found {
-                Forgotten::Node(node) => format!("node {} ({})", node.name, id(node)),
-                Forgotten::User(user) => format!("user {} ({})", user.name, base32_lower().encode(&user.id)),
+                ExcludedNodeOrUser::Node(node) => format!("node {} ({})", node.name, id(node)),
+                ExcludedNodeOrUser::User(user) => {
+                    format!("user {} ({})", user.name, base32_lower().encode(&user.id))
+                }
             });
-            Err(ForgetNodeError::Ambiguous(named(), each.join(" and ")))
+            Err(ExcludeNodeError::Ambiguous(named(), each.join(" and ")))
         }
     }
 }
@@ -294,9 +302,9 @@ mod tests {
         initial
     }
 
-    fn epoch_options<'a>(initial: &'a InitialCluster, forget: &'a [String]) -> NewEpochOptions<'a> {
+    fn epoch_options<'a>(initial: &'a InitialCluster, forget: &'a [String]) -> ClusterRecoveryOptions<'a> {
         let cluster = initial.state.cluster().expect("a cluster");
-        NewEpochOptions {
+        ClusterRecoveryOptions {
             keep: Some(initial.node),
             forget,
             cluster,
@@ -309,7 +317,10 @@ mod tests {
         initial.state.node(initial.node).expect("listed").clone()
     }
 
-    fn recovered(initial: &InitialCluster, forget: &[&str]) -> Result<RecoveredCluster, NewEpochError> {
+    fn recovered(
+        initial: &InitialCluster,
+        forget: &[&str],
+    ) -> Result<RecoveredCluster, ClusterRecoveryError> {
         let forget: Vec<String> = forget.iter().map(|name| (*name).to_owned()).collect();
         start_new_epoch(&initial.state, epoch_options(initial, &forget), |_| {
             Ok(vec![recovering_manager(initial)])
@@ -401,10 +412,10 @@ mod tests {
         let initial = fixture();
         let forget_error = |name| recovered(&initial, &[name]).expect_err("the node cannot be forgotten");
         assert!(
-            matches!(forget_error("worker-9"), NewEpochError::Forget(ForgetNodeError::Unknown(name)) if name == "worker-9")
+            matches!(forget_error("worker-9"), ClusterRecoveryError::Forget(ExcludeNodeError::Unknown(name)) if name == "worker-9")
         );
         assert!(
-            matches!(forget_error("manager-1"), NewEpochError::Forget(ForgetNodeError::Kept(name)) if name == "manager-1")
+            matches!(forget_error("manager-1"), ClusterRecoveryError::Forget(ExcludeNodeError::Kept(name)) if name == "manager-1")
         );
     }
 
@@ -413,7 +424,7 @@ mod tests {
         let initial = fixture();
         let outcome = start_new_epoch(
             &initial.state,
-            NewEpochOptions {
+            ClusterRecoveryOptions {
                 keep: None,
                 ..epoch_options(&initial, &[])
             },

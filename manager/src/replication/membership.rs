@@ -72,7 +72,7 @@ pub(crate) fn plan(state: &State, raft: &RaftMembership) -> Option<MembershipAct
 
 /// The reason why a manager may not leave.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum LeaveError {
+pub(crate) enum ManagerLeaveError {
     /// No manager has this member id.
     #[error("Raft member {0} is not a manager of this cluster")]
     Unknown(u64),
@@ -97,19 +97,19 @@ pub(crate) fn leave(
     state: &State,
     member: u64,
     alive: &BTreeSet<u64>,
-) -> Result<AtomicChangeSet, LeaveError> {
-    let cluster = state.cluster().ok_or(LeaveError::Unknown(member))?;
+) -> Result<AtomicChangeSet, ManagerLeaveError> {
+    let cluster = state.cluster().ok_or(ManagerLeaveError::Unknown(member))?;
     let managers = managers(state);
-    let node = managers.get(&member).ok_or(LeaveError::Unknown(member))?;
+    let node = managers.get(&member).ok_or(ManagerLeaveError::Unknown(member))?;
     let mut next: BTreeSet<u64> = cluster.desired_voters.iter().copied().collect();
     next.remove(&member);
     let (voters, needed) = (next.len(), next.len() / 2 + 1);
     let alive = next.intersection(alive).count();
     if voters == 0 {
-        return Err(LeaveError::Last);
+        return Err(ManagerLeaveError::Last);
     }
     if alive < needed {
-        return Err(LeaveError::Quorum {
+        return Err(ManagerLeaveError::Quorum {
             voters,
             alive,
             needed,
@@ -196,8 +196,8 @@ pub(crate) fn readmit(
 /// status in the cluster state. The leader checks again when the manager actually leaves.
 ///
 /// # Errors
-/// Returns [`LeaveError`] if the remaining managers would have no quorum.
-pub(crate) fn may_leave(state: &State, member: u64) -> Result<(), LeaveError> {
+/// Returns [`ManagerLeaveError`] if the remaining managers would have no quorum.
+pub(crate) fn may_leave(state: &State, member: u64) -> Result<(), ManagerLeaveError> {
     let alive = queries::managers(state).filter(|node| node.status() != NodeStatus::Down);
     leave(state, member, &alive.map(|node| node.member_id).collect()).map(drop)
 }
@@ -449,7 +449,7 @@ mod tests {
     #[test]
     fn manager_may_not_leave_if_quorum_would_be_lost() {
         let two = state(&[1, 2], &[(1, 1), (2, 1)]);
-        let lost = LeaveError::Quorum {
+        let lost = ManagerLeaveError::Quorum {
             voters: 1,
             alive: 0,
             needed: 1,
@@ -457,8 +457,8 @@ mod tests {
         assert_eq!(leave(&two, 2, &[2].into()), Err(lost));
         assert_eq!(
             leave(&state(&[1], &[(1, 1)]), 1, &[1].into()),
-            Err(LeaveError::Last)
+            Err(ManagerLeaveError::Last)
         );
-        assert_eq!(leave(&two, 9, &[1].into()), Err(LeaveError::Unknown(9)));
+        assert_eq!(leave(&two, 9, &[1].into()), Err(ManagerLeaveError::Unknown(9)));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_identity::{Identity, PinnedKeys};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::peer_client::PeerClient;
@@ -57,7 +57,7 @@ impl MemberDialer for ManagerDialer {
         {
             return Ok(channel.clone());
         }
-        let expect = ExpectedServer::Manager(member.node, self.known.clone());
+        let expect = ExpectedServerIdentity::Manager(member.node, self.known.clone());
         let channel = tls::channel(&self.identity, &member.address, expect);
         let channel = channel.map_err(|error| DialError(error.to_string()))?;
         channels.insert(id, (member.clone(), credentials, channel.clone()));

@@ -8,17 +8,17 @@ use bulkhead_proto::wire::{PortRange, Sandbox, ServiceSpec, StackLimits};
 use bulkhead_proto::{constraint, dns};
 
 use super::usage::LimitedResource;
-use super::{LimitRule, LimitViolation};
+use super::{StackLimitRule, StackLimitViolation};
 
 /// Maximum number of public addresses that the egress rules of a service may cover if egress is restricted: one /16.
 const MAX_PUBLIC_ADDRESSES: u64 = 1 << 16;
 
 /// Returns the limits that `spec` violates, whatever the other services of its stack are.
-pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<LimitViolation> {
+pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<StackLimitViolation> {
     let mut violations = Vec::new();
     let mut add = |rule, detail: String| {
         let service = spec.name.clone();
-        violations.push(LimitViolation {
+        violations.push(StackLimitViolation {
             service,
             rule,
             detail,
@@ -43,7 +43,7 @@ pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<LimitV
         for port in spec.ports.iter().filter(|port| !is_allowed(port.host)) {
             let ranges = format_ranges(&allowed.ranges);
             add(
-                LimitRule::Ports,
+                StackLimitRule::Ports,
                 format!(
                     "the service publishes port {}, and may publish {ranges}",
                     port.host
@@ -52,26 +52,26 @@ pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<LimitV
         }
         if spec.host_network {
             add(
-                LimitRule::Ports,
+                StackLimitRule::Ports,
                 "the host network lets the service listen on any port".to_owned(),
             );
         }
     }
     if limits.deny_unrestricted_egress {
         for reason in unrestricted_egress(spec) {
-            add(LimitRule::Egress, reason);
+            add(StackLimitRule::Egress, reason);
         }
     }
     if limits.sandbox() == Sandbox::Restricted && spec.sandbox() != Sandbox::Restricted {
         let detail = "the service must use the restricted sandbox, which has no capabilities";
-        add(LimitRule::Sandbox, detail.to_owned());
+        add(StackLimitRule::Sandbox, detail.to_owned());
     }
     if let Some(highest) = limits.max_priority.filter(|highest| spec.priority > *highest) {
         let detail = format!(
             "the service has priority {}, and the highest allowed is {highest}",
             spec.priority
         );
-        add(LimitRule::MaxPriority, detail);
+        add(StackLimitRule::MaxPriority, detail);
     }
     for missing in limits
         .constraints
@@ -79,7 +79,7 @@ pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<LimitV
         .filter(|required| !spec.constraints.contains(required))
     {
         add(
-            LimitRule::Constraint,
+            StackLimitRule::Constraint,
             format!(
                 "the service does not have the constraint {}",
                 constraint::text(missing)

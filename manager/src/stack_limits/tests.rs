@@ -64,9 +64,9 @@ fn constraint(text: &str) -> Constraint {
 }
 
 /// Returns the rules that a deployer of the stack violates by writing `specs`.
-fn violated(state: &State, specs: &[ServiceSpec]) -> Vec<LimitRule> {
+fn violated(state: &State, specs: &[ServiceSpec]) -> Vec<StackLimitRule> {
     let changes = specs.iter().map(|spec| (&*spec.name, Some(spec))).collect();
-    let violations = check(state, "shop", &changes, DeployScope::Stack);
+    let violations = check(state, "shop", &changes, DeployPermissionScope::Stack);
     violations.iter().map(|violation| violation.rule).collect()
 }
 
@@ -77,10 +77,10 @@ fn stack_may_reach_each_resource_limit_but_not_exceed_it() {
     });
     let state = state(limits, [create(service(1, spec("db", 2, 100)))]);
     assert_eq!(violated(&state, &[spec("web", 2, 100)]), []);
-    assert_eq!(violated(&state, &[spec("web", 2, 101)]), [LimitRule::Memory]);
+    assert_eq!(violated(&state, &[spec("web", 2, 101)]), [StackLimitRule::Memory]);
     assert_eq!(
         violated(&state, &[spec("web", 3, 10)]),
-        [LimitRule::Cpus, LimitRule::Replicas]
+        [StackLimitRule::Cpus, StackLimitRule::Replicas]
     );
     assert_eq!(violated(&state, &[spec("db", 1, 100), spec("web", 3, 100)]), []);
 }
@@ -89,14 +89,17 @@ fn stack_may_reach_each_resource_limit_but_not_exceed_it() {
 fn integer_overflow_in_a_resource_total_counts_as_exceeding_the_limit() {
     let huge = |name| spec(name, 1 << 15, 1 << 28);
     let state = state(memory_limit(100), []);
-    assert_eq!(violated(&state, &[huge("a"), huge("b")]), [LimitRule::Memory]);
+    assert_eq!(
+        violated(&state, &[huge("a"), huge("b")]),
+        [StackLimitRule::Memory]
+    );
 }
 
 #[test]
 fn stack_memory_limit_requires_each_service_to_have_a_memory_limit() {
     let state = state(memory_limit(100), []);
-    assert_eq!(violated(&state, &[spec("web", 1, 0)]), [LimitRule::Memory]);
-    for (default_mib, expected) in [(100, &[][..]), (101, &[LimitRule::Memory][..])] {
+    assert_eq!(violated(&state, &[spec("web", 1, 0)]), [StackLimitRule::Memory]);
+    for (default_mib, expected) in [(100, &[][..]), (101, &[StackLimitRule::Memory][..])] {
         let with_default = ServiceSpec {
             default_limit: spec("web", 1, default_mib).limit,
             ..spec("web", 1, 0)
@@ -110,7 +113,7 @@ fn global_service_counts_one_replica_for_each_eligible_worker() {
     let state = state(limits(|limits| limits.replicas = Some(2)), []);
     let mut global = spec("agent", 0, 10);
     global.global = true;
-    assert_eq!(violated(&state, &[global.clone()]), [LimitRule::Replicas]);
+    assert_eq!(violated(&state, &[global.clone()]), [StackLimitRule::Replicas]);
     global.constraints.push(constraint("node.name!=worker-1"));
     assert_eq!(violated(&state, &[global]), []);
 }
@@ -129,7 +132,7 @@ fn tasks_of_a_paused_update_still_count_toward_the_stack_limit() {
     let stopped = state(memory_limit(100), [create(shrunk.clone())]);
     assert_eq!(violated(&stopped, &[spec("web", 1, 90)]), []);
     let paused = state(memory_limit(100), [create(shrunk), create(old_task)]);
-    assert_eq!(violated(&paused, &[spec("web", 1, 90)]), [LimitRule::Memory]);
+    assert_eq!(violated(&paused, &[spec("web", 1, 90)]), [StackLimitRule::Memory]);
     assert_eq!(violated(&paused, &[spec("db", 1, 100)]), [], "it may roll back");
 }
 
@@ -147,11 +150,11 @@ fn stack_above_its_limits_may_scale_down_but_not_grow() {
     assert_eq!(violated(&state, &[running(4)]), []);
     assert_eq!(
         violated(&state, &[running(6)]),
-        [LimitRule::MaxPriority, LimitRule::Memory]
+        [StackLimitRule::MaxPriority, StackLimitRule::Memory]
     );
     assert_eq!(
         violated(&state, &[running(3), spec("web", 1, 10)]),
-        [LimitRule::Memory]
+        [StackLimitRule::Memory]
     );
     let (usage, violations) = report(&state, state.named("shop").expect("the stack has limits"));
     assert_eq!(
@@ -177,7 +180,7 @@ fn published_port_must_be_in_an_allowed_range() {
     }
     let mut on_host = spec("web", 1, 10);
     on_host.host_network = true;
-    assert_eq!(violated(&state, &[on_host]), [LimitRule::Ports]);
+    assert_eq!(violated(&state, &[on_host]), [StackLimitRule::Ports]);
 }
 
 #[test]
@@ -208,9 +211,15 @@ fn deployer_can_raise_a_service_priority_only_if_the_stack_limits_allow_it() {
     let mut urgent = spec("web", 1, 10);
     urgent.priority = 1;
     let unlimited = state(StackLimits::default(), []);
-    assert_eq!(violated(&unlimited, &[urgent.clone()]), [LimitRule::MaxPriority]);
+    assert_eq!(
+        violated(&unlimited, &[urgent.clone()]),
+        [StackLimitRule::MaxPriority]
+    );
     let changes = SpecChanges::from([("shop_web", Some(&urgent))]);
-    assert_eq!(check(&unlimited, "shop", &changes, DeployScope::Cluster), []);
+    assert_eq!(
+        check(&unlimited, "shop", &changes, DeployPermissionScope::Cluster),
+        []
+    );
     let raised = state(limits(|limits| limits.max_priority = Some(1)), []);
     assert_eq!(violated(&raised, &[urgent]), []);
 }
@@ -224,7 +233,7 @@ fn stack_limits_add_required_constraints_and_sandbox_profile_to_updated_services
     let (state, current) = (state(required, []), spec("web", 2, 10));
     assert_eq!(
         violated(&state, &[spec("web", 1, 10)]),
-        [LimitRule::Sandbox, LimitRule::Constraint]
+        [StackLimitRule::Sandbox, StackLimitRule::Constraint]
     );
     let completed = |mut spec: ServiceSpec| {
         add_required_settings(&state, &mut spec, Some(&current));
@@ -234,7 +243,10 @@ fn stack_limits_add_required_constraints_and_sandbox_profile_to_updated_services
     assert_eq!(completed(spec("web", 1, 10)), spec("web", 1, 10));
     let mut baseline = spec("web", 3, 10);
     baseline.set_sandbox(Sandbox::Baseline);
-    assert_eq!(violated(&state, &[completed(baseline)]), [LimitRule::Sandbox]);
+    assert_eq!(
+        violated(&state, &[completed(baseline)]),
+        [StackLimitRule::Sandbox]
+    );
 }
 
 #[test]
@@ -245,7 +257,7 @@ fn automatic_rollback_cannot_exceed_the_limits_of_the_stack() {
     };
     for (replicas, expected) in [
         (1, &[][..]),
-        (10, &[LimitRule::MaxPriority, LimitRule::Memory][..]),
+        (10, &[StackLimitRule::MaxPriority, StackLimitRule::Memory][..]),
     ] {
         let failing = revision::revise(&service(1, older.clone()), spec("db", replicas, 10), 0);
         let state = state(memory_limit(100), [create(failing.expect("revised"))]);

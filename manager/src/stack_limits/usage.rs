@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::constraint::{PlacementConstraint, SecretExposure};
+use bulkhead_proto::constraint::{PlacementConstraint, TaskSecretAccess};
 use bulkhead_proto::wire::{Node, Resources, Service, ServiceSpec, StackLimits, Task};
 use bulkhead_raft::state::State;
 
-use super::{LimitRule, LimitViolation, SpecChanges, desired_spec};
+use super::{SpecChanges, StackLimitRule, StackLimitViolation, desired_spec};
 use crate::queries::is_on_down_node;
 
 /// A resource whose total a stack's limits can restrict.
@@ -20,11 +20,11 @@ pub(super) enum LimitedResource {
 impl LimitedResource {
     pub(super) const ALL: [Self; 3] = [Self::Memory, Self::Cpu, Self::Replicas];
 
-    pub(super) fn rule(self) -> LimitRule {
+    pub(super) fn rule(self) -> StackLimitRule {
         match self {
-            Self::Memory => LimitRule::Memory,
-            Self::Cpu => LimitRule::Cpus,
-            Self::Replicas => LimitRule::Replicas,
+            Self::Memory => StackLimitRule::Memory,
+            Self::Cpu => StackLimitRule::Cpus,
+            Self::Replicas => StackLimitRule::Replicas,
         }
     }
 
@@ -96,9 +96,9 @@ impl LimitedResource {
         self,
         limits: &StackLimits,
         total: impl FnOnce() -> u64,
-    ) -> Option<LimitViolation> {
+    ) -> Option<StackLimitViolation> {
         let (limit, total) = (self.limit(limits)?, total());
-        (total > limit).then(|| LimitViolation {
+        (total > limit).then(|| StackLimitViolation {
             service: String::new(),
             rule: self.rule(),
             detail: format!(
@@ -129,7 +129,7 @@ pub(super) fn replica_count(state: &State, spec: &ServiceSpec) -> u64 {
     let constraints: Vec<_> = constraints.flat_map(PlacementConstraint::try_from).collect();
     let is_eligible = |node: &&Node| {
         let is_met =
-            |constraint: &PlacementConstraint| constraint.is_satisfied_by(node, SecretExposure::NoSecrets);
+            |constraint: &PlacementConstraint| constraint.is_satisfied_by(node, TaskSecretAccess::NoSecrets);
         node.role().runs_tasks() && constraints.iter().all(is_met)
     };
     state.nodes().filter(is_eligible).count() as u64

@@ -11,7 +11,7 @@ use bulkhead_trust::{
     SignatureRequirement, Signer as _, TrustError, TrustedRepository, parse_expiry, publish, role,
 };
 
-use super::{StoredMetadata, file, role_of_file};
+use super::{StoredTufMetadata, file, role_of_file};
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::plan::AtomicChangeSet;
 
@@ -28,7 +28,7 @@ pub(crate) enum TrustKeyError {
 
 /// The managers' decrypted signing keys.
 #[derive(Debug)]
-pub(crate) struct ManagerKeys {
+pub(crate) struct ManagerSigningKeys {
     /// The keys that a former manager knows, oldest first.
     exposed: Vec<Ed25519Signer>,
     newest: Ed25519Signer,
@@ -48,14 +48,14 @@ pub(crate) fn create_repository(
     now_ms: i64,
 ) -> Result<Vec<TrustFile>, TrustKeyError> {
     add_key(cluster, ring)?;
-    let keys = ManagerKeys::of_cluster(cluster, ring)?;
+    let keys = ManagerSigningKeys::of_cluster(cluster, ring)?;
     Ok(to_objects(bulkhead_trust::create_repository(
         &keys.newest,
         now_ms,
     )?)?)
 }
 
-impl ManagerKeys {
+impl ManagerSigningKeys {
     /// Decrypts the keys in `state`.
     ///
     /// # Errors
@@ -118,7 +118,7 @@ impl ManagerKeys {
         now_ms: i64,
         edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
     ) -> Result<AtomicChangeSet, TrustError> {
-        let source = StoredMetadata(state);
+        let source = StoredTufMetadata(state);
         let mut editor = RepositoryEditor::new(repository, &source);
         edit(&mut editor)?;
         let mut change = editor.finish(now_ms);
@@ -145,7 +145,7 @@ impl ManagerKeys {
         change: &MetadataChange,
         now_ms: i64,
     ) -> Result<AtomicChangeSet, TrustError> {
-        let source = StoredMetadata(state);
+        let source = StoredTufMetadata(state);
         let root = match change.files.get(role::ROOT) {
             Some(new) => new.content.clone(),
             None => repository.role_file(role::ROOT, &source)?,

@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::keys::unless_published;
 use super::{
-    ManagerKeys, StoredMetadata, TrustKeyError, create_repository, file, image_paths, open, role_of_file,
-    submission,
+    ManagerSigningKeys, StoredTufMetadata, TrustKeyError, create_repository, file, image_paths, open,
+    role_of_file, submission,
 };
 use crate::context::ManagerContext;
 use crate::keys::key_ring::KeyRing;
@@ -54,7 +54,9 @@ pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
         };
         let cluster_version = context.replica.state().cluster().map(StateObject::version);
         let check = Some((term, cluster_version, context.now_ms() / millis(CHECK_INTERVAL)));
-        if check != last_check && commit_next_step(&context, term).await == StepOutcome::NothingToCommit {
+        if check != last_check
+            && commit_next_step(&context, term).await == MaintenanceStepOutcome::NothingToCommit
+        {
             last_check = check;
         }
     }
@@ -62,14 +64,14 @@ pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
 
 /// Whether the leader has to look for a step again.
 #[derive(Debug, PartialEq, Eq)]
-enum StepOutcome {
+enum MaintenanceStepOutcome {
     /// A step was proposed. It may have had a conflict, or another step may follow it.
     Proposed,
     /// No step is due, or the due step cannot succeed now.
     NothingToCommit,
 }
 
-async fn commit_next_step(context: &ManagerContext, term: u64) -> StepOutcome {
+async fn commit_next_step(context: &ManagerContext, term: u64) -> MaintenanceStepOutcome {
     let (state, ring, now_ms) = (
         context.replica.state(),
         context.key_ring.clone(),
@@ -77,13 +79,13 @@ async fn commit_next_step(context: &ManagerContext, term: u64) -> StepOutcome {
     );
     let (step, description) = match blocking(move || next_step(&state, &ring, now_ms)).await {
         Ok(Ok(Some(step))) => step,
-        Ok(Ok(None)) | Err(_) => return StepOutcome::NothingToCommit,
+        Ok(Ok(None)) | Err(_) => return MaintenanceStepOutcome::NothingToCommit,
         Ok(Err(error)) => {
             tracing::error!(
                 error = error_chain(&error),
                 "this manager cannot maintain the trust metadata"
             );
-            return StepOutcome::NothingToCommit;
+            return MaintenanceStepOutcome::NothingToCommit;
         }
     };
     match context.proposer.propose_in_term(term, step).await {
@@ -102,12 +104,12 @@ async fn commit_next_step(context: &ManagerContext, term: u64) -> StepOutcome {
                 detail = rejection.detail,
                 "a change of the trust metadata was rejected"
             );
-            return StepOutcome::NothingToCommit;
+            return MaintenanceStepOutcome::NothingToCommit;
         }
         Ok(_) => tracing::debug!("the trust metadata was changed concurrently; will retry"),
         Err(error) => tracing::debug!(%error, "failed to propose a change of the trust metadata; will retry"),
     }
-    StepOutcome::Proposed
+    MaintenanceStepOutcome::Proposed
 }
 
 /// Returns the most urgent step that is due.
@@ -128,25 +130,25 @@ pub(super) fn next_step(
         }
         return Ok(Some((step, "created the trust repository")));
     };
-    let mut planner = MaintenancePlanner {
+    let mut planner = TrustMaintenancePlanner {
         state,
         cluster,
         repository,
-        keys: ManagerKeys::open(state, ring)?,
+        keys: ManagerSigningKeys::open(state, ring)?,
         now_ms,
     };
     Ok(planner.next_step()?)
 }
 
-struct MaintenancePlanner<'a> {
+struct TrustMaintenancePlanner<'a> {
     state: &'a State,
     cluster: &'a Cluster,
     repository: TrustedRepository,
-    keys: ManagerKeys,
+    keys: ManagerSigningKeys,
     now_ms: i64,
 }
 
-impl MaintenancePlanner<'_> {
+impl TrustMaintenancePlanner<'_> {
     fn next_step(&mut self) -> Result<Option<MaintenanceStep>, TrustError> {
         // The top-level roles come first, so that no problem in a delegated role can let them expire.
         let mut top_level = BTreeMap::new();
@@ -175,7 +177,7 @@ impl MaintenancePlanner<'_> {
     }
 
     fn status(&mut self, name: &str) -> Result<RoleStatus, TrustError> {
-        self.repository.role_status(name, &StoredMetadata(self.state))
+        self.repository.role_status(name, &StoredTufMetadata(self.state))
     }
 
     fn sign(
@@ -189,7 +191,7 @@ impl MaintenancePlanner<'_> {
 
     /// Returns the delegated roles that list a key of the managers, with their hash bins.
     fn delegated_roles(&mut self) -> Result<BTreeMap<String, RoleStatus>, TrustError> {
-        let source = StoredMetadata(self.state);
+        let source = StoredTufMetadata(self.state);
         let mut editor = RepositoryEditor::new(&mut self.repository, &source);
         let mut names = Vec::new();
         for delegation in editor.document(role::TARGETS)?.delegations() {
@@ -303,7 +305,7 @@ impl MaintenancePlanner<'_> {
         &mut self,
         roles: &BTreeMap<String, RoleStatus>,
     ) -> Result<Option<AtomicChangeSet>, TrustError> {
-        let (state, source) = (self.state, StoredMetadata(self.state));
+        let (state, source) = (self.state, StoredTufMetadata(self.state));
         let mut stored = BTreeSet::new();
         for paths in state.all::<Image>().filter_map(image_paths) {
             let digest = paths.target.digest;

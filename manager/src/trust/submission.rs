@@ -8,13 +8,13 @@ use bulkhead_proto::wire::{ChangeTrustRequest, ChangedTrustFile, PendingTrustCha
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
-    ChangedFile, MetadataChange, RepositoryEditor, SignatureRequirement, TargetsDocument, TrustError,
+    ChangedMetadataFile, MetadataChange, RepositoryEditor, SignatureRequirement, TargetsDocument, TrustError,
     TrustedRepository, role,
 };
 use bytes::Bytes;
 use tonic::Status;
 
-use super::{ManagerKeys, StoredMetadata, check_may_change_role, current_file, trust_error_status};
+use super::{ManagerSigningKeys, StoredTufMetadata, check_may_change_role, current_file, trust_error_status};
 use crate::plan::AtomicChangeSet;
 
 /// Maximum number of files in one change. A role with two levels of hash bins has 273.
@@ -26,7 +26,7 @@ const MAX_PENDING_CHANGES: usize = 8;
 
 /// The decision about a submitted change.
 #[derive(Debug)]
-pub(crate) struct SubmissionDecision {
+pub(crate) struct TrustChangeDecision {
     /// The transaction to commit. It is empty if the request is a retry.
     pub(crate) step: AtomicChangeSet,
     /// Whether the change has all signatures. Otherwise it is pending.
@@ -37,17 +37,17 @@ pub(crate) struct SubmissionDecision {
 pub(crate) fn decide(
     state: &State,
     repository: &mut TrustedRepository,
-    keys: &ManagerKeys,
+    keys: &ManagerSigningKeys,
     access: &UserAccess,
     request: &ChangeTrustRequest,
     now_ms: i64,
-) -> Result<SubmissionDecision, Status> {
+) -> Result<TrustChangeDecision, Status> {
     check_request(access, request)?;
     let reject = |error: TrustError| trust_error_status(&error);
-    let source = StoredMetadata(state);
+    let source = StoredTufMetadata(state);
     let mut change = from_wire(&request.files);
     if is_published(state, &change) {
-        return Ok(SubmissionDecision {
+        return Ok(TrustChangeDecision {
             step: AtomicChangeSet::default(),
             is_published: true,
         });
@@ -84,7 +84,7 @@ pub(crate) fn decide(
     } else {
         store_pending(state, pending, request, &change)?
     };
-    Ok(SubmissionDecision { step, is_published })
+    Ok(TrustChangeDecision { step, is_published })
 }
 
 fn check_request(access: &UserAccess, request: &ChangeTrustRequest) -> Result<(), Status> {
@@ -135,10 +135,10 @@ fn check_request(access: &UserAccess, request: &ChangeTrustRequest) -> Result<()
 fn cosign(
     state: &State,
     repository: &mut TrustedRepository,
-    keys: &ManagerKeys,
+    keys: &ManagerSigningKeys,
     change: &mut MetadataChange,
 ) -> Result<(), TrustError> {
-    let source = StoredMetadata(state);
+    let source = StoredTufMetadata(state);
     let holds_root = keys.can_sign(&repository.role_status(role::ROOT, &source)?.signers);
     let mut approved = Vec::new();
     for requirement in change.requirements(repository, &source)? {
@@ -157,9 +157,9 @@ fn cosign(
 fn allows_nothing_new(
     state: &State,
     repository: &mut TrustedRepository,
-    keys: &ManagerKeys,
+    keys: &ManagerSigningKeys,
     name: &str,
-    file: &ChangedFile,
+    file: &ChangedMetadataFile,
 ) -> Result<bool, TrustError> {
     if role::delegator_of(name) == role::ROOT {
         return Ok(false);
@@ -173,7 +173,7 @@ fn allows_nothing_new(
     {
         return Ok(false);
     }
-    let (source, unsplit) = (StoredMetadata(state), role::without_hash_bin(name));
+    let (source, unsplit) = (StoredTufMetadata(state), role::without_hash_bin(name));
     let mut editor = RepositoryEditor::new(repository, &source);
     let mut listed = BTreeSet::new();
     if editor
@@ -201,7 +201,7 @@ fn store_pending(
     request: &ChangeTrustRequest,
     change: &MetadataChange,
 ) -> Result<AtomicChangeSet, Status> {
-    let to_wire = |(role, file): (&String, &ChangedFile)| ChangedTrustFile {
+    let to_wire = |(role, file): (&String, &ChangedMetadataFile)| ChangedTrustFile {
         role: role.clone(),
         content: file.content.to_vec(),
         base_version: file.base_version,
@@ -244,7 +244,7 @@ pub(super) fn from_wire(files: &[ChangedTrustFile]) -> MetadataChange {
         let (content, base_version) = (Bytes::copy_from_slice(&file.content), file.base_version);
         (
             file.role.clone(),
-            ChangedFile {
+            ChangedMetadataFile {
                 content,
                 base_version,
             },
@@ -261,7 +261,7 @@ fn is_published(state: &State, change: &MetadataChange) -> bool {
         let content = Bytes::copy_from_slice(&current_file(state, role)?.content);
         Some((
             role.clone(),
-            ChangedFile {
+            ChangedMetadataFile {
                 content,
                 base_version: 0,
             },
@@ -280,7 +280,7 @@ pub(super) fn outdated_role(
 ) -> Option<String> {
     let outdated = change.files.iter().find(|(role, file)| {
         // A new role has no status.
-        let current = repository.role_status(role, &StoredMetadata(state));
+        let current = repository.role_status(role, &StoredTufMetadata(state));
         current.is_ok_and(|current| current.version > file.base_version)
     });
     outdated.map(|(role, _)| role.clone())

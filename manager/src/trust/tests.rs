@@ -102,8 +102,8 @@ impl TestCluster {
         panic!("the leader never runs out of steps");
     }
 
-    fn keys(&self) -> ManagerKeys {
-        ManagerKeys::open(&self.state, &self.ring).expect("the keys can be decrypted")
+    fn keys(&self) -> ManagerSigningKeys {
+        ManagerSigningKeys::open(&self.state, &self.ring).expect("the keys can be decrypted")
     }
 
     fn repository(&self) -> TrustedRepository {
@@ -118,7 +118,7 @@ impl TestCluster {
 
     /// Returns whether `client` finds `path` in unexpired metadata.
     fn is_signed_for(&self, client: &mut TrustedRepository, path: &str) -> Result<bool, TrustError> {
-        let (source, expiry) = (StoredMetadata(&self.state), ExpiryCheck::At(self.now_ms));
+        let (source, expiry) = (StoredTufMetadata(&self.state), ExpiryCheck::At(self.now_ms));
         client.refresh(&source, expiry)?;
         Ok(client.find(path, &source, expiry)?.is_some())
     }
@@ -140,7 +140,7 @@ impl TestCluster {
         signers: &[u8],
         edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
     ) -> ChangeTrustRequest {
-        let (mut repository, source) = (self.repository(), StoredMetadata(&self.state));
+        let (mut repository, source) = (self.repository(), StoredTufMetadata(&self.state));
         let mut editor = RepositoryEditor::new(&mut repository, &source);
         edit(&mut editor).expect("a valid edit");
         let mut change = editor.finish(self.now_ms);

@@ -26,7 +26,7 @@ const ID_BYTES: usize = 20;
 /// The tasks and related objects that a manager has already sent to a worker in the current session.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SentAssignments {
-    tasks: BTreeMap<TaskId, (DesiredTaskFields, Option<RestartPolicy>)>,
+    tasks: BTreeMap<TaskId, (DesiredTaskState, Option<RestartPolicy>)>,
     secrets: BTreeSet<SecretId>,
     /// The manifest digest of each image that was sent. A digest changes if the node is replaced by a machine
     /// with another architecture.
@@ -37,7 +37,7 @@ pub struct SentAssignments {
 
 /// The task fields that the worker acts on. The other fields change with the worker's own reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct DesiredTaskFields {
+pub(crate) struct DesiredTaskState {
     desired: i32,
     spec_version: u64,
     start_after: i64,
@@ -95,7 +95,7 @@ impl AssignmentUpdate {
                 sent.secrets.remove(wanted);
             }
         }
-        let mut parts = MessageSplitter {
+        let mut parts = AssignmentMessageSplitter {
             all: vec![Assignments::default()],
             bytes: 0,
         };
@@ -136,13 +136,13 @@ impl AssignmentUpdate {
 }
 
 /// A builder that splits a worker's assignment update into messages of limited size.
-struct MessageSplitter {
+struct AssignmentMessageSplitter {
     all: Vec<Assignments>,
     /// Size of the last message.
     bytes: usize,
 }
 
-impl MessageSplitter {
+impl AssignmentMessageSplitter {
     /// Returns the message for an item of this size, starting a new message if the last one is full.
     fn message_for(&mut self, bytes: usize) -> &mut Assignments {
         if self.bytes > 0 && self.bytes + bytes > MAX_PART_BYTES {
@@ -295,7 +295,7 @@ fn restart_policy(state: &State, task: &Task) -> Option<RestartPolicy> {
 /// A terminated or lost task is always sent as shut down, whatever its desired state. Otherwise a worker that
 /// lost its own records would start it again. A task that waits for preempted tasks is sent with the
 /// instruction to prepare but not to start.
-pub(crate) fn task_intent(task: &Task) -> DesiredTaskFields {
+pub(crate) fn task_intent(task: &Task) -> DesiredTaskState {
     let desired = match task.is_live() {
         false => task.desired.max(DesiredState::Shutdown.into()),
         true if !task.preempted_task_ids.is_empty() && task.desired() == DesiredState::Running => {
@@ -303,7 +303,7 @@ pub(crate) fn task_intent(task: &Task) -> DesiredTaskFields {
         }
         true => task.desired,
     };
-    DesiredTaskFields {
+    DesiredTaskState {
         desired,
         spec_version: task.spec_version,
         start_after: task.start_after,
@@ -312,7 +312,7 @@ pub(crate) fn task_intent(task: &Task) -> DesiredTaskFields {
 }
 
 /// Returns the task without the fields that only managers read.
-fn strip_manager_fields(task: &Task, wanted: DesiredTaskFields) -> Task {
+fn strip_manager_fields(task: &Task, wanted: DesiredTaskState) -> Task {
     Task {
         desired: wanted.desired,
         meta: None,

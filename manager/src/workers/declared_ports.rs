@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use bulkhead_proto::policy;
 use bulkhead_proto::wire::{DeclaredPorts, Service, ServiceSpec};
-use bulkhead_raft::state::{ObjectDifference, State, current_spec};
+use bulkhead_raft::state::{ChangedObject, State, current_spec};
 
 /// Returns the upstreams of a service as (name, port). Older versions count, because their tasks may still run.
 fn upstreams(service: Option<&Service>) -> BTreeSet<(&str, u32)> {
@@ -38,7 +38,7 @@ pub(super) fn of_clients(state: &State, upstream: &ServiceSpec) -> Vec<DeclaredP
 }
 
 /// Returns the names of the services for which a client has declared other ports after a state change.
-pub(super) fn affected_services<'a>(difference: &ObjectDifference<'a>) -> Vec<&'a str> {
+pub(super) fn affected_services<'a>(difference: &ChangedObject<'a>) -> Vec<&'a str> {
     let (old, new) = difference.of::<Service>().unwrap_or_default();
     let (old, new) = (upstreams(old), upstreams(new));
     old.symmetric_difference(&new).map(|(name, _)| *name).collect()

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::egress::EgressHost;
-use bulkhead_proto::slot::SlotKey;
+use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::template::TemplateValues;
 use bulkhead_proto::wire::{NetworkMember, Node, Service, ServiceSpec, SlotNames, Task};
 use bulkhead_proto::{dns, limits};
@@ -168,7 +168,7 @@ pub(super) fn slots(state: &State, service: &Service, spec: &ServiceSpec, tasks:
             ..service_values(spec)
         };
         SlotNames {
-            key: SlotKey::new(&service.id, slot).0,
+            key: ReplicaSlotKey::new(&service.id, slot).0,
             name: dns::slot_name(&spec.name, slot),
             hostnames: hostnames(spec, &values),
         }

@@ -15,7 +15,7 @@ use bulkhead_proto::wire::{
     TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
 };
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
-use bulkhead_raft::state::{ObjectDifference, ObjectKey, State, StateObject as _, current_spec};
+use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
 use super::{declared_ports, dns_names, host_ports, ownership};
 use crate::queries;
@@ -351,7 +351,7 @@ pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> 
 /// service.
 pub(crate) fn task_changed<'a>(
     state: &'a State,
-    difference: &ObjectDifference<'_>,
+    difference: &ChangedObject<'_>,
     predicate: fn(&Task) -> bool,
 ) -> Option<&'a ServiceSpec> {
     let (old, new) = difference.of::<Task>()?;
@@ -361,7 +361,7 @@ pub(crate) fn task_changed<'a>(
 
 /// Returns the names of the services whose workers need new routing data or a new restart policy after a state change.
 /// If a service's endpoints or inbound rules change, the services that connect to it are included.
-pub(crate) fn affected_services<'a>(state: &'a State, difference: &ObjectDifference<'a>) -> Vec<&'a str> {
+pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject<'a>) -> Vec<&'a str> {
     let mut upstreams = Vec::from_iter(
         task_changed(state, difference, Task::is_serving)
             .or_else(|| task_changed(state, difference, Task::is_starting)),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::grant::covers_egress;
 use bulkhead_proto::wire::{Grant, HostPortGrant, Node, ServiceSpec};
-use bulkhead_raft::state::{ObjectDifference, State};
+use bulkhead_raft::state::{ChangedObject, State};
 
 use super::published::host_address;
 
@@ -45,10 +45,7 @@ pub(super) fn for_node<'a>(
 }
 
 /// Returns the names of the services whose grants for ports on cluster hosts may differ after a state change.
-pub(super) fn affected_services<'a>(
-    state: &'a State,
-    difference: &ObjectDifference<'a>,
-) -> BTreeSet<&'a str> {
+pub(super) fn affected_services<'a>(state: &'a State, difference: &ChangedObject<'a>) -> BTreeSet<&'a str> {
     let mut grants: Vec<&Grant> = Vec::new();
     if let Some((old, new)) = difference.of::<Grant>() {
         grants.extend(old.into_iter().chain(new));

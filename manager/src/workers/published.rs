@@ -13,7 +13,7 @@ use bulkhead_proto::limits::MAX_UPSTREAM_ENDPOINTS;
 use bulkhead_proto::wire::{
     Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, Task, TaskEndpoint,
 };
-use bulkhead_raft::state::{ObjectDifference, State, current_spec};
+use bulkhead_raft::state::{ChangedObject, State, current_spec};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -38,7 +38,7 @@ pub(crate) struct PublishedPortsCache {
 
 impl PublishedPortsCache {
     /// Marks the cached list of published ports as outdated if the state change affects the list.
-    pub(crate) fn observe(&mut self, state: &State, difference: &ObjectDifference<'_>) {
+    pub(crate) fn observe(&mut self, state: &State, difference: &ChangedObject<'_>) {
         self.outdated |= affects_list(state, difference);
     }
 
@@ -60,13 +60,13 @@ impl PublishedPortsCache {
 
 /// The parts of a service's spec that the list of published ports depends on.
 #[derive(PartialEq)]
-struct PublishedPortSpecFields<'a> {
+struct PublishedPortsCacheKey<'a> {
     name: &'a str,
     ports: &'a [PublishedPort],
     has_egress: bool,
 }
 
-impl<'a> PublishedPortSpecFields<'a> {
+impl<'a> PublishedPortsCacheKey<'a> {
     /// Extracts the fields that the list of published ports needs from a service spec. The code destructures
     /// every field of the spec, so adding a field causes a compile error until the field is either used or
     /// explicitly ignored here.
@@ -152,7 +152,7 @@ impl<'a> PublishedPortSpecFields<'a> {
 
 /// Returns the ports that a service publishes on every worker.
 fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = &PublishedPort> {
-    let ports = PublishedPortSpecFields::from_spec(spec).ports.iter();
+    let ports = PublishedPortsCacheKey::from_spec(spec).ports.iter();
     ports.filter(|port| port.mode() == PublishMode::Unspecified)
 }
 
@@ -161,7 +161,7 @@ fn build_list(state: &State) -> Published {
     let services: Vec<&Service> = state.services().filter(publishes).collect();
     let share = (MAX_ENDPOINTS / services.len().max(1)).clamp(1, MAX_UPSTREAM_ENDPOINTS);
     let mut specs = state.services().filter_map(current_spec);
-    let has_egress = specs.any(|spec| PublishedPortSpecFields::from_spec(spec).has_egress);
+    let has_egress = specs.any(|spec| PublishedPortsCacheKey::from_spec(spec).has_egress);
     let nodes: BTreeSet<IpAddr> = if has_egress {
         state.nodes().filter_map(host_address).collect()
     } else {
@@ -211,13 +211,13 @@ fn is_published(spec: &ServiceSpec) -> bool {
     ingress_ports(spec).next().is_some()
 }
 
-fn affects_list(state: &State, difference: &ObjectDifference<'_>) -> bool {
+fn affects_list(state: &State, difference: &ChangedObject<'_>) -> bool {
     if let Some((old, new)) = difference.of::<Node>() {
         let at = |node: &Node| (mesh_address(node), node.is_silent(), host_address(node));
         old.map(at) != new.map(at)
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
-        old.map(PublishedPortSpecFields::from_spec) != new.map(PublishedPortSpecFields::from_spec)
+        old.map(PublishedPortsCacheKey::from_spec) != new.map(PublishedPortsCacheKey::from_spec)
     } else {
         task_changed(state, difference, Task::is_serving).is_some_and(is_published)
     }

@@ -29,9 +29,9 @@ const COMMIT_OVERHEAD_BYTES: usize = 32 << 10;
 
 /// The rate limiter for the reports of each worker.
 #[derive(Debug)]
-pub(crate) struct ReportRateLimiter(KeyedRateLimiter<NodeId>);
+pub(crate) struct StatusReportRateLimiter(KeyedRateLimiter<NodeId>);
 
-impl Default for ReportRateLimiter {
+impl Default for StatusReportRateLimiter {
     fn default() -> Self {
         // Workers never share a bucket. Only members of the cluster have sessions, which bounds the keys.
         Self(KeyedRateLimiter::new(
@@ -41,7 +41,7 @@ impl Default for ReportRateLimiter {
     }
 }
 
-impl ReportRateLimiter {
+impl StatusReportRateLimiter {
     /// Returns how long a worker must wait before it may commit more reports. Usually zero.
     pub(crate) fn wait(&self, worker: NodeId, now: Duration) -> Duration {
         if is_injected(Bug::SkipsReportRateLimit) {
@@ -67,7 +67,7 @@ impl ReportRateLimiter {
 
 /// A worker's reports that have not been proposed yet.
 #[derive(Debug, Default)]
-pub(crate) struct PendingReports {
+pub(crate) struct PendingStatusReports {
     /// The latest report for each task id.
     pub(crate) by_task: BTreeMap<Vec<u8>, TaskObserved>,
     /// Number of the worker's batches of task status reports that were merged into this pending commit. After
@@ -76,7 +76,7 @@ pub(crate) struct PendingReports {
     pub(crate) sequence: u64,
 }
 
-impl PendingReports {
+impl PendingStatusReports {
     /// Adds a validated batch, keeping only the latest report for each task.
     pub(crate) fn add(&mut self, observed: Vec<TaskObserved>, sequence: u64) {
         let state = |report: &TaskObserved| report.status.as_ref().map_or(0, |status| status.state);
@@ -125,7 +125,7 @@ mod tests {
 
     /// Returns the bytes that a worker commits in one minute if it reports continuously.
     fn bytes_per_minute(report_bytes: usize) -> usize {
-        let (mut limiter, mut now, mut bytes) = (ReportRateLimiter::default(), SECOND, 0);
+        let (mut limiter, mut now, mut bytes) = (StatusReportRateLimiter::default(), SECOND, 0);
         while now < SECOND * 61 {
             match limiter.wait(WORKER, now) {
                 Duration::ZERO => {
@@ -149,7 +149,7 @@ mod tests {
                 "{report_bytes}: {bytes}"
             );
         }
-        let mut limiter = ReportRateLimiter::default();
+        let mut limiter = StatusReportRateLimiter::default();
         limiter.spend(WORKER, 1 << 30, SECOND);
         assert!(!limiter.wait(WORKER, SECOND).is_zero());
         assert!(limiter.wait(OTHER, SECOND).is_zero());
@@ -161,14 +161,14 @@ mod tests {
 
     #[test]
     fn status_reports_of_a_thousand_failing_tasks_are_not_rate_limited() {
-        let (mut limiter, profile) = (ReportRateLimiter::default(), "p".repeat(2_000));
+        let (mut limiter, profile) = (StatusReportRateLimiter::default(), "p".repeat(2_000));
         for state in [
             TaskState::Preparing,
             TaskState::Starting,
             TaskState::Running,
             TaskState::Failed,
         ] {
-            let mut pending = PendingReports::default();
+            let mut pending = PendingStatusReports::default();
             let all = (0..1_000).map(|task| report(task, state, &profile));
             pending.add(all.collect(), 1);
             assert!(limiter.wait(WORKER, SECOND).is_zero(), "{state:?}");
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn status_report_buffer_keeps_latest_report_per_task_and_counts_merged_batches() {
-        let mut pending = PendingReports::default();
+        let mut pending = PendingStatusReports::default();
         for (sequence, message) in (1..).zip(["one", "two", "three"]) {
             let other = report(2, TaskState::Running, message);
             pending.add(vec![report(1, TaskState::Running, message), other], sequence);

@@ -29,7 +29,7 @@ const MAX_IN_FLIGHT: usize = 8;
 
 /// The reason why a batch of task reports is invalid. A correct worker never sends such a batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReportError {
+pub enum StatusReportError {
     /// The batch has too many reports.
     #[error("too many task status reports in one batch: {0} (the limit is {MAX_BATCH_REPORTS})")]
     TooMany(usize),
@@ -53,20 +53,24 @@ pub enum ReportError {
 /// exist.
 ///
 /// # Errors
-/// Returns a [`ReportError`], which closes the session.
-pub fn check(state: &State, node: NodeId, batch: StatusBatch) -> Result<Vec<TaskObserved>, ReportError> {
+/// Returns a [`StatusReportError`], which closes the session.
+pub fn check(
+    state: &State,
+    node: NodeId,
+    batch: StatusBatch,
+) -> Result<Vec<TaskObserved>, StatusReportError> {
     if batch.reports.len() > MAX_BATCH_REPORTS {
-        return Err(ReportError::TooMany(batch.reports.len()));
+        return Err(StatusReportError::TooMany(batch.reports.len()));
     }
     let mut observed = Vec::with_capacity(batch.reports.len());
     for report in batch.reports {
-        let id = TaskId::try_from(report.task_id.as_slice()).map_err(|_| ReportError::Malformed)?;
-        let status = report.status.ok_or(ReportError::Malformed)?;
+        let id = TaskId::try_from(report.task_id.as_slice()).map_err(|_| StatusReportError::Malformed)?;
+        let status = report.status.ok_or(StatusReportError::Malformed)?;
         // Only managers set the states before and after this range.
         if !(TaskState::Preparing..=TaskState::Rejected).contains(&status.state()) {
             let task = id;
             let state = status.state;
-            return Err(ReportError::State { task, state });
+            return Err(StatusReportError::State { task, state });
         }
         let Some(task) = ownership::assigned_task(state, node, id)? else {
             continue;
@@ -101,7 +105,7 @@ fn truncate_status(mut status: TaskStatus) -> TaskStatus {
 
 /// Reports that fit in one transaction, and the channel that signals their commit.
 #[derive(Debug)]
-struct ReportChunk {
+struct StatusReportBatch {
     reports: Vec<TaskObserved>,
     bytes: usize,
     done: oneshot::Sender<()>,
@@ -109,23 +113,26 @@ struct ReportChunk {
 
 /// Handle through which sessions submit reports. Clones share one queue.
 #[derive(Debug, Clone)]
-pub struct ReportSender(mpsc::Sender<ReportChunk>);
+pub struct StatusReportSender(mpsc::Sender<StatusReportBatch>);
 
-/// The loop that commits the workers' task status reports to Raft. It receives them from [`ReportSender`].
+/// The loop that commits the workers' task status reports to Raft. It receives them from [`StatusReportSender`].
 #[derive(Debug)]
-pub struct ReportCommitter {
-    inbox: mpsc::Receiver<ReportChunk>,
+pub struct StatusReportCommitter {
+    inbox: mpsc::Receiver<StatusReportBatch>,
     proposer: RaftProposer,
 }
 
 /// Creates a queue for workers' task status reports. Returns its sender, and the background task that commits
 /// the reports. The transactions name this manager as their actor, and each report names its worker.
-pub fn reports(proposer: RaftProposer) -> (ReportSender, ReportCommitter) {
+pub fn reports(proposer: RaftProposer) -> (StatusReportSender, StatusReportCommitter) {
     let (sender, inbox) = mpsc::channel(1_024);
-    (ReportSender(sender), ReportCommitter { inbox, proposer })
+    (
+        StatusReportSender(sender),
+        StatusReportCommitter { inbox, proposer },
+    )
 }
 
-impl ReportSender {
+impl StatusReportSender {
     /// Submits the reports, and returns `true` once all of them are committed.
     pub async fn commit(&self, observed: impl Iterator<Item = TaskObserved>) -> bool {
         let mut observed = observed.peekable();
@@ -140,14 +147,14 @@ impl ReportSender {
             }
             let (done, committed) = oneshot::channel();
             // If the committer has stopped, `done` is dropped, which is detected below.
-            let _ = self.0.send(ReportChunk { reports, bytes, done }).await;
+            let _ = self.0.send(StatusReportBatch { reports, bytes, done }).await;
             waiting.push(committed);
         }
         try_join_all(waiting).await.is_ok()
     }
 }
 
-impl ReportCommitter {
+impl StatusReportCommitter {
     /// Commits submitted reports until `stop` is canceled.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut in_flight = JoinSet::new();
@@ -176,7 +183,7 @@ impl ReportCommitter {
 }
 
 /// Commits one batch. Committing a report twice has no effect.
-async fn commit(proposer: RaftProposer, batch: Vec<ReportChunk>) {
+async fn commit(proposer: RaftProposer, batch: Vec<StatusReportBatch>) {
     let (reports, waiting): (Vec<_>, Vec<_>) =
         batch.into_iter().map(|chunk| (chunk.reports, chunk.done)).unzip();
     let changes = reports

@@ -59,7 +59,7 @@ pub(crate) fn task_valid_until(state: &State, task: &Task, now_ms: i64) -> Optio
 
 /// The list of valid identities, and the data with which it is updated incrementally.
 #[derive(Debug, Default)]
-struct IdentityTracker {
+struct ValidIdentityTracker {
     valid: ValidIdentities,
     /// The state that `valid` describes.
     seen: State,
@@ -67,7 +67,7 @@ struct IdentityTracker {
     deadlines: BTreeMap<IdentityId, i64>,
 }
 
-impl IdentityTracker {
+impl ValidIdentityTracker {
     /// Brings the list up to date. Returns the change, if there is one.
     fn advance(&mut self, state: &State, now_ms: i64) -> Option<IdentityUpdate> {
         let (mut added, mut removed) = (Vec::new(), Vec::new());
@@ -127,12 +127,12 @@ fn changed_identities(state: &State, older: &State) -> Vec<IdentityId> {
 
 /// The source of the updates that this manager's sessions send to their workers.
 #[derive(Debug)]
-pub(crate) struct IdentityFeed {
-    tracker: Mutex<IdentityTracker>,
+pub(crate) struct ValidIdentityFeed {
+    tracker: Mutex<ValidIdentityTracker>,
     updates: broadcast::Sender<IdentityUpdate>,
 }
 
-impl Default for IdentityFeed {
+impl Default for ValidIdentityFeed {
     fn default() -> Self {
         Self {
             tracker: Mutex::default(),
@@ -141,7 +141,7 @@ impl Default for IdentityFeed {
     }
 }
 
-impl IdentityFeed {
+impl ValidIdentityFeed {
     /// Returns the current list, and a receiver for all later changes.
     pub(crate) fn subscribe(
         &self,
@@ -171,7 +171,7 @@ impl IdentityFeed {
         }
     }
 
-    fn publish(&self, tracker: &mut IdentityTracker, replica: &RaftReplica, now_ms: i64) {
+    fn publish(&self, tracker: &mut ValidIdentityTracker, replica: &RaftReplica, now_ms: i64) {
         if let Some(update) = tracker.advance(&replica.state(), now_ms) {
             let _ = self.updates.send(update); // fails if this manager has no sessions
         }
@@ -187,7 +187,7 @@ mod tests {
     use crate::workers::endpoints::testing::{commit, node, service, task};
 
     /// Returns a state with the workers 1 and 2, which run the tasks 21 and 22, and a tracker that has seen it.
-    fn fixture() -> (State, IdentityTracker) {
+    fn fixture() -> (State, ValidIdentityTracker) {
         let state = crate::testing::state([
             create(node(1)),
             create(node(2)),
@@ -195,13 +195,13 @@ mod tests {
             create(task(21, 11, 1, TaskState::Running)),
             create(task(22, 11, 2, TaskState::Running)),
         ]);
-        let mut tracker = IdentityTracker::default();
+        let mut tracker = ValidIdentityTracker::default();
         tracker.advance(&state, 0);
         assert_eq!(listed(&tracker), [1, 2, 21, 22]);
         (state, tracker)
     }
 
-    fn listed(tracker: &IdentityTracker) -> Vec<u8> {
+    fn listed(tracker: &ValidIdentityTracker) -> Vec<u8> {
         tracker.valid.to_wire().added.into_iter().step_by(16).collect()
     }
 

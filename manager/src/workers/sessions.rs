@@ -14,7 +14,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{KeyId, NodeId, TaskId};
 use bulkhead_raft::RaftReplica;
-use bulkhead_raft::state::{ObjectDifference, State};
+use bulkhead_raft::state::{ChangedObject, State};
 use futures::stream::BoxStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -25,8 +25,8 @@ use super::assignments::task_intent;
 use super::endpoints;
 use super::execs::{PendingExec, with_guard};
 use super::published::PublishedPortsCache;
-use super::rate_limit::ReportRateLimiter;
-use super::revocation::IdentityFeed;
+use super::rate_limit::StatusReportRateLimiter;
+use super::revocation::ValidIdentityFeed;
 use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
 use super::trust_metadata::DelegationCache;
 use crate::ca::{manager_addresses, trust};
@@ -52,11 +52,11 @@ struct SessionTableState {
     open: Mutex<BTreeMap<NodeId, Arc<SharedSessionState>>>,
     logs: Mutex<BTreeMap<u64, LogStream>>,
     execs: Mutex<BTreeMap<u64, PendingExec>>,
-    rate_limiter: Mutex<ReportRateLimiter>,
+    rate_limiter: Mutex<StatusReportRateLimiter>,
     peers: OnceLock<PeerManagers>,
     managers: Mutex<Option<Arc<Managers>>>,
     published_cache: Mutex<PublishedPortsCache>,
-    identities: Arc<IdentityFeed>,
+    identities: Arc<ValidIdentityFeed>,
     delegations: DelegationCache,
 }
 
@@ -244,7 +244,7 @@ impl WorkerSessionTable {
     }
 
     /// Returns the source of the list of valid mesh identities.
-    pub(crate) fn identities(&self) -> Arc<IdentityFeed> {
+    pub(crate) fn identities(&self) -> Arc<ValidIdentityFeed> {
         self.0.identities.clone()
     }
 
@@ -283,7 +283,7 @@ impl WorkerSessionTable {
     }
 
     /// Locks the report rate limiter. It outlives sessions, so reconnecting does not reset a worker's budget.
-    pub(crate) fn rate_limiter(&self) -> MutexGuard<'_, ReportRateLimiter> {
+    pub(crate) fn rate_limiter(&self) -> MutexGuard<'_, StatusReportRateLimiter> {
         lock(&self.0.rate_limiter)
     }
 
@@ -303,7 +303,7 @@ fn managers(state: &State) -> Option<Managers> {
     })
 }
 
-fn affects_managers(difference: &ObjectDifference<'_>) -> bool {
+fn affects_managers(difference: &ChangedObject<'_>) -> bool {
     let is_manager = |node: &Node| node.role().is_raft_member();
     let of_node = difference.of::<Node>();
     of_node.is_some_and(|(old, new)| old.is_some_and(is_manager) || new.is_some_and(is_manager))
@@ -312,7 +312,7 @@ fn affects_managers(difference: &ObjectDifference<'_>) -> bool {
 
 /// Returns the workers that must be notified of a state change. A change of a task's reported status alone
 /// notifies no worker.
-fn affected_workers<'a>(difference: &ObjectDifference<'a>) -> Vec<&'a [u8]> {
+fn affected_workers<'a>(difference: &ChangedObject<'a>) -> Vec<&'a [u8]> {
     if let Some((old, new)) = difference.of::<Task>() {
         let moved = old.map(|task| &task.node_id) != new.map(|task| &task.node_id);
         return match (old, new) {

@@ -37,14 +37,14 @@ impl DelegationCache {
 
 /// The metadata that one session has sent.
 #[derive(Debug, Default)]
-pub(crate) struct SentMetadata {
+pub(crate) struct SentTrustMetadata {
     /// The version of the root that the worker had when the session began, or 0 if it had none.
     known_root: u64,
     /// The object version of each file that was sent.
     versions: BTreeMap<String, u64>,
 }
 
-impl SentMetadata {
+impl SentTrustMetadata {
     pub(crate) fn new(known_root: u64) -> Self {
         Self {
             known_root,
@@ -168,7 +168,7 @@ mod tests {
         commit(&mut state, roots.into_iter().chain(objects).collect());
 
         let cache = DelegationCache::default();
-        let next = |sent: &mut SentMetadata, state: &State, node: u8| {
+        let next = |sent: &mut SentTrustMetadata, state: &State, node: u8| {
             let files = sent.next_files(state, NodeId::from_bytes([node; 16]), &cache);
             files
                 .into_iter()
@@ -177,10 +177,10 @@ mod tests {
                 .join(" ")
         };
         assert_eq!(
-            next(&mut SentMetadata::new(0), &state, 2),
+            next(&mut SentTrustMetadata::new(0), &state, 2),
             "3.root snapshot targets timestamp"
         );
-        let mut sent = SentMetadata::new(1);
+        let mut sent = SentTrustMetadata::new(1);
         assert_eq!(
             next(&mut sent, &state, 1),
             "2.root 3.root cluster snapshot targets timestamp"

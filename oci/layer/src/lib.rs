@@ -61,7 +61,7 @@ pub enum LayerCompression {
 
 /// Whether the digest of the archive is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ArchiveDigestMode {
+pub enum DigestComputationMode {
     /// Computes the SHA-256 of the archive. This is the slowest part of reading a layer.
     Sha256,
     /// Does not compute the layer's digest, because another component verifies it.
@@ -181,7 +181,7 @@ impl<'a> LayerReader<'a> {
     pub fn open(
         blob: impl Read + 'a,
         compression: LayerCompression,
-        hash: ArchiveDigestMode,
+        hash: DigestComputationMode,
         limits: &'a LayerLimits,
     ) -> Result<Self, LayerError> {
         Ok(LayerReader {
@@ -290,7 +290,7 @@ impl<'a> LayerReader<'a> {
 pub fn check(
     blob: impl Read,
     compression: LayerCompression,
-    hash: ArchiveDigestMode,
+    hash: DigestComputationMode,
 ) -> Result<LayerSummary, LayerError> {
     let limits = LayerLimits::default();
     let mut layer = LayerReader::open(blob, compression, hash, &limits)?;

@@ -4,7 +4,7 @@ use std::io::{self, BufReader, Read};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::{ArchiveDigestMode, LayerCompression, LayerError};
+use crate::{DigestComputationMode, LayerCompression, LayerError};
 
 /// Base-2 logarithm of the maximum zstd window size: 128 MiB, which decoders should support (RFC 8878, section 3.1.1.1.2).
 const ZSTD_WINDOW_LOG: u32 = 27;
@@ -29,7 +29,7 @@ impl<'a> DecompressedArchive<'a> {
     pub(crate) fn open(
         blob: impl Read + 'a,
         compression: LayerCompression,
-        hash: ArchiveDigestMode,
+        hash: DigestComputationMode,
         max_bytes: u64,
     ) -> Result<Self, LayerError> {
         let archive: Box<dyn Read + 'a> = match compression {
@@ -43,7 +43,7 @@ impl<'a> DecompressedArchive<'a> {
         };
         Ok(DecompressedArchive {
             reader: BufReader::with_capacity(BUFFER_BYTES, archive),
-            hash: (hash == ArchiveDigestMode::Sha256).then(Sha256::new),
+            hash: (hash == DigestComputationMode::Sha256).then(Sha256::new),
             left: max_bytes,
         })
     }

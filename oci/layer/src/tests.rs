@@ -39,7 +39,7 @@ fn steps(entries: &[&str]) -> Result<String, String> {
     let mut layer = LayerReader::open(
         &archive[..],
         LayerCompression::None,
-        ArchiveDigestMode::Skip,
+        DigestComputationMode::Skip,
         &limits,
     )
     .map_err(|error| error.to_string())?;
@@ -130,7 +130,7 @@ fn image_layer_with_too_many_entries_or_too_many_bytes_of_file_names_is_rejected
         let mut layer = LayerReader::open(
             &archive[..],
             LayerCompression::None,
-            ArchiveDigestMode::Skip,
+            DigestComputationMode::Skip,
             &limits,
         )
         .expect("the archive is uncompressed");
@@ -163,10 +163,10 @@ fn layer_digest_covers_whole_tar_archive() {
         (&archive, LayerCompression::None),
         (&zstd, LayerCompression::Zstd),
     ] {
-        let summary = check(&blob[..], compression, ArchiveDigestMode::Sha256).expect("a layer");
+        let summary = check(&blob[..], compression, DigestComputationMode::Sha256).expect("a layer");
         assert_eq!(summary.digest.as_ref(), Some(&expected));
         assert_eq!((summary.entries, summary.bytes), (1, 3));
     }
-    let summary = check(&archive[..], LayerCompression::None, ArchiveDigestMode::Skip).expect("a layer");
+    let summary = check(&archive[..], LayerCompression::None, DigestComputationMode::Skip).expect("a layer");
     assert_eq!(summary.digest, None);
 }

@@ -292,7 +292,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::layout::{ImageLayout, LayoutErrorKind};
+    use crate::layout::{ImageLayout, ImageLayoutErrorKind};
 
     /// Returns an archive as `docker save` 1.10 to 24 writes it: a directory per layer, and links for
     /// duplicate layers.
@@ -320,7 +320,7 @@ mod tests {
         tar.into_inner().expect("writing to memory succeeds")
     }
 
-    fn read(archive: &[u8]) -> Result<(Option<String>, usize), LayoutErrorKind> {
+    fn read(archive: &[u8]) -> Result<(Option<String>, usize), ImageLayoutErrorKind> {
         let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
         file.write_all(archive).expect("write the archive");
         let image = ImageLayout::open(file.path()).and_then(|layout| layout.verify(None));
@@ -343,7 +343,7 @@ mod tests {
         }
         assert!(matches!(
             read(&saved(&["three/layer.tar"])),
-            Err(LayoutErrorKind::InvalidArchive(_))
+            Err(ImageLayoutErrorKind::InvalidArchive(_))
         ));
     }
 

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::LayoutErrorKind;
+use super::ImageLayoutErrorKind;
 use crate::{ContentDescriptor, IndexEntry, OciImageIndex, media_type};
 
 /// One name of an image in a layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct CatalogEntry {
+pub(super) struct NamedImageEntry {
     pub(super) name: Option<String>,
     /// The image's manifest or index.
     pub(super) root: ContentDescriptor,
@@ -18,7 +18,7 @@ pub(super) struct CatalogEntry {
 
 /// Returns the images of a layout. Entries that have the same name and different platforms are one multi-platform
 /// image, for which an index is generated.
-pub(super) fn list(index: &OciImageIndex) -> Vec<CatalogEntry> {
+pub(super) fn list(index: &OciImageIndex) -> Vec<NamedImageEntry> {
     let mut by_name: BTreeMap<Option<&str>, Vec<IndexEntry>> = BTreeMap::new();
     for entry in index.images() {
         let unnamed = IndexEntry::new(entry.descriptor.clone(), None, entry.platform.clone());
@@ -27,7 +27,7 @@ pub(super) fn list(index: &OciImageIndex) -> Vec<CatalogEntry> {
     let mut catalog = Vec::new();
     for (name, mut manifests) in by_name {
         manifests.dedup();
-        let entry = |root, generated_index| CatalogEntry {
+        let entry = |root, generated_index| NamedImageEntry {
             name: name.map(str::to_owned),
             root,
             generated_index,
@@ -55,10 +55,10 @@ pub(super) fn list(index: &OciImageIndex) -> Vec<CatalogEntry> {
 
 /// Selects the image named `wanted`, or the layout's only image if no name is given.
 pub(super) fn select<'a>(
-    catalog: &'a [CatalogEntry],
+    catalog: &'a [NamedImageEntry],
     wanted: Option<&str>,
-) -> Result<&'a CatalogEntry, LayoutErrorKind> {
-    let has_name = |entry: &&CatalogEntry| wanted.is_none() || entry.name.as_deref() == wanted;
+) -> Result<&'a NamedImageEntry, ImageLayoutErrorKind> {
+    let has_name = |entry: &&NamedImageEntry| wanted.is_none() || entry.name.as_deref() == wanted;
     // An image with several tags has one entry for each.
     let digests: BTreeSet<&str> = catalog
         .iter()
@@ -72,5 +72,5 @@ pub(super) fn select<'a>(
         (None, None) => "the layout contains no image".into(),
     };
     let names = catalog.iter().filter_map(|entry| entry.name.clone()).collect();
-    Err(LayoutErrorKind::AmbiguousImage { reason, names })
+    Err(ImageLayoutErrorKind::AmbiguousImage { reason, names })
 }

@@ -11,17 +11,17 @@ use crate::Platform;
 /// An error from reading an OCI image layout.
 #[derive(Debug, thiserror::Error)]
 #[error("{location}: {kind}")]
-pub struct LayoutError {
+pub struct ImageLayoutError {
     /// The location of the error: the path of the OCI image layout, followed by the layer's identifier if the
     /// error is in a layer's content.
     pub location: String,
     /// The reason for the error.
-    pub kind: LayoutErrorKind,
+    pub kind: ImageLayoutErrorKind,
 }
 
-/// The reason for a [`LayoutError`].
+/// The reason for a [`ImageLayoutError`].
 #[derive(Debug, thiserror::Error)]
-pub enum LayoutErrorKind {
+pub enum ImageLayoutErrorKind {
     /// The directory or archive cannot be opened.
     #[error(transparent)]
     Open(io::Error),

@@ -9,15 +9,15 @@ use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use bulkhead_layer::{ArchiveDigestMode, LayerCompression};
+use bulkhead_layer::{DigestComputationMode, LayerCompression};
 use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::{Digest, limits};
 use nix::libc;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::archive::{self, ArchiveEntries, ArchiveEntry};
-use super::catalog::{self, CatalogEntry};
-use super::{INDEX_FILE, LayoutError, LayoutErrorKind, MARKER_FILE, blob_path};
+use super::catalog::{self, NamedImageEntry};
+use super::{INDEX_FILE, ImageLayoutError, ImageLayoutErrorKind, MARKER_FILE, blob_path};
 use crate::{ContentDescriptor, ImageConfig, OciImageIndex, OciManifest, media_type};
 
 /// Maximum size of an index, a manifest or a config.
@@ -45,11 +45,11 @@ pub struct ImageLayer {
 impl ImageLayer {
     /// Returns whether the layer must be hashed while it is checked. An uncompressed layer need not be: its
     /// diff id equals its blob digest, which the blob store verifies.
-    fn hash(&self) -> ArchiveDigestMode {
+    fn hash(&self) -> DigestComputationMode {
         if self.compression == LayerCompression::None && self.diff_id == self.blob.digest {
-            ArchiveDigestMode::Skip
+            DigestComputationMode::Skip
         } else {
-            ArchiveDigestMode::Sha256
+            DigestComputationMode::Sha256
         }
     }
 }
@@ -71,7 +71,7 @@ pub struct PlatformImage {
 
 /// An image in a layout, with one or more platforms.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LayoutImage {
+pub struct ImageInLayout {
     /// The image's name in the layout, if any.
     pub reference: Option<String>,
     /// The index or manifest whose digest identifies the image.
@@ -86,7 +86,7 @@ pub struct LayoutImage {
     pub skipped_entries: Option<u64>,
 }
 
-impl LayoutImage {
+impl ImageInLayout {
     /// Returns each blob of the image once.
     pub fn blobs(&self) -> Vec<&BlobDescriptor> {
         let mut blobs = Vec::new();
@@ -105,37 +105,40 @@ impl LayoutImage {
 #[derive(Debug)]
 pub struct ImageLayout {
     name: String,
-    content: LayoutStorage,
-    catalog: Vec<CatalogEntry>,
+    content: ImageLayoutStorage,
+    catalog: Vec<NamedImageEntry>,
 }
 
 #[derive(Debug)]
-enum LayoutStorage {
+enum ImageLayoutStorage {
     Directory(PathBuf),
     Archive(ArchiveEntries),
 }
 
 impl ImageLayout {
     /// Opens a layout directory or an archive.
-    pub fn open(path: &Path) -> Result<Self, LayoutError> {
+    pub fn open(path: &Path) -> Result<Self, ImageLayoutError> {
         let name = path.display().to_string();
         if path.is_dir() {
-            return Self::new(name, Ok(LayoutStorage::Directory(path.to_owned())));
+            return Self::new(name, Ok(ImageLayoutStorage::Directory(path.to_owned())));
         }
         match File::open(path) {
             Ok(file) => Self::from_archive(name, file),
-            Err(cause) => Self::new(name, Err(LayoutErrorKind::Open(cause))),
+            Err(cause) => Self::new(name, Err(ImageLayoutErrorKind::Open(cause))),
         }
     }
 
     /// Opens an archive, which may be compressed and may be a pipe. `name` identifies it in errors.
-    pub fn from_archive(name: String, file: File) -> Result<Self, LayoutError> {
-        let files = archive::open(file).map_err(LayoutErrorKind::InvalidArchive);
-        Self::new(name, files.map(LayoutStorage::Archive))
+    pub fn from_archive(name: String, file: File) -> Result<Self, ImageLayoutError> {
+        let files = archive::open(file).map_err(ImageLayoutErrorKind::InvalidArchive);
+        Self::new(name, files.map(ImageLayoutStorage::Archive))
     }
 
-    fn new(name: String, content: Result<LayoutStorage, LayoutErrorKind>) -> Result<Self, LayoutError> {
-        let content = content.map_err(|kind| LayoutError {
+    fn new(
+        name: String,
+        content: Result<ImageLayoutStorage, ImageLayoutErrorKind>,
+    ) -> Result<Self, ImageLayoutError> {
+        let content = content.map_err(|kind| ImageLayoutError {
             location: name.clone(),
             kind,
         })?;
@@ -166,15 +169,15 @@ impl ImageLayout {
     }
 
     /// Finds the image called `wanted` (or the only one), and reads its layers to check them.
-    pub fn verify(&self, wanted: Option<&str>) -> Result<LayoutImage, LayoutError> {
+    pub fn verify(&self, wanted: Option<&str>) -> Result<ImageInLayout, ImageLayoutError> {
         let image = self.find(wanted)?;
         for blob in image.blobs() {
             let digest = self.blob(blob)?.digest();
             if digest.map_err(|cause| self.read_error(&blob.digest.to_string(), cause))? != blob.digest {
-                return Err(self.error(LayoutErrorKind::CorruptBlob(blob.digest)));
+                return Err(self.error(ImageLayoutErrorKind::CorruptBlob(blob.digest)));
             }
         }
-        Ok(LayoutImage {
+        Ok(ImageInLayout {
             skipped_entries: Some(self.check_layers(&image)?),
             ..image
         })
@@ -182,20 +185,23 @@ impl ImageLayout {
 
     /// Validates the layers with the rules that a worker applies when it unpacks them. Returns the number of
     /// devices and FIFOs that will be skipped.
-    pub fn check_layers(&self, image: &LayoutImage) -> Result<u64, LayoutError> {
+    pub fn check_layers(&self, image: &ImageInLayout) -> Result<u64, ImageLayoutError> {
         let mut skipped_entries = 0;
         for PlatformImage { layers, .. } in &image.platforms {
             let count = layers.len();
             for (number, layer) in (1..).zip(layers) {
-                let layer_error = |kind| LayoutError {
+                let layer_error = |kind| ImageLayoutError {
                     location: format!("{}, layer {number} of {count}, {}", self.name, layer.blob.digest),
                     kind,
                 };
                 let summary = bulkhead_layer::check(self.blob(&layer.blob)?, layer.compression, layer.hash())
-                    .map_err(|error| layer_error(LayoutErrorKind::InvalidLayer(error)))?;
+                    .map_err(|error| layer_error(ImageLayoutErrorKind::InvalidLayer(error)))?;
                 let expected = layer.diff_id;
                 if let Some(found) = summary.digest.filter(|digest| *digest != expected.hex()) {
-                    return Err(layer_error(LayoutErrorKind::DiffIdMismatch { found, expected }));
+                    return Err(layer_error(ImageLayoutErrorKind::DiffIdMismatch {
+                        found,
+                        expected,
+                    }));
                 }
                 skipped_entries += summary.skipped;
             }
@@ -205,10 +211,10 @@ impl ImageLayout {
 
     /// Finds the image named `wanted` in the OCI layout, or the layout's only image if no name is given.
     /// Checks that the image's layers exist and have the declared sizes.
-    pub fn find(&self, wanted: Option<&str>) -> Result<LayoutImage, LayoutError> {
-        let CatalogEntry { name, root, .. } =
+    pub fn find(&self, wanted: Option<&str>) -> Result<ImageInLayout, ImageLayoutError> {
+        let NamedImageEntry { name, root, .. } =
             catalog::select(&self.catalog, wanted).map_err(|kind| self.error(kind))?;
-        let mut image = LayoutImage {
+        let mut image = ImageInLayout {
             reference: name.clone(),
             root: self.parse_descriptor(root)?,
             platforms: Vec::new(),
@@ -223,7 +229,7 @@ impl ImageLayout {
         for architecture in ARCHITECTURES {
             match self.follow_index(root, architecture) {
                 Ok(found) => image.platforms.extend(found),
-                Err(error) if matches!(error.kind, LayoutErrorKind::MissingFile(_)) => {
+                Err(error) if matches!(error.kind, ImageLayoutErrorKind::MissingFile(_)) => {
                     image.absent_architectures.push(architecture);
                     first_missing_file.get_or_insert(error);
                 }
@@ -231,13 +237,15 @@ impl ImageLayout {
             }
         }
         if image.platforms.is_empty() {
-            return Err(first_missing_file.unwrap_or_else(|| self.error(LayoutErrorKind::MissingPlatform)));
+            return Err(
+                first_missing_file.unwrap_or_else(|| self.error(ImageLayoutErrorKind::MissingPlatform))
+            );
         }
         Ok(image)
     }
 
     /// Opens a blob for reading.
-    pub fn blob(&self, blob: &BlobDescriptor) -> Result<ArchiveEntry, LayoutError> {
+    pub fn blob(&self, blob: &BlobDescriptor) -> Result<ArchiveEntry, ImageLayoutError> {
         self.open_file(&blob_path(blob.digest))
     }
 
@@ -246,7 +254,7 @@ impl ImageLayout {
         &self,
         root: &ContentDescriptor,
         architecture: &str,
-    ) -> Result<Option<PlatformImage>, LayoutError> {
+    ) -> Result<Option<PlatformImage>, ImageLayoutError> {
         let (mut descriptor, mut indexes) = (root.clone(), Vec::new());
         while media_type::INDEXES.contains(&&*descriptor.media_type)
             && indexes.len() < limits::MAX_INDEX_DEPTH
@@ -267,30 +275,32 @@ impl ImageLayout {
         &self,
         descriptor: &ContentDescriptor,
         indexes: Vec<BlobDescriptor>,
-    ) -> Result<PlatformImage, LayoutError> {
+    ) -> Result<PlatformImage, ImageLayoutError> {
         if !media_type::MANIFESTS.contains(&&*descriptor.media_type) {
-            return Err(self.error(LayoutErrorKind::UnsupportedManifestType(
+            return Err(self.error(ImageLayoutErrorKind::UnsupportedManifestType(
                 descriptor.media_type.clone(),
             )));
         }
         let (manifest_blob, bytes) = self.read_document(descriptor)?;
         let manifest: OciManifest = self.parse_json("manifest", &bytes)?;
         if !media_type::CONFIGS.contains(&&*manifest.config.media_type) {
-            return Err(self.error(LayoutErrorKind::UnsupportedConfigType(manifest.config.media_type)));
+            return Err(self.error(ImageLayoutErrorKind::UnsupportedConfigType(
+                manifest.config.media_type,
+            )));
         }
         if manifest.layers.len() > limits::MAX_IMAGE_LAYERS {
-            return Err(self.error(LayoutErrorKind::TooManyLayers(manifest.layers.len())));
+            return Err(self.error(ImageLayoutErrorKind::TooManyLayers(manifest.layers.len())));
         }
 
         let (config_blob, bytes) = self.read_document(&manifest.config)?;
         let config: ImageConfig<IgnoredAny> = self.parse_json("config", &bytes)?;
         let platform = config.platform();
         let Some(architecture) = platform.linux_architecture().map(str::to_owned) else {
-            return Err(self.error(LayoutErrorKind::UnsupportedPlatform(platform)));
+            return Err(self.error(ImageLayoutErrorKind::UnsupportedPlatform(platform)));
         };
         let diff_ids = config.rootfs.parse_diff_ids();
         if diff_ids.len() != manifest.layers.len() {
-            return Err(self.error(LayoutErrorKind::MissingDiffIds));
+            return Err(self.error(ImageLayoutErrorKind::MissingDiffIds));
         }
         let layers = manifest.layers.iter().zip(diff_ids);
         let layers = layers.map(|(descriptor, diff_id)| self.find_layer(descriptor, diff_id));
@@ -307,31 +317,35 @@ impl ImageLayout {
     fn read_document(
         &self,
         descriptor: &ContentDescriptor,
-    ) -> Result<(BlobDescriptor, Vec<u8>), LayoutError> {
+    ) -> Result<(BlobDescriptor, Vec<u8>), ImageLayoutError> {
         let blob @ BlobDescriptor { digest, size } = self.parse_descriptor(descriptor)?;
         if size > MAX_DOCUMENT_BYTES {
-            return Err(self.error(LayoutErrorKind::DocumentTooLarge { digest, size }));
+            return Err(self.error(ImageLayoutErrorKind::DocumentTooLarge { digest, size }));
         }
         let bytes = self.read_file(&blob_path(digest), size)?;
         if bytes.len() as u64 != size || Digest::of(&bytes) != digest {
-            return Err(self.error(LayoutErrorKind::CorruptBlob(digest)));
+            return Err(self.error(ImageLayoutErrorKind::CorruptBlob(digest)));
         }
         Ok((blob, bytes))
     }
 
     /// Checks that a layer has a supported media type and that its blob exists with the right size.
-    fn find_layer(&self, descriptor: &ContentDescriptor, diff_id: Digest) -> Result<ImageLayer, LayoutError> {
+    fn find_layer(
+        &self,
+        descriptor: &ContentDescriptor,
+        diff_id: Digest,
+    ) -> Result<ImageLayer, ImageLayoutError> {
         let compression = media_type::layer_compression(&descriptor.media_type).ok_or_else(|| {
-            self.error(LayoutErrorKind::UnsupportedLayerType(
+            self.error(ImageLayoutErrorKind::UnsupportedLayerType(
                 descriptor.media_type.clone(),
             ))
         })?;
         let blob @ BlobDescriptor { digest, size } = self.parse_descriptor(descriptor)?;
         if size > limits::MAX_BLOB_BYTES {
-            return Err(self.error(LayoutErrorKind::LayerTooLarge { digest, size }));
+            return Err(self.error(ImageLayoutErrorKind::LayerTooLarge { digest, size }));
         }
         if self.blob(&blob)?.size() != size {
-            return Err(self.error(LayoutErrorKind::CorruptBlob(digest)));
+            return Err(self.error(ImageLayoutErrorKind::CorruptBlob(digest)));
         }
         Ok(ImageLayer {
             blob,
@@ -340,22 +354,22 @@ impl ImageLayout {
         })
     }
 
-    fn parse_descriptor(&self, descriptor: &ContentDescriptor) -> Result<BlobDescriptor, LayoutError> {
+    fn parse_descriptor(&self, descriptor: &ContentDescriptor) -> Result<BlobDescriptor, ImageLayoutError> {
         match descriptor.digest.parse() {
             Ok(digest) => Ok(BlobDescriptor {
                 digest,
                 size: descriptor.size,
             }),
-            Err(error) => Err(self.error(LayoutErrorKind::UnsupportedDigest(error))),
+            Err(error) => Err(self.error(ImageLayoutErrorKind::UnsupportedDigest(error))),
         }
     }
 
-    fn read_file(&self, path: &str, limit: u64) -> Result<Vec<u8>, LayoutError> {
+    fn read_file(&self, path: &str, limit: u64) -> Result<Vec<u8>, ImageLayoutError> {
         let file = self.open_file(path)?;
         let size = file.size();
         if size > limit {
             let path = path.to_owned();
-            return Err(self.error(LayoutErrorKind::FileTooLarge { path, size, limit }));
+            return Err(self.error(ImageLayoutErrorKind::FileTooLarge { path, size, limit }));
         }
         let mut bytes = Vec::new();
         let result = file.take(limit).read_to_end(&mut bytes);
@@ -366,7 +380,7 @@ impl ImageLayout {
 
     /// Opens a regular file in the OCI layout. Callers build `path` only from digests and constants, never
     /// from untrusted text in the layout.
-    fn open_file(&self, path: &str) -> Result<ArchiveEntry, LayoutError> {
+    fn open_file(&self, path: &str) -> Result<ArchiveEntry, ImageLayoutError> {
         let is_requested = |content: &&String| blob_path(Digest::of(content.as_bytes())) == path;
         let mut generated = self
             .catalog
@@ -376,12 +390,12 @@ impl ImageLayout {
             return archive::document(content).map_err(|cause| self.read_error(path, cause));
         }
         let missing = |cause: io::Error| match cause.kind() {
-            io::ErrorKind::NotFound => self.error(LayoutErrorKind::MissingFile(path.to_owned())),
+            io::ErrorKind::NotFound => self.error(ImageLayoutErrorKind::MissingFile(path.to_owned())),
             _ => self.invalid_layout(format!("'{path}': {cause}")),
         };
         let root = match &self.content {
-            LayoutStorage::Directory(root) => root,
-            LayoutStorage::Archive(files) => {
+            ImageLayoutStorage::Directory(root) => root,
+            ImageLayoutStorage::Archive(files) => {
                 let entry = files.get(path).cloned();
                 return entry.ok_or_else(|| missing(io::ErrorKind::NotFound.into()));
             }
@@ -400,21 +414,21 @@ impl ImageLayout {
         Ok(ArchiveEntry::whole(file, metadata.len()))
     }
 
-    fn parse_json<T: DeserializeOwned>(&self, document: &str, bytes: &[u8]) -> Result<T, LayoutError> {
+    fn parse_json<T: DeserializeOwned>(&self, document: &str, bytes: &[u8]) -> Result<T, ImageLayoutError> {
         serde_json::from_slice(bytes).map_err(|error| self.invalid_layout(format!("{document}: {error}")))
     }
 
-    fn read_error(&self, path: &str, cause: io::Error) -> LayoutError {
+    fn read_error(&self, path: &str, cause: io::Error) -> ImageLayoutError {
         let path = path.to_owned();
-        self.error(LayoutErrorKind::Read { path, cause })
+        self.error(ImageLayoutErrorKind::Read { path, cause })
     }
 
-    fn invalid_layout(&self, reason: String) -> LayoutError {
-        self.error(LayoutErrorKind::InvalidLayout(reason))
+    fn invalid_layout(&self, reason: String) -> ImageLayoutError {
+        self.error(ImageLayoutErrorKind::InvalidLayout(reason))
     }
 
-    fn error(&self, kind: LayoutErrorKind) -> LayoutError {
+    fn error(&self, kind: ImageLayoutErrorKind) -> ImageLayoutError {
         let location = self.name.clone();
-        LayoutError { location, kind }
+        ImageLayoutError { location, kind }
     }
 }

@@ -9,9 +9,9 @@ use super::*;
 use crate::{ContentDescriptor, IndexEntry, OciImageIndex, Platform, media_type};
 
 /// A layout directory under construction.
-struct LayoutFixture(TempDir);
+struct ImageLayoutFixture(TempDir);
 
-impl LayoutFixture {
+impl ImageLayoutFixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir_all(directory.path().join(BLOB_DIRECTORY)).expect("create the blob directory");
@@ -64,7 +64,7 @@ fn absent_entry(os: &str, architecture: &str) -> IndexEntry {
     )
 }
 
-fn architectures(image: &LayoutImage) -> Vec<&str> {
+fn architectures(image: &ImageInLayout) -> Vec<&str> {
     image
         .platforms
         .iter()
@@ -74,7 +74,7 @@ fn architectures(image: &LayoutImage) -> Vec<&str> {
 
 #[test]
 fn multi_platform_image_keeps_its_index_and_ignores_attestations() {
-    let fixture = LayoutFixture::new();
+    let fixture = ImageLayoutFixture::new();
     let entries = vec![
         fixture.add_image("arm64", "1", None),
         fixture.add_image("amd64", "1", None),
@@ -97,7 +97,7 @@ fn multi_platform_image_keeps_its_index_and_ignores_attestations() {
 
 #[test]
 fn platform_whose_blobs_are_missing_is_skipped_unless_it_is_the_only_platform() {
-    let fixture = LayoutFixture::new();
+    let fixture = ImageLayoutFixture::new();
     let index = fixture.add_index(vec![
         absent_entry("linux", "amd64"),
         fixture.add_image("arm64", "1", None),
@@ -114,12 +114,15 @@ fn platform_whose_blobs_are_missing_is_skipped_unless_it_is_the_only_platform() 
         .open(vec![index])
         .verify(None)
         .expect_err("no platform is complete");
-    assert!(matches!(error.kind, LayoutErrorKind::MissingFile(_)), "{error}");
+    assert!(
+        matches!(error.kind, ImageLayoutErrorKind::MissingFile(_)),
+        "{error}"
+    );
 }
 
 #[test]
 fn oci_layout_with_several_images_requires_an_image_name() {
-    let fixture = LayoutFixture::new();
+    let fixture = ImageLayoutFixture::new();
     let mut entries = vec![
         fixture.add_image("amd64", "1", Some("web:1")),
         fixture.add_image("amd64", "1", Some("web:latest")),
@@ -142,7 +145,7 @@ fn oci_layout_with_several_images_requires_an_image_name() {
 
 #[test]
 fn index_nesting_depth_is_limited() {
-    let fixture = LayoutFixture::new();
+    let fixture = ImageLayoutFixture::new();
     let mut entry = fixture.add_image("arm64", "1", None);
     for depth in 0..=bulkhead_proto::limits::MAX_INDEX_DEPTH + 1 {
         let is_accepted = fixture.open(vec![entry.clone()]).verify(None).is_ok();

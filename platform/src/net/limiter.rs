@@ -10,7 +10,7 @@ mod permit;
 #[cfg(test)]
 mod tests;
 
-pub use listener::{ACCEPT_RETRY_DELAY, LimitedListener, TrackedStream, is_per_connection_error};
+pub use listener::{ACCEPT_RETRY_DELAY, LimitedListener, RemotelyClosableStream, is_per_connection_error};
 pub use permit::{ConnectionPermit, MemoryReservation};
 
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,8 +20,8 @@ use bulkhead_proto::port::HostPort;
 use bulkhead_proto::{NodeId, TaskId};
 
 use crate::sync::lock;
-use ledger::{ConnectionId, Ledger, Usage};
-use permit::CloseSignal;
+use ledger::{ConnectionId, ConnectionLedger, Usage};
+use permit::ConnectionCloseSignal;
 
 /// The length of the IPv6 prefix that one site may control (RFC 6177).
 const IPV6_SITE_PREFIX: u32 = 48;
@@ -114,7 +114,7 @@ pub struct ConnectionLimiter(Arc<Mutex<LimiterState>>);
 struct LimiterState {
     /// The limiter's name in the log.
     name: &'static str,
-    ledger: Ledger<Arc<CloseSignal>>,
+    ledger: ConnectionLedger<Arc<ConnectionCloseSignal>>,
     /// The number of connections that the limiter has rejected or closed.
     closed_total: u64,
 }
@@ -124,7 +124,7 @@ impl ConnectionLimiter {
     pub fn new(name: &'static str, capacity: Resources) -> Self {
         Self(Arc::new(Mutex::new(LimiterState {
             name,
-            ledger: Ledger::new(capacity),
+            ledger: ConnectionLedger::new(capacity),
             closed_total: 0,
         })))
     }
@@ -132,7 +132,7 @@ impl ConnectionLimiter {
     /// Admits a connection that uses `cost`, and closes other connections if that is necessary to make room. Returns
     /// `None` if the new connection is rejected.
     pub fn admit(&self, client: Client, cost: Resources) -> Option<Arc<ConnectionPermit>> {
-        let signal = Arc::<CloseSignal>::default();
+        let signal = Arc::<ConnectionCloseSignal>::default();
         let usage = Usage {
             cost,
             ..Usage::default()
@@ -162,7 +162,7 @@ impl ConnectionLimiter {
     }
 
     /// Changes the ledger, and then closes connections until the rest fits into the budget.
-    fn change<R>(&self, change: impl FnOnce(&mut Ledger<Arc<CloseSignal>>) -> R) -> R {
+    fn change<R>(&self, change: impl FnOnce(&mut ConnectionLedger<Arc<ConnectionCloseSignal>>) -> R) -> R {
         let mut state = lock(&self.0);
         let result = change(&mut state.ledger);
         while state.ledger.is_over_capacity() && state.evict_one() {}

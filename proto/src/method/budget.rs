@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// The limits for one caller, one method and one manager.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CallBudget {
+pub struct RpcRateLimit {
     /// The number of calls that may start at once.
     pub burst: u32,
     /// The sustained number of calls per second.
@@ -15,7 +15,7 @@ pub struct CallBudget {
     pub admin_factor: u32,
 }
 
-impl CallBudget {
+impl RpcRateLimit {
     /// The longest time for which a manager delays a call that exceeds the rate. It rejects a call that would wait longer.
     pub const MAX_DELAY: Duration = Duration::from_secs(1);
 

@@ -1,6 +1,6 @@
 //! Generates the tables of `docs/reference/permissions.md`, and compares them with that page.
 
-use super::{CallBudget, CallerClass, Method, RequiredPermission};
+use super::{CallerClass, Method, RequiredPermission, RpcRateLimit};
 use crate::object::KINDS;
 use crate::wire::UserRole;
 
@@ -62,7 +62,7 @@ fn methods() -> String {
             .into_iter()
             .filter(|caller| method.callers().contains(*caller));
         let callers: Vec<String> = callers.map(|caller| caller.to_string()).collect();
-        let CallBudget {
+        let RpcRateLimit {
             burst,
             per_second,
             max_open,

@@ -6,7 +6,7 @@
 use tonic::Status;
 
 use super::CallerClass::{self, Anonymous, Local, Manager, Standby, User, Worker};
-use super::{CallBudget, CallerKeyCheck, Method};
+use super::{CallerKeyCheck, Method, RpcRateLimit};
 use crate::permission::{Permission, UserAccess};
 use crate::wire::Kind;
 
@@ -67,24 +67,24 @@ impl Kind {
 }
 
 /// A row of the authorization table.
-pub(super) struct MethodRule {
+pub(super) struct RpcAuthorizationRule {
     pub(super) callers: &'static [CallerClass],
     pub(super) key_check: CallerKeyCheck,
     pub(super) permission: RequiredPermission,
-    pub(super) budget: CallBudget,
+    pub(super) budget: RpcRateLimit,
 }
 
 /// Returns the rule for a method of the control API.
-const fn users(permission: RequiredPermission, budget: CallBudget) -> MethodRule {
-    MethodRule {
+const fn users(permission: RequiredPermission, budget: RpcRateLimit) -> RpcAuthorizationRule {
+    RpcAuthorizationRule {
         permission,
         ..only(&[User, Local], budget)
     }
 }
 
 /// Returns the rule for a method that these callers may call with a key that the cluster state lists.
-const fn only(callers: &'static [CallerClass], budget: CallBudget) -> MethodRule {
-    MethodRule {
+const fn only(callers: &'static [CallerClass], budget: RpcRateLimit) -> RpcAuthorizationRule {
+    RpcAuthorizationRule {
         callers,
         key_check: CallerKeyCheck::Listed,
         permission: RequiredPermission::None,
@@ -93,15 +93,15 @@ const fn only(callers: &'static [CallerClass], budget: CallBudget) -> MethodRule
 }
 
 /// Returns the rule for a method that needs no certificate, because its request carries the proof.
-const fn anyone(budget: CallBudget) -> MethodRule {
-    MethodRule {
+const fn anyone(budget: RpcRateLimit) -> RpcAuthorizationRule {
+    RpcAuthorizationRule {
         key_check: CallerKeyCheck::None,
         ..only(&[Anonymous, Worker, Manager, User, Standby], budget)
     }
 }
 
-const fn raft_members(budget: CallBudget) -> MethodRule {
-    MethodRule {
+const fn raft_members(budget: RpcRateLimit) -> RpcAuthorizationRule {
+    RpcAuthorizationRule {
         key_check: CallerKeyCheck::Member,
         ..only(&[Manager], budget)
     }
@@ -110,12 +110,12 @@ const fn raft_members(budget: CallBudget) -> MethodRule {
 impl Method {
     /// Returns the method's row in the authorization table.
     #[rustfmt::skip]
-    pub(super) const fn rule(self) -> MethodRule {
+    pub(super) const fn rule(self) -> RpcAuthorizationRule {
         use RequiredPermission::{InCluster, InStack, ReadOrMetrics};
-        use {CallBudget as B, Method as M};
+        use {RpcRateLimit as B, Method as M};
         match self {
             // A client needs the status to find a manager and to follow a root rotation.
-            M::ControlGetClusterStatus => MethodRule {
+            M::ControlGetClusterStatus => RpcAuthorizationRule {
                 key_check: CallerKeyCheck::ListedMaybeStale,
                 ..users(RequiredPermission::None, B::READ)
             },
@@ -178,7 +178,7 @@ impl Method {
             | M::PeerPrepareRemoval | M::PeerReadmit => only(&[Manager], B::NODE),
 
             M::LocalGetStatus | M::LocalInit | M::LocalJoin | M::LocalLeave | M::LocalSetAddresses
-            | M::LocalUnlock | M::LocalRestore | M::LocalRecover => MethodRule {
+            | M::LocalUnlock | M::LocalRestore | M::LocalRecover => RpcAuthorizationRule {
                 key_check: CallerKeyCheck::None,
                 ..only(&[Local], B::MANAGE)
             },

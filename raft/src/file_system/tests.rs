@@ -4,12 +4,12 @@ use super::*;
 
 /// A chooser that enumerates every sequence of crash outcomes, depth first.
 #[derive(Default)]
-pub(crate) struct CrashOutcomeEnumerator {
+pub(crate) struct ExhaustiveCrashSimulator {
     path: Vec<(usize, usize)>, // (chosen option, number of options)
     at: usize,
 }
 
-impl CrashOutcomeEnumerator {
+impl ExhaustiveCrashSimulator {
     pub(crate) fn pick(&mut self, below: usize) -> usize {
         if self.at == self.path.len() {
             self.path.push((0, below));
@@ -67,7 +67,7 @@ fn content(fs: &dyn FileSystem, name: &str) -> Option<Vec<u8>> {
 fn crash_during_atomic_file_replacement_leaves_old_or_new_content() {
     let old = vec![b'o'; 1500];
     let new = vec![b'n'; 1700];
-    let mut choices = CrashOutcomeEnumerator::default();
+    let mut choices = ExhaustiveCrashSimulator::default();
     let (mut states, mut olds) = (0, 0);
     loop {
         let fs = SimFileSystem::new();

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use bulkhead_proto::wire::LogRecord;
 use prost::Message as _;
 
-use super::files::{BLOCK_BYTES, LastAckedWriteFile, SpareLogSegments, segment_name, write_header};
+use super::files::{BLOCK_BYTES, LastAcknowledgedWriteFile, SpareLogSegments, segment_name, write_header};
 use super::view::{LogFrameLocation, index_after_entry, state_after};
-use super::{DurableWatermark, WriteError};
-use crate::encryption::{FramePosition, HEADER_BYTES, RaftStoreSection, TAG_BYTES};
+use super::{DurableLogPosition, WriteError};
+use crate::encryption::{EncryptedFramePosition, HEADER_BYTES, RaftStoreFileKind, TAG_BYTES};
 use crate::file_system::{DirectoryLock, OpenFile};
 use crate::store_config::RaftStoreConfig;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -34,7 +34,7 @@ pub(super) struct LogTail {
     /// Offset of the next frame in the last segment.
     pub(super) offset: u64,
     /// The position of the next encrypted frame in the Raft log.
-    pub(super) next: FramePosition,
+    pub(super) next: EncryptedFramePosition,
     /// The log's state after all writes so far.
     pub(super) state: LogRecord,
 }
@@ -45,7 +45,7 @@ impl LogTail {
         Self {
             segments: VecDeque::new(),
             offset: 0,
-            next: FramePosition::first(RaftStoreSection::Log),
+            next: EncryptedFramePosition::first(RaftStoreFileKind::Log),
             state: LogRecord::default(),
         }
     }
@@ -69,7 +69,7 @@ impl LogTail {
         &mut self,
         record: &LogRecord,
         bytes: usize,
-        next: FramePosition,
+        next: EncryptedFramePosition,
     ) -> LogFrameLocation {
         self.state = state_after(record);
         let segment = self.segments.back_mut().expect("the log has a segment");
@@ -93,11 +93,11 @@ impl LogTail {
 
 pub(super) struct LogDiskWriter {
     pub(super) store: RaftStoreConfig,
-    pub(super) mark: LastAckedWriteFile,
+    pub(super) mark: LastAcknowledgedWriteFile,
     pub(super) spares: Arc<SpareLogSegments>,
     pub(super) tail: LogTail,
     /// The latest vote and entry id on disk, which may be reported to peers.
-    pub(super) durable: DurableWatermark,
+    pub(super) durable: DurableLogPosition,
     pub(super) _lock: Box<dyn DirectoryLock>,
 }
 
@@ -163,7 +163,7 @@ impl LogDiskWriter {
 
     /// Writes one encrypted record (frame) to the Raft log, flushes it, and records it as acknowledged.
     /// Returns the frame's length and the position of the next frame.
-    fn put_frame(&self, record: &LogRecord) -> io::Result<(usize, FramePosition)> {
+    fn put_frame(&self, record: &LogRecord) -> io::Result<(usize, EncryptedFramePosition)> {
         let store = &self.store;
         let position = self.tail.next;
         let file = &self.tail.segment().file;

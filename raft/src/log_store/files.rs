@@ -13,7 +13,7 @@ use std::sync::Mutex;
 
 use super::OpenStoreError;
 use super::disk::OpenSegment;
-use crate::encryption::{EncryptedFrame, FramePosition, HEADER_BYTES, RaftStoreSection};
+use crate::encryption::{EncryptedFrame, EncryptedFramePosition, HEADER_BYTES, RaftStoreFileKind};
 use crate::file_system::{OpenFile, OpenMode, read_file, replace_file};
 use crate::store_config::RaftStoreConfig;
 use bulkhead_platform::sync::lock;
@@ -70,7 +70,7 @@ fn ids(store: &RaftStoreConfig) -> Vec<u8> {
 /// plaintext ids let an error message say whether the store belongs to another manager or the key is wrong.
 pub(super) fn write_header(store: &RaftStoreConfig) -> io::Result<()> {
     let mut frame = vec![0; HEADER_BYTES];
-    let position = FramePosition::first(RaftStoreSection::Header);
+    let position = EncryptedFramePosition::first(RaftStoreFileKind::Header);
     store.sealing.seal(&*store.entropy, position, &mut frame)?;
     let mut content = [ids(store), frame].concat();
     content.extend(crc32c::crc32c(&content).to_le_bytes());
@@ -97,7 +97,7 @@ pub(super) fn check_header(store: &RaftStoreConfig) -> Result<bool, OpenStoreErr
         return Err(OpenStoreError::Foreign { file });
     }
     let opened =
-        EncryptedFrame::read(RaftStoreSection::Header, frame).and_then(|frame| store.sealing.open(&frame));
+        EncryptedFrame::read(RaftStoreFileKind::Header, frame).and_then(|frame| store.sealing.open(&frame));
     opened.map(|_| true).map_err(|_| OpenStoreError::Key { file })
 }
 
@@ -106,12 +106,12 @@ pub(super) fn check_header(store: &RaftStoreConfig) -> Result<bool, OpenStoreErr
 /// be out of date after a power loss. Any later write in the log then serves as proof of the acknowledgment,
 /// because a write starts only after the previous one was flushed.
 #[derive(Debug)]
-pub(super) struct LastAckedWriteFile {
+pub(super) struct LastAcknowledgedWriteFile {
     file: Box<dyn OpenFile>,
     store: [u8; 16],
 }
 
-impl LastAckedWriteFile {
+impl LastAcknowledgedWriteFile {
     const BYTES: usize = 4 + 8 + 16;
 
     fn encode(store: &[u8; 16], sequence: u64) -> Vec<u8> {

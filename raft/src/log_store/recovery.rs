@@ -22,12 +22,14 @@ use prost::Message as _;
 
 use super::disk::{LogDiskWriter, LogTail};
 use super::files::{
-    self, BLOCK_BYTES, LastAckedWriteFile, MARK, STORE, SpareLogSegments, segment_name, segment_of,
+    self, BLOCK_BYTES, LastAcknowledgedWriteFile, MARK, STORE, SpareLogSegments, segment_name, segment_of,
 };
-use super::view::{LogView, index_after, index_after_entry};
-use super::{DurableWatermark, OpenStoreError};
+use super::view::{InMemoryLogView, index_after, index_after_entry};
+use super::{DurableLogPosition, OpenStoreError};
 use crate::encoding::{MalformedRaftMessageError, to_id};
-use crate::encryption::{EncryptedFrame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
+use crate::encryption::{
+    EncryptedFrame, EncryptedFramePosition, FrameError, HEADER_BYTES, RaftStoreFileKind,
+};
 use crate::file_system::{FileSystem, OpenFile, OpenMode};
 use crate::store_config::RaftStoreConfig;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -36,7 +38,7 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 const MAX_SEGMENT_BYTES: u64 = 64 << 20;
 
 /// Opens the Raft store in a directory, or creates it if there is none.
-pub(super) fn open(store: &RaftStoreConfig) -> Result<(LogDiskWriter, LogView), OpenStoreError> {
+pub(super) fn open(store: &RaftStoreConfig) -> Result<(LogDiskWriter, InMemoryLogView), OpenStoreError> {
     let (fs, directory) = (&*store.fs, &*store.directory);
     fs.create_directory(directory)
         .map_err(OpenStoreError::io(directory))?;
@@ -55,7 +57,7 @@ pub(super) fn open(store: &RaftStoreConfig) -> Result<(LogDiskWriter, LogView), 
         }
         create(store).map_err(OpenStoreError::io(directory))?;
     }
-    let (mark, acknowledged) = LastAckedWriteFile::open(store)?;
+    let (mark, acknowledged) = LastAcknowledgedWriteFile::open(store)?;
     let names = fs.list(directory).map_err(OpenStoreError::io(directory))?;
     let mut scan = LogScanner::new(store);
     let mut contents = Vec::new(); // data after the log's end, searched for later frames
@@ -76,7 +78,7 @@ pub(super) fn open(store: &RaftStoreConfig) -> Result<(LogDiskWriter, LogView), 
     }
     let spares = SpareLogSegments::new(store);
     spares.discard().map_err(OpenStoreError::io(directory))?;
-    let durable = DurableWatermark::default();
+    let durable = DurableLogPosition::default();
     durable.set(&scan.tail.state);
     let mut disk = LogDiskWriter {
         store: store.clone(),
@@ -117,7 +119,7 @@ fn ensure_nothing_acknowledged(store: &RaftStoreConfig) -> Result<(), OpenStoreE
         return Ok(());
     }
     let header = directory.join(STORE);
-    match LastAckedWriteFile::open(store) {
+    match LastAcknowledgedWriteFile::open(store) {
         // A crash can keep the marker's name but lose its initial content. A marker that was used is not all
         // zeros.
         Err(OpenStoreError::Corrupt { .. }) if is_all_zeros(fs, &directory.join(MARK)) => Ok(()),
@@ -142,8 +144,8 @@ fn create(store: &RaftStoreConfig) -> io::Result<()> {
     for name in fs.list(directory)?.iter().filter(|name| files::is_log_file(name)) {
         fs.unlink(&directory.join(name))?;
     }
-    LastAckedWriteFile::create(store)?;
-    let first = FramePosition::first(RaftStoreSection::Log);
+    LastAcknowledgedWriteFile::create(store)?;
+    let first = EncryptedFramePosition::first(RaftStoreFileKind::Log);
     let file = files::preallocate(store, &segment_name(first.number))?;
     let mut empty = vec![0; HEADER_BYTES];
     store.sealing.seal(&*store.entropy, first, &mut empty)?;
@@ -168,7 +170,7 @@ fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn OpenFile>, 
 
 /// The reason why recovery does not accept a frame as the next part of the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-enum FrameRejectionReason {
+enum LogFrameRejectionReason {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error("an encrypted block of the Raft log is out of sequence")]
@@ -180,13 +182,13 @@ enum FrameRejectionReason {
 }
 
 /// The segment and offset at which reading stopped, and the reason.
-type StopPoint = (u64, u64, FrameRejectionReason);
+type StopPoint = (u64, u64, LogFrameRejectionReason);
 
 /// Scans the Raft log's segments in order during recovery. The scanner works on bytes that were already read and does
 /// no I/O.
 struct LogScanner<'a> {
     store: &'a RaftStoreConfig,
-    view: LogView,
+    view: InMemoryLogView,
     tail: LogTail,
     /// Segments that are not part of the log.
     stale: Vec<u64>,
@@ -203,10 +205,10 @@ struct LogScanner<'a> {
 impl<'a> LogScanner<'a> {
     fn new(store: &'a RaftStoreConfig) -> Self {
         let tail = LogTail::new();
-        let missing = (tail.next.number, 0, FrameRejectionReason::Missing);
+        let missing = (tail.next.number, 0, LogFrameRejectionReason::Missing);
         Self {
             store,
-            view: LogView::default(),
+            view: InMemoryLogView::default(),
             tail,
             stale: Vec::new(),
             last: (0, 0),
@@ -218,7 +220,8 @@ impl<'a> LogScanner<'a> {
 
     /// Reads one segment. Returns `false` if it is not part of the log.
     fn read(&mut self, segment: u64, file: Box<dyn OpenFile>, bytes: &[u8]) -> bool {
-        let started = EncryptedFrame::read(RaftStoreSection::Log, bytes).map_err(FrameRejectionReason::from);
+        let started =
+            EncryptedFrame::read(RaftStoreFileKind::Log, bytes).map_err(LogFrameRejectionReason::from);
         if let Err(stop) = started.and_then(|frame| self.begin(segment, &frame)) {
             if segment == self.tail.next.number || self.tail.segments.is_empty() {
                 self.stop = (segment, 0, stop);
@@ -238,20 +241,20 @@ impl<'a> LogScanner<'a> {
 
     /// Checks the first record of a log segment file during recovery. The record either continues the
     /// previous segment, or follows a gap, in which case the earlier segments are treated as obsolete.
-    fn begin(&mut self, segment: u64, first: &EncryptedFrame<'_>) -> Result<(), FrameRejectionReason> {
+    fn begin(&mut self, segment: u64, first: &EncryptedFrame<'_>) -> Result<(), LogFrameRejectionReason> {
         if first.position.number != segment || segment < self.tail.next.number {
-            return Err(FrameRejectionReason::Chain);
+            return Err(LogFrameRejectionReason::Chain);
         }
         let record = self.open(first)?;
         if segment > self.tail.next.number {
             // Frames are missing before this one. If they held live entries, `check` fails.
             self.stale
                 .extend(self.tail.segments.drain(..).map(|open| open.name));
-            self.view = LogView::following(record.previous.map(to_id));
+            self.view = InMemoryLogView::following(record.previous.map(to_id));
             self.before = index_after_entry(record.previous);
             self.gap = match self.stop.2 {
-                FrameRejectionReason::Frame(FrameError::Blank) | FrameRejectionReason::Chain => {
-                    (segment, 0, FrameRejectionReason::Missing)
+                LogFrameRejectionReason::Frame(FrameError::Blank) | LogFrameRejectionReason::Chain => {
+                    (segment, 0, LogFrameRejectionReason::Missing)
                 }
                 _ => self.stop,
             };
@@ -260,15 +263,15 @@ impl<'a> LogScanner<'a> {
         if first.position == self.tail.next {
             Ok(())
         } else {
-            Err(FrameRejectionReason::Chain)
+            Err(LogFrameRejectionReason::Chain)
         }
     }
 
     /// Reads the next encrypted frame from the last segment file of the Raft log.
-    fn frame(&mut self, bytes: &[u8]) -> Result<(), FrameRejectionReason> {
-        let frame = EncryptedFrame::read(RaftStoreSection::Log, bytes)?;
+    fn frame(&mut self, bytes: &[u8]) -> Result<(), LogFrameRejectionReason> {
+        let frame = EncryptedFrame::read(RaftStoreFileKind::Log, bytes)?;
         if frame.position != self.tail.next {
-            return Err(FrameRejectionReason::Chain);
+            return Err(LogFrameRejectionReason::Chain);
         }
         let record = self.open(&frame)?;
         self.view.replay(&record)?;
@@ -279,7 +282,7 @@ impl<'a> LogScanner<'a> {
         Ok(())
     }
 
-    fn open(&self, frame: &EncryptedFrame<'_>) -> Result<LogRecord, FrameRejectionReason> {
+    fn open(&self, frame: &EncryptedFrame<'_>) -> Result<LogRecord, LogFrameRejectionReason> {
         let content = self.store.sealing.open(frame)?;
         Ok(LogRecord::decode(&**content).map_err(MalformedRaftMessageError::from)?)
     }
@@ -298,10 +301,10 @@ impl<'a> LogScanner<'a> {
         if self.before > index_after(self.view.now.purged) {
             return corrupt(self.gap);
         }
-        let whole = matches!(self.stop.2, FrameRejectionReason::Record(_));
+        let whole = matches!(self.stop.2, LogFrameRejectionReason::Record(_));
         let torn = !matches!(
             self.stop.2,
-            FrameRejectionReason::Frame(FrameError::Blank) | FrameRejectionReason::Chain
+            LogFrameRejectionReason::Frame(FrameError::Blank) | LogFrameRejectionReason::Chain
         );
         if acknowledged >= self.tail.next.number
             || whole
@@ -317,7 +320,7 @@ impl<'a> LogScanner<'a> {
     /// was written later than the log's last record.
     fn has_later_frame(&self, trailing_segments: &[Vec<u8>]) -> bool {
         let is_later = |bytes: &[u8]| {
-            let frame = EncryptedFrame::read(RaftStoreSection::Log, bytes).ok();
+            let frame = EncryptedFrame::read(RaftStoreFileKind::Log, bytes).ok();
             let frame = frame.filter(|frame| frame.position.number >= self.tail.next.number);
             frame.is_some_and(|frame| self.store.sealing.open(&frame).is_ok())
         };

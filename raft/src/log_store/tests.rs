@@ -21,9 +21,9 @@ mod suite;
 
 /// Deterministic entropy for tests. Its output never repeats, which is all that a nonce needs.
 #[derive(Debug, Default)]
-pub(crate) struct CountingEntropy(std::sync::atomic::AtomicU64);
+pub(crate) struct DeterministicEntropy(std::sync::atomic::AtomicU64);
 
-impl Entropy for CountingEntropy {
+impl Entropy for DeterministicEntropy {
     fn fill(&self, buffer: &mut [u8]) -> Result<(), EntropyError> {
         for chunk in buffer.chunks_mut(8) {
             let number = self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -61,7 +61,7 @@ pub(crate) fn store(fs: &SimFileSystem, sealing: FrameCipher) -> RaftStoreConfig
         fs: Arc::new(fs.clone()),
         directory: directory(),
         sealing,
-        entropy: Arc::new(CountingEntropy::default()),
+        entropy: Arc::new(DeterministicEntropy::default()),
         log: options(),
     }
 }

@@ -68,7 +68,7 @@ pub(super) fn index_after(last: Option<LogId>) -> u64 {
 
 /// The log as openraft sees it: changes are visible here before they are on disk.
 #[derive(Debug, Default)]
-pub(super) struct LogView {
+pub(super) struct InMemoryLogView {
     pub(super) now: LogCheckpoint,
     /// The locations of the log's records (frames) on disk, in ascending order. They cover at least all
     /// unpurged entries that are older than the entries in `cache`.
@@ -82,7 +82,7 @@ fn invalid_input<T>(why: String) -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::InvalidInput, why))
 }
 
-impl LogView {
+impl InMemoryLogView {
     /// Creates the view of a log whose entries up to `last` are stored elsewhere.
     pub(super) fn following(last: Option<LogId>) -> Self {
         let mut view = Self::default();

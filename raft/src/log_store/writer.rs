@@ -21,10 +21,12 @@ use tokio::sync::Notify;
 
 use super::disk::LogDiskWriter;
 use super::files::SpareLogSegments;
-use super::view::{LogCheckpoint, LogFrameLocation, LogReadByteLimit, LogView, entry_size, index_after};
-use super::{Delay, DurableWatermark, FlushMode, LogStore, WriteError};
+use super::view::{
+    InMemoryLogView, LogCheckpoint, LogFrameLocation, LogReadByteLimit, entry_size, index_after,
+};
+use super::{Delay, DurableLogPosition, FlushMode, LogStore, WriteError};
 use crate::encoding::{MalformedRaftMessageError, from_entry, from_id, from_vote, to_entry};
-use crate::encryption::{EncryptedFrame, RaftStoreSection};
+use crate::encryption::{EncryptedFrame, RaftStoreFileKind};
 use crate::type_config::{Entry, LogId, TypeConfig};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -41,7 +43,7 @@ const MAX_QUEUED_JOBS: usize = 16;
 
 /// The in-memory view of the log, and the changes that have not been written to a frame yet.
 pub(super) struct LogWriteQueue {
-    pub(super) view: LogView,
+    pub(super) view: InMemoryLogView,
     /// The last entry that has been written to a frame and is still part of the log.
     written: Option<LogId>,
     /// Whether the log's state changed since the last write to disk.
@@ -184,7 +186,7 @@ impl LogStore {
     }
 
     /// Returns a handle that tracks the durable state of the log.
-    pub(crate) fn durable(&self) -> DurableWatermark {
+    pub(crate) fn durable(&self) -> DurableLogPosition {
         lock(&self.shared().disk).durable.clone()
     }
 
@@ -303,7 +305,7 @@ impl LogStore {
         at.file.read_exact_at(&mut bytes, at.offset)?;
         let sealing = &self.shared().spares.store.sealing;
         let opened =
-            EncryptedFrame::read(RaftStoreSection::Log, &bytes).and_then(|frame| sealing.open(&frame));
+            EncryptedFrame::read(RaftStoreFileKind::Log, &bytes).and_then(|frame| sealing.open(&frame));
         let content = opened.map_err(|error| corruption_error(format_args!("{at}: {error}")))?;
         let read = LogRecord::decode(&**content).map_err(MalformedRaftMessageError::from);
         let read = read.and_then(|record| record.entries.into_iter().map(to_entry).collect());
@@ -390,18 +392,18 @@ fn corruption_error(what: std::fmt::Arguments<'_>) -> io::Error {
 }
 
 /// A guard that stops the Raft log's writer when the last handle is dropped.
-pub(super) struct WriterGuard {
+pub(super) struct LogWriterShutdownGuard {
     pub(super) shared: Arc<SharedLogState>,
     threads: Vec<JoinHandle<()>>,
     task: Option<tokio::task::JoinHandle<()>>,
 }
 
-impl WriterGuard {
+impl LogWriterShutdownGuard {
     /// Starts the writer that flushes the Raft log to disk.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
-    pub(super) fn start(disk: LogDiskWriter, view: LogView) -> io::Result<Self> {
+    pub(super) fn start(disk: LogDiskWriter, view: InMemoryLogView) -> io::Result<Self> {
         let (spares, options) = (disk.spares.clone(), disk.store.log.clone());
         let mut threads = Vec::new();
         let mut helper = None;
@@ -447,7 +449,7 @@ impl WriterGuard {
     }
 }
 
-impl Drop for WriterGuard {
+impl Drop for LogWriterShutdownGuard {
     fn drop(&mut self) {
         if let Some(task) = &self.task {
             task.abort(); // in a simulation, dropping the store models a crash

@@ -11,7 +11,7 @@ use crate::log_store::OpenStoreError;
 use crate::runtime::BlockingExecutor;
 use crate::store_config::RaftStoreConfig;
 use crate::timing::RaftTiming;
-use crate::transport::{RaftClientFactory, RollbackDetector};
+use crate::transport::{LogRollbackDetector, RaftClientFactory};
 use bulkhead_platform::environment::EntropyError;
 
 impl RaftTiming {
@@ -58,7 +58,7 @@ pub struct ReplicaConfig {
     pub blocking: BlockingExecutor,
     /// Tracks each member's latest durable vote and log entry, to detect a Raft store that was restored from an old
     /// copy. Must be the same instance that the network uses.
-    pub rollback_detector: RollbackDetector,
+    pub rollback_detector: LogRollbackDetector,
 }
 
 /// An error from starting a Raft replica.

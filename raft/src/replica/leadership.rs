@@ -11,7 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::RaftReplica;
 use crate::TypeConfig;
-use crate::runtime::watch::OrderedWatchSender;
+use crate::runtime::watch::DeterministicWatchSender;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// Interval between checks of the free disk space.
@@ -34,7 +34,7 @@ pub struct LeadershipStatus {
 
 /// The inputs from which [`LeadershipStatus`] is computed.
 #[derive(Clone, Copy, Debug)]
-struct LeadershipInputs {
+struct LeadershipStatusInputs {
     term: u64,
     leader: Option<u64>,
     is_leader: bool,
@@ -44,7 +44,7 @@ struct LeadershipInputs {
     quorum: bool,
 }
 
-fn compute_leadership(inputs: LeadershipInputs) -> LeadershipStatus {
+fn compute_leadership(inputs: LeadershipStatusInputs) -> LeadershipStatus {
     let applied = inputs.applied_term == Some(inputs.term) || is_injected(Bug::LeadsBeforeApplied);
     let leading = inputs.is_leader && inputs.quorum && applied;
     LeadershipStatus {
@@ -56,7 +56,7 @@ fn compute_leadership(inputs: LeadershipInputs) -> LeadershipStatus {
 
 impl RaftReplica {
     /// Tracks leadership and free disk space, and compacts the log by size. Returns when Raft stops.
-    pub(super) async fn watch(self, published: OrderedWatchSender<LeadershipStatus>, tick: Duration) {
+    pub(super) async fn watch(self, published: DeterministicWatchSender<LeadershipStatus>, tick: Duration) {
         let mut metrics = self.0.raft.metrics();
         let mut applied = self.applied();
         // Losing quorum produces no event, so the tick has to detect it.
@@ -108,11 +108,11 @@ impl RaftReplica {
         Ok(())
     }
 
-    fn leadership_inputs(&self) -> LeadershipInputs {
+    fn leadership_inputs(&self) -> LeadershipStatusInputs {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
         let only_voter = metrics.membership_config.voter_ids().eq([self.0.member]);
-        LeadershipInputs {
+        LeadershipStatusInputs {
             term: metrics.current_term,
             leader: metrics.current_leader,
             is_leader: metrics.running_state.is_ok() && metrics.state == ServerState::Leader,
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn raft_leader_acts_only_with_a_quorum_and_after_applying_an_entry_from_its_own_term() {
-        let leads = LeadershipInputs {
+        let leads = LeadershipStatusInputs {
             term: 3,
             leader: Some(1),
             is_leader: true,
@@ -138,28 +138,28 @@ mod tests {
         let table = [
             (leads, Some(3)),
             (
-                LeadershipInputs {
+                LeadershipStatusInputs {
                     is_leader: false,
                     ..leads
                 },
                 None,
             ),
             (
-                LeadershipInputs {
+                LeadershipStatusInputs {
                     quorum: false,
                     ..leads
                 },
                 None,
             ),
             (
-                LeadershipInputs {
+                LeadershipStatusInputs {
                     applied_term: Some(2),
                     ..leads
                 },
                 None,
             ),
             (
-                LeadershipInputs {
+                LeadershipStatusInputs {
                     applied_term: None,
                     ..leads
                 },

@@ -10,22 +10,22 @@ use bulkhead_platform::sync::lock;
 use tokio::task::JoinHandle;
 
 tokio::task_local! {
-    static GATE: TaskPauseSwitch;
+    static GATE: AsyncTaskPauseSwitch;
 }
 
 /// A switch that pauses a group of async tasks while it is closed. It starts open. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct TaskPauseSwitch(Arc<Mutex<TaskPauseState>>);
+pub struct AsyncTaskPauseSwitch(Arc<Mutex<AsyncTaskPauseState>>);
 
 #[derive(Debug, Default)]
-struct TaskPauseState {
+struct AsyncTaskPauseState {
     closed: bool,
     /// The wakers of the async tasks that were polled while paused, in order.
     waiting: Vec<Waker>,
 }
 
-impl TaskPauseSwitch {
-    fn inner(&self) -> MutexGuard<'_, TaskPauseState> {
+impl AsyncTaskPauseSwitch {
+    fn inner(&self) -> MutexGuard<'_, AsyncTaskPauseState> {
         lock(&self.0)
     }
 
@@ -84,7 +84,7 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    match GATE.try_with(TaskPauseSwitch::clone) {
+    match GATE.try_with(AsyncTaskPauseSwitch::clone) {
         Ok(gate) => tokio::spawn(gate.hold(future)),
         Err(_) => tokio::spawn(future), // in production
     }
@@ -100,7 +100,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pausing_a_simulated_process_suspends_its_async_tasks_while_the_clock_keeps_running() {
-        let gate = TaskPauseSwitch::default();
+        let gate = AsyncTaskPauseSwitch::default();
         let start = Instant::now();
         let held = gate.clone().hold(async move {
             let below = spawn(async move {

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 
 /// The [`Watch`] implementation for openraft.
 #[derive(Debug)]
-pub struct OrderedWatch;
+pub struct DeterministicWatchChannel;
 
 /// A guard that wakes all waiters when dropped. Declare it after the sender, so that the sender drops first.
 #[derive(Clone, Debug, Default)]
@@ -26,19 +26,19 @@ impl Drop for WakeOnDrop {
 
 /// The sending half of the channel.
 #[derive(Debug)]
-pub struct OrderedWatchSender<T> {
+pub struct DeterministicWatchSender<T> {
     value: watch::Sender<T>,
     wake: WakeOnDrop,
 }
 
 /// The receiving half of the channel.
 #[derive(Debug)]
-pub struct OrderedWatchReceiver<T> {
+pub struct DeterministicWatchReceiver<T> {
     value: watch::Receiver<T>,
     wake: Arc<Notify>,
 }
 
-impl<T> Clone for OrderedWatchSender<T> {
+impl<T> Clone for DeterministicWatchSender<T> {
     fn clone(&self) -> Self {
         Self {
             value: self.value.clone(),
@@ -47,7 +47,7 @@ impl<T> Clone for OrderedWatchSender<T> {
     }
 }
 
-impl<T> Clone for OrderedWatchReceiver<T> {
+impl<T> Clone for DeterministicWatchReceiver<T> {
     fn clone(&self) -> Self {
         Self {
             value: self.value.clone(),
@@ -56,19 +56,19 @@ impl<T> Clone for OrderedWatchReceiver<T> {
     }
 }
 
-impl Watch for OrderedWatch {
-    type Sender<T: Send + Sync> = OrderedWatchSender<T>;
-    type Receiver<T: Send + Sync> = OrderedWatchReceiver<T>;
+impl Watch for DeterministicWatchChannel {
+    type Sender<T: Send + Sync> = DeterministicWatchSender<T>;
+    type Receiver<T: Send + Sync> = DeterministicWatchReceiver<T>;
     type Ref<'a, T: Send + 'a> = watch::Ref<'a, T>;
 
-    fn channel<T: Send + Sync>(init: T) -> (OrderedWatchSender<T>, OrderedWatchReceiver<T>) {
-        let sender = OrderedWatchSender::new(init);
+    fn channel<T: Send + Sync>(init: T) -> (DeterministicWatchSender<T>, DeterministicWatchReceiver<T>) {
+        let sender = DeterministicWatchSender::new(init);
         let receiver = sender.subscribe();
         (sender, receiver)
     }
 }
 
-impl<T: Send + Sync> OrderedWatchSender<T> {
+impl<T: Send + Sync> DeterministicWatchSender<T> {
     /// Creates a channel with an initial value and no receivers.
     pub fn new(init: T) -> Self {
         Self {
@@ -85,7 +85,7 @@ impl<T: Send + Sync> OrderedWatchSender<T> {
     }
 }
 
-impl<T: Send + Sync> OrderedWatchReceiver<T> {
+impl<T: Send + Sync> DeterministicWatchReceiver<T> {
     /// Returns the current value.
     pub fn borrow(&self) -> watch::Ref<'_, T> {
         self.value.borrow()
@@ -128,7 +128,7 @@ impl<T: Send + Sync> OrderedWatchReceiver<T> {
     }
 }
 
-impl<T: Send + Sync> WatchSender<OrderedWatch, T> for OrderedWatchSender<T> {
+impl<T: Send + Sync> WatchSender<DeterministicWatchChannel, T> for DeterministicWatchSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         let sent = self.value.send(value).map_err(|error| SendError(error.0));
         self.wake.0.notify_waiters();
@@ -150,17 +150,17 @@ impl<T: Send + Sync> WatchSender<OrderedWatch, T> for OrderedWatchSender<T> {
         self.value.borrow()
     }
 
-    fn subscribe(&self) -> OrderedWatchReceiver<T> {
-        OrderedWatchReceiver {
+    fn subscribe(&self) -> DeterministicWatchReceiver<T> {
+        DeterministicWatchReceiver {
             value: self.value.subscribe(),
             wake: self.wake.0.clone(),
         }
     }
 }
 
-impl<T: Send + Sync> WatchReceiver<OrderedWatch, T> for OrderedWatchReceiver<T> {
+impl<T: Send + Sync> WatchReceiver<DeterministicWatchChannel, T> for DeterministicWatchReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        OrderedWatchReceiver::changed(self).await
+        DeterministicWatchReceiver::changed(self).await
     }
 
     fn borrow_watched(&self) -> watch::Ref<'_, T> {
@@ -181,7 +181,7 @@ mod tests {
     #[tokio::test]
     async fn watch_channel_receivers_wake_in_fifo_order() {
         for _ in 0..20 {
-            let (sender, receiver) = OrderedWatch::channel(0);
+            let (sender, receiver) = DeterministicWatchChannel::channel(0);
             let order = Arc::new(Mutex::new(Vec::new()));
             let waiting = (0..16).map(|n| {
                 let (mut receiver, order) = (receiver.clone(), order.clone());
@@ -209,7 +209,7 @@ mod tests {
 
     #[tokio::test]
     async fn watch_channel_reports_a_change_even_if_the_task_must_yield_to_tokio() {
-        let (sender, mut receiver) = OrderedWatch::channel(0);
+        let (sender, mut receiver) = DeterministicWatchChannel::channel(0);
         // Far more iterations than tokio's coop budget allows.
         for n in 1..=1_000 {
             sender.send(n).expect("there is a receiver");
@@ -220,7 +220,7 @@ mod tests {
 
     #[tokio::test]
     async fn watch_channel_delivers_last_value_after_sender_is_dropped() {
-        let (sender, mut receiver) = OrderedWatch::channel(0);
+        let (sender, mut receiver) = DeterministicWatchChannel::channel(0);
         let other = sender.clone();
         sender.send(1).expect("there is a receiver");
         drop(sender);
@@ -231,7 +231,7 @@ mod tests {
         );
         drop(other);
         assert_eq!(receiver.changed().await, Err(RecvError(())));
-        let (sender, receiver) = OrderedWatch::channel(0);
+        let (sender, receiver) = DeterministicWatchChannel::channel(0);
         assert!(!sender.send_if_modified(|_| false));
         drop(receiver);
         assert!(sender.send(2).is_err());

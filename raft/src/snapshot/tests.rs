@@ -6,7 +6,7 @@ use prost::Message as _;
 
 use super::*;
 use crate::encryption::FrameCipher;
-use crate::file_system::tests::CrashOutcomeEnumerator;
+use crate::file_system::tests::ExhaustiveCrashSimulator;
 use crate::file_system::{DiskFault, FileSystem as _, SimFileSystem, read_file, replace_file};
 use crate::log_store::tests::{directory, sealing, store};
 use crate::type_config::{Membership, RaftMemberInfo, StoredMembership, log_id};
@@ -92,7 +92,7 @@ fn snapshot_save_is_atomic_under_crashes_and_failures() {
             .expect("the first");
         fs.set_fault_after(changes, DiskFault::Full);
         let saved = store_on(&fs).save_snapshot(&meta(5), &state(5)).is_ok();
-        let mut choices = CrashOutcomeEnumerator::default();
+        let mut choices = ExhaustiveCrashSimulator::default();
         loop {
             let fs = fs.fork();
             fs.crash(&mut |below| choices.pick(below));

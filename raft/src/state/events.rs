@@ -71,7 +71,7 @@ impl ObjectEvent {
 
 /// The keys of recently changed objects. Stored in the state, so that two states can be diffed quickly.
 #[derive(Debug, Clone, Default)]
-pub(super) struct RecentChanges {
+pub(super) struct RecentlyChangedKeys {
     changes: Vector<(u64, ObjectKey)>,
     /// The Raft index after which all changes are still retained.
     floor: u64,
@@ -82,7 +82,7 @@ pub(super) struct RecentChanges {
 /// in full.
 const MAX_RECENT_CHANGES: usize = 2 * limits::MAX_CHANGES;
 
-impl RecentChanges {
+impl RecentlyChangedKeys {
     /// Creates an empty history for a state at `index`.
     pub(super) fn after(index: u64) -> Self {
         Self {

@@ -25,7 +25,7 @@ pub trait ObjectFilter: Debug + Send + Sync {
 
 /// The filter of a restricted state, and the state that it applies to.
 #[derive(Debug)]
-pub(super) struct Restriction {
+pub(super) struct StateViewFilter {
     unrestricted: State,
     filter: Box<dyn ObjectFilter>,
 }
@@ -38,7 +38,7 @@ impl State {
         if !filter.shows_audit_log() {
             restricted.audit = Arc::default();
         }
-        restricted.restriction = Some(Arc::new(Restriction {
+        restricted.restriction = Some(Arc::new(StateViewFilter {
             unrestricted: self.unrestricted().clone(),
             filter: Box::new(filter),
         }));

@@ -8,7 +8,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditRecord, Object, StateHeader};
 use prost::Message;
 
-use super::events::RecentChanges;
+use super::events::RecentlyChangedKeys;
 use super::{AuditLog, FEATURE_VERSION, State, object};
 
 /// An error from decoding a snapshot.
@@ -74,7 +74,7 @@ impl SnapshotDecoder {
         Ok(Self {
             state: State {
                 index: header.index,
-                recent: RecentChanges::after(header.index),
+                recent: RecentlyChangedKeys::after(header.index),
                 ..State::default()
             },
             audit: AuditLog::after(anchor.ok_or(SnapshotError::Header)?),

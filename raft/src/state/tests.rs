@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{
 use proptest::prelude::*;
 use prost::Message as _;
 
-use super::events::RecentChanges;
+use super::events::RecentlyChangedKeys;
 use super::{EventRingBuffer, FatalApplyError, ObjectKey, SnapshotDecoder, State, chunks};
 
 fn id(n: u8) -> Vec<u8> {
@@ -533,7 +533,7 @@ proptest! {
         }
         for (at, new) in states.iter().enumerate() {
             let mut without_history = new.clone();
-            without_history.recent = RecentChanges::after(new.index());
+            without_history.recent = RecentlyChangedKeys::after(new.index());
             for old in &states[..at] {
                 let keys: BTreeSet<ObjectKey> = old.objects.keys().chain(new.objects.keys()).copied().collect();
                 let pairs = keys.into_iter().map(|key| (old.get(key), new.get(key)));

@@ -16,7 +16,7 @@ use crate::file_system::FileSystem as _;
 use crate::file_system::SimFileSystem;
 use crate::log_store::FlushMode;
 use crate::log_store::RaftStoreOptions;
-use crate::log_store::tests::CountingEntropy;
+use crate::log_store::tests::DeterministicEntropy;
 use crate::runtime::BlockingExecutor;
 use crate::transport::{DialError, MemberDialer, MemberIdentity, RaftClientFactory};
 use crate::{RaftReplica, RaftTiming, ReplicaConfig, StartError, Vote};
@@ -43,7 +43,7 @@ pub(crate) fn store(fs: &SimFileSystem, directory: &str, epoch: u64, member: u64
             cluster_epoch: epoch,
             member,
         },
-        entropy: Arc::new(CountingEntropy::default()),
+        entropy: Arc::new(DeterministicEntropy::default()),
         log: RaftStoreOptions {
             segment_bytes: 64 << 10,
             flushing: FlushMode::Inline,
@@ -120,7 +120,7 @@ async fn write(replica: &RaftReplica, n: u8) -> u64 {
 }
 
 /// Reads the Raft store, after waiting for other tasks to release the log.
-async fn read(store: &RaftStoreConfig) -> StoreContents {
+async fn read(store: &RaftStoreConfig) -> RaftStoreContents {
     for _ in 0..1_000 {
         match store.read() {
             Err(OfflineStoreError::Open(OpenStoreError::Locked { .. })) => tokio::task::yield_now().await,

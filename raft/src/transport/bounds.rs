@@ -243,9 +243,9 @@ fn require(holds: bool, otherwise: InvalidMessageError) -> Result<(), InvalidMes
 
 /// The members for which a warning has already been logged. Clones share the set.
 #[derive(Debug, Clone, Default)]
-pub(super) struct LogThrottle(Arc<Mutex<BTreeSet<u64>>>);
+pub(super) struct WarningDeduplicator(Arc<Mutex<BTreeSet<u64>>>);
 
-impl LogThrottle {
+impl WarningDeduplicator {
     /// Logs a Raft member's misbehavior, once per member, and returns the error.
     pub(super) fn warn_once(&self, member: u64, reason: InvalidMessageError) -> InvalidMessageError {
         let mut logged = lock(&self.0);

@@ -30,7 +30,7 @@ use super::bounds::{InvalidMessageError, TermAndIndexLimits};
 use super::in_flight::{AcknowledgedEntries, InFlightAppends};
 use super::message::{self, AppendResult};
 use super::{
-    APPEND_TIMEOUT, CHUNK_TIMEOUT, LocalRaftMember, MemberIdentity, Messages, RollbackDetector, votes,
+    APPEND_TIMEOUT, CHUNK_TIMEOUT, LocalRaftMember, LogRollbackDetector, MemberIdentity, Messages, votes,
 };
 use crate::encoding::{from_head, to_vote};
 use crate::state::{State, chunks};
@@ -111,7 +111,11 @@ impl std::fmt::Debug for RaftClientFactory {
 
 impl RaftClientFactory {
     /// Creates a network that sends over `transport` as the member in `binding`.
-    pub fn new(transport: impl RaftTransport, binding: MemberIdentity, detector: RollbackDetector) -> Self {
+    pub fn new(
+        transport: impl RaftTransport,
+        binding: MemberIdentity,
+        detector: LogRollbackDetector,
+    ) -> Self {
         let transport: Arc<dyn RaftTransport> = Arc::new(transport);
         Self {
             replication: transport.clone(),

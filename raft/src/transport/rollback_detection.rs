@@ -7,7 +7,7 @@
 //! reachable member that remembers the watermark. The leader forwards the watermarks it knows, so any member
 //! that was in contact with it is enough.
 //!
-//! A member authenticates its own watermarks with an HMAC ([`WatermarkHmacKey`]) and trusts only those with a
+//! A member authenticates its own watermarks with an HMAC ([`RollbackDetectionKey`]) and trusts only those with a
 //! valid tag, regardless of which member relays them. Watermarks are stored per reporter, so a member that forges
 //! some cannot displace those reported by others.
 
@@ -23,7 +23,7 @@ use ring::hmac;
 use tokio::sync::watch;
 
 use crate::file_system::{FileSystem, OpenFile, OpenMode};
-use crate::log_store::DurableWatermark;
+use crate::log_store::DurableLogPosition;
 
 /// Maximum number of Raft members whose log positions are tracked to detect a rolled-back store. It limits
 /// both how many members' reports are stored and how many members one report describes. It exceeds the number
@@ -51,9 +51,9 @@ pub struct LogRolledBackError {
 /// HMAC key with which a Raft member authenticates its own watermarks (latest durable vote and log entry). Only that
 /// member can create or verify the tags.
 #[derive(Debug, Clone)]
-pub struct WatermarkHmacKey(hmac::Key);
+pub struct RollbackDetectionKey(hmac::Key);
 
-impl WatermarkHmacKey {
+impl RollbackDetectionKey {
     /// Derives the HMAC key with which a Raft member authenticates its own log positions, from a secret of
     /// that member. A store that is restored from a copy must get the same key, so the secret may change only
     /// when the store id changes.
@@ -88,16 +88,16 @@ impl WatermarkHmacKey {
 /// A detector for rollbacks of this Raft member's store. It tracks each member's watermark (its latest durable vote and
 /// log entry). Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub struct RollbackDetector(Arc<RollbackDetectorState>);
+pub struct LogRollbackDetector(Arc<LogRollbackDetectorState>);
 
 #[derive(Debug, Default)]
-struct RollbackDetectorState {
-    memory: Mutex<WatermarkTable>,
+struct LogRollbackDetectorState {
+    memory: Mutex<MemberLogPositionTable>,
     rolled_back: watch::Sender<Option<LogRolledBackError>>,
     file: Option<Box<dyn OpenFile>>,
     /// The HMAC key that verifies other members' reports of this member's log position. If it is `None`,
     /// those reports are ignored.
-    key: Option<WatermarkHmacKey>,
+    key: Option<RollbackDetectionKey>,
 }
 
 /// The watermarks (latest durable vote and log entry) that one Raft member reported about itself and about
@@ -105,23 +105,23 @@ struct RollbackDetectorState {
 type ReportedWatermarks = BTreeMap<u64, Watermark>;
 
 #[derive(Debug, Default)]
-struct WatermarkTable {
-    own: Option<LocalLogWatermark>,
+struct MemberLogPositionTable {
+    own: Option<LocalLogPosition>,
     reported: BTreeMap<u64, ReportedWatermarks>,
     /// Whether there are changes that have not been written to the file.
     changed: bool,
 }
 
 #[derive(Debug)]
-struct LocalLogWatermark {
-    durable: DurableWatermark,
-    key: Option<WatermarkHmacKey>,
+struct LocalLogPosition {
+    durable: DurableLogPosition,
+    key: Option<RollbackDetectionKey>,
     /// The highest vote and log entry that this member has flushed since startup. They are tracked separately
     /// from the current log, because a follower's log may be truncated temporarily.
     highest: Watermark,
 }
 
-impl LocalLogWatermark {
+impl LocalLogPosition {
     fn highest(&mut self) -> Watermark {
         let (mut now, highest) = (self.durable.get(), self.highest);
         if let Some(key) = &self.key {
@@ -148,7 +148,7 @@ impl LocalLogWatermark {
     }
 }
 
-impl WatermarkTable {
+impl MemberLogPositionTable {
     fn remember(&mut self, by: u64, mark: &Watermark) {
         if self.reported.len() >= MAX_TRACKED_MEMBERS && !self.reported.contains_key(&by) {
             // Active members have the newest entries, so the oldest watermark belongs to the member that left
@@ -198,13 +198,13 @@ fn last(mark: &Watermark) -> (u64, u64) {
     (mark.last_term, mark.last_index)
 }
 
-impl RollbackDetector {
+impl LogRollbackDetector {
     /// Opens or creates a detector backed by a file. `key` is the key of this Raft member's store. A corrupt file is
     /// reset, because the file is not flushed and may be lost on power failure.
     ///
     /// # Errors
     /// Returns any I/O error.
-    pub fn open(fs: &dyn FileSystem, path: &Path, key: WatermarkHmacKey) -> io::Result<Self> {
+    pub fn open(fs: &dyn FileSystem, path: &Path, key: RollbackDetectionKey) -> io::Result<Self> {
         let (file, reported) = match fs.open(path, OpenMode::Write) {
             Ok(file) => {
                 let reported = read(&*file)?;
@@ -218,10 +218,10 @@ impl RollbackDetector {
             }
             Err(error) => return Err(error),
         };
-        Ok(Self(Arc::new(RollbackDetectorState {
-            memory: Mutex::new(WatermarkTable {
+        Ok(Self(Arc::new(LogRollbackDetectorState {
+            memory: Mutex::new(MemberLogPositionTable {
                 reported,
-                ..WatermarkTable::default()
+                ..MemberLogPositionTable::default()
             }),
             rolled_back: watch::Sender::default(),
             file: Some(file),
@@ -265,10 +265,10 @@ impl RollbackDetector {
     /// Registers this Raft member's store after it was opened. From then on, the store's latest durable vote
     /// and log position are sent to the other members, and compared with the values that those members
     /// remember.
-    pub(crate) fn register_store(&self, member: u64, durable: DurableWatermark) {
+    pub(crate) fn register_store(&self, member: u64, durable: DurableLogPosition) {
         let mut memory = self.memory();
         memory.reported.remove(&member);
-        memory.own = Some(LocalLogWatermark {
+        memory.own = Some(LocalLogPosition {
             durable,
             key: self.0.key.clone(),
             highest: Watermark {
@@ -282,7 +282,7 @@ impl RollbackDetector {
     /// or the leader reported are used. Values that other members relayed serve only to detect rollbacks.
     pub(crate) fn last_entries(&self, leader: Option<u64>) -> BTreeMap<u64, u64> {
         let mut memory = self.memory();
-        let own = memory.own.as_mut().map(LocalLogWatermark::highest);
+        let own = memory.own.as_mut().map(LocalLogPosition::highest);
         let by_leader = leader.and_then(|leader| memory.reported.get(&leader));
         let mut marks = BTreeMap::new();
         for mark in by_leader.into_iter().flat_map(BTreeMap::values) {
@@ -301,7 +301,7 @@ impl RollbackDetector {
     /// Attaches the members' watermarks (latest durable vote and log entry) to an outgoing message.
     pub(super) fn attach_watermarks(&self, message: &mut RaftMessage) {
         let mut memory = self.memory();
-        message.held = memory.own.as_mut().map(LocalLogWatermark::highest);
+        message.held = memory.own.as_mut().map(LocalLogPosition::highest);
         let to = message.to;
         let of_receiver = memory.reported.values().filter_map(|reported| reported.get(&to));
         let of_others = memory.self_reported().filter(|mark| mark.member != to);
@@ -341,7 +341,7 @@ impl RollbackDetector {
         Ok(())
     }
 
-    fn memory(&self) -> MutexGuard<'_, WatermarkTable> {
+    fn memory(&self) -> MutexGuard<'_, MemberLogPositionTable> {
         lock(&self.0.memory)
     }
 }

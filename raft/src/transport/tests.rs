@@ -25,18 +25,18 @@ use tonic::{Code, Extensions};
 
 use super::message::{from_append, from_transfer, from_vote_request};
 use super::{
-    DialError, LocalRaftMember, MemberAuthenticator, MemberDialer, MemberIdentity, RaftClientFactory,
-    RaftService, RollbackDetector, WatermarkHmacKey,
+    DialError, LocalRaftMember, LogRollbackDetector, MemberAuthenticator, MemberDialer, MemberIdentity,
+    RaftClientFactory, RaftService, RollbackDetectionKey,
 };
 use crate::encoding::from_head;
 use crate::file_system::{FileSystem as _, SimFileSystem};
-use crate::log_store::DurableWatermark;
+use crate::log_store::DurableLogPosition;
 use crate::log_store::tests::log_state_with;
 use crate::runtime::BlockingExecutor;
 use crate::store::tests::{me, start_with, store};
 use crate::type_config::SnapshotMeta;
 use crate::{
-    Entry, RaftMemberInfo, RaftReplica, RaftTiming, ReconcileProgress, ReplicaConfig, TypeConfig, Vote,
+    Entry, RaftMemberInfo, RaftReplica, RaftTiming, ReplicaConfig, TypeConfig, Vote, VoterReconcileProgress,
     log_id,
 };
 
@@ -70,10 +70,10 @@ struct TestRaftMember {
 
 impl TestRaftMember {
     async fn start(id: u64, timing: RaftTiming) -> Self {
-        Self::start_with(id, timing, RollbackDetector::default()).await
+        Self::start_with(id, timing, LogRollbackDetector::default()).await
     }
 
-    async fn start_with(id: u64, timing: RaftTiming, detector: RollbackDetector) -> Self {
+    async fn start_with(id: u64, timing: RaftTiming, detector: LogRollbackDetector) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
         let network = RaftClientFactory::new(PlaintextDialer, binding(id), detector.clone());
@@ -167,7 +167,7 @@ async fn wait_until_leading(replica: &RaftReplica) {
 
 /// Returns a message from `member` to member 1.
 fn message_from(member: u64, payload: &impl prost::Message) -> RaftMessage {
-    LocalRaftMember::new(binding(member), RollbackDetector::default()).encode_message(1, payload)
+    LocalRaftMember::new(binding(member), LogRollbackDetector::default()).encode_message(1, payload)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -216,7 +216,7 @@ async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
         .reconcile_voters(&desired)
         .await
         .expect("both members exist")
-        == ReconcileProgress::Moved
+        == VoterReconcileProgress::Moved
     {}
     assert_eq!(one.replica.members().voters, desired);
     let last = one.replica.propose(transaction(1_000)).await.expect("both vote");
@@ -239,7 +239,7 @@ async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
         .expect("the new leader accepts the request");
     let alone = BTreeSet::from([2]);
     within("removal", async {
-        while two.replica.reconcile_voters(&alone).await != Ok(ReconcileProgress::Settled) {}
+        while two.replica.reconcile_voters(&alone).await != Ok(VoterReconcileProgress::Settled) {}
     })
     .await;
     assert_eq!(two.replica.members().voters, alone);
@@ -313,9 +313,9 @@ async fn raft_member_whose_store_was_reverted_to_an_old_copy_reports_it_and_reje
     let store = |last_index| {
         let (fs, directory) = (SimFileSystem::new(), Path::new("/data"));
         fs.create_directory(directory).expect("the directory is created");
-        let key = WatermarkHmacKey::new(&[3; 32], &[5; 16], 1, 1);
-        let detector = RollbackDetector::open(&fs, &directory.join("members"), key).expect("a file");
-        let durable = DurableWatermark::default();
+        let key = RollbackDetectionKey::new(&[3; 32], &[5; 16], 1, 1);
+        let detector = LogRollbackDetector::open(&fs, &directory.join("members"), key).expect("a file");
+        let durable = DurableLogPosition::default();
         durable.set(&log_state_with(5, (5, last_index)));
         detector.register_store(1, durable);
         detector
@@ -550,7 +550,7 @@ async fn raft_replication_backs_off_when_a_peer_is_unreachable() {
         node: NodeId::from_bytes([2; 16]),
         address: "127.0.0.1:1".into(),
     };
-    let mut peer = RaftClientFactory::new(PlaintextDialer, binding(1), RollbackDetector::default())
+    let mut peer = RaftClientFactory::new(PlaintextDialer, binding(1), LogRollbackDetector::default())
         .new_client(2, &unreachable_member)
         .await;
     let option = RPCOption::new(Duration::from_secs(1));

@@ -109,9 +109,9 @@ mod tests {
 
     /// A sender that fails the n-th request, counted from 0, with the given status code.
     #[derive(Clone)]
-    struct FailingSender(Arc<AtomicUsize>, usize, Code);
+    struct FailingRequestSender(Arc<AtomicUsize>, usize, Code);
 
-    impl RequestSender for FailingSender {
+    impl RequestSender for FailingRequestSender {
         type Request = ();
 
         fn next(&self) -> anyhow::Result<()> {
@@ -137,8 +137,8 @@ mod tests {
         for (code, ends) in [(Code::Unavailable, false), (Code::Aborted, true)] {
             let sent = Arc::new(AtomicUsize::new(0));
             let connections = [
-                FailingSender(sent.clone(), 50, code),
-                FailingSender(sent.clone(), 50, code),
+                FailingRequestSender(sent.clone(), 50, code),
+                FailingRequestSender(sent.clone(), 50, code),
             ];
             let done = round(&connections, load).await;
             match done {

@@ -13,7 +13,7 @@ use bulkhead_identity::{
 };
 use bulkhead_launcher::unpack::extract::extract;
 use bulkhead_launcher_protocol::log_file;
-use bulkhead_layer::{ArchiveDigestMode, LayerCompression, LayerError, LayerLimits, LayerReader};
+use bulkhead_layer::{DigestComputationMode, LayerCompression, LayerError, LayerLimits, LayerReader};
 use bulkhead_manager::api::validate;
 use bulkhead_manager::ca::admission::AdmissionRequest;
 use bulkhead_manager::workers::reports::check;
@@ -272,7 +272,7 @@ pub(crate) fn layer(bytes: &[u8]) {
         LayerReader::open(
             bytes,
             LayerCompression::None,
-            ArchiveDigestMode::Skip,
+            DigestComputationMode::Skip,
             &SMALL_LIMITS,
         )
         .expect("no decompressor")

@@ -9,7 +9,7 @@ mod launcher;
 mod text;
 mod trust;
 
-use bulkhead_raft::encryption::{EncryptedFrame, RaftStoreSection};
+use bulkhead_raft::encryption::{EncryptedFrame, RaftStoreFileKind};
 use bulkhead_raft::state::{SnapshotDecoder, State, chunks};
 
 /// A fuzz target.
@@ -76,7 +76,7 @@ pub const TARGETS: &[FuzzTarget] = &[
 ];
 
 fn log_frame(bytes: &[u8]) {
-    let _result = EncryptedFrame::read(RaftStoreSection::Log, bytes);
+    let _result = EncryptedFrame::read(RaftStoreFileKind::Log, bytes);
 }
 
 fn log_frames() -> Vec<Vec<u8>> {

@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 use bulkhead_proto::wire::ServiceSpec;
 use bulkhead_trust::cosign::{self, SignatureLayer};
 use bulkhead_trust::{
-    ChangedFile, ContentDigests, Ed25519Signer, ExpiryCheck, MetadataChange, MetadataFiles, MetadataSource,
-    PublicKey, RepositoryEditor, RollbackCheck, RootDocument, ServiceDefinition, Target, TargetsDocument,
-    TrustError, TrustedRepository, create_repository, publish, role,
+    ChangedMetadataFile, ContentDigests, Ed25519Signer, ExpiryCheck, MetadataChange, MetadataFiles,
+    MetadataSource, PublicKey, RepositoryEditor, RollbackCheck, RootDocument, ServiceDefinition, Target,
+    TargetsDocument, TrustError, TrustedRepository, create_repository, publish, role,
 };
 
 /// A fixed time in 2026, in milliseconds since 1970.
@@ -110,7 +110,7 @@ pub(crate) fn signed_change(bytes: &[u8]) {
         return;
     };
     let name = EDITED_ROLES[usize::from(*selector) % EDITED_ROLES.len()];
-    let file = ChangedFile {
+    let file = ChangedMetadataFile {
         content: file.to_vec().into(),
         base_version: u64::MAX, // never outdated
     };

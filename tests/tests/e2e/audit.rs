@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use bulkhead_tests::{OutputFollower, SpawnedManager, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{CommandOutputReader, SpawnedManager, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
 /// Returns a join token with this cluster's root digest and an unknown secret.
@@ -210,7 +210,7 @@ fn auditor_follows_the_log_and_forwarding_resumes_without_gaps_after_a_restart()
         file.display()
     ));
     cluster.add_user("eye", "--role auditor");
-    let mut follower = OutputFollower::start(&mut cluster.command("--context eye audit --follow"));
+    let mut follower = CommandOutputReader::start(&mut cluster.command("--context eye audit --follow"));
     follower.wait_for_line("user/eye");
     cluster.secret("before", b"x");
     follower.wait_for_line("secret/before");

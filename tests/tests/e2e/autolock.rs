@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
 use bulkhead_identity::key_file::{KeyFile, KeyFileError};
-use bulkhead_tests::{OutputFollower, TestCluster, eventually, may_run};
+use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run};
 
 /// A value that must not appear on any manager's disk.
 const CANARY: &[u8] = b"canary-5f0d3c1e-of-the-locked";
@@ -165,7 +165,7 @@ fn autolocked_manager_leaves_no_plaintext_on_disk_whenever_it_crashes() {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         let moment = Duration::from_millis(u64::from(state >> 16) % 1_500);
         let mut changes = cluster.command("cluster unlock-key rotate");
-        let mut changes = OutputFollower::start(&mut changes);
+        let mut changes = CommandOutputReader::start(&mut changes);
         let _renewed = cluster.run("cluster key-ring rotate -d"); // a rotation may already be in progress
         let _begun = cluster.run("cluster ca rotate -d");
         thread::sleep(moment); // picks the time of the fault; not a wait for a condition

@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 
-use bulkhead_tests::{OutputFollower, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
 use crate::openssl::{accepts_client, key_file_of, openssl, pem, presented, verifies};
@@ -40,7 +40,7 @@ fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
             .ok_or_else(|| cluster.ok("node ls"))
     });
     let (pids, before) = (cluster.pids("web"), issuer(&cluster));
-    let mut log = OutputFollower::start(&mut cluster.command("service logs -f web"));
+    let mut log = CommandOutputReader::start(&mut cluster.command("service logs -f web"));
     log.wait_for_line("listening on port 80");
 
     let (over, writes) = (AtomicBool::new(false), AtomicU32::new(0));

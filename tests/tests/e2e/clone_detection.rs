@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll};
-use bulkhead_identity::tls::ExpectedServer;
+use bulkhead_identity::tls::ExpectedServerIdentity;
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::{CODE_KEY, limits};
 use bulkhead_tests::{TestCluster, eventually, may_run, text};
@@ -74,7 +74,7 @@ fn use_of_a_replaced_node_key_quarantines_a_worker_but_only_raises_an_alarm_for_
         let back = reenroll(
             &manager_keys.credentials,
             &address,
-            ExpectedServer::AnyManager,
+            ExpectedServerIdentity::AnyManager,
             &SystemEntropy,
         );
         match runtime.block_on(back) {

@@ -38,8 +38,8 @@ async fn open_anonymous_connections(address: &str, bundle: &TrustBundle) -> Vec<
     for _ in 0..ANONYMOUS_CLIENTS / 50 {
         let mut requests = JoinSet::new();
         for _ in 0..50 {
-            let channel =
-                tls::bundle_channel(bundle, address, tls::ExpectedServer::AnyManager).expect("an address");
+            let channel = tls::bundle_channel(bundle, address, tls::ExpectedServerIdentity::AnyManager)
+                .expect("an address");
             requests.spawn(async move {
                 let response = EnrollmentClient::new(channel.clone())
                     .get_root(GetRootRequest {})

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_identity::{Credentials, Identity};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -137,7 +137,7 @@ fn rpcs_are_limited_by_role(cluster: &TestCluster) {
     let address = manager_address(cluster);
     let as_node = |credentials: &std::sync::Arc<Credentials>| {
         let identity = Identity::new(credentials.clone()).expect("the key matches the certificate");
-        tls::channel(&identity, &address, ExpectedServer::AnyManager).expect("an address")
+        tls::channel(&identity, &address, ExpectedServerIdentity::AnyManager).expect("an address")
     };
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
@@ -145,7 +145,7 @@ fn rpcs_are_limited_by_role(cluster: &TestCluster) {
             // Control, secrets, Raft, peers, renewal
             (
                 "anonymous",
-                tls::bundle_channel(&worker.bundle, &address, tls::ExpectedServer::AnyManager)
+                tls::bundle_channel(&worker.bundle, &address, tls::ExpectedServerIdentity::AnyManager)
                     .expect("an address"),
                 [Denied; 5],
             ),

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_identity::{Credentials, Identity};
 use bulkhead_proto::wire::GetRootRequest;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
@@ -120,7 +120,7 @@ pub(crate) fn accepts_client(
     let identity = Identity::new(client).expect("the key matches the certificate");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let entered = runtime.enter();
-    let channel = tls::channel(&identity, address, ExpectedServer::AnyManager).expect("an address");
+    let channel = tls::channel(&identity, address, ExpectedServerIdentity::AnyManager).expect("an address");
     // The server never responds. Only the handshake matters.
     runtime.spawn(async move { EnrollmentClient::new(channel).get_root(GetRootRequest {}).await });
     let accepted = until("CIPHER is");

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use bulkhead_tests::{OutputFollower, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
 #[test]
@@ -67,7 +67,7 @@ fn rolling_update_replaces_tasks_in_sequence(cluster: &TestCluster) {
 }
 
 fn events_report_changes(cluster: &TestCluster) {
-    let mut events = OutputFollower::start(&mut cluster.command("events --kind secret --kind node"));
+    let mut events = CommandOutputReader::start(&mut cluster.command("events --kind secret --kind node"));
     // The stream is connected once it shows an event.
     let mut changes = 0;
     eventually("the stream begins", || {
@@ -111,7 +111,7 @@ fn logs_are_read(cluster: &TestCluster) {
         "{one}"
     );
     assert_eq!(cluster.ok("service logs --since 2100-01-01T00:00:00Z web"), "");
-    let mut follow = OutputFollower::start(&mut cluster.command("service logs -f --since 1h web"));
+    let mut follow = CommandOutputReader::start(&mut cluster.command("service logs -f --since 1h web"));
     follow.wait_for_line("listening on port 80");
     let node = text(&cluster.running("web")[0], "node");
     cluster

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_identity::{Identity, PinnedKeys};
 use bulkhead_proto::status_error::code;
 use bulkhead_proto::wire::RaftMessage;
@@ -80,7 +80,7 @@ fn restarted_manager_rejects_a_peer_that_was_removed_while_it_was_offline() {
 async fn send_raft_message(address: &str, keys: &KeyFile, to: &KeyFile) -> Option<&'static str> {
     let member = |keys: &KeyFile| keys.manager.as_ref().expect("a manager").clone();
     let identity = Identity::new(keys.credentials.clone()).expect("the key matches the certificate");
-    let expected_peer = ExpectedServer::Manager(to.subject().node, PinnedKeys::from_fn(|_, _| true));
+    let expected_peer = ExpectedServerIdentity::Manager(to.subject().node, PinnedKeys::from_fn(|_, _| true));
     let channel = tls::channel(&identity, address, expected_peer).expect("an address");
     let cluster_id: ClusterId = keys.subject().cluster;
     let message = RaftMessage {

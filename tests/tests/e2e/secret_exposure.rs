@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use bulkhead_tests::{
-    SecretOccurrence, SecretPatterns, TestCluster, eventually, may_run, search_files, search_memory, text,
+    LeakedSecretSearchPatterns, SecretOccurrence, TestCluster, eventually, may_run, search_files,
+    search_memory, text,
 };
 
 #[test]
@@ -18,7 +19,7 @@ fn secret_does_not_leak_to_disks_logs_or_other_processes() {
     cluster.pack("web:1");
     cluster.ok("node update worker-1 --label-add place=here");
     let value = random_text();
-    let needles = SecretPatterns::of(value.as_bytes());
+    let needles = LeakedSecretSearchPatterns::of(value.as_bytes());
     cluster.secret("canary", value.as_bytes());
     cluster.ok("service create -d --name web --secret canary --publish 8080:80 --constraint node.labels.place==here web:1");
     cluster.until_running("web", 1);
@@ -56,7 +57,7 @@ fn random_text() -> String {
     data_encoding::BASE32_NOPAD.encode(&bytes)
 }
 
-fn assert_no_leak(cluster: &TestCluster, needles: &SecretPatterns) {
+fn assert_no_leak(cluster: &TestCluster, needles: &LeakedSecretSearchPatterns) {
     assert_eq!(search_files(cluster.directory(), needles), [], "on a disk");
     for node in cluster.nodes() {
         let path = cluster.directory().join("printed");
@@ -84,7 +85,7 @@ fn assert_no_leak(cluster: &TestCluster, needles: &SecretPatterns) {
 
 /// Searches the memory of the cluster's processes for a secret value. Skips the task that uses the secret and
 /// the processes that deliver the secret to that task.
-fn in_memory(cluster: &TestCluster, needles: &SecretPatterns) -> Vec<SecretOccurrence> {
+fn in_memory(cluster: &TestCluster, needles: &LeakedSecretSearchPatterns) -> Vec<SecretOccurrence> {
     // Exclude the task's worker, and the manager of its session, whose buffer may still hold the last
     // message. See docs/explanation/threat-model.md.
     let detail = text(&cluster.status("worker-1"), "detail");

@@ -3,8 +3,7 @@
 use bulkhead_tests::{CommandOutput, TestCluster, may_run, text};
 
 #[test]
-fn trust_init_restarts_no_task_and_threshold_signing_and_root_rotation_work()
-{
+fn trust_init_restarts_no_task_and_threshold_signing_and_root_rotation_work() {
     if !may_run() {
         return;
     }

@@ -56,7 +56,7 @@ impl UnverifiedDelegations {
 }
 
 /// A role that the search has yet to visit.
-struct SearchStep {
+struct DelegationSearchStep {
     role: String,
     delegator: String,
     /// The earliest expiry among the delegators, and the role that it belongs to.
@@ -72,7 +72,7 @@ impl TrustedRepository {
         source: &dyn MetadataSource,
         expiry: ExpiryCheck,
     ) -> Result<Option<VerifiedTarget>, TrustError> {
-        let first = SearchStep {
+        let first = DelegationSearchStep {
             role: role::TARGETS.to_owned(),
             delegator: role::ROOT.to_owned(),
             expiry: self.top_level_expiry(expiry)?,
@@ -111,7 +111,7 @@ impl TrustedRepository {
             let mut delegates = Vec::new();
             for delegation in targets.delegations.iter().flat_map(|list| &list.roles) {
                 if delegation.matches_path(path).map_err(tuf_error(&step.role))? {
-                    delegates.push(SearchStep {
+                    delegates.push(DelegationSearchStep {
                         role: delegation.name.clone(),
                         delegator: step.role.clone(),
                         expiry: expiry.clone(),

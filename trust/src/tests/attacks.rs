@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::{DAY, NOW, PATH, TestRepository, add, signer, signers};
-use crate::document::Envelope;
+use crate::document::SignedEnvelope;
 use crate::*;
 
 const MANAGERS: &[u8] = &[0];
@@ -31,7 +31,7 @@ fn version(document: &Value) -> u64 {
 }
 
 fn store(files: &mut MetadataFiles, name: &str, document: &Value, keys: &[u8]) {
-    let mut envelope = Envelope::unsigned(document);
+    let mut envelope = SignedEnvelope::unsigned(document);
     for &key in keys {
         envelope.sign(name, &signer(key)).expect("signed");
     }
@@ -214,9 +214,9 @@ fn deeply_nested_json_is_rejected_without_exhausting_the_stack() {
 }
 
 /// A source that has a valid next root for every version.
-struct EndlessRoots(Value, Cell<usize>);
+struct EndlessRootRotationSource(Value, Cell<usize>);
 
-impl MetadataSource for EndlessRoots {
+impl MetadataSource for EndlessRootRotationSource {
     fn read(&self, request: MetadataRequest<'_>) -> Result<Option<Bytes>, TrustError> {
         self.1.set(self.1.get() + 1);
         let (mut files, mut root) = (MetadataFiles::default(), self.0.clone());
@@ -229,7 +229,7 @@ impl MetadataSource for EndlessRoots {
 #[test]
 fn endless_chain_of_tuf_root_versions_is_cut_off() {
     let repository = TestRepository::new();
-    let source = EndlessRoots(document(&repository.files, "1.root"), Cell::new(0));
+    let source = EndlessRootRotationSource(document(&repository.files, "1.root"), Cell::new(0));
     let found = look_up(&mut repository.client(), &source);
     assert!(
         matches!(found, Err(TrustError::LimitExceeded { .. })),

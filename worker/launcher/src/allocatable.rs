@@ -19,7 +19,7 @@ const PID_SHARES: u64 = 4;
 
 /// The flags that set how much memory and how many pids all tasks of this node may use together.
 #[derive(Debug, Args)]
-pub(crate) struct AllocatableArgs {
+pub(crate) struct AllocatableResourcesArgs {
     /// Memory that all tasks share, like 12g [default: the host's memory minus 10%, which is at least 384m and at
     /// most 4g]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -38,25 +38,25 @@ pub(crate) struct AllocatableArgs {
 
 /// An amount of memory and a number of processes and threads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Capacity {
+pub(crate) struct MemoryAndPidCapacity {
     pub memory_bytes: u64,
     pub pids: u64,
 }
 
-impl AllocatableArgs {
+impl AllocatableResourcesArgs {
     /// Returns the allocatable part of the host's `total` capacity.
-    pub(crate) fn of(&self, total: Capacity) -> Capacity {
+    pub(crate) fn of(&self, total: MemoryAndPidCapacity) -> MemoryAndPidCapacity {
         let memory_bytes = total.memory_bytes - withheld_memory(total.memory_bytes);
         let pids = total.pids - total.pids / 4;
         let workers = u64::from(self.workers_on_host.get());
-        Capacity {
+        MemoryAndPidCapacity {
             memory_bytes: self.allocatable_memory.map_or(memory_bytes / workers, u64::from),
             pids: self.allocatable_pids.map_or(pids / workers, u64::from),
         }
     }
 
     /// Returns the proxy's memory limit in bytes. By default, it is the memory that tasks cannot use.
-    pub(crate) fn proxy_memory_of(&self, total: Capacity) -> u64 {
+    pub(crate) fn proxy_memory_of(&self, total: MemoryAndPidCapacity) -> u64 {
         let share = total.memory_bytes / u64::from(self.workers_on_host.get());
         self.proxy_memory.map_or(withheld_memory(share), u64::from)
     }
@@ -68,11 +68,11 @@ fn withheld_memory(total_bytes: u64) -> u64 {
     withheld.min(total_bytes / 2)
 }
 
-impl Capacity {
+impl MemoryAndPidCapacity {
     /// Returns this allocatable capacity plus a safety margin. The result is the cgroup limit for all tasks
     /// together.
-    pub(crate) fn with_margin(self) -> Capacity {
-        Capacity {
+    pub(crate) fn with_margin(self) -> MemoryAndPidCapacity {
+        MemoryAndPidCapacity {
             memory_bytes: self.memory_bytes.saturating_add(MEMORY_MARGIN_BYTES),
             pids: self.pids.saturating_add(self.pids / 16 + 1),
         }
@@ -110,7 +110,7 @@ mod tests {
     #[derive(Debug, Parser)]
     struct CommandLine {
         #[command(flatten)]
-        allocatable: AllocatableArgs,
+        allocatable: AllocatableResourcesArgs,
     }
 
     #[test]
@@ -129,7 +129,7 @@ mod tests {
             ),
         ] {
             let line = CommandLine::parse_from(["launcher"].into_iter().chain(flags.split_whitespace()));
-            let total = Capacity {
+            let total = MemoryAndPidCapacity {
                 memory_bytes: total_mib << 20,
                 pids: 32_768,
             };
@@ -153,7 +153,7 @@ mod tests {
             ("--proxy-memory 8g", 100_000, 8_192),
         ] {
             let line = CommandLine::parse_from(["launcher"].into_iter().chain(flags.split_whitespace()));
-            let total = Capacity {
+            let total = MemoryAndPidCapacity {
                 memory_bytes: total_mib << 20,
                 pids: 32_768,
             };
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn task_without_limits_gets_all_allocatable_memory_and_a_share_of_the_pids() {
-        let allocatable = Capacity {
+        let allocatable = MemoryAndPidCapacity {
             memory_bytes: 1 << 30,
             pids: 1_000,
         };

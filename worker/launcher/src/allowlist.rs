@@ -4,7 +4,7 @@
 //! Only root can write the file, and no request changes it. An attacker who controls the cluster therefore
 //! gets no more access to a host than its allowlist permits.
 
-use crate::error::{HostError, HostErrorContext};
+use crate::error::{HostOperationError, HostOperationErrorContext};
 use crate::safe_fs::ignore_not_found;
 use crate::syntax::{is_clean_path, is_name};
 use bulkhead_launcher_protocol::message::{
@@ -34,7 +34,7 @@ pub(crate) struct HostAllowlist {
 #[derive(Debug, thiserror::Error)]
 pub enum AllowlistError {
     #[error(transparent)]
-    Read(#[from] HostError),
+    Read(#[from] HostOperationError),
     #[error(transparent)]
     Metadata(#[from] io::Error),
     #[error("{0} must be writable only by root: chown root {0}; chmod 644 {0}")]

@@ -5,7 +5,7 @@
 pub(crate) mod detached_proxy;
 
 use crate::clock;
-use crate::error::{HostError, HostErrorContext};
+use crate::error::{HostOperationError, HostOperationErrorContext};
 use crate::role::{self, HelperProcessSpawner};
 use crate::sandbox::capabilities;
 use crate::sandbox::cgroup::{CgroupSet, move_process};
@@ -71,7 +71,7 @@ impl ChildDaemonKind {
 
 /// Identifies the child process and the request to which the launcher must send a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RequestOrigin {
+pub(crate) struct RequestReplyAddress {
     pub kind: ChildDaemonKind,
     /// Identifies the run of the worker or proxy process that sent the request. If that process has restarted
     /// since then, the launcher drops the reply.
@@ -145,10 +145,10 @@ pub(crate) struct ChildDaemon {
     outgoing: VecDeque<(LauncherMessage, Vec<OwnedFd>)>,
     /// This child's pending `ConnectWorkerAndProxy` request. The launcher replies once both the worker and
     /// the proxy have sent that request.
-    pub peer_request: Option<RequestOrigin>,
+    pub peer_request: Option<RequestReplyAddress>,
     /// A proxy's pending request for a connection to another proxy process during an upgrade. The new proxy
     /// asks for the old one, and the old proxy asks for the new one.
-    pub handover: Option<RequestOrigin>,
+    pub handover: Option<RequestReplyAddress>,
 }
 
 impl ChildDaemon {
@@ -186,7 +186,7 @@ impl ChildDaemon {
         &mut self,
         is_wanted: bool,
         roles: &HelperProcessSpawner,
-    ) -> Result<(), HostError> {
+    ) -> Result<(), HostOperationError> {
         let kind = self.name();
         let now = clock::monotonic();
         if is_wanted && self.due_at().is_some_and(|at| now >= at) {
@@ -301,10 +301,10 @@ impl ChildDaemon {
     }
 
     /// Returns the child's next request, if there is one.
-    pub(crate) fn receive(&mut self) -> Option<(RequestOrigin, Request, Vec<OwnedFd>)> {
+    pub(crate) fn receive(&mut self) -> Option<(RequestReplyAddress, Request, Vec<OwnedFd>)> {
         match self.connection.as_ref()?.receive() {
             Ok(Some((RequestEnvelope { id, request }, descriptors))) => {
-                let requester = RequestOrigin {
+                let requester = RequestReplyAddress {
                     kind: self.kind,
                     run: self.runs,
                     request: id,

@@ -7,7 +7,7 @@ use crate::DaemonError;
 use crate::child_daemon::{ChildDaemon, detached_proxy};
 use crate::clock;
 use crate::data_directory::open_data;
-use crate::error::HostErrorContext;
+use crate::error::HostOperationErrorContext;
 use crate::id_range::{CLAIMS_DIR, release_claims};
 use crate::rootless;
 use crate::safe_fs;

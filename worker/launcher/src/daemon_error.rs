@@ -2,8 +2,8 @@
 //! worker.
 
 use crate::allowlist::AllowlistError;
-use crate::error::HostError;
-use crate::role::SpawnerSetupError;
+use crate::error::HostOperationError;
+use crate::role::HelperProcessSetupError;
 use crate::rootless::RootlessError;
 use std::io;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     #[error(transparent)]
-    Host(#[from] HostError),
+    Host(#[from] HostOperationError),
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
@@ -20,7 +20,7 @@ pub enum DaemonError {
     #[error(transparent)]
     Rootless(#[from] RootlessError),
     #[error(transparent)]
-    Spawner(#[from] SpawnerSetupError),
+    Spawner(#[from] HelperProcessSetupError),
     #[error(transparent)]
     DataFormat(#[from] bulkhead_data_format::DataFormatError),
     #[error("another launcher is using {0}: stop it, or use a different data directory")]

@@ -1,7 +1,7 @@
 //! Opens the launcher's data directory, and creates the worker's directory in it.
 
 use crate::DaemonError;
-use crate::error::HostErrorContext;
+use crate::error::HostOperationErrorContext;
 use crate::rootless::IdMapMode;
 use crate::safe_fs;
 use rustix::fs::{FlockOperation, flock};

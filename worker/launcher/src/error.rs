@@ -7,25 +7,25 @@ use std::io;
 /// An error from a system operation that the launcher performs for itself, rather than for a request.
 #[derive(Debug, thiserror::Error)]
 #[error("{context}")]
-pub struct HostError {
+pub struct HostOperationError {
     context: String,
     source: io::Error,
 }
 
-/// Wraps the error of a system call in a [`HostError`].
-pub(crate) trait HostErrorContext<T>: Sized {
+/// Wraps the error of a system call in a [`HostOperationError`].
+pub(crate) trait HostOperationErrorContext<T>: Sized {
     /// Wraps the error with a message that is built only on failure.
-    fn with_context(self, context: impl FnOnce() -> String) -> Result<T, HostError>;
+    fn with_context(self, context: impl FnOnce() -> String) -> Result<T, HostOperationError>;
 
     /// Wraps the error with a fixed message.
-    fn context(self, context: &str) -> Result<T, HostError> {
+    fn context(self, context: &str) -> Result<T, HostOperationError> {
         self.with_context(|| context.to_owned())
     }
 }
 
-impl<T, E: Into<io::Error>> HostErrorContext<T> for Result<T, E> {
-    fn with_context(self, context: impl FnOnce() -> String) -> Result<T, HostError> {
-        self.map_err(|error| HostError {
+impl<T, E: Into<io::Error>> HostOperationErrorContext<T> for Result<T, E> {
+    fn with_context(self, context: impl FnOnce() -> String) -> Result<T, HostOperationError> {
+        self.map_err(|error| HostOperationError {
             context: context(),
             source: error.into(),
         })

@@ -13,7 +13,7 @@ use crate::sandbox::archive;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::confine::{self, SandboxedCommand};
 use crate::sandbox::disk::EncryptedDisk;
-use crate::sandbox::landlock::IpcScope;
+use crate::sandbox::landlock::LandlockIpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
@@ -128,9 +128,9 @@ fn start_in_task(
     // Check the actual namespace rather than the request, whose sender could claim more access than the task
     // has.
     let ipc_scope = if network()?.st_ino == outside {
-        IpcScope::TaskInHostNetwork
+        LandlockIpcScope::TaskInHostNetwork
     } else {
-        IpcScope::Task
+        LandlockIpcScope::Task
     };
     // Switch only part of the credentials for now: a non-root user cannot set the cgroups of a process that
     // has changed its user.

@@ -1,10 +1,10 @@
 //! Probes the features of this kernel and machine, and names the fallback for each one that is missing.
 
-use crate::allocatable::Capacity;
+use crate::allocatable::MemoryAndPidCapacity;
 use crate::allowlist::HostAllowlist;
 use crate::own_cgroups::inherited_limit;
 use crate::rootless::IdMapMode;
-use crate::sandbox::cgroup::{CgroupHierarchy, CgroupSet, LIMIT_CONTROLLERS, SharedResource};
+use crate::sandbox::cgroup::{CgroupHierarchy, CgroupSet, LIMIT_CONTROLLERS, SharedCgroupResource};
 use crate::sandbox::disk;
 use crate::sandbox::{mounts, network, sys};
 use bulkhead_launcher_protocol::message::HostInfo;
@@ -19,7 +19,7 @@ const DEFAULT_PID_MAX: u64 = 32_768;
 /// Detects the host's properties and features. They do not change until a reboot, so this runs once.
 pub(crate) fn probe(
     cgroups: &CgroupSet,
-    allocatable: Capacity,
+    allocatable: MemoryAndPidCapacity,
     id_map_mode: IdMapMode,
     allowlist: HostAllowlist,
     trust_file: Option<String>,
@@ -62,20 +62,23 @@ pub(crate) fn probe(
 }
 
 /// Returns the memory and the pids that the launcher and its descendants can use.
-pub(crate) fn total_capacity(hierarchies: &[CgroupHierarchy], id_map_mode: IdMapMode) -> Capacity {
+pub(crate) fn total_capacity(
+    hierarchies: &[CgroupHierarchy],
+    id_map_mode: IdMapMode,
+) -> MemoryAndPidCapacity {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let memory_bytes = meminfo_total(&read("/proc/meminfo"));
     let pid_limits = [
         read("/proc/sys/kernel/pid_max").trim().parse().ok(),
         read("/proc/sys/kernel/threads-max").trim().parse().ok(),
-        inherited_limit(hierarchies, SharedResource::Pids),
+        inherited_limit(hierarchies, SharedCgroupResource::Pids),
         // The processes of a rootless launcher's tasks count toward the limit of its user.
         getrlimit(Resource::Nproc)
             .current
             .filter(|_| id_map_mode == IdMapMode::Rootless),
     ];
-    Capacity {
-        memory_bytes: inherited_limit(hierarchies, SharedResource::Memory)
+    MemoryAndPidCapacity {
+        memory_bytes: inherited_limit(hierarchies, SharedCgroupResource::Memory)
             .map_or(memory_bytes, |limit| limit.min(memory_bytes)),
         pids: pid_limits.into_iter().flatten().min().unwrap_or(DEFAULT_PID_MAX),
     }

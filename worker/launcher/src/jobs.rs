@@ -3,10 +3,10 @@
 //! Each job runs in a confined process; nothing else touches files that come from images or tasks. Each layer
 //! or volume has at most one running job, and a few jobs run concurrently.
 
-use crate::child_daemon::RequestOrigin;
+use crate::child_daemon::RequestReplyAddress;
 use crate::clock;
 use crate::sandbox::process::PidfdProcess;
-use crate::unpack::{JobResult, LayerJob};
+use crate::unpack::{ImageLayerJob, JobResult};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{DiffId, LauncherError, LauncherErrorCode};
 use rustix::process::Signal;
@@ -46,10 +46,10 @@ impl StorageJobTarget {
 #[derive(Debug)]
 pub(crate) struct JobRequest {
     pub target: StorageJobTarget,
-    pub job: LayerJob,
+    pub job: ImageLayerJob,
     /// The blob to unpack.
     pub blob: Option<OwnedFd>,
-    pub requesters: Vec<RequestOrigin>,
+    pub requesters: Vec<RequestReplyAddress>,
 }
 
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl JobQueue {
         // Removals are always accepted: a task's anonymous volumes are removed when it exits, and nothing
         // would retry that.
         let layers = self.waiting.iter().filter(|queued| queued.target.is_layer());
-        if layers.count() >= MAX_QUEUED_LAYER_JOBS && job_request.job != LayerJob::Remove {
+        if layers.count() >= MAX_QUEUED_LAYER_JOBS && job_request.job != ImageLayerJob::Remove {
             return Err(LauncherError::busy(
                 "too many image layers are waiting to be unpacked; try again later",
             ));
@@ -178,7 +178,7 @@ mod tests {
     fn removal(name: &str) -> JobRequest {
         JobRequest {
             target: StorageJobTarget::Volume(name.to_owned()),
-            job: LayerJob::Remove,
+            job: ImageLayerJob::Remove,
             blob: None,
             requesters: Vec::new(),
         }

@@ -2,11 +2,11 @@
 //! `server`.
 
 use crate::DaemonError;
-use crate::allocatable::AllocatableArgs;
+use crate::allocatable::AllocatableResourcesArgs;
 use crate::child_daemon::detached_proxy::{self, DetachedProxy};
 use crate::child_daemon::{ChildDaemon, ChildDaemonKind, DATA_FLAG, environment};
 use crate::data_directory::{ensure_worker_dir, open_data};
-use crate::error::HostErrorContext;
+use crate::error::HostOperationErrorContext;
 use crate::id_range::{CLAIMS_DIR, IdRangeAllocator, taken_by_accounts};
 use crate::jobs::JobQueue;
 use crate::own_cgroups::{OWN_CGROUPS, find_cgroups};
@@ -15,7 +15,7 @@ use crate::role::HelperProcessSpawner;
 use crate::rootless::{self, IdMapMode};
 use crate::sandbox::cgroup::{CgroupSet, prepare_leaves};
 use crate::sandbox::options::set_limit;
-use crate::server::{HandoverDeadlines, LauncherServer};
+use crate::server::{LauncherServer, ProxyUpgradeDeadlines};
 use crate::storage::layers::LayerStore;
 use crate::storage::volumes::VolumeStore;
 use crate::tasks::{TaskRecord, TaskStore, boot_id};
@@ -65,7 +65,7 @@ pub struct LauncherArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/bulkhead/trust")]
     trust_file: PathBuf,
     #[command(flatten)]
-    allocatable: AllocatableArgs,
+    allocatable: AllocatableResourcesArgs,
     /// Run tasks, their supervisors and the proxy in the cgroup that --hold-cgroup wrote to this file [default: the launcher's cgroup]
     #[arg(long, value_name = "FILE")]
     task_cgroup: Option<PathBuf>,
@@ -217,7 +217,7 @@ fn open_server(
         pending_starts: Vec::new(),
         pauses: Vec::new(),
         children,
-        handover: HandoverDeadlines::default(),
+        handover: ProxyUpgradeDeadlines::default(),
         shutdown_reported: false,
     };
     reconcile(&mut server, records).context("could not adopt the tasks that an earlier launcher started")?;

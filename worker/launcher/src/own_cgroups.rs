@@ -1,9 +1,9 @@
 //! Finds the cgroups below which the launcher creates those of its tasks.
 
 use crate::DaemonError;
-use crate::error::HostErrorContext;
+use crate::error::HostOperationErrorContext;
 use crate::rootless::IdMapMode;
-use crate::sandbox::cgroup::{CgroupHierarchy, SharedResource, discover};
+use crate::sandbox::cgroup::{CgroupHierarchy, SharedCgroupResource, discover};
 use crate::sandbox::mounts::unshare_mounts;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -53,7 +53,10 @@ pub(crate) fn find_cgroups(
 }
 
 /// Returns the lowest limit that the launcher's cgroup and its visible ancestors set on a resource.
-pub(crate) fn inherited_limit(hierarchies: &[CgroupHierarchy], resource: SharedResource) -> Option<u64> {
+pub(crate) fn inherited_limit(
+    hierarchies: &[CgroupHierarchy],
+    resource: SharedCgroupResource,
+) -> Option<u64> {
     let has_controller = |hierarchy: &&CgroupHierarchy| {
         hierarchy
             .controllers
@@ -95,7 +98,10 @@ mod tests {
             mount: tree.path().to_owned(),
             own_cgroup,
         }];
-        assert_eq!(inherited_limit(&hierarchies, SharedResource::Pids), Some(100));
-        assert_eq!(inherited_limit(&hierarchies, SharedResource::Memory), None);
+        assert_eq!(
+            inherited_limit(&hierarchies, SharedCgroupResource::Pids),
+            Some(100)
+        );
+        assert_eq!(inherited_limit(&hierarchies, SharedCgroupResource::Memory), None);
     }
 }

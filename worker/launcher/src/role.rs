@@ -4,7 +4,7 @@
 //! The launcher starts each role from a sealed in-memory copy of itself, with an empty environment and one
 //! socket, over which it sends the request.
 
-use crate::error::{HostError, HostErrorContext};
+use crate::error::{HostOperationError, HostOperationErrorContext};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::{supervisor, unpack};
@@ -36,16 +36,16 @@ pub(crate) struct HelperProcessSpawner {
 /// A failure to prepare the sealed copy of the launcher binary, or the seccomp filters, for the launcher's helper
 /// processes.
 #[derive(Debug, thiserror::Error)]
-pub enum SpawnerSetupError {
+pub enum HelperProcessSetupError {
     #[error(transparent)]
-    Binary(#[from] HostError),
+    Binary(#[from] HostOperationError),
     #[error(transparent)]
     Filters(#[from] io::Error),
 }
 
 impl HelperProcessSpawner {
     /// Copies the launcher binary into sealed memory and compiles the seccomp filters.
-    pub(crate) fn new() -> Result<HelperProcessSpawner, SpawnerSetupError> {
+    pub(crate) fn new() -> Result<HelperProcessSpawner, HelperProcessSetupError> {
         let filters = |name, calls: &str| sealed_memfd(name, &SeccompFilters::from_list(calls)?.to_bytes());
         let sealed_binary = fs::read("/proc/self/exe").and_then(|bytes| sealed_memfd("bulkhead", &bytes));
         Ok(HelperProcessSpawner {

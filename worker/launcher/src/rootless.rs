@@ -7,7 +7,7 @@
 //! Each task's user namespace is nested in the launcher's. A restarted launcher rejoins the namespace of its
 //! running tasks.
 
-use crate::error::{HostError, HostErrorContext, error_chain};
+use crate::error::{HostOperationError, HostOperationErrorContext, error_chain};
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, subordinate_ranges};
 use crate::sandbox::mounts::unshare_mounts;
 use crate::sandbox::user::find_entry;
@@ -35,7 +35,7 @@ pub(crate) enum IdMapMode {
 #[derive(Debug, thiserror::Error)]
 pub enum RootlessError {
     #[error(transparent)]
-    Host(#[from] HostError),
+    Host(#[from] HostOperationError),
     #[error(transparent)]
     CreateNamespace(#[from] LauncherError),
     #[error(
@@ -47,7 +47,7 @@ pub enum RootlessError {
         "AppArmor denies capabilities in the user namespaces of non-root users: start the launcher as root, give it an \
          AppArmor profile with the rule 'userns,', or run 'sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0'"
     )]
-    AppArmor(#[source] HostError),
+    AppArmor(#[source] HostOperationError),
     #[error(
         "user {name} needs {count} subordinate ids in {file} to run images: start the launcher as root, or \
          add them with 'sudo usermod --add-subuids {free}-{last} --add-subgids {free}-{last} {name}'"
@@ -83,7 +83,7 @@ pub(crate) fn enter(data: &Path, worker_uid: u32) -> Result<IdMapMode, RootlessE
 
 /// Creates a mount namespace and drops the supplementary groups. These are the first system calls that need
 /// capabilities in the new user namespace.
-fn use_capabilities() -> Result<(), HostError> {
+fn use_capabilities() -> Result<(), HostOperationError> {
     unshare_mounts()
         .map_err(io::Error::other)
         .context("could not create a mount namespace")?;
@@ -92,7 +92,7 @@ fn use_capabilities() -> Result<(), HostError> {
 
 /// Adds a hint about AppArmor to `error` where it applies. Ubuntu 24.04 lets a non-root user create a user namespace,
 /// and then AppArmor denies every capability in it.
-fn add_apparmor_hint(error: HostError, setting: &str) -> RootlessError {
+fn add_apparmor_hint(error: HostOperationError, setting: &str) -> RootlessError {
     if setting.trim() == "1" {
         RootlessError::AppArmor(error)
     } else {

@@ -60,7 +60,7 @@ pub(crate) fn ensure_owned_dir(path: &Path, mode: u32) -> io::Result<OwnedFd> {
 
 /// Creates a directory in which only the current user and the user `id` can create entries.
 pub(crate) fn create_shared_dir(path: &Path, id: u32) -> io::Result<OwnedFd> {
-    let group = FsIdGuard::become_group(id);
+    let group = FilesystemUidGuard::become_group(id);
     fs::DirBuilder::new().mode(0o700).create(path)?;
     drop(group);
     let directory = open_directory(CWD, path)?;
@@ -75,17 +75,17 @@ pub(crate) fn create_dir_for_user(path: &Path, staging: &Path, id: u32) -> io::R
         let _ = fs::remove_dir(leftover); // left by an interrupted start, if any
     }
     let parent = create_shared_dir(staging, id)?;
-    let owner = FsIdGuard::become_id(id);
+    let owner = FilesystemUidGuard::become_id(id);
     rustix::fs::mkdirat(&parent, "new", Mode::from_raw_mode(0o700))?;
     let directory = open_directory(&parent, "new")?;
     // Moving a directory requires write permission on it. Without search permission the group gains nothing
     // else.
     fchmod(&directory, Mode::from_raw_mode(0o720))?;
     drop(owner);
-    let group = FsIdGuard::become_group(id);
+    let group = FilesystemUidGuard::become_group(id);
     let moved = fs::rename(staging.join("new"), path);
     drop(group);
-    let owner = FsIdGuard::become_id(id);
+    let owner = FilesystemUidGuard::become_id(id);
     let closed = fchmod(&directory, Mode::from_raw_mode(0o700));
     drop(owner);
     moved?;
@@ -126,24 +126,24 @@ pub(crate) fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
 /// A guard that switches the file system uid and gid until it is dropped, so that new files belong to another
 /// user. It is needed because a launcher in a container may lack permission to call `chown`.
 #[derive(Debug)]
-pub(crate) struct FsIdGuard(());
+pub(crate) struct FilesystemUidGuard(());
 
-impl FsIdGuard {
+impl FilesystemUidGuard {
     /// Creates files as the user and group `id` until dropped.
-    pub(crate) fn become_id(id: u32) -> FsIdGuard {
-        let owner = FsIdGuard::become_group(id);
+    pub(crate) fn become_id(id: u32) -> FilesystemUidGuard {
+        let owner = FilesystemUidGuard::become_group(id);
         nix::unistd::setfsuid(nix::unistd::Uid::from_raw(id));
         owner
     }
 
     /// Creates files as the current user and the group `id` until dropped.
-    pub(crate) fn become_group(id: u32) -> FsIdGuard {
+    pub(crate) fn become_group(id: u32) -> FilesystemUidGuard {
         nix::unistd::setfsgid(nix::unistd::Gid::from_raw(id));
-        FsIdGuard(())
+        FilesystemUidGuard(())
     }
 }
 
-impl Drop for FsIdGuard {
+impl Drop for FilesystemUidGuard {
     fn drop(&mut self) {
         nix::unistd::setfsuid(nix::unistd::geteuid());
         nix::unistd::setfsgid(nix::unistd::getegid());

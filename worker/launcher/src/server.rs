@@ -5,21 +5,21 @@
 //! new supervisor and continues, and replies once the supervisor reports.
 
 use crate::DaemonError;
-use crate::allocatable::Capacity;
-use crate::child_daemon::{ChildDaemon, ChildDaemonKind, RequestOrigin};
+use crate::allocatable::MemoryAndPidCapacity;
+use crate::child_daemon::{ChildDaemon, ChildDaemonKind, RequestReplyAddress};
 use crate::clock;
-use crate::error::HostErrorContext;
+use crate::error::HostOperationErrorContext;
 use crate::error::LauncherErrorContext;
 use crate::id_range::{IMAGE_RANGE, IdRange, IdRangeAllocator};
 use crate::jobs::{JobQueue, JobRequest, StorageJobTarget};
 use crate::role::HelperProcessSpawner;
-use crate::sandbox::cgroup::{CgroupSet, SharedResource};
+use crate::sandbox::cgroup::{CgroupSet, SharedCgroupResource};
 use crate::spec;
 use crate::storage::layers::LayerStore;
 use crate::storage::volumes::{self, VolumeStore};
 use crate::supervisor::protocol::{SupervisorMessage, SupervisorStartMessage};
 use crate::tasks::{ProcessId, TaskRecord, TaskStore};
-use crate::unpack::{JobResult, LayerJob};
+use crate::unpack::{ImageLayerJob, JobResult};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
     DiffId, ExecSpec, ExitCause, ExitRecord, HostInfo, LIST_PAGE_SIZE, LauncherError, LauncherErrorCode,
@@ -56,8 +56,8 @@ mod starts;
 mod supervised;
 mod work;
 
-pub(crate) use handover::HandoverDeadlines;
-use pauses::{TaskPauseDuration, VolumePause};
+pub(crate) use handover::ProxyUpgradeDeadlines;
+use pauses::{TaskPauseDuration, VolumeWritePause};
 use shutdown::LauncherPhase;
 use starts::PendingTaskStart;
 
@@ -71,15 +71,15 @@ pub(crate) struct TrackedTask {
     state: TaskState,
     control: Option<SeqpacketConnection>,
     /// The requests that wait for the supervisor's responses, in order. The first is the start request.
-    requesters: VecDeque<RequestOrigin>,
+    requesters: VecDeque<RequestReplyAddress>,
     /// The launcher's replies that are held back until the task is fully removed. A non-empty list means that
     /// the removal is in progress.
-    replies_after_removal: Vec<(RequestOrigin, Result<LauncherReply, LauncherError>)>,
+    replies_after_removal: Vec<(RequestReplyAddress, Result<LauncherReply, LauncherError>)>,
     /// Whether the launcher has sent SIGTERM to the supervisor.
     sigterm_sent: bool,
     paused: TaskPauseDuration,
     /// The resource that the node had run out of, if the launcher has killed the task for that reason.
-    killed_for: Option<SharedResource>,
+    killed_for: Option<SharedCgroupResource>,
 }
 
 impl TrackedTask {
@@ -130,10 +130,10 @@ pub(crate) struct LauncherServer {
     /// launcher's cgroups.
     pub(crate) supervisor_cgroups: Vec<PathBuf>,
     /// The memory and the pids that all tasks share.
-    pub(crate) allocatable: Capacity,
+    pub(crate) allocatable: MemoryAndPidCapacity,
     /// The time at which the launcher next measures how much memory and how many pids the tasks use.
     pub(crate) pressure_check_at: Duration,
-    pub(crate) usage_errors: pressure::UsageErrorLog,
+    pub(crate) usage_errors: pressure::CgroupReadErrorLogger,
     /// The allocator of host uid ranges for tasks. `None` in rootless mode, where all tasks share the uid
     /// range that owns the image files.
     pub(crate) ids: Option<IdRangeAllocator>,
@@ -143,10 +143,10 @@ pub(crate) struct LauncherServer {
     pub(crate) jobs: JobQueue,
     pub(crate) pending_starts: Vec<PendingTaskStart>,
     /// The copies in progress during which no task may write to a volume.
-    pub(crate) pauses: Vec<VolumePause>,
+    pub(crate) pauses: Vec<VolumeWritePause>,
     /// The worker and the proxies, in the order of [`ChildDaemonKind::ALL`].
     pub(crate) children: [ChildDaemon; 3],
-    pub(crate) handover: HandoverDeadlines,
+    pub(crate) handover: ProxyUpgradeDeadlines,
     /// Whether the worker has reported the host's shutdown to the managers.
     pub(crate) shutdown_reported: bool,
 }
@@ -224,7 +224,7 @@ impl LauncherServer {
             self.jobs.deadline(),
             start_or_stop,
             self.handover.earliest(),
-            self.pauses.iter().filter_map(VolumePause::next_check).min(),
+            self.pauses.iter().filter_map(VolumeWritePause::next_check).min(),
         ];
         let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
         let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
@@ -263,7 +263,7 @@ impl LauncherServer {
 
     fn handle(
         &mut self,
-        requester: RequestOrigin,
+        requester: RequestReplyAddress,
         request: Request,
         descriptors: Vec<OwnedFd>,
     ) -> HandlerResult {
@@ -363,7 +363,7 @@ impl LauncherServer {
 
     fn send_reply(
         &mut self,
-        requester: RequestOrigin,
+        requester: RequestReplyAddress,
         result: Result<LauncherReply, LauncherError>,
         descriptors: Vec<OwnedFd>,
     ) {

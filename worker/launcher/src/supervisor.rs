@@ -11,7 +11,7 @@ mod watch;
 
 use crate::descriptors::next_descriptor;
 use crate::error::LauncherErrorContext;
-use crate::safe_fs::FsIdGuard;
+use crate::safe_fs::FilesystemUidGuard;
 use crate::sandbox::cgroup::{CgroupSet, CgroupThawHandle, counter, move_process};
 use crate::sandbox::confine::run_task;
 use crate::sandbox::disk::EncryptedDisk;
@@ -25,7 +25,7 @@ use crate::tasks::socket_path;
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, listen};
 use bulkhead_launcher_protocol::log_file::LogWriter;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
-use diagnosis::OutputTail;
+use diagnosis::TaskOutputTail;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use protocol::{SupervisorMessage, SupervisorStartMessage};
@@ -63,7 +63,7 @@ struct TaskSupervisor {
     /// The read ends of the task's stdout and stderr. Each is `None` after EOF.
     streams: [Option<PipeReader>; 2],
     log: LogWriter,
-    output_tail: OutputTail,
+    output_tail: TaskOutputTail,
     /// Whether the task has its own memory limit. If not, the limit in `spec` is the node's allocatable
     /// memory.
     has_memory_limit: bool,
@@ -170,7 +170,7 @@ fn start(
     let mut stage = StagedMounts::build(&mounts, state, mapping, &disks, values)?;
     drop(disks);
 
-    let owner = FsIdGuard::become_id(record.range.base()); // so that the task can reopen its streams through /dev/stdout
+    let owner = FilesystemUidGuard::become_id(record.range.base()); // so that the task can reopen its streams through /dev/stdout
     let (output, output_end) = io::pipe().step("create the standard streams")?;
     let (error, error_end) = io::pipe().step("create the standard streams")?;
     drop(owner);
@@ -208,7 +208,7 @@ fn start(
         process,
         streams: [Some(output), Some(error)],
         log,
-        output_tail: OutputTail::default(),
+        output_tail: TaskOutputTail::default(),
         has_memory_limit: record.requested_limits.memory_bytes > 0,
         directory,
         listener,

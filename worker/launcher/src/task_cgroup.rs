@@ -5,7 +5,7 @@
 
 use crate::DaemonError;
 use crate::child_daemon::detached_proxy;
-use crate::error::HostErrorContext;
+use crate::error::HostOperationErrorContext;
 use crate::own_cgroups::{OWN_CGROUPS, find_cgroups};
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::prepare_leaves;

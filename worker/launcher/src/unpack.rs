@@ -21,7 +21,7 @@ use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
     DISK_FULL, LauncherError, LauncherErrorCode, UnpackLayerRequest, is_disk_full,
 };
-use bulkhead_layer::{ArchiveDigestMode, LayerError, LayerLimits, LayerReader};
+use bulkhead_layer::{DigestComputationMode, LayerError, LayerLimits, LayerReader};
 use rustix::fs::{CWD, Mode};
 use rustix::io::Errno;
 use rustix::process::{Resource, Signal};
@@ -45,7 +45,7 @@ const MAX_MEMORY_BYTES: u64 = 1 << 30;
 
 /// An operation on a layer's directory, performed by a confined helper process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LayerJob {
+pub enum ImageLayerJob {
     /// Extracts an archive into the directory.
     Unpack(UnpackLayerRequest),
     /// Computes the directory's tree digest.
@@ -56,7 +56,7 @@ pub enum LayerJob {
 
 /// The result of successfully unpacking, verifying or removing a layer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LayerJobSummary {
+pub struct ImageLayerJobResult {
     /// The tree digest; empty after a removal.
     pub tree_digest: String,
     /// The number of entries that were written.
@@ -68,13 +68,13 @@ pub struct LayerJobSummary {
 }
 
 /// The result of unpacking, verifying or removing a layer: a summary or an error.
-pub type JobResult = Result<LayerJobSummary, LauncherError>;
+pub type JobResult = Result<ImageLayerJobResult, LauncherError>;
 
 /// Receives and runs one job. The attached descriptors are the layer's directory, the seccomp filters and,
 /// for unpacking, the blob.
 pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    match channel.wait::<LayerJob>()? {
+    match channel.wait::<ImageLayerJob>()? {
         Some((job, descriptors)) => run_isolated(&channel, &job, descriptors)
             .or_else(|error| channel.send(&JobResult::Err(error), &[])),
         None => Ok(()),
@@ -85,7 +85,7 @@ pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
 /// waits for it to exit.
 fn run_isolated(
     channel: &SeqpacketConnection,
-    job: &LayerJob,
+    job: &ImageLayerJob,
     descriptors: Vec<OwnedFd>,
 ) -> Result<(), LauncherError> {
     let mut descriptors = descriptors.into_iter();
@@ -130,9 +130,9 @@ pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&LayerLimits>) ->
     filters.load().step("load the seccomp filters")
 }
 
-fn run_job(job: &LayerJob, blob: Option<File>, limits: &LayerLimits) -> JobResult {
+fn run_job(job: &ImageLayerJob, blob: Option<File>, limits: &LayerLimits) -> JobResult {
     let open = |name| open_directory(CWD, name);
-    if *job == LayerJob::Remove {
+    if *job == ImageLayerJob::Remove {
         for name in ["root", "mask"] {
             match open(name) {
                 Err(Errno::NOENT) => {} // a volume has no mask
@@ -142,12 +142,12 @@ fn run_job(job: &LayerJob, blob: Option<File>, limits: &LayerLimits) -> JobResul
                 }
             }
         }
-        return Ok(LayerJobSummary::default());
+        return Ok(ImageLayerJobResult::default());
     }
     let root = open("root").step("open the layer")?;
     let mask = open("mask").step("open the layer")?;
-    let mut totals = LayerJobSummary::default();
-    if let LayerJob::Unpack(request) = job {
+    let mut totals = ImageLayerJobResult::default();
+    if let ImageLayerJob::Unpack(request) = job {
         let blob =
             blob.ok_or_else(|| LauncherError::invalid("the unpack request has no layer blob attached"))?;
         let unpacked = unpack(blob, request, [root.as_fd(), mask.as_fd()], limits);
@@ -178,7 +178,7 @@ fn unpack(
         }
         _ => LauncherError::new(LauncherErrorCode::HostileLayer, error.to_string()),
     };
-    let layer = LayerReader::open(blob, request.compression, ArchiveDigestMode::Sha256, limits)
+    let layer = LayerReader::open(blob, request.compression, DigestComputationMode::Sha256, limits)
         .map_err(convert_error)?;
     let summary = extract::extract(layer, root, mask).map_err(convert_error)?;
     let found = summary.digest.unwrap_or_default();
@@ -186,7 +186,7 @@ fn unpack(
         let message = format!("the layer's digest is sha256:{found}, but the image expects {diff_id}");
         return Err(LauncherError::new(LauncherErrorCode::DigestMismatch, message));
     }
-    Ok(LayerJobSummary {
+    Ok(ImageLayerJobResult {
         tree_digest: String::new(), // computed later from the files on disk
         entries: summary.entries,
         bytes: summary.bytes,

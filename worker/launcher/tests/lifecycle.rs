@@ -15,15 +15,15 @@ use support::{LayerArchiveBuilder, TestLauncher, is_root};
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The main process of `bulkhead-tasks.service`, in a new cgroup of the hierarchy that has the `pids` controller.
-struct TasksSystemdUnit {
+struct SimulatedSystemdUnit {
     directory: tempfile::TempDir,
     cgroup: PathBuf,
     process: Child,
 }
 
-impl TasksSystemdUnit {
-    /// Starts the unit. Its data directory is a symlink that [`TasksSystemdUnit::start_node`] creates.
-    fn start() -> TasksSystemdUnit {
+impl SimulatedSystemdUnit {
+    /// Starts the unit. Its data directory is a symlink that [`SimulatedSystemdUnit::start_node`] creates.
+    fn start() -> SimulatedSystemdUnit {
         let directory = tempfile::tempdir().unwrap();
         let v1 = Path::new("/sys/fs/cgroup/pids");
         let root = if v1.exists() {
@@ -48,7 +48,7 @@ impl TasksSystemdUnit {
             .env("NOTIFY_SOCKET", notify_path)
             .spawn()
             .unwrap();
-        let unit = TasksSystemdUnit {
+        let unit = SimulatedSystemdUnit {
             directory,
             cgroup,
             process,
@@ -80,7 +80,7 @@ impl TasksSystemdUnit {
     }
 }
 
-impl Drop for TasksSystemdUnit {
+impl Drop for SimulatedSystemdUnit {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -139,7 +139,7 @@ fn task_and_supervisor_run_outside_the_cgroup_of_the_launcher() {
     if !is_root() {
         return;
     }
-    let mut unit = TasksSystemdUnit::start();
+    let mut unit = SimulatedSystemdUnit::start();
     let mut node = unit.start_node();
     let spec = node.spec("separate", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
     let task = node.start_task(&spec).unwrap();
@@ -200,7 +200,7 @@ fn stopping_the_systemd_unit_for_tasks_waits_for_each_task_up_to_its_grace_perio
     if !is_root() {
         return;
     }
-    let mut unit = TasksSystemdUnit::start();
+    let mut unit = SimulatedSystemdUnit::start();
     let mut node = unit.start_node();
     let server = start_server(&mut node, "server");
     let spec = node.spec("stubborn", vec![LayerArchiveBuilder::scratch()], &["ignore-term"]);

@@ -4,7 +4,7 @@
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::egress::SERVICE_NETWORK as TASKS_AND_SERVICES;
-use bulkhead_proto::slot::SlotKey;
+use bulkhead_proto::slot::ReplicaSlotKey;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -21,12 +21,12 @@ const RANGE_SIZE: u32 = (1 << 19) - 8;
 /// Returns a task's virtual IP address, which is the address of its slot (replica position). The services
 /// that the task connects to see it as the source address.
 pub fn of_task(task: TaskId) -> Ipv4Addr {
-    of_slot(SlotKey::of_task(task))
+    of_slot(ReplicaSlotKey::of_task(task))
 }
 
 /// Returns the virtual IP address of a slot (replica position). Slots of different services may have the same
 /// address.
-pub(crate) fn of_slot(key: SlotKey) -> Ipv4Addr {
+pub(crate) fn of_slot(key: ReplicaSlotKey) -> Ipv4Addr {
     Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + key.0 % RANGE_SIZE)
 }
 

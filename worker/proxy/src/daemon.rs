@@ -8,7 +8,7 @@ mod mesh_loop;
 
 use crate::budget::ProxyBudget;
 use crate::forward_proxy::ForwardProxy;
-use crate::handover::{self, HandoverError};
+use crate::handover::{self, ProxyHandoverError};
 use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
 use crate::ipc::PortErrors;
 use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
@@ -55,7 +55,7 @@ pub enum ProxyError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Handover(#[from] HandoverError),
+    Handover(#[from] ProxyHandoverError),
 }
 
 /// Runs until the launcher closes its socket, a new proxy has taken over, or the node has joined another

@@ -41,7 +41,7 @@ const MAX_INHERITED_SOCKETS: usize = 4 << 16;
 
 /// The proxy's listening sockets on the host, and the connections that it accepted from any listener.
 #[derive(Default)]
-pub(crate) struct HostListeners {
+pub(crate) struct HostListeningSockets {
     /// The listening sockets inherited from the replaced proxy that are not in use yet, by address and by whether they
     /// are UDP sockets.
     inherited: Mutex<BTreeMap<(SocketAddr, bool), OwnedFd>>,
@@ -54,7 +54,7 @@ pub(crate) struct HostListeners {
 /// A shared handle that keeps a listening socket open, so that it can be handed to a new proxy during an upgrade.
 pub(crate) type ListenerHandle = Arc<OwnedFd>;
 
-impl HostListeners {
+impl HostListeningSockets {
     /// Returns the inherited TCP listener for `address`, or binds a new one.
     pub(crate) fn bind_tcp(&self, address: SocketAddr) -> io::Result<(TcpListener, ListenerHandle)> {
         let (socket, registration) = self.claim_or_bind(address, SocketType::STREAM)?;
@@ -142,7 +142,7 @@ impl HostListeners {
 
 /// A failure to connect to the other proxy process during a proxy upgrade.
 #[derive(Debug, thiserror::Error)]
-pub enum HandoverError {
+pub enum ProxyHandoverError {
     #[error(transparent)]
     Launcher(#[from] RuntimeError),
     #[error(transparent)]
@@ -156,9 +156,9 @@ pub enum HandoverError {
 /// `certified` completes when this proxy has the certificates of the node's tasks.
 pub(crate) async fn take_over(
     runtime: &LauncherClient,
-    listeners: &HostListeners,
+    listeners: &HostListeningSockets,
     certified: impl Future<Output = ()>,
-) -> Result<(), HandoverError> {
+) -> Result<(), ProxyHandoverError> {
     let Some(predecessor) = runtime.handover_socket(Request::Predecessor).await? else {
         return Ok(());
     };
@@ -178,7 +178,7 @@ pub(crate) async fn take_over(
 /// Waits until a new proxy requests this proxy's sockets, and returns the connection to it.
 pub(crate) async fn wait_for_successor(
     runtime: &LauncherClient,
-) -> Result<AsyncFd<SeqpacketConnection>, HandoverError> {
+) -> Result<AsyncFd<SeqpacketConnection>, ProxyHandoverError> {
     loop {
         let successor = runtime.handover_socket(Request::Successor).await?;
         let successor = register(successor.ok_or(RuntimeError::UnexpectedResponse)?)?;

@@ -5,8 +5,8 @@
 //! the connection, the proxy sends the same SYN again, and the listener responds. To refuse it, the proxy sends a reset.
 
 use crate::address;
-use crate::handover::HostListeners;
-use crate::inbound::connect::StreamEndpoint as _;
+use crate::handover::HostListeningSockets;
+use crate::inbound::connect::ProxiedStreamEndpoint as _;
 use crate::mesh::pause_after_accept_error;
 use crate::raw_socket::{RawSockets, Transport};
 use bulkhead_platform::sync::lock;
@@ -31,14 +31,14 @@ const ACK: u8 = 0x10;
 
 /// A client that waits while the proxy connects to its destination.
 #[derive(Debug)]
-pub(crate) enum PendingClient {
+pub(crate) enum WaitingClientConnection {
     /// The client waits for the response to its SYN.
-    Held(Syn, Arc<Handshakes>),
+    Held(TcpSynSegment, Arc<PendingTcpHandshakes>),
     /// The client's TCP handshake is already complete, as on a published port.
     Accepted(TcpStream),
 }
 
-impl PendingClient {
+impl WaitingClientConnection {
     /// Completes the client's TCP handshake. Returns `None` if the client has given up.
     pub(crate) async fn accept(self) -> Option<TcpStream> {
         let stream = match self {
@@ -68,14 +68,14 @@ type Addresses = (SocketAddr, SocketAddr);
 
 /// The segment that opens a TCP connection (RFC 9293, section 3.1).
 #[derive(Debug)]
-pub(crate) struct Syn {
+pub(crate) struct TcpSynSegment {
     addresses: Addresses,
     sequence_number: u32,
     /// The TCP header with its options. Data of TCP Fast Open is dropped, and the client sends it again.
     header: Vec<u8>,
 }
 
-impl Syn {
+impl TcpSynSegment {
     fn parse(from: IpAddr, to: IpAddr, segment: &[u8]) -> Option<Self> {
         let fixed = segment.first_chunk::<MIN_HEADER_BYTES>()?;
         let port_at = |offset: usize| u16::from_be_bytes([fixed[offset], fixed[offset + 1]]);
@@ -102,15 +102,15 @@ impl Syn {
 
 /// The TCP handshakes that the proxy is completing for one task's outbound connections.
 #[derive(Debug)]
-pub(crate) struct Handshakes {
+pub(crate) struct PendingTcpHandshakes {
     raw: Arc<RawSockets>,
     /// The connections whose SYN the proxy has passed to the listener, and that the listener has not accepted
     /// yet.
     expected: Mutex<BTreeMap<Addresses, oneshot::Sender<TcpStream>>>,
 }
 
-impl Handshakes {
-    async fn complete(&self, syn: &Syn) -> Option<TcpStream> {
+impl PendingTcpHandshakes {
+    async fn complete(&self, syn: &TcpSynSegment) -> Option<TcpStream> {
         let (sender, receiver) = oneshot::channel();
         lock(&self.expected).insert(syn.addresses, sender);
         let (from, to) = syn.addresses;
@@ -139,12 +139,12 @@ impl Handshakes {
 /// Calls `route` for each connection that a task opens, with the connection's destination. Returns only if a raw
 /// socket fails. When a new proxy process replaces this one, the open connections continue.
 pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
-    listeners: &HostListeners,
+    listeners: &HostListeningSockets,
     listener: TcpListener,
     raw: Arc<RawSockets>,
-    route: impl Fn(PendingClient, SocketAddrV4) -> F,
+    route: impl Fn(WaitingClientConnection, SocketAddrV4) -> F,
 ) -> io::Result<()> {
-    let handshakes = Arc::new(Handshakes {
+    let handshakes = Arc::new(PendingTcpHandshakes {
         raw,
         expected: Mutex::default(),
     });
@@ -158,7 +158,7 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
                 accepted = listener.accept() => match accepted {
                     Ok((stream, from)) => {
                         let Some((stream, to)) = handshakes.deliver(stream, from) else { continue };
-                        (PendingClient::Accepted(stream), to, None)
+                        (WaitingClientConnection::Accepted(stream), to, None)
                     }
                     Err(error) => {
                         pause_after_accept_error("a connection from a task", &error).await;
@@ -167,9 +167,9 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
                 },
                 received = handshakes.raw.receive_syn() => match received {
                     Ok((from, to, segment)) => {
-                        let Some(syn) = Syn::parse(from, to, &segment) else { continue };
+                        let Some(syn) = TcpSynSegment::parse(from, to, &segment) else { continue };
                         let (to, syn_id) = (syn.addresses.1, (syn.addresses, syn.sequence_number));
-                        (PendingClient::Held(syn, handshakes.clone()), to, Some(syn_id))
+                        (WaitingClientConnection::Held(syn, handshakes.clone()), to, Some(syn_id))
                     }
                     Err(error) => return error,
                 },
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn delayed_tcp_syn_keeps_its_options_but_drops_its_payload() {
-        let syn = Syn::parse(CLIENT.into(), SERVICE.into(), &SEGMENT).expect("a SYN");
+        let syn = TcpSynSegment::parse(CLIENT.into(), SERVICE.into(), &SEGMENT).expect("a SYN");
         assert_eq!(syn.addresses, ((CLIENT, 40_000).into(), (SERVICE, 80).into()));
         assert_eq!(syn.header, SEGMENT[..24]);
     }
@@ -220,13 +220,13 @@ mod tests {
     #[test]
     fn truncated_tcp_syn_is_ignored() {
         for length in 0..24 {
-            assert!(Syn::parse(CLIENT.into(), SERVICE.into(), &SEGMENT[..length]).is_none());
+            assert!(TcpSynSegment::parse(CLIENT.into(), SERVICE.into(), &SEGMENT[..length]).is_none());
         }
     }
 
     #[test]
     fn tcp_reset_acknowledges_the_syn_even_if_the_sequence_number_wraps() {
-        let syn = Syn::parse(CLIENT.into(), SERVICE.into(), &SEGMENT).expect("a SYN");
+        let syn = TcpSynSegment::parse(CLIENT.into(), SERVICE.into(), &SEGMENT).expect("a SYN");
         let expected = [
             0, 80, 0x9c, 0x40, 0, 0, 0, 0, 0, 0, 0, 0, 0x50, 0x14, 0, 0, 0, 0, 0, 0,
         ];

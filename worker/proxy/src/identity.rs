@@ -3,7 +3,7 @@
 //! most of the lifetime is left when the managers become unreachable.
 
 use crate::ipc::WorkerClient;
-use crate::peer_trust::{MeshCertificate, PeerTrust};
+use crate::peer_trust::{MeshCertificate, TrustedMeshPeers};
 use bulkhead_identity::x509::workload::{
     SpiffeCredentials, SpiffeIdPath, TaskCertResolver, TrustedWorkloadIssuers, WorkloadIdentity,
     WorkloadIdentityError,
@@ -45,14 +45,14 @@ type RequestLock = Arc<tokio::sync::Mutex<()>>;
 pub(crate) type SourceTask = Option<TaskId>;
 
 #[derive(Debug, Clone)]
-struct CachedSvid {
+struct CachedTaskCertificate {
     svid: Arc<SpiffeCredentials>,
     renew_at: Instant,
 }
 
 #[derive(Debug, Default)]
 struct TaskCertificateCache {
-    svids: BTreeMap<SourceTask, CachedSvid>,
+    svids: BTreeMap<SourceTask, CachedTaskCertificate>,
     /// The tasks that the worker may restart without a manager. They keep their certificates after they exit.
     restartable: BTreeSet<SourceTask>,
 }
@@ -65,7 +65,7 @@ pub(crate) struct WorkloadIdentityStore {
     /// The certificates that are presented to other nodes.
     pub(crate) tasks: TaskCertResolver,
     /// Decides which certificates of other nodes are valid.
-    pub(crate) peers: watch::Sender<PeerTrust>,
+    pub(crate) peers: watch::Sender<TrustedMeshPeers>,
     worker: WorkerClient,
     proxy_requests: RequestLock,
     /// Serializes certificate requests for the Workload API. It is a separate lock, so that they cannot delay the
@@ -166,7 +166,7 @@ impl WorkloadIdentityStore {
             let callers = part.iter().map(|(caller, _)| *caller);
             let issued = callers.zip(issued).filter_map(|(caller, svid)| {
                 let svid = Arc::new(svid?);
-                Some((caller, CachedSvid { svid, renew_at }))
+                Some((caller, CachedTaskCertificate { svid, renew_at }))
             });
             lock(&self.inner).svids.extend(issued);
             self.tasks

@@ -7,14 +7,14 @@
 use crate::balancer::{Backend, LoadBalancer};
 use crate::budget;
 use crate::handover::ListenerHandle;
-use crate::handshake::PendingClient;
+use crate::handshake::WaitingClientConnection;
 use crate::host_socket::bind_addresses;
 use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
 use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table;
 use crate::tunnel::ConnectionOrigin;
-use crate::udp::{FlowTable, SharedSocketClient, read_datagram};
+use crate::udp::{FlowTable, SharedUdpSocketClient, read_datagram};
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
@@ -232,7 +232,12 @@ async fn serve(
         permit.clone().run_until_closed(async move {
             let from = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
             let _ = mesh
-                .proxy_tcp(PendingClient::Accepted(client), from, &balancer, &permit)
+                .proxy_tcp(
+                    WaitingClientConnection::Accepted(client),
+                    from,
+                    &balancer,
+                    &permit,
+                )
                 .await; // on failure the client's connection was reset
         })
     };
@@ -271,7 +276,7 @@ async fn serve_udp_port(
                 };
                 let origin = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
                 mesh.proxy_udp(
-                    SharedSocketClient {
+                    SharedUdpSocketClient {
                         incoming: received_datagrams,
                         reply: send_reply,
                     },

@@ -12,11 +12,11 @@ mod tunnel_pool;
 
 use crate::balancer::LoadBalancer;
 use crate::forward_proxy::ForwardProxy;
-use crate::handover::HostListeners;
+use crate::handover::HostListeningSockets;
 use crate::identity::WorkloadIdentityStore;
 use crate::ingress::BindAddress;
 use crate::ipc::WorkerClient;
-use crate::routing_table::{RoutingTable, TargetReplicas, VirtualAddressTarget};
+use crate::routing_table::{DestinationReplicas, RoutingTable, VirtualIpDestination};
 use crate::stats::TrafficCounters;
 use crate::tunnel::InboundTunnels;
 use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
@@ -48,7 +48,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The shared state of one node's service mesh.
 pub(crate) struct ServiceMesh {
     pub(crate) runtime: LauncherClient,
-    pub(crate) listeners: HostListeners,
+    pub(crate) listeners: HostListeningSockets,
     /// The budget that all connections share.
     pub(crate) limiter: ConnectionLimiter,
     pub(crate) sockets: SocketPool,
@@ -79,7 +79,7 @@ impl ServiceMesh {
     ) -> Arc<Self> {
         Arc::new(Self {
             runtime,
-            listeners: HostListeners::default(),
+            listeners: HostListeningSockets::default(),
             limiter,
             sockets: SocketPool::default(),
             identities: Arc::new(WorkloadIdentityStore::new(cluster, worker.clone())),
@@ -133,8 +133,8 @@ impl ServiceMesh {
 
     /// Returns the load balancer for a destination. For a service address, the balancer chooses among all
     /// replicas. For a slot's address, the slot's task is its only backend.
-    pub(crate) fn balancer(&self, target: &VirtualAddressTarget<'_>) -> Arc<Mutex<LoadBalancer>> {
-        let TargetReplicas::Slot(backend) = target.replicas else {
+    pub(crate) fn balancer(&self, target: &VirtualIpDestination<'_>) -> Arc<Mutex<LoadBalancer>> {
+        let DestinationReplicas::Slot(backend) = target.replicas else {
             return self.service_balancer(target.service);
         };
         let mut balancer = LoadBalancer::default();

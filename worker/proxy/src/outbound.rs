@@ -12,7 +12,7 @@ mod workload_api;
 use crate::address::{self, DNS_SERVER};
 use crate::balancer::LoadBalancer;
 use crate::budget;
-use crate::handshake::{self, PendingClient};
+use crate::handshake::{self, WaitingClientConnection};
 use crate::inbound::authorize::wait_for_table;
 use crate::inbound::connect::{self, ExternalClient};
 use crate::mesh::ServiceMesh;
@@ -20,13 +20,13 @@ use crate::raw_socket::RawSockets;
 use crate::routing_table::{RoutingTable, TaskRoutes};
 use crate::stats::{ConnectError, ServiceGraphEdge};
 use crate::tunnel::ConnectionOrigin;
-use crate::udp::{self, FlowTable, SharedSocketClient};
+use crate::udp::{self, FlowTable, SharedUdpSocketClient};
 use bulkhead_launcher_client::register;
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
-use cluster_host::{ClusterHosts, EgressRoute, dns_servers};
+use cluster_host::{ClusterHostEgressRules, EgressRoute, dns_servers};
 use egress::{EgressResolver, EgressTarget};
 use name_server::DnsLimits;
 use rustix::net::AddressFamily;
@@ -94,7 +94,7 @@ impl LocalTask {
     }
 
     /// Counts a connection that the task opens against the task's share of the budget, and serves or refuses it.
-    async fn admit(self: Arc<Self>, client: PendingClient, to: SocketAddrV4) {
+    async fn admit(self: Arc<Self>, client: WaitingClientConnection, to: SocketAddrV4) {
         // Each kind has its own share, so that a task with many connections can still resolve names.
         let traffic = if to == DNS { "DNS" } else { "connections" };
         let account = budget::task_client(self.id, traffic);
@@ -108,7 +108,7 @@ impl LocalTask {
     /// Routes one connection that the task opens.
     async fn connect(
         self: Arc<Self>,
-        client: PendingClient,
+        client: WaitingClientConnection,
         to: SocketAddrV4,
         permit: &Arc<ConnectionPermit>,
     ) {
@@ -142,7 +142,7 @@ impl LocalTask {
         }
     }
 
-    async fn serve_discovery_api(self: &Arc<Self>, client: PendingClient, to: SocketAddrV4) {
+    async fn serve_discovery_api(self: &Arc<Self>, client: WaitingClientConnection, to: SocketAddrV4) {
         let task = self.id;
         let Ok(permit) = self.discovery_permits.clone().try_acquire_owned() else {
             tracing::info!(task.id = %task, "task has too many connections to the discovery API");
@@ -159,7 +159,7 @@ impl LocalTask {
 
     async fn proxy_egress(
         &self,
-        client: PendingClient,
+        client: WaitingClientConnection,
         target: EgressTarget,
         edge: &ServiceGraphEdge,
         permit: &Arc<ConnectionPermit>,
@@ -214,7 +214,7 @@ impl LocalTask {
         host: &str,
         port: HostPort,
     ) -> Result<Route, ConnectError> {
-        let cluster = ClusterHosts {
+        let cluster = ClusterHostEgressRules {
             table,
             service: &routes.service,
             open_ports: lock(&self.mesh.published)
@@ -277,7 +277,7 @@ impl LocalTask {
                 Some(DNS) => self.serve_dns_datagram(&datagram, has_v6, &mut dns_queries, send_reply),
                 Some(target) => flows.dispatch((from, to), datagram, client, |received_datagrams| {
                     self.clone().route_flow(
-                        SharedSocketClient {
+                        SharedUdpSocketClient {
                             incoming: received_datagrams,
                             reply: send_reply,
                         },

@@ -42,14 +42,14 @@ pub(crate) struct MeshCertificate {
 
 /// The issuers and the identities that this node trusts.
 #[derive(Debug, Default)]
-pub(crate) struct PeerTrust {
+pub(crate) struct TrustedMeshPeers {
     /// The issuers, newest last.
     issuers: Vec<Issuer>,
     /// `None` until the worker has sent the list. No peer is trusted before then.
     identities: Option<ValidIdentities>,
 }
 
-impl PeerTrust {
+impl TrustedMeshPeers {
     /// Trusts the last of the issuers that a manager has listed. The grace period of all others starts, unless it
     /// has started already.
     pub(crate) fn set_issuers(
@@ -184,7 +184,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn accepts(trust: &PeerTrust, epoch: u32, task: u8, now: Instant) -> bool {
+    fn accepts(trust: &TrustedMeshPeers, epoch: u32, task: u8, now: Instant) -> bool {
         let key = PrivateKey::generate().expect("a key");
         trust
             .verify(&certificate(epoch, task, &key.public()), now)
@@ -193,7 +193,7 @@ pub(crate) mod tests {
 
     #[test]
     fn task_certificate_is_accepted_only_if_the_task_is_not_revoked() {
-        let (mut trust, now) = (PeerTrust::default(), Instant::now());
+        let (mut trust, now) = (TrustedMeshPeers::default(), Instant::now());
         trust
             .set_issuers(&[issuer(1).der().to_vec()], now)
             .expect("valid");
@@ -209,7 +209,7 @@ pub(crate) mod tests {
 
     #[test]
     fn replaced_issuer_is_rejected_after_its_grace_period_even_if_managers_still_list_it() {
-        let (mut trust, start) = (PeerTrust::default(), Instant::now());
+        let (mut trust, start) = (TrustedMeshPeers::default(), Instant::now());
         let both = [1, 2].map(|epoch| issuer(epoch).der().to_vec());
         trust.set_identities(&list(1, &[1]));
         trust.set_issuers(&both, start).expect("valid");

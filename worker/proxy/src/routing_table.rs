@@ -11,7 +11,7 @@ use bulkhead_proto::egress::{EgressDestination, EgressHost};
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::port::HostPort;
-use bulkhead_proto::slot::SlotKey;
+use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::wire::{
     HostPortGrant, PortCertificate, ProxyConfig, ProxyTask, PublishMode, ServiceAliases, ServiceEndpoints,
     ServiceSpec, SlotNames, TaskEndpoint, Upstream, UpstreamServices,
@@ -109,7 +109,7 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
             stack: stack.clone(),
             slots: slots
                 .iter()
-                .map(|slot| (address::of_slot(SlotKey(slot.key)), slot.clone()))
+                .map(|slot| (address::of_slot(ReplicaSlotKey(slot.key)), slot.clone()))
                 .collect(),
             aliases: aliases
                 .iter()
@@ -369,15 +369,15 @@ fn names_of(upstream: &Upstream) -> impl Iterator<Item = &str> {
 
 /// The destination that a virtual address stands for.
 #[derive(Debug, PartialEq)]
-pub(crate) struct VirtualAddressTarget<'a> {
+pub(crate) struct VirtualIpDestination<'a> {
     /// The destination service.
     pub(crate) service: &'a str,
-    pub(crate) replicas: TargetReplicas,
+    pub(crate) replicas: DestinationReplicas,
 }
 
 /// The replicas of a service that receive the connections to a virtual IP address.
 #[derive(Debug, PartialEq)]
-pub(crate) enum TargetReplicas {
+pub(crate) enum DestinationReplicas {
     All,
     /// A single slot (replica position), with its task if it has one.
     Slot(Option<Backend>),
@@ -501,20 +501,20 @@ impl RoutingTable {
         &self,
         source: TaskId,
         to: SocketAddrV4,
-    ) -> Option<VirtualAddressTarget<'_>> {
+    ) -> Option<VirtualIpDestination<'_>> {
         let routes = self.local_tasks.get(&source)?;
         let on_port = |upstream: &&Upstream| upstream.port == 0 || upstream.port == u32::from(to.port());
         let targets = routes.upstreams.iter().filter(on_port).filter_map(|upstream| {
             let peer = routes.allowed_upstream(upstream, &self.services)?;
             let replicas = if names_of(upstream).any(|name| routes.names[name] == *to.ip()) {
-                TargetReplicas::All
+                DestinationReplicas::All
             } else if peer.slots.contains_key(to.ip()) {
-                TargetReplicas::Slot(peer.task_at(*to.ip()).map(|(task, at)| self.backend(task, at)))
+                DestinationReplicas::Slot(peer.task_at(*to.ip()).map(|(task, at)| self.backend(task, at)))
             } else {
                 return None;
             };
             let service = &upstream.service;
-            Some(VirtualAddressTarget { service, replicas })
+            Some(VirtualIpDestination { service, replicas })
         });
         // The addresses of two slots can collide. The client's own stack then keeps its address.
         targets.min_by_key(|target| self.is_foreign(routes, target.service))

@@ -15,7 +15,7 @@ use crate::inbound::connect::{ClientKind, ExternalClient};
 use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table::RoutingTable;
 use bulkhead_identity::x509::workload::{self, SpiffeIdPath, WorkloadIdentity};
-use bulkhead_platform::net::limiter::{ConnectionPermit, TrackedStream};
+use bulkhead_platform::net::limiter::{ConnectionPermit, RemotelyClosableStream};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -102,13 +102,13 @@ impl ConnectionOrigin {
 
 /// The handle with which this node opens streams in one of its tunnels.
 #[derive(Debug)]
-pub(crate) struct StreamOpener {
+pub(crate) struct TunnelStreamOpener {
     requests: SendRequest<Bytes>,
     /// The tunnel's permit. It belongs to the connection, so that a closed tunnel in the pool uses no budget.
     permit: Weak<ConnectionPermit>,
 }
 
-impl StreamOpener {
+impl TunnelStreamOpener {
     /// Waits until a stream can be opened. Fails if the tunnel is closed.
     async fn ready(self) -> io::Result<Self> {
         let requests = self.requests.ready().await.map_err(io::Error::other)?;
@@ -171,14 +171,14 @@ async fn connect(
     source_svid: &workload::SpiffeCredentials,
     task: TaskId,
     at: SocketAddr,
-) -> io::Result<StreamOpener> {
+) -> io::Result<TunnelStreamOpener> {
     let client = budget::tunnel_client(&source_svid.workload.path);
     let permit = mesh
         .limiter
         .admit(client, budget::TUNNEL)
         .ok_or(io::ErrorKind::QuotaExceeded)?;
     let (stream, tunnel) = OutboundTunnel::dial(&mesh.identities, source_svid, task, at).await?;
-    let stream = TrackedStream {
+    let stream = RemotelyClosableStream {
         stream: Box::new(stream),
         permit: permit.clone(),
     };
@@ -206,7 +206,7 @@ async fn connect(
         }
     });
     let permit = Arc::downgrade(&permit);
-    StreamOpener {
+    TunnelStreamOpener {
         requests: send,
         permit,
     }
@@ -266,7 +266,7 @@ async fn serve_tunnel(
 ) -> io::Result<()> {
     set_keepalive(&stream)?;
     // When the limiter closes the permit, the connection fails, which resets all of its streams.
-    let stream = TrackedStream {
+    let stream = RemotelyClosableStream {
         stream: Box::new(stream),
         permit: permit.clone(),
     };
@@ -333,7 +333,7 @@ async fn serve_tunnel(
                             respond.send_reset(h2::Reason::REFUSED_STREAM);
                             continue;
                         };
-                        let permits = StreamPermits { stream: stream.clone(), tunnel: permit.clone() };
+                        let permits = TunnelStreamPermits { stream: stream.clone(), tunnel: permit.clone() };
                         let serving = serve_stream(request, respond, caller.clone(), destination, mesh.clone(), permits);
                         streams.spawn(stream.run_until_closed(serving));
                     }
@@ -353,7 +353,7 @@ fn header<T: FromStr>(request: &Request<RecvStream>, name: &str) -> Option<T> {
 }
 
 /// The permits of an inbound stream and of its tunnel.
-struct StreamPermits {
+struct TunnelStreamPermits {
     stream: Arc<ConnectionPermit>,
     tunnel: Arc<ConnectionPermit>,
 }
@@ -365,7 +365,7 @@ async fn serve_stream(
     caller: Arc<WorkloadIdentity>,
     destination: TaskId,
     mesh: Arc<ServiceMesh>,
-    permits: StreamPermits,
+    permits: TunnelStreamPermits,
 ) {
     let inbound = open_inbound(&request, &caller, destination, &mesh).await;
     let mut response = Response::new(());

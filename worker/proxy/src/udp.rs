@@ -66,19 +66,19 @@ pub(crate) fn read_datagram<T>(
 type QueuedDatagram = (Bytes, MemoryReservation);
 
 /// The receiving end of a flow's queue.
-pub(crate) struct FlowReceiver {
+pub(crate) struct UdpFlowReceiver {
     queue: mpsc::Receiver<QueuedDatagram>,
     permit: Arc<ConnectionPermit>,
 }
 
 /// A UDP client that the proxy serves on a socket shared with other clients. This client's datagrams are
 /// passed to it through a channel.
-pub(crate) struct SharedSocketClient<A> {
-    pub(crate) incoming: FlowReceiver,
+pub(crate) struct SharedUdpSocketClient<A> {
+    pub(crate) incoming: UdpFlowReceiver,
     pub(crate) reply: A,
 }
 
-impl<A: Fn(&[u8]) + Send> DatagramEndpoint for SharedSocketClient<A> {
+impl<A: Fn(&[u8]) + Send> DatagramEndpoint for SharedUdpSocketClient<A> {
     async fn recv_datagram(&mut self) -> io::Result<Bytes> {
         let (datagram, _reservation) = self
             .incoming
@@ -147,7 +147,7 @@ impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
         key: K,
         datagram: Bytes,
         client: impl FnOnce() -> Client,
-        begin: impl FnOnce(FlowReceiver) -> F,
+        begin: impl FnOnce(UdpFlowReceiver) -> F,
     ) where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
@@ -172,7 +172,7 @@ impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
         let (sender, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
         enqueue(&sender, datagram, &permit);
         self.open.insert(key, (sender, Arc::downgrade(&permit)));
-        let flow = begin(FlowReceiver {
+        let flow = begin(UdpFlowReceiver {
             queue,
             permit: permit.clone(),
         });

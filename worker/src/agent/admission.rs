@@ -7,7 +7,7 @@ use super::assignment::TaskAssignment;
 use super::assignments::NodeAssignments;
 use super::plan::AgentState;
 use super::task_state::State;
-use super::trust::{TrustDenial, WorkerTrust};
+use super::trust::{TrustDenial, WorkerTrustStore};
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::TaskId;
@@ -23,7 +23,7 @@ const SWITCH_BACKOFF: BackoffPolicy = BackoffPolicy {
 };
 
 /// Returns the tasks that are waiting to start and must not, with the reasons.
-pub(super) fn denied_tasks(world: &AgentState, trust: &WorkerTrust) -> BTreeMap<TaskId, TrustDenial> {
+pub(super) fn denied_tasks(world: &AgentState, trust: &WorkerTrustStore) -> BTreeMap<TaskId, TrustDenial> {
     let waiting = world
         .assignments
         .tasks()
@@ -41,7 +41,7 @@ pub(super) fn denied_tasks(world: &AgentState, trust: &WorkerTrust) -> BTreeMap<
 fn admit_task(
     task: &TaskAssignment,
     assignments: &NodeAssignments,
-    trust: &WorkerTrust,
+    trust: &WorkerTrustStore,
     now_ms: i64,
 ) -> Result<(), TrustDenial> {
     // The plan rejects a task whose image is missing.
@@ -61,12 +61,12 @@ fn admit_task(
 
 /// Decides when the worker leaves a manager whose metadata keeps a task from starting.
 #[derive(Debug, Default)]
-pub(super) struct ManagerSwitch {
+pub(super) struct ManagerSwitchPolicy {
     due_at_ms: Option<i64>,
     switches: u32,
 }
 
-impl ManagerSwitch {
+impl ManagerSwitchPolicy {
     /// Records whether a task is waiting for metadata that another manager may have.
     pub(super) fn observe(&mut self, is_waiting: bool, now_ms: i64) {
         if is_waiting {
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn worker_denies_a_task_whose_image_is_unsigned_or_differs_from_its_spec() {
         let directory = tempfile::tempdir().expect("a directory");
-        let trust = WorkerTrust::open(directory.path(), None);
+        let trust = WorkerTrustStore::open(directory.path(), None);
         let mut repository = TestRepository::new(0);
         repository.sign(b"web");
         trust.update(repository.wire(), 1);
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn worker_backs_off_when_switching_managers_because_of_bad_trust_metadata() {
-        let mut switch = ManagerSwitch::default();
+        let mut switch = ManagerSwitchPolicy::default();
         let due = (0..20_i64).filter(|second| {
             switch.observe(true, second * 1_000);
             switch.take_due(second * 1_000)

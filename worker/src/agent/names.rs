@@ -2,7 +2,7 @@
 
 use super::assignment::TaskAssignment;
 use super::start::expand_template;
-use bulkhead_launcher_protocol::message::ResolverSettings;
+use bulkhead_launcher_protocol::message::DnsResolverSettings;
 use bulkhead_proto::{dns, wire};
 use bulkhead_proxy::Services;
 
@@ -51,7 +51,7 @@ pub(super) fn own_names(assignment: &TaskAssignment, services: &Services) -> Vec
 }
 
 /// Returns the additions to a task's `/etc/hosts` and `/etc/resolv.conf`.
-pub(super) fn resolver_settings(assignment: &TaskAssignment, services: &Services) -> ResolverSettings {
+pub(super) fn resolver_settings(assignment: &TaskAssignment, services: &Services) -> DnsResolverSettings {
     let spec = &assignment.spec;
     let qualified_name = dns::qualified_name(&hostname(assignment), &spec.domainname);
     let host_entry = |host: &wire::ExtraHost| {
@@ -64,7 +64,7 @@ pub(super) fn resolver_settings(assignment: &TaskAssignment, services: &Services
     };
     let mut own_names = own_names(assignment, services);
     own_names.retain(|name| Some(name) != qualified_name.as_ref());
-    ResolverSettings {
+    DnsResolverSettings {
         qualified_name,
         own_names,
         extra_hosts: spec.extra_hosts.iter().filter_map(host_entry).collect(),

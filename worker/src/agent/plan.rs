@@ -115,7 +115,7 @@ impl AgentState {
 
 /// The actions and events that result from one comparison of the node's assignments with its actual tasks.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct AgentPlan {
+pub struct AgentActionPlan {
     /// Actions to perform, in any order.
     pub actions: Vec<AgentAction>,
     /// Events to record and report.
@@ -124,7 +124,7 @@ pub struct AgentPlan {
     pub wake_at_ms: Option<i64>,
 }
 
-impl AgentPlan {
+impl AgentActionPlan {
     /// Asks for the agent to reconcile its tasks again no later than `at_ms`.
     fn wake_at(&mut self, at_ms: i64) {
         self.wake_at_ms = Some(self.wake_at_ms.map_or(at_ms, |known| known.min(at_ms)));
@@ -132,8 +132,8 @@ impl AgentPlan {
 }
 
 /// Compares the desired state with the observed state and returns the resulting actions and events.
-pub fn plan(agent_state: &AgentState) -> AgentPlan {
-    let mut plan = AgentPlan::default();
+pub fn plan(agent_state: &AgentState) -> AgentActionPlan {
+    let mut plan = AgentActionPlan::default();
     let mut assigned: BTreeMap<TaskId, &TaskStatus> = BTreeMap::new();
     let mut has_orphans = false;
     for status in &agent_state.launched {
@@ -181,7 +181,7 @@ fn plan_restart(
     agent_state: &AgentState,
     assignment: &TaskAssignment,
     launched: Option<&TaskStatus>,
-    plan: &mut AgentPlan,
+    plan: &mut AgentActionPlan,
 ) {
     if !agent_state.managers_unreachable || agent_state.host_shutting_down {
         return;
@@ -203,7 +203,7 @@ fn plan_launched_task(
     agent_state: &AgentState,
     assignment: &TaskAssignment,
     status: &TaskStatus,
-    plan: &mut AgentPlan,
+    plan: &mut AgentActionPlan,
 ) {
     let stop = assignment.desired >= DesiredState::Shutdown;
     let task = assignment.task;
@@ -263,7 +263,7 @@ fn plan_absent_task(
     agent_state: &AgentState,
     assignment: &TaskAssignment,
     has_orphans: bool,
-    plan: &mut AgentPlan,
+    plan: &mut AgentActionPlan,
 ) {
     let task = assignment.task;
     match agent_state.state_of(task) {
@@ -289,7 +289,7 @@ fn plan_absent_task(
 }
 
 /// Plans to derive the content of a task's images from their digests. Returns whether the images may be used.
-fn derive_images(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentPlan) -> bool {
+fn derive_images(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentActionPlan) -> bool {
     let mut ready = true;
     for image in agent_state
         .assignments
@@ -303,7 +303,7 @@ fn derive_images(agent_state: &AgentState, assignment: &TaskAssignment, plan: &m
 }
 
 /// Plans the fetching and unpacking of missing layers. Returns whether all layers are unpacked.
-fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentPlan) -> bool {
+fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentActionPlan) -> bool {
     let Some(image) = agent_state.assignments.merged_image(assignment) else {
         let reason = "the image was not sent with the assignment; the managers no longer have it".into();
         plan.events
@@ -331,7 +331,7 @@ fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &
 
 /// Returns whether the task may start now: its desired state is running, its restart delay has expired, and
 /// its secrets are available. A task that only lacks the managers' permission to start is reported as ready.
-fn can_start(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentPlan) -> bool {
+fn can_start(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentActionPlan) -> bool {
     if agent_state.host_shutting_down {
         return false;
     }

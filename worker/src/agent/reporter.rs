@@ -163,19 +163,19 @@ mod tests {
     }
 
     #[derive(Debug, Clone)]
-    enum ReporterTestStep {
+    enum StatusReporterTestStep {
         Note(u8, usize),
         Send,
         Arrive,
         Break,
     }
 
-    fn any_step() -> impl Strategy<Value = ReporterTestStep> {
+    fn any_step() -> impl Strategy<Value = StatusReporterTestStep> {
         prop_oneof![
-            (0..3u8, 0..STATES.len()).prop_map(|(n, state)| ReporterTestStep::Note(n, state)),
-            Just(ReporterTestStep::Send),
-            Just(ReporterTestStep::Arrive),
-            Just(ReporterTestStep::Break),
+            (0..3u8, 0..STATES.len()).prop_map(|(n, state)| StatusReporterTestStep::Note(n, state)),
+            Just(StatusReporterTestStep::Send),
+            Just(StatusReporterTestStep::Arrive),
+            Just(StatusReporterTestStep::Break),
         ]
     }
 
@@ -198,7 +198,7 @@ mod tests {
             };
             for step in steps {
                 match step {
-                    ReporterTestStep::Note(n, state) => {
+                    StatusReporterTestStep::Note(n, state) => {
                         let state = STATES[state];
                         let number = i32::from(state);
                         let known = truth.entry(n).or_default();
@@ -207,12 +207,12 @@ mod tests {
                             reporter.enqueue(task(n), observed(state));
                         }
                     }
-                    ReporterTestStep::Send => wire.extend(reporter.next_batch()),
-                    ReporterTestStep::Arrive => if let Some(batch) = wire.pop_front() {
+                    StatusReporterTestStep::Send => wire.extend(reporter.next_batch()),
+                    StatusReporterTestStep::Arrive => if let Some(batch) = wire.pop_front() {
                         let sequence = arrive(batch, &mut manager);
                         reporter.acknowledge(sequence);
                     },
-                    ReporterTestStep::Break => {
+                    StatusReporterTestStep::Break => {
                         wire.clear();
                         reporter.restart();
                     }

@@ -6,7 +6,7 @@
 mod image_gc;
 mod operations;
 
-use super::admission::{ManagerSwitch, denied_tasks};
+use super::admission::{ManagerSwitchPolicy, denied_tasks};
 use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
@@ -14,7 +14,7 @@ use super::names::own_names;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
 use super::start::{expand_template, has_network, task_spec};
-use super::trust::{TrustDenial, WorkerTrust};
+use super::trust::{TrustDenial, WorkerTrustStore};
 use super::{AssignedImageLayer, TaskAssignment};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
@@ -33,7 +33,7 @@ use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, limits, wire};
 use bulkhead_proxy::PortErrors;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use image_gc::ImageCollector;
+use image_gc::ImageGarbageCollector;
 use operations::{
     AgentActionError, AgentActionOutcome, derive_image, fetch_blob, send_request, start_task, stop_task,
     unpack,
@@ -69,7 +69,7 @@ pub trait BlobFetcher: Send + Sync + 'static {
 
 /// A message from the manager session to the agent.
 #[derive(Debug)]
-pub enum AgentInput {
+pub enum AgentMessage {
     /// A session started with a manager at this cluster epoch and commit index.
     Welcome(EpochAndCommitIndex),
     /// An assignment update.
@@ -89,7 +89,7 @@ pub type AgentOutput = Result<Up, AssignmentError>;
 
 /// The node state that is sent in the first message of a session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AgentSummary {
+pub struct AgentStateSummary {
     /// The highest cluster epoch and commit index received from a manager.
     pub seen: EpochAndCommitIndex,
     /// Tasks that this node has a record of.
@@ -102,7 +102,7 @@ pub struct AgentSummary {
 
 /// The progress of notifying the managers that the host is shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ShutdownAnnouncement {
+enum ShutdownNotificationState {
     Unsent,
     /// The worker has notified the managers of the host's shutdown when it opened a new session. The managers
     /// may not have committed the notice yet.
@@ -128,19 +128,19 @@ pub struct WorkerAgent<F, N> {
     runtime: LauncherClient,
     blobs: BlobStore,
     records: TaskRecords,
-    trust: WorkerTrust,
+    trust: WorkerTrustStore,
     /// The started tasks whose signed fields a manager has changed. They get neither health checks nor connections.
     altered: BTreeSet<TaskId>,
-    manager_switch: ManagerSwitch,
+    manager_switch: ManagerSwitchPolicy,
     fetch: Arc<F>,
     port_errors: watch::Receiver<PortErrors>,
     now_ms: N,
     world: AgentState,
     reporter: TaskStatusReporter,
     operations: JoinSet<(AgentAction, Result<AgentActionOutcome, AgentActionError>)>,
-    images: ImageCollector,
+    images: ImageGarbageCollector,
     /// State for the first message of a session.
-    pub(crate) summary: watch::Sender<AgentSummary>,
+    pub(crate) summary: watch::Sender<AgentStateSummary>,
     /// The proxy's configuration. `None` until assignments have been received.
     pub(crate) proxy_config: watch::Sender<Option<Arc<wire::ProxyConfig>>>,
     /// The tasks that have a log, for the log forwarder.
@@ -150,7 +150,7 @@ pub struct WorkerAgent<F, N> {
     /// Removed volumes that have not been reported yet. If a report is lost, the managers request the removal
     /// again.
     removed_volumes: Vec<VolumeId>,
-    announcement: ShutdownAnnouncement,
+    announcement: ShutdownNotificationState,
     /// The tokens that cancel the health checks of a task's current run.
     health_checks: BTreeMap<TaskId, CancellationToken>,
 }
@@ -162,12 +162,12 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         runtime: LauncherClient,
         blobs: BlobStore,
         records: TaskRecords,
-        trust: WorkerTrust,
+        trust: WorkerTrustStore,
         fetch: F,
         port_errors: watch::Receiver<PortErrors>,
         now_ms: N,
     ) -> io::Result<Self> {
-        let images = ImageCollector::open(records.database(), now_ms());
+        let images = ImageGarbageCollector::open(records.database(), now_ms());
         let mut agent = WorkerAgent {
             world: AgentState {
                 assignments: NodeAssignments::new(records.seen),
@@ -179,7 +179,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             records,
             trust,
             altered: BTreeSet::new(),
-            manager_switch: ManagerSwitch::default(),
+            manager_switch: ManagerSwitchPolicy::default(),
             fetch: Arc::new(fetch),
             port_errors,
             now_ms,
@@ -191,7 +191,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             log_sources: watch::Sender::default(),
             published_ports: None,
             removed_volumes: Vec::new(),
-            announcement: ShutdownAnnouncement::Unsent,
+            announcement: ShutdownNotificationState::Unsent,
             health_checks: BTreeMap::new(),
         };
         agent.requeue_all_reports();
@@ -203,7 +203,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     /// then exits and the launcher restarts it.
     pub async fn run(
         mut self,
-        mut inputs: mpsc::Receiver<AgentInput>,
+        mut inputs: mpsc::Receiver<AgentMessage>,
         outputs: mpsc::Sender<AgentOutput>,
         mut events: mpsc::Receiver<LauncherEvent>,
     ) -> Result<(), AgentError> {
@@ -265,30 +265,30 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     /// tasks' final states.
     fn is_shutdown_reported(&self) -> bool {
         self.world.host_shutting_down
-            && self.announcement == ShutdownAnnouncement::Committed
+            && self.announcement == ShutdownNotificationState::Committed
             && !self.world.launched.iter().any(TaskStatus::is_alive)
             && self.reporter.is_idle()
     }
 
     /// Applies a message and returns the response, if any. An invalid message changes nothing.
-    fn handle_input(&mut self, input: AgentInput) -> io::Result<Option<AgentOutput>> {
+    fn handle_input(&mut self, input: AgentMessage) -> io::Result<Option<AgentOutput>> {
         let (result, response) = match input {
-            AgentInput::Acknowledged(sequence) => {
+            AgentMessage::Acknowledged(sequence) => {
                 self.reporter.acknowledge(sequence);
                 return Ok(None);
             }
-            AgentInput::ManagersUnreachable => {
+            AgentMessage::ManagersUnreachable => {
                 self.world.managers_unreachable = true;
                 return Ok(None);
             }
-            AgentInput::Published(published) => {
+            AgentMessage::Published(published) => {
                 self.published_ports = Some(published);
                 return Ok(None);
             }
-            AgentInput::Welcome(seen) => {
+            AgentMessage::Welcome(seen) => {
                 self.reporter.restart();
                 if self.world.host_shutting_down {
-                    self.announcement = ShutdownAnnouncement::Sent;
+                    self.announcement = ShutdownNotificationState::Sent;
                 }
                 self.trust.start_session();
                 let is_new_epoch = seen.epoch > self.world.assignments.seen.epoch;
@@ -299,9 +299,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 }
                 (result, None)
             }
-            AgentInput::Assignments(update) => {
-                if self.announcement == ShutdownAnnouncement::Sent {
-                    self.announcement = ShutdownAnnouncement::Committed;
+            AgentMessage::Assignments(update) => {
+                if self.announcement == ShutdownNotificationState::Sent {
+                    self.announcement = ShutdownNotificationState::Committed;
                 }
                 let sequence = update.sequence;
                 let result = self.world.assignments.apply(*update);
@@ -400,7 +400,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     }
 
     fn publish_summary(&self) {
-        let known = AgentSummary {
+        let known = AgentStateSummary {
             seen: self.world.assignments.seen,
             tasks: self.world.observed.keys().copied().collect(),
             host_shutting_down: self.world.host_shutting_down,

@@ -14,11 +14,11 @@ use bindings::IdBindings;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::{limits, wire};
 use bulkhead_trust::{
-    AdmissionDenial, DefinitionError, ExpiryCheck, Freshness, MetadataFiles, RollbackCheck, SignedContent,
-    TrustError, TrustLevel, TrustedRepository, role,
+    AdmissionDenial, DefinitionError, ExpiryCheck, MetadataFiles, MetadataFreshness, RollbackCheck,
+    SignedContent, TrustError, TrustLevel, TrustedRepository, role,
 };
 use bytes::Bytes;
-use record::{HostPin, TrustRecord};
+use record::{HostTrustPin, PersistedTrustState};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -99,12 +99,12 @@ impl TrustDenial {
 
 /// The trust metadata that this node has accepted. Clones share it.
 #[derive(Debug, Clone)]
-pub struct WorkerTrust(Arc<Mutex<Result<TrustState, String>>>);
+pub struct WorkerTrustStore(Arc<Mutex<Result<TrustState, String>>>);
 
 #[derive(Debug)]
 struct TrustState {
-    host: HostPin,
-    record: TrustRecord,
+    host: HostTrustPin,
+    record: PersistedTrustState,
     bindings: IdBindings,
     /// `None` until a root is pinned.
     repository: Option<TrustedRepository>,
@@ -120,7 +120,7 @@ struct TrustState {
     allowed: BTreeSet<String>,
 }
 
-impl WorkerTrust {
+impl WorkerTrustStore {
     /// Loads the metadata that is stored in `directory`. `host_file` is the text of the host's trust file. If either is
     /// unreadable, every check fails.
     pub fn open(directory: &Path, host_file: Option<&str>) -> Self {
@@ -135,7 +135,7 @@ impl WorkerTrust {
     /// cluster has never sent a root. If the level is not known, this is the highest one.
     pub(crate) fn level(&self) -> Option<TrustLevel> {
         match &*lock(&self.0) {
-            Ok(state) if state.repository.is_none() && state.host == HostPin::default() => None,
+            Ok(state) if state.repository.is_none() && state.host == HostTrustPin::default() => None,
             Ok(state) => state
                 .level
                 .or(Some(TrustLevel::Services))
@@ -181,8 +181,11 @@ impl WorkerTrust {
 
 impl TrustState {
     fn open(directory: &Path, host_file: Option<&str>) -> Result<Self, String> {
-        let host = host_file.map(HostPin::parse).transpose()?.unwrap_or_default();
-        let (record, files, epoch) = TrustRecord::open(directory, &host)?;
+        let host = host_file
+            .map(HostTrustPin::parse)
+            .transpose()?
+            .unwrap_or_default();
+        let (record, files, epoch) = PersistedTrustState::open(directory, &host)?;
         let mut state = Self {
             host,
             record,
@@ -250,7 +253,7 @@ impl TrustState {
     fn starting_point(&self, epoch: u64) -> Result<TrustedRepository, TrustError> {
         let is_restored = epoch > self.epoch;
         let managers_hold_all_keys =
-            self.level == Some(TrustLevel::Pinned) && self.host == HostPin::default();
+            self.level == Some(TrustLevel::Pinned) && self.host == HostTrustPin::default();
         match &self.repository {
             Some(repository) if !is_restored => Ok(repository.clone()),
             Some(repository) if !managers_hold_all_keys => {
@@ -289,9 +292,9 @@ impl TrustState {
         }
         let has_run_before = self.record.has_admitted(&content.path);
         let freshness = if has_run_before {
-            Freshness::Any
+            MetadataFreshness::Any
         } else {
-            Freshness::WithinGrace(now_ms)
+            MetadataFreshness::WithinGrace(now_ms)
         };
         match content.check(repository, &self.offered, freshness) {
             Ok(_) => {}

@@ -9,8 +9,8 @@ use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll};
 use bulkhead_identity::enrollment::renewal;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
-use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
-use bulkhead_identity::root_rotation::{self, AnnouncedRootCertificates, RotationAction};
+use bulkhead_identity::peers::manager_directory::{KnownManagersCache, TrustedManagers};
+use bulkhead_identity::root_rotation::{self, AnnouncedRootCertificates, RootRotationAction};
 use bulkhead_platform::environment::random;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::Managers;
@@ -34,7 +34,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the next step that this node must take in a root CA rotation, given the managers' latest update.
-pub(crate) fn next_rotation_step(identity: &Identity, announced: &Managers) -> Option<RotationAction> {
+pub(crate) fn next_rotation_step(identity: &Identity, announced: &Managers) -> Option<RootRotationAction> {
     let announced = AnnouncedRootCertificates {
         roots: &announced.roots,
         previous_root: None,
@@ -91,7 +91,7 @@ async fn wait_until_due(member: &JoinedWorker) {
         let left = u64::try_from(at.saturating_sub(member.node.clock.now_ms())).unwrap_or(0);
         // Renew only after this node trusts the new root.
         if left == 0
-            || next_rotation_step(identity, &updates.borrow_and_update()) == Some(RotationAction::Renew)
+            || next_rotation_step(identity, &updates.borrow_and_update()) == Some(RootRotationAction::Renew)
         {
             return;
         }
@@ -137,7 +137,7 @@ async fn try_renew(
 /// Re-enrolls with the node's key after a period without a session.
 async fn reenroll_when_disconnected(member: &JoinedWorker) {
     let mut connected = member.connected.subscribe();
-    let directory = ManagerDirectory::default();
+    let directory = KnownManagersCache::default();
     loop {
         let mut served = false;
         let is_over = |session: &Option<ManagerConnection>| {
@@ -159,7 +159,7 @@ async fn reenroll_when_disconnected(member: &JoinedWorker) {
 
 /// Requests re-enrollment from each manager in turn. Returns whether any manager accepted or denied the
 /// request.
-async fn reenroll_with_any_manager(member: &JoinedWorker, directory: &ManagerDirectory) -> bool {
+async fn reenroll_with_any_manager(member: &JoinedWorker, directory: &KnownManagersCache) -> bool {
     let key_store = &member.key_store;
     let entropy = &*member.node.entropy;
     let mut is_decided = false;

@@ -4,7 +4,7 @@
 //! node should receive traffic. A worker that loses its managers keeps its last answer, because its tasks and
 //! published ports keep working.
 
-use crate::agent::AgentSummary;
+use crate::agent::AgentStateSummary;
 use crate::daemon::{NodeContext, WorkerError};
 use bulkhead_platform::net::limiter::LimitedListener;
 use bulkhead_platform::net::{NetworkListener, Stream};
@@ -33,7 +33,7 @@ const MAX_REQUEST_BYTES: usize = 8 << 10;
 pub(super) struct NodeHealth {
     /// The node's availability. It is unspecified until the first heartbeat from a manager arrives.
     pub(super) availability: watch::Receiver<Availability>,
-    pub(super) agent_summary: watch::Receiver<AgentSummary>,
+    pub(super) agent_summary: watch::Receiver<AgentStateSummary>,
 }
 
 impl NodeHealth {
@@ -105,7 +105,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     fn health(availability: Availability, host_shutting_down: bool) -> NodeHealth {
-        let summary = AgentSummary {
+        let summary = AgentStateSummary {
             host_shutting_down,
             ..Default::default()
         };

@@ -4,7 +4,7 @@
 use crate::daemon::cert_renewal::next_rotation_step;
 use bulkhead_identity::enrollment::join::JoinOutcome;
 use bulkhead_identity::key_file::{KeyFile, KeyFileError};
-use bulkhead_identity::root_rotation::RotationAction;
+use bulkhead_identity::root_rotation::RootRotationAction;
 use bulkhead_identity::{Credentials, CredentialsError, Identity, TrustBundle, TrustBundleError};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::Role;
@@ -84,7 +84,7 @@ impl KeyStore {
             [] => file.managers.clone(),
             known => known.to_vec(),
         };
-        if next_rotation_step(&self.identity, update) == Some(RotationAction::Trust) {
+        if next_rotation_step(&self.identity, update) == Some(RootRotationAction::Trust) {
             let bundle = TrustBundle::from_ders(update.roots.clone())?;
             let trusting = Arc::new(file.credentials.with_bundle(bundle));
             self.install(file, trusting, managers)?;

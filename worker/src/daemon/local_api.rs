@@ -2,7 +2,7 @@
 //! and to join or leave a cluster.
 
 use crate::daemon::member::JoinedWorker;
-use bulkhead_platform::grpc::SingleMessageLayer;
+use bulkhead_platform::grpc::UnaryRequestCheckLayer;
 use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
@@ -21,7 +21,7 @@ const PROGRESS_QUEUE_CAPACITY: usize = 16;
 
 /// The worker's cluster membership state.
 #[derive(Debug, Clone)]
-pub(crate) enum NodePhase {
+pub(crate) enum ClusterMembershipState {
     /// Not in a cluster.
     Uninitialized,
     /// Joining a cluster, with a description of the progress.
@@ -87,7 +87,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 #[derive(Debug)]
 struct LocalApi {
-    phase: watch::Receiver<NodePhase>,
+    phase: watch::Receiver<ClusterMembershipState>,
     commands: mpsc::Sender<LocalApiCommand>,
 }
 
@@ -95,7 +95,7 @@ struct LocalApi {
 /// channel on which the commands from that socket's clients arrive.
 pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     path: &Path,
-    node_phase: watch::Receiver<NodePhase>,
+    node_phase: watch::Receiver<ClusterMembershipState>,
     stop: F,
 ) -> io::Result<(
     impl Future<Output = Result<(), tonic::transport::Error>> + use<F>,
@@ -109,7 +109,7 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     })
     .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
     let server = tonic::transport::Server::builder()
-        .layer(SingleMessageLayer)
+        .layer(UnaryRequestCheckLayer)
         .add_service(service)
         .serve_with_incoming_shutdown(incoming, stop);
     Ok((server, receiver))
@@ -216,7 +216,7 @@ impl local_server::Local for LocalApi {
     }
 }
 
-fn local_status(node_phase: &NodePhase) -> wire::LocalStatus {
+fn local_status(node_phase: &ClusterMembershipState) -> wire::LocalStatus {
     let role = wire::Role::Worker.into();
     let not_member = |phase: wire::Phase, detail: &str| wire::LocalStatus {
         phase: phase.into(),
@@ -225,12 +225,12 @@ fn local_status(node_phase: &NodePhase) -> wire::LocalStatus {
         ..Default::default()
     };
     match node_phase {
-        NodePhase::Uninitialized => not_member(
+        ClusterMembershipState::Uninitialized => not_member(
             wire::Phase::Uninitialized,
             "waiting for `bulkhead cluster join --token-file FILE ADDRESS`",
         ),
-        NodePhase::Joining(detail) => not_member(wire::Phase::Joining, detail),
-        NodePhase::Member(member) => {
+        ClusterMembershipState::Joining(detail) => not_member(wire::Phase::Joining, detail),
+        ClusterMembershipState::Member(member) => {
             let identity = &member.key_store.identity;
             let connected = member.connected.borrow();
             let subject = identity.subject();
@@ -266,12 +266,15 @@ fn local_status(node_phase: &NodePhase) -> wire::LocalStatus {
 pub(crate) async fn forward_progress(
     mut from: mpsc::Receiver<wire::JoinProgress>,
     to: Option<ProgressSender>,
-    node_phase: &watch::Sender<NodePhase>,
+    node_phase: &watch::Sender<ClusterMembershipState>,
 ) {
     while let Some(step) = from.recv().await {
         tracing::info!(step = step.step, state = ?step.state(), detail = step.detail, "joining");
         if step.state() == wire::StepState::Waiting {
-            node_phase.send_replace(NodePhase::Joining(format!("waiting {}", step.detail)));
+            node_phase.send_replace(ClusterMembershipState::Joining(format!(
+                "waiting {}",
+                step.detail
+            )));
         }
         if let Some(to) = &to {
             // The join continues even if the client has disconnected.

@@ -3,13 +3,13 @@
 
 use crate::agent::WorkerAgent;
 use crate::agent::records::TaskRecords;
-use crate::agent::trust::WorkerTrust;
-use crate::agent::{AgentError, AgentInput};
+use crate::agent::trust::WorkerTrustStore;
+use crate::agent::{AgentError, AgentMessage};
 use crate::daemon::advertise;
 use crate::daemon::cert_renewal;
 use crate::daemon::health_endpoint::{self, NodeHealth};
 use crate::daemon::key_store::KeyStore;
-use crate::daemon::local_api::{LocalApiCommand, NodePhase, ProgressSender};
+use crate::daemon::local_api::{ClusterMembershipState, LocalApiCommand, ProgressSender};
 use crate::daemon::manager_addresses;
 use crate::daemon::proxy_client;
 use crate::daemon::{NodeContext, WorkerError, remove_all_tasks};
@@ -72,7 +72,7 @@ pub(crate) async fn run(
     node: NodeContext,
     key_store: KeyStore,
     events: mpsc::Receiver<LauncherEvent>,
-    phase: &watch::Sender<NodePhase>,
+    phase: &watch::Sender<ClusterMembershipState>,
     commands: &mut mpsc::Receiver<LocalApiCommand>,
     joined: Option<ProgressSender>,
 ) -> Result<(), WorkerError> {
@@ -87,7 +87,7 @@ pub(crate) async fn run(
         node,
         key_store,
     });
-    phase.send_replace(NodePhase::Member(member.clone()));
+    phase.send_replace(ClusterMembershipState::Member(member.clone()));
     let mut components = spawn_components(&member, events).await?;
     let _joining =
         joined.map(|steps| AbortOnDropHandle::new(tokio::spawn(report_first_session(member.clone(), steps))));
@@ -112,7 +112,7 @@ pub(crate) async fn run(
                 let result = store_advertise_address(&member.node, &address);
                 let must_restart = result.is_ok() && address != member.node.description.advertise;
                 if must_restart {
-                    phase.send_replace(NodePhase::Joining(
+                    phase.send_replace(ClusterMembershipState::Joining(
                         "restarting with a new advertise address".into(),
                     ));
                 }
@@ -192,7 +192,7 @@ async fn spawn_components(
     let fetch = ManagerBlobFetcher::new(member.connected.subscribe());
     let (port_errors, ports) = watch::channel(bulkhead_proxy::PortErrors::new());
     let now_ms = move || clock.now_ms();
-    let trust = WorkerTrust::open(&node.config.records(), node.trust_file.as_deref());
+    let trust = WorkerTrustStore::open(&node.config.records(), node.trust_file.as_deref());
     let agent = WorkerAgent::new(
         node.runtime.clone(),
         blobs,
@@ -263,7 +263,7 @@ async fn spawn_components(
 }
 
 /// Tells the agent each time that the worker has had no session for [`UNREACHABLE_AFTER`].
-async fn report_outages(member: Arc<JoinedWorker>, agent: mpsc::Sender<AgentInput>) {
+async fn report_outages(member: Arc<JoinedWorker>, agent: mpsc::Sender<AgentMessage>) {
     let mut connected = member.connected.subscribe();
     // `member` keeps the sender alive.
     while connected.wait_for(Option::is_none).await.is_ok() {
@@ -271,7 +271,7 @@ async fn report_outages(member: Arc<JoinedWorker>, agent: mpsc::Sender<AgentInpu
             .await
             .is_err()
         {
-            drop(agent.send(AgentInput::ManagersUnreachable).await); // fails only if the worker is shutting down
+            drop(agent.send(AgentMessage::ManagersUnreachable).await); // fails only if the worker is shutting down
             ManagerConnection::wait(connected.clone()).await;
         }
     }

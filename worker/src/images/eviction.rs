@@ -29,7 +29,7 @@ pub(crate) struct DiskPressure {
 
 /// A part of an image on this node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ImageContent {
+pub(crate) enum StoredBlobOrLayer {
     /// A downloaded blob.
     Blob(Digest),
     /// An unpacked layer.
@@ -38,19 +38,19 @@ pub(crate) enum ImageContent {
 
 /// A blob or layer that no task needs. The derived order is least recently used first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct UnusedImageContent {
+pub(crate) struct UnusedBlobOrLayer {
     pub(crate) since_ms: i64,
-    pub(crate) content: ImageContent,
+    pub(crate) content: StoredBlobOrLayer,
     pub(crate) bytes: u64,
 }
 
 /// Returns the unused blobs and layers to delete, least recently used first, so that new images fit and the
 /// reserved disk space stays free.
 pub(crate) fn choose(
-    mut unused: Vec<UnusedImageContent>,
+    mut unused: Vec<UnusedBlobOrLayer>,
     pressure: DiskPressure,
     now_ms: i64,
-) -> Vec<ImageContent> {
+) -> Vec<StoredBlobOrLayer> {
     let reserve = (pressure.disk.total_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
     let wanted = reserve.saturating_add(pressure.incoming_bytes);
     let mut missing = wanted.saturating_sub(pressure.disk.free_bytes);
@@ -77,14 +77,14 @@ pub(crate) fn choose(
 mod tests {
     use super::*;
 
-    fn layer(n: u8) -> ImageContent {
-        ImageContent::Layer(Digest::from_bytes([n; 32]))
+    fn layer(n: u8) -> StoredBlobOrLayer {
+        StoredBlobOrLayer::Layer(Digest::from_bytes([n; 32]))
     }
 
     #[test]
     fn least_recently_used_layers_are_evicted_until_a_new_image_fits_with_free_space_to_spare() {
         // The reserve is 100 bytes. Layer 1 became unused a moment ago, and layer 3 is the oldest.
-        let unused = [(1, 100_000), (2, 2), (3, 1)].map(|(n, since_ms)| UnusedImageContent {
+        let unused = [(1, 100_000), (2, 2), (3, 1)].map(|(n, since_ms)| UnusedBlobOrLayer {
             since_ms,
             content: layer(n),
             bytes: 50,
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn recently_used_layer_is_not_evicted_merely_to_reach_the_free_disk_space_target() {
-        let unused = vec![UnusedImageContent {
+        let unused = vec![UnusedBlobOrLayer {
             since_ms: 0,
             content: layer(1),
             bytes: 50,

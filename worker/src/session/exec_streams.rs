@@ -2,7 +2,7 @@
 //! command, and kills the process when its stream closes.
 
 use crate::agent::exec::{self, ExecError, ExecInput, ExecProcess, exec_output};
-use crate::agent::trust::WorkerTrust;
+use crate::agent::trust::WorkerTrustStore;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_platform::environment::Clock;
@@ -27,7 +27,7 @@ pub(super) async fn serve(
     request: wire::ExecRequest,
     others: usize,
     runtime: LauncherClient,
-    trust: WorkerTrust,
+    trust: WorkerTrustStore,
     clock: Arc<dyn Clock>,
     manager: Channel,
 ) -> Result<(), tonic::Status> {

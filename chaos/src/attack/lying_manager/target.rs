@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::content::{self, Repository, TestImage, signed_service};
 use super::server::{LyingManager, NODE_TIMEOUT_MS, SessionScript};
 use crate::attack::fixture::{AttackFixture, key_file, now_ms};
-use crate::attack::{AttackOutcome, AttackRejection, AttackResult};
+use crate::attack::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// The last octet of the manager's address. The attack fixture's own nodes have lower ones.
 const FIRST_HOST: u8 = 201;
@@ -186,5 +186,5 @@ fn denial(message: &str, reason: &str) -> AttackResult {
         message.starts_with("denied") && message.contains(reason),
         "expected a denial with '{reason}', but the worker reported: {message}"
     );
-    Ok(AttackOutcome::Blocked(AttackRejection::NotSigned))
+    Ok(AttackOutcome::Blocked(AttackBlockReason::NotSigned))
 }

@@ -14,7 +14,7 @@ const NOTABLE_SLOWDOWN_US: u64 = 500_000;
 
 /// A weakness of the user's stack that a fault injection run has revealed.
 #[derive(Debug)]
-pub(super) struct Advice {
+pub(super) struct StackResilienceAdvice {
     pub(super) finding: String,
     /// The effect of the weakness in this run.
     pub(super) effect: String,
@@ -22,7 +22,7 @@ pub(super) struct Advice {
 }
 
 /// Returns the advice for a run. Services that stayed down come first, and then those with the longest downtime.
-pub(super) fn advise(result: &StackRunResult) -> Vec<Advice> {
+pub(super) fn advise(result: &StackRunResult) -> Vec<StackResilienceAdvice> {
     let downtime_us = |fault: &FaultRecord| result.stats_during(fault).downtime_us;
     let mut outages = Vec::new();
     let mut explained = BTreeSet::new();
@@ -55,7 +55,7 @@ pub(super) fn advise(result: &StackRunResult) -> Vec<Advice> {
         .iter()
         .filter(|fault| !explained.contains(&fault.number));
     let worst = unexplained.max_by_key(|fault| downtime_us(fault));
-    all.extend(worst.filter(|fault| downtime_us(fault) > 0).map(|fault| Advice {
+    all.extend(worst.filter(|fault| downtime_us(fault) > 0).map(|fault| StackResilienceAdvice {
         finding: "Requests failed although every service kept a replica".to_owned(),
         effect: effect(result, fault),
         fix: "Requests in progress on a failed node are lost, and a silent node receives connections for about 3 s. \
@@ -112,7 +112,11 @@ fn hit_all_replicas(result: &StackRunResult, service: &ServiceSpec, fault: &Faul
         && nodes.iter().all(|node| fault.affected.contains(*node))
 }
 
-fn single_point_of_failure(result: &StackRunResult, service: &ServiceSpec, fault: &FaultRecord) -> Advice {
+fn single_point_of_failure(
+    result: &StackRunResult,
+    service: &ServiceSpec,
+    fault: &FaultRecord,
+) -> StackResilienceAdvice {
     let (name, replicas) = (result.short_name(&service.name), service.replicas);
     let nodes = Vec::from_iter(nodes_of(result, service, fault)).join(", ");
     let place = format!("the {} node {nodes}", unavailable_as(fault).unwrap_or("failed"));
@@ -144,7 +148,7 @@ fn single_point_of_failure(result: &StackRunResult, service: &ServiceSpec, fault
              `deploy.placement.max_replicas_per_node`, or run `bulkhead service rebalance` after an outage.",
         ),
     };
-    Advice {
+    StackResilienceAdvice {
         finding,
         effect: effect(result, fault),
         fix,
@@ -164,13 +168,13 @@ fn effect(result: &StackRunResult, fault: &FaultRecord) -> String {
 
 /// Returns advice for the user if a service ran during the test, but its restart policy then left it without
 /// a task.
-fn not_restarted(result: &StackRunResult, service: &ServiceSpec) -> Option<Advice> {
+fn not_restarted(result: &StackRunResult, service: &ServiceSpec) -> Option<StackResilienceAdvice> {
     let policy = service.restart.as_ref()?;
     let gives_up = policy.condition() == RestartCondition::None || policy.max_attempts > 0;
     let runs = result.live.observed.runs.values();
     let mut runs = runs.filter(|run| run.service == service.name).peekable();
     let has_stopped = runs.peek().is_some() && runs.all(|run| run.gone_us.is_some());
-    (gives_up && has_stopped).then(|| Advice {
+    (gives_up && has_stopped).then(|| StackResilienceAdvice {
         finding: format!("{} stopped and was not restarted", result.short_name(&service.name)),
         effect: "Many applications exit when they lose the connection to another service.".to_owned(),
         fix: "Unless the service is a job, set `restart: always`, and do not limit `deploy.restart_policy.max_attempts`.",
@@ -178,7 +182,7 @@ fn not_restarted(result: &StackRunResult, service: &ServiceSpec) -> Option<Advic
 }
 
 /// Returns advice for the user if added latency between the nodes slowed requests by several round trips.
-fn slowdown(result: &StackRunResult) -> Option<Advice> {
+fn slowdown(result: &StackRunResult) -> Option<StackResilienceAdvice> {
     let fault = result
         .live
         .faults
@@ -188,7 +192,7 @@ fn slowdown(result: &StackRunResult) -> Option<Advice> {
     let (start, end) = (until(fault.start_us), until(fault.end_us));
     let before_us = RequestStats::of(&result.requests[..start]).median_us?;
     let during_us = RequestStats::of(&result.requests[start..end]).p99_us?;
-    (during_us > before_us + NOTABLE_SLOWDOWN_US).then(|| Advice {
+    (during_us > before_us + NOTABLE_SLOWDOWN_US).then(|| StackResilienceAdvice {
         finding: "Requests need several round trips between nodes".to_owned(),
         effect: format!(
             "With a round-trip time of 300 ms, the latency rose from a median of {} to a p99 of {}.",
@@ -201,7 +205,7 @@ fn slowdown(result: &StackRunResult) -> Option<Advice> {
 
 /// Returns advice for the user if their check command failed and services without a volume were restarted,
 /// and so may have lost state.
-fn lost_state(result: &StackRunResult) -> Option<Advice> {
+fn lost_state(result: &StackRunResult) -> Option<StackResilienceAdvice> {
     result.check.as_ref().filter(|check| !check.has_passed)?;
     let was_restarted = |service: &&ServiceSpec| {
         let mut runs = result.live.observed.runs.values();
@@ -216,7 +220,7 @@ fn lost_state(result: &StackRunResult) -> Option<Advice> {
             .filter(was_restarted)
             .map(|service| result.short_name(&service.name)),
     );
-    (!names.is_empty()).then(|| Advice {
+    (!names.is_empty()).then(|| StackResilienceAdvice {
         finding: format!("The check failed, and services without a volume restarted: {}", names.join(", ")),
         effect: "A new task does not have the memory or the files of the task that it replaces.".to_owned(),
         fix: "If one of these services stores data, add a volume, and make the service write to it before it responds.",
@@ -229,7 +233,7 @@ mod tests {
 
     use super::*;
     use crate::live::record::ObservedTask;
-    use crate::live::stack::check::CheckResult;
+    use crate::live::stack::check::CheckCommandResult;
     use crate::live::stack::result::tests::{SECOND, run};
 
     /// Adds the service `db`. Each task has a node, and the seconds at which it starts and stops.
@@ -335,7 +339,7 @@ mod tests {
             &[("worker-1", 0, Some(20)), ("worker-2", 0, None)],
         );
         assert_eq!(findings(&result), [""; 0]);
-        result.check = Some(CheckResult {
+        result.check = Some(CheckCommandResult {
             command: "false".to_owned(),
             has_passed: false,
             status: String::new(),

@@ -29,7 +29,7 @@ const CHARACTER_WIDTH: u64 = 7;
 
 /// Draws the timeline chart of a fault injection run.
 pub(super) fn render(result: &StackRunResult) -> Markup {
-    let chart = StackChart { result };
+    let chart = StackTestTimelineChart { result };
     let mut rows: BTreeMap<(&str, &str), Vec<&ObservedTask>> = BTreeMap::new();
     for run in result.live.observed.runs.values() {
         rows.entry((result.short_name(&run.service), run.node.as_str()))
@@ -58,11 +58,11 @@ pub(super) fn render(result: &StackRunResult) -> Markup {
     }
 }
 
-struct StackChart<'a> {
+struct StackTestTimelineChart<'a> {
     result: &'a StackRunResult,
 }
 
-impl StackChart<'_> {
+impl StackTestTimelineChart<'_> {
     fn length_us(&self) -> u64 {
         self.result.live.elapsed_us.max(1)
     }

@@ -19,7 +19,7 @@ const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
 /// The result of the user's check command, which verifies the application after the faults.
 #[derive(Debug)]
-pub(super) struct CheckResult {
+pub(super) struct CheckCommandResult {
     pub(super) command: String,
     pub(super) has_passed: bool,
     /// The way in which the command ended, such as `exit status: 1`.
@@ -40,7 +40,7 @@ pub(super) fn validate(command: &str) -> anyhow::Result<()> {
 
 /// Runs the user's check command with additional environment variables, and prints its output. Any processes
 /// that it leaves behind are killed.
-pub(super) async fn run(command: &str, environment: &[(&str, String)]) -> anyhow::Result<CheckResult> {
+pub(super) async fn run(command: &str, environment: &[(&str, String)]) -> anyhow::Result<CheckCommandResult> {
     let mut shell = tokio::process::Command::new("sh");
     shell
         .arg("-c")
@@ -75,7 +75,7 @@ pub(super) async fn run(command: &str, environment: &[(&str, String)]) -> anyhow
     };
     let output = printable_lines(String::from_utf8_lossy(&output).trim_end());
     output.lines().for_each(progress);
-    Ok(CheckResult {
+    Ok(CheckCommandResult {
         command: command.to_owned(),
         has_passed,
         status,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::advice::{Advice, advise};
+use super::advice::{StackResilienceAdvice, advise};
 use super::chart;
 use super::result::{StackRunResult, duration_text, optional_duration_text};
 use crate::live::judge::FaultRecord;
@@ -149,9 +149,10 @@ fn totals(result: &StackRunResult) -> Markup {
 
 fn advice(result: &StackRunResult) -> Markup {
     // Findings with the same effect and the same fix share a box.
-    let mut groups: Vec<Vec<Advice>> = Vec::new();
+    let mut groups: Vec<Vec<StackResilienceAdvice>> = Vec::new();
     for advice in advise(result) {
-        let is_same = |other: &Advice| other.effect == advice.effect && other.fix == advice.fix;
+        let is_same =
+            |other: &StackResilienceAdvice| other.effect == advice.effect && other.fix == advice.fix;
         match groups.iter().position(|group| is_same(&group[0])) {
             Some(at) => groups[at].push(advice),
             None => groups.push(vec![advice]),
@@ -270,7 +271,7 @@ fn nodes(result: &StackRunResult) -> Markup {
 mod tests {
     use super::*;
     use crate::live::record::ObservedTask;
-    use crate::live::stack::check::CheckResult;
+    use crate::live::stack::check::CheckCommandResult;
     use crate::live::stack::result::tests::run;
 
     #[test]
@@ -313,7 +314,7 @@ mod tests {
             gone_us: None,
         };
         result.live.observed.runs.insert(vec![1], task);
-        result.check = Some(CheckResult {
+        result.check = Some(CheckCommandResult {
             command: text(),
             has_passed: false,
             status: text(),

@@ -117,13 +117,13 @@ struct ProbeClient {
 }
 
 /// A handle to the async task that sends HTTP requests to the probed URLs.
-pub(super) struct Prober {
+pub(super) struct HttpProber {
     client: Arc<ProbeClient>,
     shutdown: CancellationToken,
     task: AbortOnDropHandle<()>,
 }
 
-impl Prober {
+impl HttpProber {
     /// Starts sending HTTP requests to the probed URLs in the background.
     pub(super) fn start(
         urls: &[ProbeUrl],

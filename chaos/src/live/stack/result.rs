@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bulkhead_proto::wire::ServiceSpec;
 
-use super::check::CheckResult;
+use super::check::CheckCommandResult;
 use super::probe::{ProbeRequest, REQUEST_INTERVAL};
 use crate::live::judge::{ChaosRunResult, FaultRecord};
 use crate::live::micros;
@@ -30,7 +30,7 @@ pub(super) struct StackRunResult {
     pub(super) live: ChaosRunResult,
     /// The reason why the stack did not recover after the faults, if it did not.
     pub(super) recovery_problem: Option<String>,
-    pub(super) check: Option<CheckResult>,
+    pub(super) check: Option<CheckCommandResult>,
 }
 
 /// Success and latency statistics for a set of requests to the probed URLs.
@@ -47,7 +47,7 @@ pub(super) struct RequestStats {
 
 /// A condition that a fault injection run must meet in order to pass.
 #[derive(Debug)]
-pub(super) struct Criterion {
+pub(super) struct PassCriterion {
     pub(super) name: &'static str,
     pub(super) measured: String,
     pub(super) required: String,
@@ -134,9 +134,9 @@ impl StackRunResult {
 
     /// Evaluates the conditions for passing the run: the scenario's thresholds, the stack's recovery and the
     /// user's check command.
-    pub(super) fn criteria(&self) -> Vec<Criterion> {
+    pub(super) fn criteria(&self) -> Vec<PassCriterion> {
         let (expect, stats) = (&self.expect, self.stats());
-        let at_most = |name, measured_us: Option<u64>, limit: Duration| Criterion {
+        let at_most = |name, measured_us: Option<u64>, limit: Duration| PassCriterion {
             name,
             measured: optional_duration_text(measured_us),
             required: format!("at most {}", duration_text(micros(limit))),
@@ -149,7 +149,7 @@ impl StackRunResult {
             .or(uses_default.then_some(DEFAULT_MAX_DOWNTIME));
         let criteria = [
             max_downtime.map(|limit| at_most("Longest downtime", Some(self.longest_downtime_us()), limit)),
-            expect.success_rate.map(|minimum| Criterion {
+            expect.success_rate.map(|minimum| PassCriterion {
                 name: "Successful requests",
                 measured: stats.success_rate_text(),
                 required: format!("at least {minimum}"),
@@ -166,14 +166,14 @@ impl StackRunResult {
                     .values()
                     .filter_map(|run| run.gone_us)
                     .count() as u64;
-                Criterion {
+                PassCriterion {
                     name: "Stopped tasks",
                     measured: stopped.to_string(),
                     required: format!("at most {limit}"),
                     is_met: stopped <= limit,
                 }
             }),
-            Some(Criterion {
+            Some(PassCriterion {
                 name: "Recovery",
                 measured: self
                     .recovery_problem
@@ -182,7 +182,7 @@ impl StackRunResult {
                 required: "all replicas run and all probes succeed".to_owned(),
                 is_met: self.recovery_problem.is_none(),
             }),
-            self.check.as_ref().map(|check| Criterion {
+            self.check.as_ref().map(|check| PassCriterion {
                 name: "Check",
                 measured: check.status.clone(),
                 required: "exit status: 0".to_owned(),
@@ -320,7 +320,7 @@ pub(super) mod tests {
         result.recovery_problem = Some("shop_db has 0 of 1 replicas running".to_owned());
         assert!(!result.has_passed());
         result.recovery_problem = None;
-        result.check = Some(CheckResult {
+        result.check = Some(CheckCommandResult {
             command: "false".to_owned(),
             has_passed: false,
             status: "exit status: 1".to_owned(),

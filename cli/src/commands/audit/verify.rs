@@ -96,7 +96,7 @@ async fn try_fetch(connection: &mut ApiConnection) -> Result<Option<AuditLog>, C
 
 /// The head of the audit log's hash chain, as one manager reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct ReportedAuditChainHead {
+struct ManagerAuditLogHead {
     who: String,
     /// The head of the manager's audit hash chain, or the reason why the manager reported none.
     head: Result<AuditChainHead, String>,
@@ -104,7 +104,7 @@ struct ReportedAuditChainHead {
 
 /// The result of comparing the head of a manager's audit hash chain with the audit log that the CLI has read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum AuditChainHeadComparison {
+enum AuditLogComparisonResult {
     /// The head of the manager's audit hash chain is consistent with the audit log. It matches a stored
     /// record, or the position just before the oldest stored record.
     Agrees(u64),
@@ -120,7 +120,7 @@ enum AuditChainHeadComparison {
 struct VerifiedAuditChain {
     anchor: AuditChainHead,
     head: AuditChainHead,
-    managers: Vec<(String, AuditChainHeadComparison)>,
+    managers: Vec<(String, AuditLogComparisonResult)>,
     earlier: Option<AuditChainHead>,
 }
 
@@ -128,7 +128,7 @@ impl VerifiedAuditChain {
     fn needs_retry(&self) -> bool {
         self.managers
             .iter()
-            .any(|(_, comparison)| *comparison == AuditChainHeadComparison::Ahead)
+            .any(|(_, comparison)| *comparison == AuditLogComparisonResult::Ahead)
     }
 }
 
@@ -141,7 +141,7 @@ pub(super) async fn run(
     let verdict = loop {
         // Get the heads first, so that the log that is read afterwards includes them, whichever manager sends
         // it.
-        let heads: Vec<ReportedAuditChainHead> = connection
+        let heads: Vec<ManagerAuditLogHead> = connection
             .each_status()
             .await?
             .into_iter()
@@ -163,19 +163,19 @@ pub(super) async fn run(
     }
 }
 
-fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> ReportedAuditChainHead {
+fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> ManagerAuditLogHead {
     let head = status.and_then(|status| {
         let head = status.audit.as_ref().and_then(AuditChainHead::from_wire);
         head.ok_or_else(|| "the manager runs an older version that reports no audit log head".to_owned())
     });
-    ReportedAuditChainHead { who, head }
+    ManagerAuditLogHead { who, head }
 }
 
 /// Verifies the audit log's hash chain. Checks the chain head that each manager reports, and any head that the user
 /// saved earlier, against that chain.
 fn verify_chain(
     log: &AuditLog,
-    reported: &[ReportedAuditChainHead],
+    reported: &[ManagerAuditLogHead],
     earlier: Option<AuditChainHead>,
 ) -> Result<VerifiedAuditChain, CliError> {
     let mut head = log.anchor;
@@ -191,15 +191,15 @@ fn verify_chain(
         log.records.get(index)?.hash.as_slice().try_into().ok()
     };
     let mut managers = Vec::new();
-    for ReportedAuditChainHead { who, head: theirs } in reported {
+    for ManagerAuditLogHead { who, head: theirs } in reported {
         let comparison = match theirs {
-            Err(reason) => AuditChainHeadComparison::Unavailable(reason.clone()),
-            Ok(theirs) if theirs.sequence > head.sequence => AuditChainHeadComparison::Ahead,
+            Err(reason) => AuditLogComparisonResult::Unavailable(reason.clone()),
+            Ok(theirs) if theirs.sequence > head.sequence => AuditLogComparisonResult::Ahead,
             Ok(theirs) if theirs.sequence < log.anchor.sequence => {
-                AuditChainHeadComparison::Behind(theirs.sequence)
+                AuditLogComparisonResult::Behind(theirs.sequence)
             }
             Ok(theirs) if hash_at(theirs.sequence) == Some(theirs.hash) => {
-                AuditChainHeadComparison::Agrees(theirs.sequence)
+                AuditLogComparisonResult::Agrees(theirs.sequence)
             }
             Ok(AuditChainHead { sequence, .. }) => {
                 let reason = format!(
@@ -269,14 +269,14 @@ fn format_text(verdict: &VerifiedAuditChain) -> String {
     }];
     for (who, comparison) in &verdict.managers {
         let comparison = match comparison {
-            AuditChainHeadComparison::Agrees(sequence) => format!("matches up to record {sequence}"),
-            AuditChainHeadComparison::Ahead => {
+            AuditLogComparisonResult::Agrees(sequence) => format!("matches up to record {sequence}"),
+            AuditLogComparisonResult::Ahead => {
                 "is ahead of the records that were read; not compared".to_owned()
             }
-            AuditChainHeadComparison::Behind(sequence) => {
+            AuditLogComparisonResult::Behind(sequence) => {
                 format!("is at {sequence}, before the retained records; not compared")
             }
-            AuditChainHeadComparison::Unavailable(why) => format!("not compared: {why}"),
+            AuditLogComparisonResult::Unavailable(why) => format!("not compared: {why}"),
         };
         out.push(format!("manager       {who} {comparison}"));
     }
@@ -292,12 +292,12 @@ fn format_text(verdict: &VerifiedAuditChain) -> String {
 fn json(verdict: &VerifiedAuditChain) -> Value {
     let managers = verdict.managers.iter().map(|(who, comparison)| {
         let (agrees, sequence, why) = match comparison {
-            AuditChainHeadComparison::Agrees(sequence) => (true, Some(*sequence), None),
-            AuditChainHeadComparison::Ahead => (false, None, Some("ahead of the records that were read")),
-            AuditChainHeadComparison::Behind(sequence) => {
+            AuditLogComparisonResult::Agrees(sequence) => (true, Some(*sequence), None),
+            AuditLogComparisonResult::Ahead => (false, None, Some("ahead of the records that were read")),
+            AuditLogComparisonResult::Behind(sequence) => {
                 (false, Some(*sequence), Some("before the retained records"))
             }
-            AuditChainHeadComparison::Unavailable(why) => (false, None, Some(why.as_str())),
+            AuditLogComparisonResult::Unavailable(why) => (false, None, Some(why.as_str())),
         };
         json!({ "manager": who, "matches": agrees, "sequence": sequence, "skip_reason": why })
     });
@@ -340,8 +340,8 @@ mod tests {
         (log, heads)
     }
 
-    fn manager(head: AuditChainHead) -> ReportedAuditChainHead {
-        ReportedAuditChainHead {
+    fn manager(head: AuditChainHead) -> ManagerAuditLogHead {
+        ManagerAuditLogHead {
             who: "manager-1".into(),
             head: Ok(head),
         }
@@ -349,7 +349,7 @@ mod tests {
 
     fn code(
         log: &AuditLog,
-        reported: &[ReportedAuditChainHead],
+        reported: &[ManagerAuditLogHead],
         earlier: Option<AuditChainHead>,
     ) -> Result<(), Code> {
         verify_chain(log, reported, earlier)
@@ -364,7 +364,7 @@ mod tests {
         assert_eq!((verdict.anchor, verdict.head), (heads[2], heads[6]));
         assert_eq!(
             verdict.managers,
-            [("manager-1".to_owned(), AuditChainHeadComparison::Agrees(5))]
+            [("manager-1".to_owned(), AuditLogComparisonResult::Agrees(5))]
         );
         let text = format_text(&verdict);
         assert!(
@@ -415,7 +415,7 @@ mod tests {
     #[test]
     fn audit_verify_reports_managers_whose_log_it_could_not_compare() {
         let (log, heads) = log(6, 2);
-        let silent = ReportedAuditChainHead {
+        let silent = ManagerAuditLogHead {
             who: "manager-2".into(),
             head: Err("no response".into()),
         };

@@ -22,7 +22,7 @@ use crate::args::quantity;
 use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemovalOutput};
+use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat};
 
 /// The text of a join token, which is a secret.
 pub(crate) type JoinToken = Zeroizing<String>;
@@ -166,7 +166,7 @@ pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut CliInvocation<'_>) -
                 wire::JoinToken::ABOUT,
                 &join_tokens,
                 false,
-                RemovalOutput::ById,
+                RemoveCommandOutputFormat::ById,
             )
             .await
         }

@@ -22,7 +22,7 @@ const MAX_LINKS: usize = 10_000_000;
 const BLOCK_BYTES: u64 = 512;
 
 /// An archive entry that has passed the checks.
-pub(super) struct CheckedEntry {
+pub(super) struct CheckedArchiveEntry {
     /// The path below the archive's root. It is empty for the root itself, and never contains `..`.
     pub(super) path: PathBuf,
     pub(super) kind: EntryKind,
@@ -43,14 +43,14 @@ pub(super) enum EntryKind {
 pub(super) fn for_each_entry(
     input: impl Read,
     root: Option<&OsStr>,
-    mut visit: impl FnMut(CheckedEntry, &mut dyn Read) -> io::Result<()>,
+    mut visit: impl FnMut(CheckedArchiveEntry, &mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
     let allowance = Cell::new(MAX_HEADER_BYTES);
-    let mut archive = tar::Archive::new(MeteredReader {
+    let mut archive = tar::Archive::new(SizeLimitedReader {
         input,
         allowance: &allowance,
     });
-    let mut tree = TreeChecker::default();
+    let mut tree = ArchiveTreeChecker::default();
     for entry in archive.entries()? {
         let mut entry = entry.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => error,
@@ -70,7 +70,7 @@ pub(super) fn for_each_entry(
         tree.add(&path, &kind).map_err(rejected)?;
         let header = entry.header().clone();
         allowance.set(entry.size());
-        visit(CheckedEntry { path, kind, header }, &mut entry)?;
+        visit(CheckedArchiveEntry { path, kind, header }, &mut entry)?;
         allowance.set(MAX_HEADER_BYTES);
     }
     if !tree.has_root {
@@ -133,7 +133,7 @@ fn below_root(name: &Path, root: Option<&OsStr>) -> Option<PathBuf> {
 
 /// The state of the check that the entries form one tree in depth-first order.
 #[derive(Default)]
-struct TreeChecker {
+struct ArchiveTreeChecker {
     has_root: bool,
     /// The innermost directory that can still get entries. Its ancestors can get entries too.
     open_directory: Option<PathBuf>,
@@ -142,7 +142,7 @@ struct TreeChecker {
     hasher: RandomState,
 }
 
-impl TreeChecker {
+impl ArchiveTreeChecker {
     fn add(&mut self, path: &Path, kind: &EntryKind) -> Result<(), &'static str> {
         let is_open = |parent| {
             self.open_directory
@@ -177,12 +177,12 @@ impl TreeChecker {
 
 /// A reader that fails once `allowance` is used up, because the tar library reads headers of any size into memory.
 /// The end of the input is an error too, because a complete archive has an end marker.
-struct MeteredReader<'a, R> {
+struct SizeLimitedReader<'a, R> {
     input: R,
     allowance: &'a Cell<u64>,
 }
 
-impl<R: Read> Read for MeteredReader<'_, R> {
+impl<R: Read> Read for SizeLimitedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let allowance = self.allowance.get();
         match self.input.by_ref().take(allowance).read(buffer)? {

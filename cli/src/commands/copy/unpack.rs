@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::archive::{CheckedEntry, EntryKind, for_each_entry, invalid};
+use super::archive::{CheckedArchiveEntry, EntryKind, for_each_entry, invalid};
 use crate::output::free_space::require_free_space;
 use crate::output::new_file::parent_directory;
 
@@ -78,7 +78,7 @@ pub(super) fn unpack(input: impl Read, root: Option<&OsStr>, destination: &Path)
     Ok(skipped_links)
 }
 
-fn create(path: &Path, entry: &CheckedEntry, content: &mut dyn Read) -> io::Result<()> {
+fn create(path: &Path, entry: &CheckedArchiveEntry, content: &mut dyn Read) -> io::Result<()> {
     let mode = entry.header.mode()? & ALLOWED_MODE;
     match &entry.kind {
         // The owner needs full access to fill the directory, and to remove it after a failure.

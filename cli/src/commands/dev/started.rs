@@ -18,7 +18,7 @@ pub(super) struct DevClusterProcesses {
 
 /// A process as listed in /proc.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ProcessEntry {
+struct ProcessTableEntry {
     pid: i32,
     parent: i32,
     /// Whether the process has exited and waits to be reaped.
@@ -79,7 +79,7 @@ fn user_of(pid: i32) -> Option<u32> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-fn list_processes() -> Vec<ProcessEntry> {
+fn list_processes() -> Vec<ProcessTableEntry> {
     let numbers = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = numbers.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     pids.filter_map(|pid: i32| parse_stat(pid, &std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?))
@@ -88,11 +88,11 @@ fn list_processes() -> Vec<ProcessEntry> {
 
 /// Parses proc_pid_stat(5). The process name may contain any character, so it extends to the last
 /// parenthesis.
-fn parse_stat(pid: i32, stat: &str) -> Option<ProcessEntry> {
+fn parse_stat(pid: i32, stat: &str) -> Option<ProcessTableEntry> {
     let mut rest = stat.rsplit(')').next()?.split_whitespace();
     let ended = matches!(rest.next()?, "Z" | "X");
     let parent = rest.next()?.parse().ok()?;
-    Some(ProcessEntry {
+    Some(ProcessTableEntry {
         pid,
         parent,
         is_zombie: ended,
@@ -100,7 +100,7 @@ fn parse_stat(pid: i32, stat: &str) -> Option<ProcessEntry> {
 }
 
 /// Returns `found` and all running descendants of those processes.
-fn with_descendants(all: &[ProcessEntry], mut found: Vec<i32>) -> Vec<i32> {
+fn with_descendants(all: &[ProcessTableEntry], mut found: Vec<i32>) -> Vec<i32> {
     let mut next = 0;
     while let Some(&parent) = found.get(next) {
         let children = all

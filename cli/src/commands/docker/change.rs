@@ -7,10 +7,10 @@ use bulkhead_docker_api::request::{
 use bulkhead_docker_api::response::{
     IdResponse, NetworkCreateResponse, ServiceCreateResponse, ServiceUpdateResponse,
 };
-use bulkhead_docker_api::translate::TranslatedSpec;
-use bulkhead_docker_api::view::{self, EmptyWorkloadAddresses};
+use bulkhead_docker_api::translate::TranslatedServiceSpec;
+use bulkhead_docker_api::view::{self, NoReachableAddresses};
 use bulkhead_docker_api::{
-    ApiError, Body, ClusterReader as _, QueryParameters, STACK_LABEL, json_body, kind_for_segment,
+    ApiError, Body, ClusterStateReader as _, QueryParameters, STACK_LABEL, json_body, kind_for_segment,
     path_segments, url_decode,
 };
 use bulkhead_proto::limits;
@@ -97,7 +97,7 @@ pub(super) async fn handle_change(
 
 async fn create_service(session: &DockerClientSession, body: &Value) -> HandlerResult {
     let networks = session.list(Kind::Network).await?;
-    let TranslatedSpec { spec, warnings } = translator(&networks).translate(body)?;
+    let TranslatedServiceSpec { spec, warnings } = translator(&networks).translate(body)?;
     let mut connection = session.connection.lock().await;
     image::resolve_quietly(
         &mut connection,
@@ -143,15 +143,15 @@ async fn update_service(
     let summary = connection.one(Service::ABOUT, &url_decode(selector)).await?;
     let service = summary.of::<Service>().cloned().unwrap_or_default();
     let current = service::newest(&service);
-    let TranslatedSpec { spec, warnings } = if query.option("rollback") == "previous" {
+    let TranslatedServiceSpec { spec, warnings } = if query.option("rollback") == "previous" {
         let previous = rollback_target(&service).and_then(|version| version.spec.as_ref());
         let previous =
             previous.ok_or_else(|| bad_request("the service has no previous spec to roll back to"))?;
         let spec = with_task_template(&current, previous);
         let warnings = Vec::new();
-        TranslatedSpec { spec, warnings }
+        TranslatedServiceSpec { spec, warnings }
     } else {
-        let reported = view::service(&summary, &EmptyWorkloadAddresses);
+        let reported = view::service(&summary, &NoReachableAddresses);
         translator(&networks).translate_update(&current, &reported.spec, body)?
     };
     if spec.image_name != current.image_name {

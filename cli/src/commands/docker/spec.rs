@@ -1,7 +1,7 @@
 //! Connects the translation of Docker service specs to the Compose loader, and tests the two together.
 
 use bulkhead_docker_api::DockerObject;
-use bulkhead_docker_api::translate::{DockerServiceSpecTranslator, TranslateError, TranslatedSpec};
+use bulkhead_docker_api::translate::{DockerServiceSpecTranslator, TranslateError, TranslatedServiceSpec};
 use serde_json::Value;
 
 /// Returns a translator for a cluster with these networks.
@@ -12,15 +12,15 @@ pub(super) fn translator(networks: &[DockerObject]) -> DockerServiceSpecTranslat
     }
 }
 
-fn load_compose(file: &Value) -> Result<TranslatedSpec, TranslateError> {
+fn load_compose(file: &Value) -> Result<TranslatedServiceSpec, TranslateError> {
     let (spec, warnings) = bulkhead_compose::service_of(file).map_err(TranslateError::Invalid)?;
-    Ok(TranslatedSpec { spec, warnings })
+    Ok(TranslatedServiceSpec { spec, warnings })
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_docker_api::response;
-    use bulkhead_docker_api::view::{self, EmptyWorkloadAddresses};
+    use bulkhead_docker_api::view::{self, NoReachableAddresses};
     use bulkhead_proto::object::IntoObject as _;
     use bulkhead_proto::wire::{
         ListItem, PublishedPort, SecretReference, Service, ServiceSpec, ServiceVersion,
@@ -43,7 +43,7 @@ mod tests {
             object: Some(service.into_object()),
             ..Default::default()
         };
-        view::service(&summary, &EmptyWorkloadAddresses).spec
+        view::service(&summary, &NoReachableAddresses).spec
     }
 
     fn front_network() -> DockerObject {

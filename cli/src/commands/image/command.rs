@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use bulkhead_oci::layout::{BlobDescriptor, LayoutImage};
+use bulkhead_oci::layout::{BlobDescriptor, ImageInLayout};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Image, ListItem};
 use bulkhead_proto::{platform, stack_name};
@@ -18,11 +18,11 @@ use super::pack::{PackOptions, pack};
 use crate::app::CliInvocation;
 use crate::args::input;
 use crate::args::parsers::image_name;
-use crate::commands::owner::OwnerArgs;
+use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
 use crate::output::{FilterArgs, lines, text};
-use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
+use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
 use crate::view::spec::health_json;
 
 /// Maximum size of a binary to pack; it is held in memory.
@@ -44,7 +44,7 @@ pub(crate) enum ImageCommand {
         #[arg(short, long, value_parser = image_name)]
         tag: Option<String>,
         #[command(flatten)]
-        owner: OwnerArgs,
+        owner: OwnerStackArgs,
     },
     /// Pull an image from its registry, or update it if its tag has moved; deployments do this automatically
     Pull {
@@ -58,7 +58,7 @@ pub(crate) enum ImageCommand {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        owner: OwnerArgs,
+        owner: OwnerStackArgs,
     },
     /// Push a stored image to a registry, using the credentials from 'registry login'
     Push {
@@ -102,7 +102,7 @@ pub(crate) struct PackImageArgs {
     #[command(flatten)]
     options: PackOptions,
     #[command(flatten)]
-    owner: OwnerArgs,
+    owner: OwnerStackArgs,
 }
 
 pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -137,7 +137,14 @@ pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> R
         }
         ImageCommand::Rm(args) => {
             let selectors = with_own_stack(app, args.selectors).await?;
-            resource::rm(app, Image::ABOUT, &selectors, false, RemovalOutput::ById).await
+            resource::rm(
+                app,
+                Image::ABOUT,
+                &selectors,
+                false,
+                RemoveCommandOutputFormat::ById,
+            )
+            .await
         }
         ImageCommand::Prune => {
             let mut connection = app.connect()?;
@@ -153,7 +160,7 @@ async fn with_own_stack(
     mut selectors: Vec<String>,
 ) -> Result<Vec<String>, CliError> {
     let mut connection = app.connect()?;
-    let stack = OwnerArgs::default().image_stack(&mut connection).await?;
+    let stack = OwnerStackArgs::default().image_stack(&mut connection).await?;
     for selector in selectors.iter_mut().filter(|_| !stack.is_empty()) {
         let full_name = stack_name::stored_image_name(&stack, selector);
         if find_stored(&mut connection, "", &full_name).await?.is_some() {
@@ -265,7 +272,7 @@ fn write_new(path: &Path, content: &[u8]) -> Result<(), CliError> {
     write().or_cli_error(Code::Unwritable, path.display(), help)
 }
 
-fn checked_json(image: &LayoutImage) -> Value {
+fn checked_json(image: &ImageInLayout) -> Value {
     let layers = || {
         image
             .platforms
@@ -284,7 +291,7 @@ fn checked_json(image: &LayoutImage) -> Value {
     })
 }
 
-fn format_check_result(image: &LayoutImage) -> String {
+fn format_check_result(image: &ImageInLayout) -> String {
     let mut out = vec![
         format!("name      {}", image.reference.as_deref().unwrap_or("-")),
         format!("manifest  {}", image.root.digest),

@@ -8,7 +8,7 @@ use tonic::{Response, Status, Streaming};
 
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
-use crate::commands::owner::OwnerArgs;
+use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, Code, from_status};
 use crate::output::{ProgressDisplay, text};
 
@@ -16,7 +16,7 @@ use crate::output::{ProgressDisplay, text};
 pub(super) const MAX_PUSH_ATTEMPTS: usize = 5;
 
 /// The result of a pull or a push.
-pub(super) struct TransferredImage {
+pub(super) struct ImageTransferResult {
     pub(super) id: Vec<u8>,
     /// The image's digest in the registry.
     pub(super) digest: Vec<u8>,
@@ -67,7 +67,7 @@ pub(super) async fn pull_from_registry(
     reference: &str,
     tag: Option<String>,
     force: bool,
-    owner: &OwnerArgs,
+    owner: &OwnerStackArgs,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let stack = owner.image_stack(&mut connection).await?;
@@ -96,7 +96,7 @@ pub(super) async fn pull(
     progress: &mut ProgressDisplay<'_>,
     connection: &mut ApiConnection,
     request: PullImageRequest,
-) -> Result<TransferredImage, CliError> {
+) -> Result<ImageTransferResult, CliError> {
     let request = PullImageRequest {
         request_id: text::new_id().to_vec(),
         image_id: text::new_id().to_vec(),
@@ -156,7 +156,7 @@ async fn follow_transfer(
     connection: &mut ApiConnection,
     subject: &str,
     call: impl AsyncFn(Control) -> Result<Response<Streaming<PullImageResponse>>, Status>,
-) -> Result<TransferredImage, CliError> {
+) -> Result<ImageTransferResult, CliError> {
     let mut tries = 0;
     loop {
         let started = connection.call(RequestSideEffect::Change, RequestTimeouts::BLOBS, subject, &call);
@@ -166,7 +166,7 @@ async fn follow_transfer(
                 Ok(Some(part)) => {
                     part.blobs.iter().for_each(|blob| show(progress, blob));
                     if let Some(done) = part.done {
-                        return Ok(TransferredImage {
+                        return Ok(ImageTransferResult {
                             id: done.id,
                             digest: part.digest,
                         });

@@ -1,12 +1,12 @@
 //! Assigns an error code and a hint to each error from reading an image layout.
 
-use bulkhead_oci::layout::{LayoutError, LayoutErrorKind};
+use bulkhead_oci::layout::{ImageLayoutError, ImageLayoutErrorKind};
 
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
 
 /// Converts a layout error to the error that the CLI prints.
-pub(super) fn to_cli_error(error: LayoutError) -> CliError {
-    use LayoutErrorKind as Kind;
+pub(super) fn to_cli_error(error: ImageLayoutError) -> CliError {
+    use ImageLayoutErrorKind as Kind;
     let name_list;
     let (code, hint) = match &error.kind {
         Kind::Open(_) => (Code::Unreadable, CHECK_PATH_HINT),
@@ -63,7 +63,7 @@ pub(super) fn to_cli_error(error: LayoutError) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_oci::layout::{ImageLayout, LayoutImage};
+    use bulkhead_oci::layout::{ImageInLayout, ImageLayout};
 
     use super::*;
     use crate::commands::image::elf::tests::elf_binary;
@@ -80,7 +80,7 @@ mod tests {
             .archive
     }
 
-    fn read(archive: &[u8], wanted: Option<&str>) -> Result<LayoutImage, Code> {
+    fn read(archive: &[u8], wanted: Option<&str>) -> Result<ImageInLayout, Code> {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("image.tar");
         std::fs::write(&path, archive).expect("the directory is writable");

@@ -7,7 +7,7 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use bulkhead_oci::layout::{BlobDescriptor, ImageLayout, LayoutErrorKind, LayoutImage};
+use bulkhead_oci::layout::{BlobDescriptor, ImageInLayout, ImageLayout, ImageLayoutErrorKind};
 use bulkhead_proto::wire::{BlobHeader, CreateImageRequest, PushBlobRequest, push_blob_request::Message};
 use bulkhead_proto::{Digest, platform};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -22,7 +22,7 @@ use crate::app::CliInvocation;
 use crate::args::input::chunks;
 use crate::args::parsers::image_name;
 use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
-use crate::commands::owner::OwnerArgs;
+use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{ProgressDisplay, text};
 
@@ -63,7 +63,7 @@ pub(super) async fn load(
     app: &mut CliInvocation<'_>,
     layout: ImageLayout,
     tag: Option<&str>,
-    owner: &OwnerArgs,
+    owner: &OwnerStackArgs,
 ) -> Result<(), CliError> {
     // Find all images first, so that an invalid archive changes nothing.
     let images = match tag {
@@ -114,16 +114,16 @@ pub(crate) async fn store(
 }
 
 /// Finds the image with this name. A layout with only one image may be given any name.
-fn find_as(layout: &ImageLayout, name: &str) -> Result<LayoutImage, CliError> {
+fn find_as(layout: &ImageLayout, name: &str) -> Result<ImageInLayout, CliError> {
     let found = layout.find(Some(name)).or_else(|error| match error.kind {
-        LayoutErrorKind::AmbiguousImage { .. } => layout.find(None),
+        ImageLayoutErrorKind::AmbiguousImage { .. } => layout.find(None),
         _ => Err(error),
     });
     found.map_err(to_cli_error)
 }
 
 /// Finds all images of a layout, with their names.
-fn find_all(layout: &ImageLayout) -> Result<Vec<(String, LayoutImage)>, CliError> {
+fn find_all(layout: &ImageLayout) -> Result<Vec<(String, ImageInLayout)>, CliError> {
     let help = "specify the image name with -t, or save the image by its name instead of its id";
     let unnamed = |reason: &str| CliError::new(Code::AmbiguousImage, layout.name(), reason, help);
     let mut images = Vec::new();
@@ -142,7 +142,7 @@ fn find_all(layout: &ImageLayout) -> Result<Vec<(String, LayoutImage)>, CliError
 async fn upload(
     app: &mut CliInvocation<'_>,
     layout: &Arc<ImageLayout>,
-    image: LayoutImage,
+    image: ImageInLayout,
     destination: ImageDestination<'_>,
 ) -> Result<Vec<u8>, CliError> {
     let ImageDestination {
@@ -180,7 +180,7 @@ async fn create_image(
     progress: ProgressDisplay<'_>,
     connection: &mut ApiConnection,
     layout: &Arc<ImageLayout>,
-    image: Arc<LayoutImage>,
+    image: Arc<ImageInLayout>,
     destination: ImageDestination<'_>,
 ) -> Result<Vec<u8>, CliError> {
     let ImageDestination {
@@ -234,7 +234,7 @@ async fn create_image(
 /// upload does not wait for it.
 async fn check_layers_in_background(
     layout: Arc<ImageLayout>,
-    image: Arc<LayoutImage>,
+    image: Arc<ImageInLayout>,
 ) -> Result<u64, CliError> {
     let (sender, layer_check) = oneshot::channel();
     std::thread::spawn(move || sender.send(layout.check_layers(&image)));
@@ -248,7 +248,7 @@ async fn check_layers_in_background(
 async fn push(
     control: &Control,
     layout: &ImageLayout,
-    image: &LayoutImage,
+    image: &ImageInLayout,
     progress: &RefCell<ProgressDisplay<'_>>,
 ) -> Result<Response<()>, Status> {
     let blobs = image.blobs().into_iter();

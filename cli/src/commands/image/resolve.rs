@@ -7,7 +7,7 @@ use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::{Image, PullImageRequest, ServiceSpec};
 use clap::Args;
 
-use super::exchange::{TransferredImage, describe_move, digest, find_stored, pull};
+use super::exchange::{ImageTransferResult, describe_move, digest, find_stored, pull};
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
 use crate::error::{CliError, Code};
@@ -15,7 +15,7 @@ use crate::output::{ProgressDisplay, ProgressKind, text};
 
 /// Flags that decide whether images are pulled.
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct PullArgs {
+pub(crate) struct PullPolicyArgs {
     /// When to pull an image: always, missing or never [default: check whether the tag of a pulled image has moved, and
     /// warn if its registry fails]
     #[arg(long, value_name = "POLICY", value_parser = parse_policy)]
@@ -25,7 +25,7 @@ pub(crate) struct PullArgs {
     no_resolve_image: bool,
 }
 
-impl PullArgs {
+impl PullPolicyArgs {
     /// Returns the image pull policy that the flags specify.
     pub(crate) fn policy(self) -> Option<PullPolicy> {
         self.pull.or(self.no_resolve_image.then_some(PullPolicy::Missing))
@@ -38,7 +38,7 @@ fn parse_policy(text: &str) -> Result<PullPolicy, String> {
 
 /// The decision whether to pull an image that the cluster already has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RefreshDecision {
+enum ImagePullDecision {
     /// Do not contact the registry.
     Keep,
     /// Pull the image, and fail if that is not possible.
@@ -47,34 +47,34 @@ enum RefreshDecision {
     TryPull,
 }
 
-fn decide(selector: &str, stored: &Image, policy: Option<PullPolicy>, now_ms: i64) -> RefreshDecision {
+fn decide(selector: &str, stored: &Image, policy: Option<PullPolicy>, now_ms: i64) -> ImagePullDecision {
     let (_, name) = stack_name::split_image_name(&stored.name);
     let is_name = name == selector || name.strip_suffix(":latest") == Some(selector);
     // Unlike a tag, an id or a digest cannot move.
     if !is_name || selector.contains('@') {
-        return RefreshDecision::Keep;
+        return ImagePullDecision::Keep;
     }
     match policy {
-        None if stored.pulled => RefreshDecision::TryPull,
-        Some(PullPolicy::Always) => RefreshDecision::Pull,
+        None if stored.pulled => ImagePullDecision::TryPull,
+        Some(PullPolicy::Always) => ImagePullDecision::Pull,
         Some(PullPolicy::Every(interval))
             if stored.pulled_at.saturating_add_unsigned(as_millis(interval)) <= now_ms =>
         {
-            RefreshDecision::Pull
+            ImagePullDecision::Pull
         }
         None | Some(PullPolicy::Every(_) | PullPolicy::Missing | PullPolicy::Never | PullPolicy::Build) => {
-            RefreshDecision::Keep
+            ImagePullDecision::Keep
         }
     }
 }
 
 /// The status of an image tag after the pull policy has been applied.
-enum TagStatus {
+enum ImageTagPullStatus {
     /// The registry did not need to be asked.
     Current,
     /// The registry was asked. `moved` is a message for the user if the tag refers to a new digest.
     Pulled {
-        image: TransferredImage,
+        image: ImageTransferResult,
         moved: Option<String>,
     },
     /// The registry failed, so the stored image may be out of date.
@@ -110,8 +110,8 @@ pub(crate) async fn stage(
     let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
     report(app, name, &status);
     Ok(match status {
-        TagStatus::Pulled { image, .. } => Some(image.id),
-        TagStatus::Current | TagStatus::Unchecked(_) => None,
+        ImageTagPullStatus::Pulled { image, .. } => Some(image.id),
+        ImageTagPullStatus::Current | ImageTagPullStatus::Unchecked(_) => None,
     })
 }
 
@@ -130,8 +130,8 @@ pub(crate) async fn preview(
     let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
     report(app, name, &status);
     Ok(match status {
-        TagStatus::Pulled { image, moved } => moved.map(|_| image.digest),
-        TagStatus::Current | TagStatus::Unchecked(_) => None,
+        ImageTagPullStatus::Pulled { image, moved } => moved.map(|_| image.digest),
+        ImageTagPullStatus::Current | ImageTagPullStatus::Unchecked(_) => None,
     })
 }
 
@@ -145,8 +145,8 @@ pub(crate) async fn resolve_quietly(
     let mut discarded = std::io::sink();
     let mut progress = ProgressDisplay::new(ProgressKind::None, false, &mut discarded);
     match apply_policy(&mut progress, connection, pull_request(stack, name), policy).await? {
-        TagStatus::Current | TagStatus::Pulled { .. } => Ok(()),
-        TagStatus::Unchecked(error) => Err(error),
+        ImageTagPullStatus::Current | ImageTagPullStatus::Pulled { .. } => Ok(()),
+        ImageTagPullStatus::Unchecked(error) => Err(error),
     }
 }
 
@@ -171,13 +171,13 @@ fn pull_request(stack: &str, name: &str) -> PullImageRequest {
 }
 
 /// Tells the user if an image tag has moved or could not be checked.
-fn report(app: &mut CliInvocation<'_>, name: &str, status: &TagStatus) {
+fn report(app: &mut CliInvocation<'_>, name: &str, status: &ImageTagPullStatus) {
     match status {
-        TagStatus::Current | TagStatus::Pulled { moved: None, .. } => {}
-        TagStatus::Pulled {
+        ImageTagPullStatus::Current | ImageTagPullStatus::Pulled { moved: None, .. } => {}
+        ImageTagPullStatus::Pulled {
             moved: Some(message), ..
         } => app.info(message),
-        TagStatus::Unchecked(error) => app.print_stderr(&format!(
+        ImageTagPullStatus::Unchecked(error) => app.print_stderr(&format!(
             "warning: image {name}: {}\n    {}",
             error.reason(),
             error.help()
@@ -190,7 +190,7 @@ async fn apply_policy(
     connection: &mut ApiConnection,
     mut request: PullImageRequest,
     policy: Option<PullPolicy>,
-) -> Result<TagStatus, CliError> {
+) -> Result<ImageTagPullStatus, CliError> {
     let name = request.reference.clone();
     let stored = find_stored(connection, &request.stack, &name).await?;
     // A user who may deploy to every stack pulls for the whole cluster, unless the stack has its own image of this name.
@@ -204,13 +204,13 @@ async fn apply_policy(
         return pull_missing(progress, connection, request, policy).await;
     };
     let decision = decide(&name, &stored, policy, text::now_ms());
-    if decision == RefreshDecision::Keep {
-        return Ok(TagStatus::Current);
+    if decision == ImagePullDecision::Keep {
+        return Ok(ImageTagPullStatus::Current);
     }
     let error = match pull(progress, connection, request).await {
         Ok(image) => {
             let moved = describe_move(&stored, &image.digest);
-            return Ok(TagStatus::Pulled { image, moved });
+            return Ok(ImageTagPullStatus::Pulled { image, moved });
         }
         Err(error) if matches!(error.code(), Code::RegistryFailed | Code::RegistryLogin) => error,
         Err(error) => return Err(error),
@@ -218,13 +218,13 @@ async fn apply_policy(
     let reason = format!("cannot check whether the tag has moved: {}", error.reason());
     let with_help = |help: String| CliError::new(error.code(), format!("image {name}"), reason, help);
     let stored_digest = digest(&stored.manifest_digest);
-    if decision == RefreshDecision::Pull {
+    if decision == ImagePullDecision::Pull {
         return Err(with_help(format!(
             "{}; '--pull missing' uses the stored image {stored_digest}",
             error.help()
         )));
     }
-    Ok(TagStatus::Unchecked(with_help(format!(
+    Ok(ImageTagPullStatus::Unchecked(with_help(format!(
         "the stored image {stored_digest} is used; '--pull always' makes this an error"
     ))))
 }
@@ -235,7 +235,7 @@ async fn pull_missing(
     connection: &mut ApiConnection,
     request: PullImageRequest,
     policy: Option<PullPolicy>,
-) -> Result<TagStatus, CliError> {
+) -> Result<ImageTagPullStatus, CliError> {
     let subject = format!("image {}", request.reference);
     let missing = |reason: &str| {
         let reason = format!("the image is not in the cluster, and {reason}");
@@ -246,20 +246,20 @@ async fn pull_missing(
         return Err(missing("its pull policy does not allow a pull"));
     }
     if request.dry_run {
-        return Ok(TagStatus::Current);
+        return Ok(ImageTagPullStatus::Current);
     }
     progress.note(&format!(
         "{subject} not found in the cluster; pulling it from its registry"
     ));
     match pull(progress, connection, request).await {
         Err(error) if error.code() == Code::RegistryFailed => Err(missing(error.reason())),
-        pulled => pulled.map(|image| TagStatus::Pulled { image, moved: None }),
+        pulled => pulled.map(|image| ImageTagPullStatus::Pulled { image, moved: None }),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::RefreshDecision::{Keep, Pull, TryPull};
+    use super::ImagePullDecision::{Keep, Pull, TryPull};
     use super::*;
 
     const HOUR_MS: i64 = 3_600_000;

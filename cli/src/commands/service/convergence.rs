@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{
 };
 use tokio::time::Instant;
 
-use super::crash_loop::{self, LastReplicaExit, ReplicaOutcome};
+use super::crash_loop::{self, LastReplicaExit, ReplicaStartOutcome};
 use crate::client::connection::{ApiConnection, Control};
 use crate::client::wait;
 use crate::commands::explain;
@@ -97,9 +97,9 @@ fn evaluate<'a>(
     for slot in desired_slots {
         let attempts = slots.get(&slot).map(Vec::as_slice).unwrap_or_default();
         match crash_loop::replica_outcome(attempts, &spec, before) {
-            ReplicaOutcome::Undecided => {}
-            ReplicaOutcome::Done => settled += 1,
-            ReplicaOutcome::Failing(end) => fails = fails.or(Some(end)),
+            ReplicaStartOutcome::Undecided => {}
+            ReplicaStartOutcome::Done => settled += 1,
+            ReplicaStartOutcome::Failing(end) => fails = fails.or(Some(end)),
         }
         let line = match attempts.last() {
             None if spec.depends_on.is_empty() => "waiting".to_owned(),

@@ -23,7 +23,7 @@ const LOG_TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether a service replica has completed, keeps failing, or may still start.
 #[derive(Debug, PartialEq)]
-pub(super) enum ReplicaOutcome<'a> {
+pub(super) enum ReplicaStartOutcome<'a> {
     /// The replica may still come up.
     Undecided,
     /// The replica completed successfully and will not be restarted.
@@ -71,11 +71,11 @@ pub(super) fn replica_outcome<'a>(
     attempts: &[(&'a Task, &'a ListItem)],
     spec: &ServiceSpec,
     before: &BTreeSet<Vec<u8>>,
-) -> ReplicaOutcome<'a> {
+) -> ReplicaStartOutcome<'a> {
     let counts = |(task, item): &(&Task, &ListItem)| has_exited(task) && is_current(item, spec);
     let exits: Vec<_> = attempts.iter().copied().filter(counts).collect();
     let (Some((task, last)), Some((newest, _))) = (exits.last().copied(), attempts.last()) else {
-        return ReplicaOutcome::Undecided;
+        return ReplicaStartOutcome::Undecided;
     };
     let status = task.status.clone().unwrap_or_default();
     let state = status.state();
@@ -90,10 +90,10 @@ pub(super) fn replica_outcome<'a>(
         will_restart: goes_on,
     };
     match task.attempt == newest.attempt && !goes_on {
-        true if state == TaskState::Complete => ReplicaOutcome::Done,
-        true => ReplicaOutcome::Failing(end),
-        false if times >= CRASH_LOOP_EXITS => ReplicaOutcome::Failing(end),
-        false => ReplicaOutcome::Undecided,
+        true if state == TaskState::Complete => ReplicaStartOutcome::Done,
+        true => ReplicaStartOutcome::Failing(end),
+        false if times >= CRASH_LOOP_EXITS => ReplicaStartOutcome::Failing(end),
+        false => ReplicaStartOutcome::Undecided,
     }
 }
 
@@ -195,7 +195,7 @@ mod tests {
         tasks: &'a [ListItem],
         spec: &ServiceSpec,
         before: &BTreeSet<Vec<u8>>,
-    ) -> ReplicaOutcome<'a> {
+    ) -> ReplicaStartOutcome<'a> {
         let attempts = tasks.iter().filter_map(|item| Some((item.of::<Task>()?, item)));
         replica_outcome(&attempts.collect::<Vec<_>>(), spec, before)
     }
@@ -212,9 +212,9 @@ mod tests {
         };
         let tasks = attempts(states);
         let found = match outcome(&tasks, &spec, &BTreeSet::new()) {
-            ReplicaOutcome::Undecided => "open".to_owned(),
-            ReplicaOutcome::Done => "done".to_owned(),
-            ReplicaOutcome::Failing(end) => format!("fails after {}", end.exit_count),
+            ReplicaStartOutcome::Undecided => "open".to_owned(),
+            ReplicaStartOutcome::Done => "done".to_owned(),
+            ReplicaStartOutcome::Failing(end) => format!("fails after {}", end.exit_count),
         };
         assert_eq!(found, expected, "{condition:?} {max_attempts} {states:?}");
     }
@@ -245,7 +245,7 @@ mod tests {
         let before = BTreeSet::from([vec![1]]);
         assert_eq!(
             outcome(&tasks, &ServiceSpec::default(), &before),
-            ReplicaOutcome::Undecided
+            ReplicaStartOutcome::Undecided
         );
     }
 }

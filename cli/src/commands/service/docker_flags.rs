@@ -9,7 +9,7 @@ use clap::Args;
 
 /// Flags that only Docker implements.
 #[derive(Debug, Args)]
-pub(super) struct DockerOnlyFlags {
+pub(super) struct UnsupportedDockerFlags {
     #[arg(long, hide = true, value_parser = ["vip", "dnsrr"])]
     endpoint_mode: Option<String>,
     #[arg(long, hide = true)]
@@ -28,7 +28,7 @@ pub(super) struct DockerOnlyFlags {
     _max_concurrent: Option<Infallible>,
 }
 
-impl DockerOnlyFlags {
+impl UnsupportedDockerFlags {
     /// Returns a note for the user about each given Docker flag that has no effect in Bulkhead.
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
         let flags = [

@@ -33,7 +33,7 @@ impl HostnameFlags {
 /// The flags of `service create` for host names, DNS and supplementary groups.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Names and groups")]
-pub(super) struct CreateNameFlags {
+pub(super) struct CreateServiceDnsFlags {
     #[command(flatten)]
     own: HostnameFlags,
     /// Add an entry to /etc/hosts. To connect to the address, the service also needs --egress
@@ -53,7 +53,7 @@ pub(super) struct CreateNameFlags {
     groups: Vec<String>,
 }
 
-impl CreateNameFlags {
+impl CreateServiceDnsFlags {
     pub(super) fn apply(self, spec: &mut ServiceSpec) {
         self.own.apply(spec);
         spec.extra_hosts = self.extra_hosts;
@@ -67,7 +67,7 @@ impl CreateNameFlags {
 /// The flags of `service update` for host names, DNS and supplementary groups.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Names and groups")]
-pub(super) struct UpdateNameFlags {
+pub(super) struct UpdateServiceDnsFlags {
     #[command(flatten)]
     own: HostnameFlags,
     /// Add an entry to /etc/hosts
@@ -102,7 +102,7 @@ pub(super) struct UpdateNameFlags {
     group_rm: Vec<String>,
 }
 
-impl UpdateNameFlags {
+impl UpdateServiceDnsFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         self.own.apply(spec);
         let is_host =
@@ -173,9 +173,9 @@ mod tests {
         let mut spec = ServiceSpec::default();
         let create = "create --hostname db --domainname lan --host a:192.0.2.1 --host b:::1 --dns 192.0.2.53 \
                       --dns-search a.example --dns-option ndots:2 --group audio";
-        parse::<CreateNameFlags>(create).apply(&mut spec);
+        parse::<CreateServiceDnsFlags>(create).apply(&mut spec);
         let update = "update --host-rm a --host-add c=192.0.2.3 --dns-rm 192.0.2.53 --dns-search-add b.example --group-add 44";
-        parse::<UpdateNameFlags>(update)
+        parse::<UpdateServiceDnsFlags>(update)
             .apply(&mut spec)
             .expect("the entries exist");
         let shown = spec_json(&spec);
@@ -188,7 +188,7 @@ mod tests {
             (&expected, &json!(["audio", "44"]))
         );
         assert!(
-            parse::<UpdateNameFlags>("update --group-rm video")
+            parse::<UpdateServiceDnsFlags>("update --group-rm video")
                 .apply(&mut spec)
                 .is_err()
         );

@@ -402,13 +402,13 @@ mod tests {
     use super::*;
 
     #[derive(Debug, clap::Parser)]
-    struct HealthCommandLine {
+    struct HealthFlagsTestParser {
         #[command(flatten)]
         health: HealthFlags,
     }
 
     fn applied(flags: &str, spec: &mut ServiceSpec) {
-        let line = HealthCommandLine::try_parse_from(["x"].into_iter().chain(flags.split_whitespace()));
+        let line = HealthFlagsTestParser::try_parse_from(["x"].into_iter().chain(flags.split_whitespace()));
         line.expect("valid flags").health.apply(spec);
     }
 

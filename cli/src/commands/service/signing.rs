@@ -22,7 +22,7 @@ const MANAGERS_WORD: &str = "on the managers' word";
 
 /// The digests of a service's content that the CLI knows without asking a manager.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct KnownDigests {
+pub(crate) struct LocallyComputedDigests {
     pub(crate) image: Option<Digest>,
     pub(crate) files: Option<Digest>,
     /// The digests of config values, by the name of the config.
@@ -30,12 +30,12 @@ pub(crate) struct KnownDigests {
 }
 
 /// Collects the entries that some services need, and signs them in one change.
-pub(crate) struct ServiceSigner {
+pub(crate) struct ServiceDefinitionSigner {
     session: SigningSession,
     targets: Vec<(String, Target, String)>,
 }
 
-impl ServiceSigner {
+impl ServiceDefinitionSigner {
     /// Returns a signer, or `None` if the cluster's trust level needs no signatures of key holders.
     pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Option<Box<Self>>, CliError> {
         let session = match Box::pin(SigningSession::open(app)).await {
@@ -57,7 +57,7 @@ impl ServiceSigner {
         &mut self,
         spec: &mut ServiceSpec,
         current: Option<&ServiceSpec>,
-        known: &KnownDigests,
+        known: &LocallyComputedDigests,
     ) -> Result<(), CliError> {
         let connection = &mut self.session.remote.connection;
         let (image, is_known) = pin_image(connection, spec, known.image).await?;
@@ -108,7 +108,7 @@ impl ServiceSigner {
         if !self.signs_definitions() {
             return match keeps_image {
                 true => Ok(()),
-                false => self.prepare(spec, None, &KnownDigests::default()).await,
+                false => self.prepare(spec, None, &LocallyComputedDigests::default()).await,
             };
         }
         let signed = ServiceDefinition::of_spec(current).ok();
@@ -139,7 +139,7 @@ impl ServiceSigner {
             .try_into()
             .ok()
             .map(Digest::from_bytes);
-        let known = KnownDigests {
+        let known = LocallyComputedDigests {
             image: image.filter(|_| keeps_image),
             files: signed.content().files,
             configs: configs
@@ -155,7 +155,7 @@ impl ServiceSigner {
     }
 }
 
-/// Copies what [`ServiceSigner::prepare`] has set in `prepared` to `spec`, which is the same change to a newer read of
+/// Copies what [`ServiceDefinitionSigner::prepare`] has set in `prepared` to `spec`, which is the same change to a newer read of
 /// the service.
 pub(super) fn copy_prepared(spec: &mut ServiceSpec, prepared: &ServiceSpec) {
     keep_secret_names(spec);
@@ -180,7 +180,7 @@ pub(crate) async fn sign_running_services(
     {
         let mut spec = newest(service);
         let current = spec.clone();
-        let (content, _) = content_digests(connection, &mut spec, &KnownDigests::default()).await?;
+        let (content, _) = content_digests(connection, &mut spec, &LocallyComputedDigests::default()).await?;
         let definition = definition_of(connection, &spec, Some(&current), content);
         if definition.as_bytes() != current.definition {
             let attach = |spec: &mut ServiceSpec| {
@@ -251,7 +251,7 @@ fn keep_secret_names(spec: &mut ServiceSpec) {
 async fn content_digests(
     connection: &mut ApiConnection,
     spec: &mut ServiceSpec,
-    known: &KnownDigests,
+    known: &LocallyComputedDigests,
 ) -> Result<(ContentDigests, Vec<String>), CliError> {
     let (mut content, mut unverified) = (ContentDigests::default(), Vec::new());
     content.files = known.files;

@@ -12,8 +12,8 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{constraint, limits, policy};
 use clap::{Args, Command};
 
-use super::docker_flags::DockerOnlyFlags;
-use super::names::{CreateNameFlags, UpdateNameFlags};
+use super::docker_flags::UnsupportedDockerFlags;
+use super::names::{CreateServiceDnsFlags, UpdateServiceDnsFlags};
 use super::settings::ServiceSettingsArgs;
 use super::{WaitOptions, file_refs, value};
 use crate::args::field::{self, clap_parser};
@@ -21,8 +21,8 @@ use crate::args::input;
 use crate::args::mount::{self, ServiceMount};
 use crate::args::parsers::member_name;
 use crate::args::parsers::{image_name, variable};
-use crate::commands::image::PullArgs;
-use crate::commands::owner::OwnerArgs;
+use crate::commands::image::PullPolicyArgs;
+use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, Code};
 use crate::view::spec::{format_service_port, upstream_text};
 
@@ -38,7 +38,7 @@ pub(crate) struct CreateServiceArgs {
     #[arg(long, value_parser = member_name)]
     name: String,
     #[command(flatten)]
-    pub(super) owner: OwnerArgs,
+    pub(super) owner: OwnerStackArgs,
     /// Number of replicas
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(..=i64::from(limits::MAX_REPLICAS)))]
     replicas: u32,
@@ -95,7 +95,7 @@ pub(crate) struct CreateServiceArgs {
     /// Service mode: 'replicated' runs --replicas replicas, 'global' one on each node. A job is not restarted
     /// once it has succeeded
     #[arg(long, value_name = "replicated|global|job|global-job", value_parser = mode)]
-    mode: Option<ServiceModeChoice>,
+    mode: Option<ServiceModeArg>,
     /// Set a label
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value, alias = "container-label")]
     label: Vec<Label>,
@@ -118,18 +118,18 @@ pub(crate) struct CreateServiceArgs {
     #[arg(long, value_name = "PATH", value_parser = clap_parser(mount::tmpfs))]
     tmpfs: Vec<ServiceMount>,
     #[command(flatten)]
-    pub(super) pull: PullArgs,
+    pub(super) pull: PullPolicyArgs,
     #[command(flatten)]
     pub(super) waiting: WaitOptions,
     #[command(flatten)]
-    docker: DockerOnlyFlags,
+    docker: UnsupportedDockerFlags,
     #[command(flatten)]
-    names: CreateNameFlags,
+    names: CreateServiceDnsFlags,
 }
 
 /// Flags of `service update` that change the spec.
 #[derive(Debug, Args)]
-pub(crate) struct SpecChangeArgs {
+pub(crate) struct ServiceSpecUpdateFlags {
     /// Change the image, or update it if its tag has moved
     #[arg(long, value_parser = image_name)]
     pub(super) image: Option<String>,
@@ -245,19 +245,19 @@ pub(crate) struct SpecChangeArgs {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
     egress_rm: Vec<Egress>,
     #[command(flatten)]
-    pub(super) docker: DockerOnlyFlags,
+    pub(super) docker: UnsupportedDockerFlags,
     #[command(flatten)]
-    names: UpdateNameFlags,
+    names: UpdateServiceDnsFlags,
 }
 
 /// A service mode: replicated or global, long-running or a job.
 #[derive(Debug, Clone, Copy, Default)]
-struct ServiceModeChoice {
+struct ServiceModeArg {
     global: bool,
     job: bool,
 }
 
-fn mode(text: &str) -> Result<ServiceModeChoice, String> {
+fn mode(text: &str) -> Result<ServiceModeArg, String> {
     let (global, job) = match text {
         "replicated" => (false, false),
         "global" => (true, false),
@@ -265,7 +265,7 @@ fn mode(text: &str) -> Result<ServiceModeChoice, String> {
         "global-job" => (true, true),
         _ => return Err("expected replicated, global, job or global-job".into()),
     };
-    Ok(ServiceModeChoice { global, job })
+    Ok(ServiceModeArg { global, job })
 }
 
 impl CreateServiceArgs {
@@ -328,7 +328,7 @@ impl CreateServiceArgs {
     }
 }
 
-impl SpecChangeArgs {
+impl ServiceSpecUpdateFlags {
     /// Returns the client services that were removed from `--allow-from` but can still connect, because the
     /// service's policy has a permission for them.
     pub(super) fn still_permitted(&self, spec: &ServiceSpec) -> impl Iterator<Item = &String> {
@@ -529,20 +529,20 @@ mod tests {
     use serde_json::json;
 
     #[derive(Debug, Parser)]
-    struct CreateCommandLine {
+    struct ServiceCreateTestParser {
         #[command(flatten)]
         create: CreateServiceArgs,
     }
 
     #[derive(Debug, Parser)]
-    struct UpdateCommandLine {
+    struct ServiceUpdateTestParser {
         #[command(flatten)]
-        changes: SpecChangeArgs,
+        changes: ServiceSpecUpdateFlags,
     }
 
     fn parsed(line: &str) -> Result<CreateServiceArgs, String> {
         let words = shlex::split(&format!("create {line}")).expect("balanced quotes");
-        let line = CreateCommandLine::try_parse_from(words).map_err(|e| e.to_string())?;
+        let line = ServiceCreateTestParser::try_parse_from(words).map_err(|e| e.to_string())?;
         Ok(line.create)
     }
 
@@ -552,7 +552,7 @@ mod tests {
 
     fn updated(before: &ServiceSpec, line: &str) -> Result<ServiceSpec, String> {
         let words = shlex::split(&format!("update {line}")).expect("balanced quotes");
-        let line = UpdateCommandLine::try_parse_from(words).map_err(|e| e.to_string())?;
+        let line = ServiceUpdateTestParser::try_parse_from(words).map_err(|e| e.to_string())?;
         let mut spec = before.clone();
         line.changes.apply(&mut spec).map_err(|e| e.to_string())?;
         Ok(spec)

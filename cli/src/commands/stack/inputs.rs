@@ -20,7 +20,7 @@ use crate::error::{CliError, Code};
 /// The values that a stack file provides and that its services use. Each is read once, so that a deployment stores
 /// what it has checked.
 #[derive(Default)]
-pub(super) struct StackValues {
+pub(super) struct SecretAndConfigValues {
     pub(super) secrets: Vec<StackValue>,
     /// The template configs, which the cluster expands for each task. Other configs are uploaded with their service.
     pub(super) configs: Vec<StackValue>,
@@ -30,7 +30,7 @@ pub(super) struct StackValues {
     pub(super) errors: Vec<CliError>,
 }
 
-impl StackValues {
+impl SecretAndConfigValues {
     pub(super) fn read(application: &ComposeApplication, variables: &InterpolationVariables) -> Self {
         let mut errors = Vec::new();
         let has_findings =
@@ -97,7 +97,7 @@ impl StackValues {
     }
 }
 
-impl Drop for StackValues {
+impl Drop for SecretAndConfigValues {
     fn drop(&mut self) {
         self.secrets.iter_mut().for_each(|secret| secret.value.zeroize());
     }

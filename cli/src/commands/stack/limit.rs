@@ -24,17 +24,17 @@ type Limit<T> = Option<T>;
 
 /// Arguments of `stack limit`.
 #[derive(Debug, Args)]
-pub(crate) struct LimitArgs {
+pub(crate) struct StackLimitArgs {
     /// Name of the stack, which need not be deployed yet
     #[arg(value_parser = crate::args::parsers::name)]
     stack: String,
     #[command(flatten)]
-    changes: LimitChanges,
+    changes: StackLimitFlags,
 }
 
 /// The flags that change limits. A limit whose flag is absent stays as it is.
 #[derive(Debug, Default, PartialEq, Args)]
-struct LimitChanges {
+struct StackLimitFlags {
     /// Total of the memory limits of all replicas, or 'unlimited'
     #[arg(long, value_name = "SIZE", value_parser = limit(quantity::size_value))]
     memory: Option<Limit<u64>>,
@@ -71,7 +71,7 @@ enum EgressMode {
     Unrestricted,
 }
 
-impl LimitChanges {
+impl StackLimitFlags {
     fn apply(self, old: StackLimits) -> StackLimits {
         let mut limits = if self.reset { StackLimits::default() } else { old };
         limits.memory_bytes = self.memory.unwrap_or(limits.memory_bytes);
@@ -92,11 +92,11 @@ impl LimitChanges {
     }
 }
 
-pub(super) async fn run(app: &mut CliInvocation<'_>, args: LimitArgs) -> Result<(), CliError> {
-    let LimitArgs { stack, changes } = args;
+pub(super) async fn run(app: &mut CliInvocation<'_>, args: StackLimitArgs) -> Result<(), CliError> {
+    let StackLimitArgs { stack, changes } = args;
     let mut connection = app.connect()?;
     let mut item = find(&mut connection, &stack).await?;
-    if changes != LimitChanges::default() {
+    if changes != StackLimitFlags::default() {
         let old = item.of::<Stack>().cloned().unwrap_or_default();
         let request = SetStackLimitsRequest {
             request_id: text::new_id().to_vec(),
@@ -266,7 +266,7 @@ mod tests {
     #[derive(Parser)]
     struct Command {
         #[command(flatten)]
-        changes: LimitChanges,
+        changes: StackLimitFlags,
     }
 
     fn apply(flags: &str, old: StackLimits) -> StackLimits {

@@ -21,13 +21,13 @@ use crate::error::{CliError, Code};
 
 /// A reason why a stack cannot be deployed.
 #[derive(Debug)]
-struct Problem {
+struct DeploymentProblem {
     code: Code,
     /// The description of the problem, with the fix on a line of its own.
     text: String,
 }
 
-impl Problem {
+impl DeploymentProblem {
     fn new(code: Code, subject: &str, reason: &str, help: &str) -> Self {
         let (subject, reason, help) = (printable(subject), printable(reason), printable(help));
         let text = format!("{subject}: {reason}\n    {help}");
@@ -35,7 +35,7 @@ impl Problem {
     }
 }
 
-impl From<&CliError> for Problem {
+impl From<&CliError> for DeploymentProblem {
     fn from(error: &CliError) -> Self {
         Self::new(error.code(), error.subject(), error.reason(), error.help())
     }
@@ -76,12 +76,12 @@ impl LoadedStack {
         }
         let mut problems = self.finding_problems();
         problems.extend(self.service_problems());
-        problems.extend(self.values.errors.iter().map(Problem::from));
+        problems.extend(self.values.errors.iter().map(DeploymentProblem::from));
         let has_valid_name = crate::args::parsers::name(&self.name).is_ok();
         if !has_valid_name && !self.application.files.is_empty() {
             let reason = format!("'{}' is not a valid stack name", self.name);
             let help = "give the name after the flags, like: bulkhead stack deploy shop";
-            problems.push(Problem::new(Code::BadField, "STACK", &reason, help));
+            problems.push(DeploymentProblem::new(Code::BadField, "STACK", &reason, help));
         }
         let mut connection = app.connect();
         if has_valid_name
@@ -115,7 +115,7 @@ impl LoadedStack {
 
     /// Fails if the stack has problems. Otherwise prints how the deployed services will differ from the stack
     /// file.
-    fn conclude(&self, app: &mut CliInvocation<'_>, problems: &[Problem]) -> Result<(), CliError> {
+    fn conclude(&self, app: &mut CliInvocation<'_>, problems: &[DeploymentProblem]) -> Result<(), CliError> {
         if let Some(code) = summary_code(problems) {
             let reason = format!("the stack has {}", count(problems.len(), "problem"));
             let help = "fix each problem as shown above; nothing was changed";
@@ -135,8 +135,8 @@ impl LoadedStack {
 
     /// Returns the problems in the stack's files: errors, and settings that Bulkhead denies regardless of any
     /// grant.
-    fn finding_problems(&self) -> Vec<Problem> {
-        let problem = |code, finding: &StackFileFinding| Problem {
+    fn finding_problems(&self) -> Vec<DeploymentProblem> {
+        let problem = |code, finding: &StackFileFinding| DeploymentProblem {
             code,
             text: finding.render(&self.file),
         };
@@ -152,16 +152,16 @@ impl LoadedStack {
     }
 
     /// Returns the reasons why services cannot be deployed although their definitions are valid.
-    fn service_problems(&self) -> Vec<Problem> {
-        let problem = |error: &String| Problem {
+    fn service_problems(&self) -> Vec<DeploymentProblem> {
+        let problem = |error: &String| DeploymentProblem {
             code: Code::Invalid,
             text: printable(error),
         };
-        let mut problems: Vec<Problem> = self.specs.errors.iter().map(problem).collect();
+        let mut problems: Vec<DeploymentProblem> = self.specs.errors.iter().map(problem).collect();
         // An unreadable, denied or undefined file already has a finding.
         if self.finding_problems().is_empty() {
             let errors = self.layers.iter().filter_map(|layer| layer.as_ref().err());
-            problems.extend(errors.map(|error| Problem::from(&CliError::from(error.clone()))));
+            problems.extend(errors.map(|error| DeploymentProblem::from(&CliError::from(error.clone()))));
         }
         problems
     }
@@ -171,7 +171,7 @@ impl LoadedStack {
         &mut self,
         connection: &mut ApiConnection,
         wanted: &DeployOptions,
-        problems: &mut Vec<Problem>,
+        problems: &mut Vec<DeploymentProblem>,
     ) -> Result<(), CliError> {
         self.find_uploads(connection).await?;
         let response = self.send_deploy(connection, wanted, true).await?;
@@ -182,7 +182,7 @@ impl LoadedStack {
                 &found.service
             };
             let code = Code::parse(&found.code).unwrap_or(Code::Invalid);
-            Problem::new(code, subject, &found.message, &found.hint)
+            DeploymentProblem::new(code, subject, &found.message, &found.hint)
         };
         let found = response.problems.iter();
         problems.extend(found.filter(|found| !is_missing_signature(found)).map(problem));
@@ -206,7 +206,7 @@ impl LoadedStack {
             // With these policies, nothing is pulled, and the image must be in the cluster.
             if matches!(policy, Some(PullPolicy::Never | PullPolicy::Build)) {
                 let resolved = image::resolve_quietly(connection, &self.name, &name, policy).await;
-                problems.extend(resolved.as_ref().err().map(Problem::from));
+                problems.extend(resolved.as_ref().err().map(DeploymentProblem::from));
             }
         }
         // A service that no node can run does not stop a deployment, but the user should learn of it now. A missing
@@ -232,7 +232,7 @@ async fn missing_external<T: StateObject + Default>(
     stack: &str,
     used: impl Iterator<Item = &String>,
     defined: &BTreeMap<String, ResourceDefinition>,
-) -> Result<Vec<Problem>, CliError> {
+) -> Result<Vec<DeploymentProblem>, CliError> {
     let external = used
         .filter_map(|key| defined.get(key))
         .filter(|resource| resource.external);
@@ -252,7 +252,12 @@ async fn missing_external<T: StateObject + Default>(
                 let share = stack_name::share_command(T::KIND, name, stack);
                 let command =
                     format!("bulkhead {noun} create {quoted}{arguments}  # or, if it exists: {share}");
-                problems.push(Problem::new(Code::UnknownReference, &subject, reason, &command));
+                problems.push(DeploymentProblem::new(
+                    Code::UnknownReference,
+                    &subject,
+                    reason,
+                    &command,
+                ));
             }
             Err(error) => return Err(error),
         }
@@ -261,12 +266,12 @@ async fn missing_external<T: StateObject + Default>(
 }
 
 /// Returns a problem if no node can ever run the changed service.
-fn unplaceable(change: &StackChange) -> Option<Problem> {
+fn unplaceable(change: &StackChange) -> Option<DeploymentProblem> {
     let placement = change
         .placement
         .as_ref()
         .filter(|placement| !placement.schedulable_when_empty)?;
-    Some(Problem {
+    Some(DeploymentProblem {
         code: Code::Unplaceable,
         text: format!(
             "{}: {}",
@@ -278,7 +283,7 @@ fn unplaceable(change: &StackChange) -> Option<Problem> {
 
 /// Returns the error code that summarizes a list of problems. The code for an invalid file takes precedence,
 /// followed by the code for a denied setting.
-fn summary_code(problems: &[Problem]) -> Option<Code> {
+fn summary_code(problems: &[DeploymentProblem]) -> Option<Code> {
     let codes = || problems.iter().map(|problem| problem.code);
     let preferred = [Code::Invalid, Code::Denied].into_iter();
     preferred

@@ -15,7 +15,7 @@ use crate::output::text;
 #[command(group(ArgGroup::new("stacks").args(["with", "withdraw"]).required(true).multiple(true)))]
 pub(crate) struct ShareArgs {
     /// Kind of the object
-    kind: SharedKind,
+    kind: ShareableObjectKind,
     /// Name or ID; the first 12 characters of an ID are enough
     object: String,
     /// Let the services of this stack use the object
@@ -31,7 +31,7 @@ pub(crate) struct ShareArgs {
 
 /// The kinds of objects that can be shared.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum SharedKind {
+enum ShareableObjectKind {
     Secret,
     Config,
     Volume,
@@ -42,12 +42,12 @@ enum SharedKind {
 
 pub(super) async fn run(args: ShareArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let kind = match args.kind {
-        SharedKind::Secret => Kind::Secret,
-        SharedKind::Config => Kind::Config,
-        SharedKind::Volume => Kind::Volume,
-        SharedKind::Network => Kind::Network,
-        SharedKind::Image => Kind::Image,
-        SharedKind::Registry => Kind::Registry,
+        ShareableObjectKind::Secret => Kind::Secret,
+        ShareableObjectKind::Config => Kind::Config,
+        ShareableObjectKind::Volume => Kind::Volume,
+        ShareableObjectKind::Network => Kind::Network,
+        ShareableObjectKind::Image => Kind::Image,
+        ShareableObjectKind::Registry => Kind::Registry,
     };
     let subject = format!("{} {}", noun(kind), args.object);
     let request = ShareObjectRequest {

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{DeployStackResponse, ServiceSpec, StackProblem};
 use super::LoadedStack;
 use crate::app::CliInvocation;
 use crate::commands::service;
-use crate::commands::service::signing::{KnownDigests, ServiceSigner};
+use crate::commands::service::signing::{LocallyComputedDigests, ServiceDefinitionSigner};
 use crate::error::{CliError, Code};
 
 impl LoadedStack {
@@ -16,7 +16,7 @@ impl LoadedStack {
     pub(super) async fn sign(
         &mut self,
         app: &mut CliInvocation<'_>,
-        mut signer: Box<ServiceSigner>,
+        mut signer: Box<ServiceDefinitionSigner>,
     ) -> Result<(), CliError> {
         let deployed: Vec<ServiceSpec> = service::all(app).await?.iter().map(service::spec_of).collect();
         let configs = self.values.configs.iter();
@@ -38,7 +38,7 @@ impl LoadedStack {
             {
                 reference.template = true;
             }
-            let known = KnownDigests {
+            let known = LocallyComputedDigests {
                 image: staged.and_then(|staged| staged.local_digest),
                 files: self.files_digests.get(&number).copied(),
                 configs: configs.clone(),

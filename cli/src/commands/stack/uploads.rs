@@ -10,7 +10,7 @@ use crate::commands::image::{self, PackedImage};
 use crate::error::{CliError, Code};
 
 /// The local files of a service, which the cluster does not have yet.
-pub(super) struct MissingUpload {
+pub(super) struct PendingFileUpload {
     /// The position of the service in the stack.
     service: usize,
     name: String,
@@ -34,7 +34,9 @@ impl LoadedStack {
             {
                 Ok(stored) => spec.files_id = stored.id,
                 Err(error) if error.code() != Code::NotFound => return Err(error),
-                Err(_) => self.missing_uploads.push(MissingUpload { service, name, image }),
+                Err(_) => self
+                    .missing_uploads
+                    .push(PendingFileUpload { service, name, image }),
             }
         }
         Ok(())
@@ -42,7 +44,7 @@ impl LoadedStack {
 
     /// Returns one line of the plan for each upload.
     pub(super) fn describe_uploads(&self) -> Vec<String> {
-        let describe = |upload: &MissingUpload| {
+        let describe = |upload: &PendingFileUpload| {
             let service = &self.specs.services[upload.service].name;
             format!(
                 "+ image {}: the local files of {service}",

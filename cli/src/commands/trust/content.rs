@@ -12,12 +12,12 @@ use crate::app::CliInvocation;
 use crate::args::parsers::{self, image_name};
 use crate::client::connection::ApiConnection;
 use crate::commands::image;
-use crate::commands::owner::OwnerArgs;
+use crate::commands::owner::OwnerStackArgs;
 use crate::commands::service::signing::sign_running_services;
 use crate::commands::service::{self, newest};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::trust::{ChangeOutcome, SigningSession, image_targets};
+use crate::trust::{SigningSession, TrustChangeOutcome, image_targets};
 
 const MANAGERS_WORD: &str = "on the managers' word";
 
@@ -28,7 +28,7 @@ pub(super) struct SignArgs {
     #[arg(required_unless_present = "running", value_name = "IMAGE", value_parser = image_name)]
     images: Vec<String>,
     #[command(flatten)]
-    owner: OwnerArgs,
+    owner: OwnerStackArgs,
     /// Sign the images and definitions of all services, on the managers' word
     #[arg(long, conflicts_with_all = ["images", "stack"])]
     running: bool,
@@ -142,7 +142,7 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: RevokeArgs) -> Res
     let is_due = session.policy().revoked.contains(&digest.to_string()) == args.undo;
     let description = format!("{} {digest}", if args.undo { "allow" } else { "revoke" });
     if is_due
-        && Box::pin(session.submit(app, &description, edit)).await? != ChangeOutcome::Published
+        && Box::pin(session.submit(app, &description, edit)).await? != TrustChangeOutcome::Published
         && !args.stop
     {
         return Ok(());

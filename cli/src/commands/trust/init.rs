@@ -17,8 +17,8 @@ use crate::client::connection::Control;
 use crate::error::{CliError, Code};
 use crate::output::text;
 use crate::trust::keys::read_public_key;
-use crate::trust::pin::TrustPin;
-use crate::trust::{ChangeOutcome, SigningSession};
+use crate::trust::pin::PinnedTrustMetadata;
+use crate::trust::{SigningSession, TrustChangeOutcome};
 
 /// Flags of `trust init`.
 #[derive(Debug, Args)]
@@ -82,7 +82,7 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
         editor.delegate(role::CLUSTER, &cluster, path::cluster_patterns())?;
         apply_level(editor, args.level, None, &running)
     };
-    if Box::pin(session.submit(app, "trust init", edit)).await? == ChangeOutcome::Published {
+    if Box::pin(session.submit(app, "trust init", edit)).await? == TrustChangeOutcome::Published {
         app.print(&format!(
             "The level is {}: {}.\n",
             args.level,
@@ -131,7 +131,7 @@ pub(super) async fn reset(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         .change("trust reset", request, Control::reset_trust)
         .await?;
     let cluster_id = text::id(&manager.status().await?.cluster_id);
-    TrustPin::load(&app.environment.config, &cluster_id)?.delete()?;
+    PinnedTrustMetadata::load(&app.environment.config, &cluster_id)?.delete()?;
     // The request is retried until the leader has created the new repository.
     manager
         .query(

@@ -9,7 +9,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::PendingTrustChange;
 use bulkhead_trust::{
-    ChangedFile, ExpiryCheck, MetadataChange, MetadataFiles, RollbackCheck, TrustedRepository, role,
+    ChangedMetadataFile, ExpiryCheck, MetadataChange, MetadataFiles, RollbackCheck, TrustedRepository, role,
 };
 use bytes::Bytes;
 use clap::Args;
@@ -21,9 +21,9 @@ use crate::client::connection::removal;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::{create_private, parent_directory, unwritable};
 use crate::output::{lines, text};
-use crate::resource::{self, RemovalOutput};
+use crate::resource::{self, RemoveCommandOutputFormat};
 use crate::trust::keys::SigningKeys;
-use crate::trust::review::{ReviewScope, describe, version_of};
+use crate::trust::review::{ChangeReviewScope, describe, version_of};
 use crate::trust::{SigningSession, no_key};
 
 const MAX_CHANGE_FILE_BYTES: usize = 64 << 20;
@@ -55,14 +55,14 @@ pub(super) struct ImportArgs {
 /// A pending change in a file, with the current metadata that an offline machine needs to review it.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct OfflineChange {
+struct OfflineSigningRequest {
     id: String,
     /// The version that was edited and the new metadata, by role.
     changed: BTreeMap<String, (u64, String)>,
     current: BTreeMap<String, String>,
 }
 
-impl OfflineChange {
+impl OfflineSigningRequest {
     fn read(path: &Path) -> Result<Self, CliError> {
         let file = serde_json::from_slice(&input::read_required(path, MAX_CHANGE_FILE_BYTES)?);
         let help =
@@ -75,7 +75,7 @@ impl OfflineChange {
             let (base_version, content) = (*base_version, Bytes::from(content.clone()));
             (
                 name.clone(),
-                ChangedFile {
+                ChangedMetadataFile {
                     content,
                     base_version,
                 },
@@ -87,7 +87,7 @@ impl OfflineChange {
     }
 
     fn set_change(&mut self, change: &MetadataChange) {
-        let file = |(name, file): (&String, &ChangedFile)| {
+        let file = |(name, file): (&String, &ChangedMetadataFile)| {
             (name.clone(), (file.base_version, json_text(&file.content)))
         };
         self.changed = change.files.iter().map(file).collect();
@@ -108,7 +108,7 @@ pub(super) fn change_of(pending: &PendingTrustChange) -> MetadataChange {
         let (content, base_version) = (Bytes::from(file.content.clone()), file.base_version);
         (
             file.role.clone(),
-            ChangedFile {
+            ChangedMetadataFile {
                 content,
                 base_version,
             },
@@ -138,7 +138,7 @@ pub(super) async fn approve(app: &mut CliInvocation<'_>, args: ApproveArgs) -> R
     };
     session.review(&change).await?; // fetches the roles that the change replaces
     let current = session.remote.verified_files().0.into_iter();
-    let mut file = OfflineChange {
+    let mut file = OfflineSigningRequest {
         id: text::id(&pending.id),
         changed: BTreeMap::new(),
         current: current
@@ -159,7 +159,7 @@ pub(super) async fn approve(app: &mut CliInvocation<'_>, args: ApproveArgs) -> R
 /// Signs the change in a file. The file's author chose the current metadata in it, so the review lists everything that
 /// the signature covers, and not only the difference.
 fn approve_offline(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliError> {
-    let mut file = OfflineChange::read(path)?;
+    let mut file = OfflineSigningRequest::read(path)?;
     let current = file
         .current
         .iter()
@@ -179,7 +179,7 @@ fn approve_offline(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliEr
         &requirements,
         &mut repository,
         &current,
-        ReviewScope::Everything,
+        ChangeReviewScope::Everything,
         &BTreeMap::new(),
     )?;
     app.print_stderr(lines(&review).trim_end());
@@ -206,7 +206,7 @@ pub(super) async fn reject(app: &mut CliInvocation<'_>, change: &str) -> Result<
         PendingTrustChange::ABOUT,
         &[change.to_owned()],
         false,
-        RemovalOutput::ById,
+        RemoveCommandOutputFormat::ById,
     )
     .await
 }
@@ -214,7 +214,7 @@ pub(super) async fn reject(app: &mut CliInvocation<'_>, change: &str) -> Result<
 pub(super) async fn import(app: &mut CliInvocation<'_>, args: ImportArgs) -> Result<(), CliError> {
     let mut session = SigningSession::open(app).await?;
     let Some(name) = args.role else {
-        let file = OfflineChange::read(&args.file)?;
+        let file = OfflineSigningRequest::read(&args.file)?;
         let id = base32_lower().decode(file.id.as_bytes());
         let id = id.or_cli_error(Code::Unreadable, args.file.display(), "export the change again")?;
         return session
@@ -236,7 +236,7 @@ pub(super) async fn import(app: &mut CliInvocation<'_>, args: ImportArgs) -> Res
     let base_version = version_of(&content).saturating_sub(1);
     change.files.insert(
         name.clone(),
-        ChangedFile {
+        ChangedMetadataFile {
             content,
             base_version,
         },

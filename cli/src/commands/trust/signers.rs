@@ -13,7 +13,7 @@ use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, json_line};
 use crate::trust::SigningSession;
 use crate::trust::keys::{SigningKeys, read_public_key};
-use crate::trust::remote::RemoteRepository;
+use crate::trust::remote::RemoteTufRepository;
 
 /// The name with which `trust rotate` selects all roles that the managers sign.
 const MANAGERS: &str = "managers";
@@ -30,7 +30,7 @@ pub(super) enum SignerCommand {
         #[arg(long, requires = "stack")]
         generate: bool,
         #[command(flatten)]
-        role: RoleArgs,
+        role: TrustRoleArgs,
     },
     /// Remove keys from a role. Without its last key, a stack's role is removed, and what it signed is no longer signed
     #[command(visible_alias = "remove")]
@@ -39,7 +39,7 @@ pub(super) enum SignerCommand {
         #[arg(required = true, value_name = "KEY_ID")]
         keys: Vec<String>,
         #[command(flatten)]
-        role: RoleArgs,
+        role: TrustRoleArgs,
     },
     /// List the keys of all roles
     #[command(visible_alias = "list")]
@@ -48,7 +48,7 @@ pub(super) enum SignerCommand {
 
 /// The flags that select a role and its threshold.
 #[derive(Debug, Args)]
-pub(super) struct RoleArgs {
+pub(super) struct TrustRoleArgs {
     /// root (signs keys), targets (signs the policy), or cluster (signs all images and services)
     #[arg(long, default_value = role::CLUSTER, value_parser = role_name)]
     role: String,
@@ -60,7 +60,7 @@ pub(super) struct RoleArgs {
     threshold: Option<usize>,
 }
 
-impl RoleArgs {
+impl TrustRoleArgs {
     fn name(&self) -> String {
         self.stack
             .as_deref()
@@ -301,7 +301,7 @@ pub(super) async fn renew(app: &mut CliInvocation<'_>, mut roles: Vec<String>) -
             app.confirm(
                 "Was the cluster restored from a backup? Publish the newer metadata that this machine has?",
             )?;
-            SigningSession::new(Box::pin(RemoteRepository::open_after_restore(app)).await?)?
+            SigningSession::new(Box::pin(RemoteTufRepository::open_after_restore(app)).await?)?
         }
         session => session?,
     };

@@ -46,7 +46,7 @@ fn limitation(level: TrustLevel) -> &'static str {
     }
 }
 
-struct RoleSummary {
+struct TrustRoleSummary {
     name: String,
     signers: RoleSigners,
     /// The earliest expiry among the role and its hash bins, or 0 if this user may not read the role.
@@ -70,7 +70,7 @@ pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
             _ => "this machine and elsewhere",
         };
         let expires_at = expiry(&mut session, &name).await?;
-        roles.push(RoleSummary {
+        roles.push(TrustRoleSummary {
             name,
             signers,
             expires_at,
@@ -118,7 +118,7 @@ pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
                 .map(|(id, state)| format!("pending      {}: {state}", text::short(id))),
         );
         out.extend(attention.iter().map(|item| format!("attention    {item}")));
-        let row = |role: &RoleSummary| {
+        let row = |role: &TrustRoleSummary| {
             let threshold = format!("{} of {}", role.signers.threshold, role.signers.keys.len());
             vec![
                 role.name.clone(),
@@ -130,7 +130,7 @@ pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         lines(&out) + "\n" + &table(&["ROLE", "THRESHOLD", "KEYS", "EXPIRES"], roles.iter().map(row))
     };
     let json = || {
-        let role = |role: &RoleSummary| {
+        let role = |role: &TrustRoleSummary| {
             json!({
                 "name": role.name, "threshold": role.signers.threshold, "expires_at": text::time(role.expires_at),
                 "keys": Value::from_iter(role.signers.keys.iter().map(|key| key.id())),

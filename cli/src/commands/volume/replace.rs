@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{CreateVolumeRequest, Kind, Node, ReplaceVolumeRequest
 use clap::Args;
 use tokio::sync::oneshot;
 
-use super::{PauseArgs, create, create_request, find, import_request};
+use super::{PauseTasksArgs, create, create_request, find, import_request};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control, removal};
 use crate::commands::cluster::backup::parts::{BackedUpVolume, BackupFile};
@@ -49,7 +49,7 @@ pub(super) async fn move_volume(
         app.info(&format!("volume {} is already on {node}", original.name));
         return Ok(());
     }
-    let export = PauseArgs::default().export_request(&original.name, text::id(&original.id));
+    let export = PauseTasksArgs::default().export_request(&original.name, text::id(&original.id));
     let fill =
         async |connection: &mut ApiConnection, import| relay(&mut source, export, connection, import).await;
     replace(&mut connection, &original, node.to_owned(), fill)

@@ -4,7 +4,7 @@ use std::io::{self, BufWriter, Read as _, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use bulkhead_compose::{LocalEntry, LocalEntryKind, LocalFileAccess, LocalFileError};
+use bulkhead_compose::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileAccess, LocalFileError};
 use bulkhead_proto::wire::Volume;
 
 use super::replace::{find_or_create, replace};
@@ -59,8 +59,8 @@ fn write_archive(file_access: &LocalFileAccess, directory: &Path, output: impl W
     archive.into_inner()?.flush()
 }
 
-fn append(archive: &mut tar::Builder<impl Write>, entry: LocalEntry) -> io::Result<()> {
-    let LocalEntry { name, metadata, kind } = entry;
+fn append(archive: &mut tar::Builder<impl Write>, entry: LocalDirectoryEntry) -> io::Result<()> {
+    let LocalDirectoryEntry { name, metadata, kind } = entry;
     if metadata.uid().max(metadata.gid()) > MAX_TASK_ID {
         let reason = format!(
             "its owner or group is above {MAX_TASK_ID}, the highest ID in a task; change it with chown"
@@ -75,8 +75,8 @@ fn append(archive: &mut tar::Builder<impl Write>, entry: LocalEntry) -> io::Resu
     let mut header = tar::Header::new_gnu();
     header.set_metadata(&metadata);
     match kind {
-        LocalEntryKind::Directory => archive.append_data(&mut header, name, io::empty()),
-        LocalEntryKind::File(file) => {
+        LocalDirectoryEntryKind::Directory => archive.append_data(&mut header, name, io::empty()),
+        LocalDirectoryEntryKind::File(file) => {
             let mut content = file.take(metadata.len());
             archive.append_data(&mut header, name, &mut content)?;
             match content.limit() {
@@ -84,8 +84,8 @@ fn append(archive: &mut tar::Builder<impl Write>, entry: LocalEntry) -> io::Resu
                 _ => Err(io::Error::other("the file became shorter while it was copied")),
             }
         }
-        LocalEntryKind::Symlink(target) => archive.append_link(&mut header, name, target),
-        LocalEntryKind::Special => Ok(()),
+        LocalDirectoryEntryKind::Symlink(target) => archive.append_link(&mut header, name, target),
+        LocalDirectoryEntryKind::Special => Ok(()),
     }
 }
 

@@ -21,7 +21,7 @@ use bulkhead_platform::environment::{SystemEntropy, random};
 /// A process keeps this for its lifetime. It is on disk only while approval is pending, so a restart at any
 /// other time makes the next attempt a different node.
 #[derive(Debug, Default)]
-pub struct JoinAttempts {
+pub struct JoinAttemptStore {
     last: Mutex<Option<JoinAttempt>>,
     file: Option<PathBuf>,
     pending: Option<JoinRequest>,
@@ -36,10 +36,10 @@ pub(super) struct JoinAttempt {
     pub(super) request_id: RequestId,
 }
 
-impl JoinAttempts {
+impl JoinAttemptStore {
     /// Creates the tracker of join attempts for a daemon with `role`. A join that awaits approval is stored
     /// in `file`, which only its owner can read. If `file` exists and is readable, the stored join is resumed
-    /// ([`JoinAttempts::pending`]).
+    /// ([`JoinAttemptStore::pending`]).
     pub fn persistent(file: &Path, role: Role) -> Self {
         let found = read(file, role).unwrap_or_else(|reason| {
             tracing::warn!(file = %file.display(), reason, "cannot resume an earlier join that was awaiting approval");
@@ -79,7 +79,7 @@ impl JoinAttempts {
         let (Some(file), Some(attempt)) = (&self.file, last.as_ref()) else {
             return;
         };
-        let stored = PersistedAttempt {
+        let stored = PersistedJoinAttempt {
             join_request: Some(to_join_request(request)),
             key: attempt.key.pkcs8().to_vec(),
             request_id: attempt.request_id.to_wire(),
@@ -151,7 +151,7 @@ fn digest_request(role: Role, join_request: &JoinRequest) -> [u8; 32] {
 
 #[derive(Message, ZeroizeOnDrop)]
 #[prost(skip_debug)]
-struct PersistedAttempt {
+struct PersistedJoinAttempt {
     #[prost(message, optional, tag = "1")]
     #[zeroize(skip)]
     join_request: Option<JoinRequest>,
@@ -167,7 +167,7 @@ fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, JoinAttempt)>, &
         Err(key_file::KeyFileError::Missing(_)) => return Ok(None),
         Err(_) => return Err("the file cannot be read, or other users can read it"),
     };
-    let mut stored = PersistedAttempt::decode(bytes.as_slice()).map_err(|_| "the file is corrupt")?;
+    let mut stored = PersistedJoinAttempt::decode(bytes.as_slice()).map_err(|_| "the file is corrupt")?;
     let join_request = stored
         .join_request
         .take()

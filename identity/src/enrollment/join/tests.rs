@@ -153,7 +153,7 @@ async fn join(
 ) -> (Result<JoinOutcome, JoinError>, Vec<JoinProgress>) {
     let request = request(addresses, join_token);
     let (send, mut receive) = mpsc::channel(64);
-    let outcome = enroll(request, &JoinAttempts::default(), &SystemClock::start(), send).await;
+    let outcome = enroll(request, &JoinAttemptStore::default(), &SystemClock::start(), send).await;
     let mut steps = Vec::new();
     while let Some(step) = receive.recv().await {
         steps.push(step);
@@ -200,7 +200,7 @@ async fn join_retried_after_lost_response_does_not_create_second_node() {
     let mut manager = FakeManager::new(Role::Worker);
     manager.failure = Some((tonic::Code::Unavailable, Code::NoQuorum));
     let (address, _server) = manager.serve().await;
-    let (attempts, clock) = (JoinAttempts::default(), SystemClock::start());
+    let (attempts, clock) = (JoinAttemptStore::default(), SystemClock::start());
     let ask = async |name: &str| {
         let mut request = request(&[&address], manager.join_token());
         request.name = name.to_owned();
@@ -233,7 +233,7 @@ async fn node_generates_a_new_key_when_it_retries_a_rejected_join() {
     let mut manager = FakeManager::new(Role::Worker);
     manager.failure = Some((tonic::Code::PermissionDenied, Code::JoinTokenRejected));
     let (address, _server) = manager.serve().await;
-    let (attempts, clock) = (JoinAttempts::default(), SystemClock::start());
+    let (attempts, clock) = (JoinAttemptStore::default(), SystemClock::start());
     let mut keys = Vec::new();
     for _ in 0..2 {
         let (send, _receive) = mpsc::channel(64);
@@ -316,7 +316,7 @@ async fn join_that_awaits_approval_survives_node_restart() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("joining");
     let clock = SystemClock::start();
-    let attempts = JoinAttempts::persistent(&file, Role::Worker);
+    let attempts = JoinAttemptStore::persistent(&file, Role::Worker);
     assert!(attempts.pending().is_none());
     let (send, mut steps) = mpsc::channel::<JoinProgress>(64);
     let waits = async {
@@ -350,7 +350,7 @@ async fn join_that_awaits_approval_survives_node_restart() {
     );
 
     *manager.waits.lock().expect("waits") = 1;
-    let attempts = JoinAttempts::persistent(&file, Role::Worker);
+    let attempts = JoinAttemptStore::persistent(&file, Role::Worker);
     let pending = attempts.pending().expect("the join resumes");
     let join_token = pending.join_token.parse().expect("a join token");
     let addresses: Vec<&str> = pending.addresses.iter().map(String::as_str).collect();
@@ -359,7 +359,11 @@ async fn join_that_awaits_approval_survives_node_restart() {
     let enrolled = enrolled.expect("approved");
     assert_eq!(enrolled.credentials.certificate.key_id(), key);
     // The credentials may not reach the disk, so after a restart the daemon must still be the same node.
-    assert!(JoinAttempts::persistent(&file, Role::Worker).pending().is_some());
+    assert!(
+        JoinAttemptStore::persistent(&file, Role::Worker)
+            .pending()
+            .is_some()
+    );
     let copy = directory.path().join("another name of the file");
     std::fs::hard_link(&file, &copy).expect("a link");
     attempts.forget();

@@ -44,7 +44,7 @@ fn with(
 
 #[test]
 fn each_difference_between_an_issued_certificate_and_the_requested_one_is_reported() {
-    use TemplateMismatchError as D;
+    use CertificateTemplateMismatchError as D;
     let signer = named("a root");
     let (root, key) = (root(&signer), public(&PrivateKey::generate().expect("a key")));
     let now = now_ms();
@@ -119,7 +119,7 @@ fn each_difference_between_an_issued_certificate_and_the_requested_one_is_report
 
 #[test]
 fn cross_certificate_is_rejected_if_its_name_key_or_path_length_is_not_as_requested() {
-    use TemplateMismatchError as D;
+    use CertificateTemplateMismatchError as D;
     let (signer, next) = (authority(), authority());
     let (root, next_root) = (root(&signer), self::root(&next));
     let now = now_ms();
@@ -168,7 +168,7 @@ fn certificate_of_other_cluster_is_rejected() {
     let own = authority();
     assert_eq!(
         requested(CLUSTER).check(&root(&own), &der),
-        Err(TemplateMismatchError::Cluster(elsewhere))
+        Err(CertificateTemplateMismatchError::Cluster(elsewhere))
     );
     assert!(
         own.sign(&requested(elsewhere)).is_err(),

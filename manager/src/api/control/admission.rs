@@ -15,8 +15,8 @@ use bulkhead_proto::wire::{AdmissionReason, AdmittedImage, Change, Image, Servic
 use bulkhead_proto::{Code, Digest, stack_name};
 use bulkhead_raft::state::{State, StateObject, current_spec};
 use bulkhead_trust::{
-    AdmissionDenial, ExpiryCheck, Freshness, MetadataFiles, MetadataSource, Target, TrustError, TrustLevel,
-    TrustPolicy, TrustedRepository, check_image, cosign, role,
+    AdmissionDenial, ExpiryCheck, MetadataFiles, MetadataFreshness, MetadataSource, Target, TrustError,
+    TrustLevel, TrustPolicy, TrustedRepository, check_image, cosign, role,
 };
 use bytes::Bytes;
 use tonic::Status;
@@ -25,11 +25,11 @@ use crate::images::registry_client::ExpectedPublishers;
 use crate::keys::key_ring::KeyRing;
 use crate::plan::AtomicChangeSet;
 use crate::status_error::internal;
-use crate::trust::{self, ManagerKeys, StoredMetadata, trust_error_status};
+use crate::trust::{self, ManagerSigningKeys, StoredTufMetadata, trust_error_status};
 
 /// The decision about the images of a transaction.
 #[derive(Debug, Default)]
-pub(super) struct ImageAdmission {
+pub(super) struct ImageAdmissionDecision {
     /// The new metadata, which must be committed with the transaction. It is empty if all images are already signed.
     pub(super) signing: AtomicChangeSet,
     /// What the response tells the user.
@@ -39,7 +39,7 @@ pub(super) struct ImageAdmission {
 }
 
 /// A service that is about to start tasks with an image.
-struct ImageUse<'a> {
+struct ServiceImageUse<'a> {
     service: &'a str,
     image: &'a Image,
     /// Whether no retained spec of the service has the image. A rollback or a change of other fields is not a new use.
@@ -47,7 +47,7 @@ struct ImageUse<'a> {
 }
 
 /// An entry that the managers add to the repository.
-struct NewEntry {
+struct NewTufTarget {
     role: &'static str,
     path: String,
     target: Target,
@@ -62,10 +62,10 @@ pub(super) fn admit_images(
     changes: &[Change],
     ring: &KeyRing,
     now_ms: i64,
-) -> Result<ImageAdmission, Status> {
+) -> Result<ImageAdmissionDecision, Status> {
     let state = state.unrestricted();
     let uses = image_uses(state, changes);
-    let mut admission = ImageAdmission::default();
+    let mut admission = ImageAdmissionDecision::default();
     if uses.is_empty() {
         return Ok(admission);
     }
@@ -75,13 +75,13 @@ pub(super) fn admit_images(
         return Ok(admission);
     };
     let policy = repository.policy().map_err(failed)?;
-    let stored = StoredMetadata(state);
+    let stored = StoredTufMetadata(state);
     let entries = uses
         .iter()
         .map(|image_use| missing_entries(&mut repository, &stored, &policy, image_use));
     let entries = entries.collect::<Result<Vec<_>, _>>().map_err(failed)?;
     if entries.iter().any(|entries| !entries.is_empty()) {
-        let keys = ManagerKeys::open(state, ring)
+        let keys = ManagerSigningKeys::open(state, ring)
             .map_err(|error| internal("cannot decrypt its signing key", &error))?;
         let signing = keys.sign_edit(state, &mut repository, now_ms, |editor| {
             let mut all = entries.iter().flatten();
@@ -126,7 +126,7 @@ fn written<T: StateObject>(changes: &[Change]) -> impl Iterator<Item = &T> {
     })
 }
 
-fn image_uses<'a>(state: &'a State, changes: &'a [Change]) -> Vec<ImageUse<'a>> {
+fn image_uses<'a>(state: &'a State, changes: &'a [Change]) -> Vec<ServiceImageUse<'a>> {
     let image_use = |service: &'a Service| {
         let spec = current_spec(service)?;
         let old = state.by_id::<Service>(&service.id);
@@ -139,7 +139,7 @@ fn image_uses<'a>(state: &'a State, changes: &'a [Change]) -> Vec<ImageUse<'a>> 
             .iter()
             .flat_map(|old| &old.versions)
             .flat_map(|version| &version.spec);
-        Some(ImageUse {
+        Some(ServiceImageUse {
             service: &spec.name,
             image: image.or_else(|| state.by_id(&spec.image_id))?,
             is_new: retained.all(|older| older.image_id != spec.image_id),
@@ -153,8 +153,8 @@ fn missing_entries(
     repository: &mut TrustedRepository,
     source: &dyn MetadataSource,
     policy: &TrustPolicy,
-    image_use: &ImageUse<'_>,
-) -> Result<Vec<NewEntry>, TrustError> {
+    image_use: &ServiceImageUse<'_>,
+) -> Result<Vec<NewTufTarget>, TrustError> {
     let image = image_use.image;
     let Some(paths) = trust::image_paths(image) else {
         return Ok(Vec::new());
@@ -177,7 +177,7 @@ fn missing_entries(
             .and_then(|entry| entry.target())
             .map(|target| target.digest);
         if listed != Some(paths.target.digest) {
-            entries.push(NewEntry {
+            entries.push(NewTufTarget {
                 role,
                 path,
                 target: paths.target,
@@ -193,16 +193,16 @@ fn decide(
     repository: &mut TrustedRepository,
     source: &dyn MetadataSource,
     policy: &TrustPolicy,
-    image_use: &ImageUse<'_>,
-    entries: &[NewEntry],
+    image_use: &ServiceImageUse<'_>,
+    entries: &[NewTufTarget],
     now_ms: i64,
 ) -> Result<Option<AdmittedImage>, AdmissionDenial> {
     let (image, is_pinned) = (image_use.image, policy.level == TrustLevel::Pinned);
     // At `pinned`, the leader renews whatever has expired.
     let freshness = if image_use.is_new && !is_pinned {
-        Freshness::Current(now_ms)
+        MetadataFreshness::Current(now_ms)
     } else {
-        Freshness::Any
+        MetadataFreshness::Any
     };
     let entry = check_image(repository, source, image, freshness)?;
     if entries.is_empty() && (is_pinned || !image_use.is_new) {

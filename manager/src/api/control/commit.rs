@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{self, AdmittedImage, ChangeResponse, Cluster, Kind, O
 use bulkhead_raft::state::{ObjectKey, State};
 use tonic::{Request, Response, Status};
 
-use super::admission::{ImageAdmission, admit_images, starts_images};
+use super::admission::{ImageAdmissionDecision, admit_images, starts_images};
 use super::change::{
     MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, meta, plan_if_retry, rejected, request_id,
 };
@@ -181,7 +181,7 @@ impl ControlService {
     ) -> Result<(Outcome, Vec<AdmittedImage>), Status> {
         let mut turn = None;
         for _ in 0..MAX_SIGNING_ATTEMPTS {
-            let mut admission = ImageAdmission::default();
+            let mut admission = ImageAdmissionDecision::default();
             if starts_images(&self.state(), &plan.changes) {
                 if turn.is_none() {
                     turn = Some(self.signing_turn.lock().await);

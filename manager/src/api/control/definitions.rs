@@ -7,14 +7,14 @@ use bulkhead_proto::wire::{Change, Config, Image, Service, ServiceSpec};
 use bulkhead_proto::{Code, Digest};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
-    ContentDigests, DefinitionError, Freshness, ServiceDefinition, SignedContent, TrustLevel,
+    ContentDigests, DefinitionError, MetadataFreshness, ServiceDefinition, SignedContent, TrustLevel,
 };
 use tonic::Status;
 
 use super::admission::denial_status;
 use super::object::{StateObject as _, current_spec};
 use crate::stack_limits::desired_spec;
-use crate::trust::{self, StoredMetadata, trust_error_status};
+use crate::trust::{self, StoredTufMetadata, trust_error_status};
 
 /// Leaves a resolved spec with a definition that describes it, or with none. A spec without a new definition keeps that
 /// of `current` if no signed field has changed, so scaling needs no key, whichever client requests it.
@@ -81,12 +81,12 @@ pub(super) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
             .flat_map(|old| &old.versions)
             .flat_map(|version| &version.spec);
         let freshness = match retained.any(|retained| retained.definition == spec.definition) {
-            true => Freshness::Any,
-            false => Freshness::Current(now_ms),
+            true => MetadataFreshness::Any,
+            false => MetadataFreshness::Current(now_ms),
         };
         let checked = SignedContent::of_definition(&definition).check(
             &mut repository,
-            &StoredMetadata(state),
+            &StoredTufMetadata(state),
             freshness,
         );
         checked.map_err(|denial| denial_status(&denial))?;
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
     use crate::controllers::orchestrator::revision;
     use crate::testing::{self, InitialCluster};
-    use crate::trust::ManagerKeys;
+    use crate::trust::ManagerSigningKeys;
 
     const NOW: i64 = 1_700_000_000_000;
     const YEAR: i64 = 365 * 86_400_000;
@@ -147,7 +147,7 @@ mod tests {
     /// service that was updated from `old` to `current`.
     fn cluster() -> (State, Service) {
         let InitialCluster { mut state, ring, .. } = InitialCluster::new(NOW);
-        let keys = ManagerKeys::open(&state, &ring).expect("the keys can be decrypted");
+        let keys = ManagerSigningKeys::open(&state, &ring).expect("the keys can be decrypted");
         let mut repository = trust::open(&state)
             .expect("valid metadata")
             .expect("a repository");

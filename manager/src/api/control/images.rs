@@ -55,7 +55,7 @@ fn plan_store(
     state: &State,
     image: &Image,
     origin: ImageOrigin,
-    naming: ImageNaming,
+    naming: ImageTagTiming,
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
     check_name(
@@ -91,7 +91,7 @@ fn plan_store(
     };
     let mut plan = PlannedTransaction::about(&new.id);
     let has_name = current.is_some_and(|current| current.id == new.id);
-    if naming == ImageNaming::Staged && !has_name {
+    if naming == ImageTagTiming::Staged && !has_name {
         new.superseded = true;
         new.shared_with = reused
             .map(|reused| reused.shared_with.clone())
@@ -117,12 +117,12 @@ pub(super) fn plan_naming(state: &State, staged: &Image, now_ms: i64) -> Result<
     } else {
         ImageOrigin::Loaded
     };
-    plan_store(state, staged, origin, ImageNaming::Immediate, now_ms)
+    plan_store(state, staged, origin, ImageTagTiming::Immediate, now_ms)
 }
 
 /// The time at which a stored image gets its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ImageNaming {
+enum ImageTagTiming {
     Immediate,
     /// The image is stored as superseded, and gets its name in the transaction of a deployment.
     Staged,
@@ -228,9 +228,9 @@ impl ControlService {
         (image.id, image.name, image.stack) = (id, name, request.stack.clone());
         image.signatures = signatures;
         let naming = if request.stage {
-            ImageNaming::Staged
+            ImageTagTiming::Staged
         } else {
-            ImageNaming::Immediate
+            ImageTagTiming::Immediate
         };
         let decide = |state: &State| match plan_if_retry(state, Image::KIND, &image.id, &request.request_id)?
         {
@@ -261,7 +261,7 @@ mod tests {
             manifest_digest: vec![digest; 32],
             ..Default::default()
         };
-        let plan = plan_store(state, &image, origin, ImageNaming::Immediate, id.into())?;
+        let plan = plan_store(state, &image, origin, ImageTagTiming::Immediate, id.into())?;
         apply_plan(state, &[id; 16], plan);
         Ok(find::<Image>(state, "web:1")?.clone())
     }
@@ -283,7 +283,7 @@ mod tests {
     fn image_uploaded_for_a_deployment_does_not_move_the_tag_until_the_deployment_commits() {
         let mut state = state([image(1, "web:1")]);
         let staged = Image::of(&image(2, "web:1")).expect("an image").clone();
-        let plan = plan_store(&state, &staged, ImageOrigin::Loaded, ImageNaming::Staged, 0);
+        let plan = plan_store(&state, &staged, ImageOrigin::Loaded, ImageTagTiming::Staged, 0);
         apply_plan(&mut state, &[2; 16], plan.expect("a valid image"));
         assert_eq!(find::<Image>(&state, "web:1").expect("the old image").id, [1; 16]);
         assert!(state.by_id::<Image>(&[2; 16]).is_some());

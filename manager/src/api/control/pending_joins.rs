@@ -25,8 +25,8 @@ pub(super) async fn approve(
 ) -> Result<PlannedTransaction, Status> {
     let cluster = cluster(state)?;
     let (join_token, pending) = match find(state, &request.selector)? {
-        JoinRequestMatch::Pending(join_token, pending) => (join_token, pending),
-        JoinRequestMatch::Node(node) => return Ok(PlannedTransaction::done(node)),
+        JoinRequestLookupResult::Pending(join_token, pending) => (join_token, pending),
+        JoinRequestLookupResult::Node(node) => return Ok(PlannedTransaction::done(node)),
     };
     let new = admission::approve(state, join_token, pending, now_ms);
     let new = new.map_err(|error| failed_precondition(error.code(), error.to_string(), error.hint()))?;
@@ -51,8 +51,8 @@ pub(super) async fn approve(
 /// token again.
 pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<PlannedTransaction, Status> {
     let (join_token, pending) = match find(state, &request.selector)? {
-        JoinRequestMatch::Pending(join_token, pending) => (join_token, pending),
-        JoinRequestMatch::Node(node) => {
+        JoinRequestLookupResult::Pending(join_token, pending) => (join_token, pending),
+        JoinRequestLookupResult::Node(node) => {
             return Err(failed_precondition(
                 Code::Invalid,
                 format!("{} has already joined the cluster", node.name),
@@ -69,7 +69,7 @@ pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<PlannedTran
 }
 
 #[derive(Clone, Copy)]
-enum JoinRequestMatch<'a> {
+enum JoinRequestLookupResult<'a> {
     Pending(&'a JoinToken, &'a PendingJoin),
     /// An already approved node.
     Node(&'a Node),
@@ -78,7 +78,7 @@ enum JoinRequestMatch<'a> {
 /// Finds a join that awaits approval, by node name, id or key fingerprint prefix. Nodes that have already
 /// joined are searched too. Otherwise a repeated approval could admit a different machine that requested the
 /// same name.
-fn find<'a>(state: &'a State, selector: &str) -> Result<JoinRequestMatch<'a>, Status> {
+fn find<'a>(state: &'a State, selector: &str) -> Result<JoinRequestLookupResult<'a>, Status> {
     let parsed = ObjectSelector::parse(selector);
     let is_match = |pending: &PendingJoin| {
         parsed.matches(&pending.node_id, Some(&pending.name))
@@ -90,10 +90,10 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<JoinRequestMatch<'a>, St
             .pending_joins
             .iter()
             .filter(|pending| is_match(pending));
-        found.extend(waiting.map(|pending| JoinRequestMatch::Pending(join_token, pending)));
+        found.extend(waiting.map(|pending| JoinRequestLookupResult::Pending(join_token, pending)));
     }
     let nodes = queries::machines(state).filter(|node| parsed.matches(&node.id, Some(&node.name)));
-    found.extend(nodes.map(JoinRequestMatch::Node));
+    found.extend(nodes.map(JoinRequestLookupResult::Node));
     match found[..] {
         [found] => Ok(found),
         [] => Err(Code::NotFound.to_status(
@@ -102,8 +102,10 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<JoinRequestMatch<'a>, St
         )),
         [..] => {
             let each = found.iter().map(|found| match found {
-                JoinRequestMatch::Pending(_, pending) => labelled(&pending.node_id, Some(&pending.name)),
-                JoinRequestMatch::Node(node) => labelled(&node.id, Some(&node.name)),
+                JoinRequestLookupResult::Pending(_, pending) => {
+                    labelled(&pending.node_id, Some(&pending.name))
+                }
+                JoinRequestLookupResult::Node(node) => labelled(&node.id, Some(&node.name)),
             });
             Err(ambiguous("node", selector, each))
         }
@@ -139,8 +141,8 @@ mod tests {
 
     fn find_id(state: &State, selector: &str) -> Result<Vec<u8>, Status> {
         find(state, selector).map(|found| match found {
-            JoinRequestMatch::Pending(_, pending) => pending.node_id.clone(),
-            JoinRequestMatch::Node(node) => node.id.clone(),
+            JoinRequestLookupResult::Pending(_, pending) => pending.node_id.clone(),
+            JoinRequestLookupResult::Node(node) => node.id.clone(),
         })
     }
 

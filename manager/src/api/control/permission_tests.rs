@@ -22,7 +22,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{CallerClass, Code, Method};
 use tonic::transport::Channel;
 
-use self::fixture::{CANARY, Call, OTHER_STACK, OWN_STACK, TwoStacks, new_id};
+use self::fixture::{CANARY, OTHER_STACK, OWN_STACK, TestRpcRequest, TwoStackTestCluster, new_id};
 use crate::testing::wait_until;
 
 /// Returns each role for the cluster and for one stack, and a user who reads more stacks than it may change.
@@ -56,7 +56,12 @@ fn table_allows(required: RequiredPermission, bindings: &[RoleBinding], stack: O
 }
 
 /// Sends a call, and describes how the result differs from the table, if it does.
-async fn check_call(cluster: &TwoStacks, channel: &Channel, call: Call, is_allowed: bool) -> Option<String> {
+async fn check_call(
+    cluster: &TwoStackTestCluster,
+    channel: &Channel,
+    call: TestRpcRequest,
+    is_allowed: bool,
+) -> Option<String> {
     let before = cluster.manager.replica.state().objects_digest();
     let reply = call.send(channel).await;
     let is_rejected = matches!(reply.code(), Some(Code::Denied | Code::NotFound));
@@ -71,7 +76,7 @@ async fn check_call(cluster: &TwoStacks, channel: &Channel, call: Call, is_allow
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_rpc_allows_exactly_the_roles_listed_in_the_permission_table() {
-    let cluster = TwoStacks::start().await;
+    let cluster = TwoStackTestCluster::start().await;
     let mut differences = Vec::new();
     // The methods that need no certificate ignore roles, and the local service is not on the network.
     let needs_certificate = |method: &&Method| {
@@ -84,7 +89,7 @@ async fn every_rpc_allows_exactly_the_roles_listed_in_the_permission_table() {
                 let (call, is_about_stack) =
                     match requests::about_stack(&cluster, &channel, method, stack).await {
                         Some(call) => (call, true),
-                        None => (Call::new(method, &()), false),
+                        None => (TestRpcRequest::new(method, &()), false),
                     };
                 let is_allowed = method.callers().contains(CallerClass::User)
                     && table_allows(method.permission(), &bindings, is_about_stack.then_some(stack));
@@ -98,7 +103,7 @@ async fn every_rpc_allows_exactly_the_roles_listed_in_the_permission_table() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn list_and_remove_rpcs_follow_the_permission_table_for_every_object_kind() {
-    let cluster = TwoStacks::start().await;
+    let cluster = TwoStackTestCluster::start().await;
     for (number, bindings) in all_bindings().into_iter().enumerate() {
         let channel = cluster.user(&format!("user-{number}"), bindings.clone()).await;
         for kind in KINDS.iter().map(|about| about.kind) {
@@ -114,12 +119,15 @@ async fn list_and_remove_rpcs_follow_the_permission_table_for_every_object_kind(
             };
             for (call, required) in [
                 (
-                    Call::new(Method::ControlListObjects, &ListRequest::of(kind)),
+                    TestRpcRequest::new(Method::ControlListObjects, &ListRequest::of(kind)),
                     kind.read_permission(),
                 ),
-                (Call::new(Method::ControlWatch, &watch), kind.read_permission()),
                 (
-                    Call::new(Method::ControlRemoveObject, &remove),
+                    TestRpcRequest::new(Method::ControlWatch, &watch),
+                    kind.read_permission(),
+                ),
+                (
+                    TestRpcRequest::new(Method::ControlRemoveObject, &remove),
                     kind.write_permission(),
                 ),
             ] {
@@ -133,7 +141,7 @@ async fn list_and_remove_rpcs_follow_the_permission_table_for_every_object_kind(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn object_of_another_stack_gives_the_same_error_as_a_missing_object() {
-    let cluster = TwoStacks::start().await;
+    let cluster = TwoStackTestCluster::start().await;
     let channel = cluster.deployer().await;
     for kind in [
         Kind::Service,
@@ -147,7 +155,7 @@ async fn object_of_another_stack_gives_the_same_error_as_a_missing_object() {
                 selector: selector.into(),
                 ..ListRequest::of(kind)
             };
-            let reply = Call::new(Method::ControlListObjects, &request)
+            let reply = TestRpcRequest::new(Method::ControlListObjects, &request)
                 .send(&channel)
                 .await;
             assert_eq!(reply.code(), Some(Code::NotFound), "{kind:?} {selector}");
@@ -159,7 +167,7 @@ async fn object_of_another_stack_gives_the_same_error_as_a_missing_object() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_of_another_stack_are_listed_for_a_cluster_viewer_but_not_for_a_stack_user() {
-    let cluster = TwoStacks::start().await;
+    let cluster = TwoStackTestCluster::start().await;
     let viewer = cluster
         .user("viewer", vec![RoleBinding::new(UserRole::Viewer, "")])
         .await;
@@ -177,7 +185,7 @@ async fn objects_of_another_stack_are_listed_for_a_cluster_viewer_but_not_for_a_
         Kind::Stack,
     ];
     for kind in with_canary {
-        let list = Call::new(Method::ControlListObjects, &ListRequest::of(kind));
+        let list = TestRpcRequest::new(Method::ControlListObjects, &ListRequest::of(kind));
         assert!(list.send(&viewer).await.text().contains(CANARY), "{kind:?}");
         assert!(!list.send(&deployer).await.text().contains(CANARY), "{kind:?}");
     }
@@ -185,11 +193,11 @@ async fn objects_of_another_stack_are_listed_for_a_cluster_viewer_but_not_for_a_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permission_denials_are_recorded_in_the_audit_log() {
-    let cluster = TwoStacks::start().await;
+    let cluster = TwoStackTestCluster::start().await;
     let channel = cluster.deployer().await;
     let deploy = requests::about_stack(&cluster, &channel, Method::ControlDeployStack, OTHER_STACK).await;
     for call in [
-        Call::new(Method::ControlListAudit, &()),
+        TestRpcRequest::new(Method::ControlListAudit, &()),
         deploy.expect("a request"),
     ] {
         assert_eq!(call.send(&channel).await.code(), Some(Code::Denied));
@@ -206,10 +214,10 @@ async fn permission_denials_are_recorded_in_the_audit_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_with_too_many_open_streams_is_rejected_while_another_user_is_served() {
-    let cluster = TwoStacks::start().await;
+    let cluster = TwoStackTestCluster::start().await;
     let viewer = || vec![RoleBinding::new(UserRole::Viewer, OWN_STACK)];
     let flooder = cluster.manager.add_user("flooder", viewer()).await;
-    let watch = Call::new(Method::ControlWatch, &WatchRequest::default());
+    let watch = TestRpcRequest::new(Method::ControlWatch, &WatchRequest::default());
     let mut open = Vec::new();
     // Each connection carries only some of the streams, so the limit must apply across connections.
     for _ in 0..Method::ControlWatch.budget().max_open / 32 {

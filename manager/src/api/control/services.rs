@@ -107,7 +107,12 @@ fn resolve_one(
             "a service cannot be moved into or out of a stack",
         ));
     }
-    let spec = resolve(state, requested, current, &SpecResolutionContext::default())?;
+    let spec = resolve(
+        state,
+        requested,
+        current,
+        &ServiceSpecResolutionContext::default(),
+    )?;
     let own_ports = current.map_or(&[][..], |old| &old.ports);
     let all = || state.unrestricted().services().filter_map(current_spec);
     let others = || all().filter(|other| other.name != requested.name);
@@ -118,7 +123,7 @@ fn resolve_one(
 
 /// Context for resolving a spec: the ports published in the same transaction, and whether this is a dry run.
 #[derive(Debug, Default)]
-pub(super) struct SpecResolutionContext {
+pub(super) struct ServiceSpecResolutionContext {
     /// Whether this is a dry run, in which a spec may refer to images and secrets that do not exist yet.
     pub(super) dry_run: bool,
     /// The ports that the services in the same transaction publish.
@@ -127,7 +132,7 @@ pub(super) struct SpecResolutionContext {
     pub(super) errors: RefCell<Vec<Status>>,
 }
 
-impl SpecResolutionContext {
+impl ServiceSpecResolutionContext {
     /// Returns the value of `result`. A dry run records an error and continues with `None`, so that it finds
     /// all errors. Any other run fails.
     pub(super) fn collect<T>(&self, result: Result<T, Status>) -> Result<Option<T>, Status> {
@@ -157,7 +162,7 @@ pub(super) fn resolve(
     state: &State,
     requested: &ServiceSpec,
     current: Option<&ServiceSpec>,
-    with: &SpecResolutionContext,
+    with: &ServiceSpecResolutionContext,
 ) -> Result<ServiceSpec, Status> {
     let validated = check::spec(requested);
     let is_valid = match validated {
@@ -202,7 +207,7 @@ pub(super) fn resolve(
 fn resolve_references(
     state: &State,
     spec: &mut ServiceSpec,
-    with: &SpecResolutionContext,
+    with: &ServiceSpecResolutionContext,
 ) -> Result<(), Status> {
     let stack = spec.stack.clone();
     if !spec.files_id.is_empty() {
@@ -255,7 +260,11 @@ fn resolve_references(
 
 /// Pins a spec to the image that its image name refers to. A spec that is already pinned to an image of that name keeps
 /// it, even if the name has moved since. Scaling a service or rolling it back therefore never runs new code.
-fn pin_image(state: &State, spec: &mut ServiceSpec, with: &SpecResolutionContext) -> Result<(), Status> {
+fn pin_image(
+    state: &State,
+    spec: &mut ServiceSpec,
+    with: &ServiceSpecResolutionContext,
+) -> Result<(), Status> {
     let pinned = state.by_id::<Image>(&spec.image_id);
     let found = match pinned.filter(|image| references::is_image_name(image, &spec.image_name)) {
         Some(pinned) => references::find_by_id(state, &spec.stack, &pinned.id),
@@ -463,7 +472,7 @@ mod tests {
         let mut old = Image::of(&image(1, "web:1")).expect("an image").clone();
         old.superseded = true;
         let state = state([old.into_object(), image(3, "web:1"), secret(2, "db")]);
-        let with = SpecResolutionContext::default();
+        let with = ServiceSpecResolutionContext::default();
         let deployed = resolve(&state, &spec(), None, &with).expect("a valid spec");
         assert_eq!(deployed.image_digest, [3; 32]);
 

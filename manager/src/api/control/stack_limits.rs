@@ -18,7 +18,7 @@ use super::check;
 use super::object::{StateObject as _, current_spec};
 use super::stacks::{MAX_PROBLEMS, derived_id, to_problem};
 use crate::api::validate::PRIORITY_RANGE;
-use crate::stack_limits::{self, DeployScope, LimitViolation, SpecChanges, desired_spec};
+use crate::stack_limits::{self, DeployPermissionScope, SpecChanges, StackLimitViolation, desired_spec};
 use crate::status_error::about;
 
 /// Plans to replace the limits of a stack. The stack need not have services yet.
@@ -119,8 +119,8 @@ pub(super) fn enforce(
 /// Returns an error for each limit that `changes` violate, with the name of the service if it concerns only one.
 pub(super) fn violations(state: &State, access: &UserAccess, changes: &[Change]) -> Vec<(String, Status)> {
     let scope = match access.allows(Permission::Deploy, "") {
-        true => DeployScope::Cluster,
-        false => DeployScope::Stack,
+        true => DeployPermissionScope::Cluster,
+        false => DeployPermissionScope::Stack,
     };
     let mut errors = Vec::new();
     for (stack, changes) in changes_by_stack(changes) {
@@ -135,8 +135,9 @@ pub(super) fn violations(state: &State, access: &UserAccess, changes: &[Change])
 pub(super) fn summarize(state: &State, stack: &Stack) -> ListItem {
     let (usage, violations) = stack_limits::report(state.unrestricted(), stack);
     let violations = violations.iter().take(MAX_PROBLEMS);
-    let problem =
-        |violation: &LimitViolation| to_problem(&violation.service, &violation_error(&stack.name, violation));
+    let problem = |violation: &StackLimitViolation| {
+        to_problem(&violation.service, &violation_error(&stack.name, violation))
+    };
     ListItem {
         usage: Some(usage),
         violations: violations.map(problem).collect(),
@@ -161,7 +162,7 @@ fn changes_by_stack(changes: &[Change]) -> BTreeMap<&str, SpecChanges<'_>> {
     stacks
 }
 
-fn violation_error(stack: &str, violation: &LimitViolation) -> Status {
+fn violation_error(stack: &str, violation: &StackLimitViolation) -> Status {
     let flag = violation.rule.name();
     Code::StackLimit.to_status(
         violation.to_string(),

@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
 use super::object::{StateObject, current_spec};
-use super::services::{self, SpecResolutionContext, check_port_conflicts, in_use, revised};
+use super::services::{self, ServiceSpecResolutionContext, check_port_conflicts, in_use, revised};
 use super::{ControlService, admission, check, stack_limits};
 use crate::auth::authz::Principal;
 use crate::auth::ownership;
@@ -111,7 +111,7 @@ fn plan_deployment(
     if request.if_index > 0 && last_change(state, request) > request.if_index {
         return Err(conflict_error(&format!("stack {}", request.stack)));
     }
-    let with = SpecResolutionContext {
+    let with = ServiceSpecResolutionContext {
         dry_run: request.dry_run,
         published_ports: super::egress::published_ports(&request.services),
         ..Default::default()
@@ -179,7 +179,7 @@ fn plan_services<'a>(
     state: &'a State,
     request: &'a DeployStackRequest,
     context: &DeployContext<'_>,
-    with: &SpecResolutionContext,
+    with: &ServiceSpecResolutionContext,
     problems: &mut Vec<StackProblem>,
 ) -> Result<(Vec<StackChange>, Vec<WrittenService<'a>>), Status> {
     let mut existing: BTreeMap<&str, &Service> = services_of(state, &request.stack)
@@ -298,7 +298,7 @@ fn updated_service(
 }
 
 /// Removes the errors that a dry run has collected, and returns them as problems of `service`.
-fn take_problems(with: &SpecResolutionContext, service: &str) -> Vec<StackProblem> {
+fn take_problems(with: &ServiceSpecResolutionContext, service: &str) -> Vec<StackProblem> {
     let errors = with.errors.take();
     errors.iter().map(|status| to_problem(service, status)).collect()
 }

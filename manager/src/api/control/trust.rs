@@ -15,8 +15,8 @@ use super::{ControlService, check, run_blocking};
 use crate::auth::authz::Principal;
 use crate::keys::key_ring::KeyRing;
 use crate::status_error::internal;
-use crate::trust::submission::{self, SubmissionDecision};
-use crate::trust::{self, ManagerKeys, trust_error_status};
+use crate::trust::submission::{self, TrustChangeDecision};
+use crate::trust::{self, ManagerSigningKeys, trust_error_status};
 
 /// Maximum number of delegated roles in one request.
 const MAX_REQUESTED_ROLES: usize = 1_024;
@@ -78,7 +78,7 @@ impl ControlService {
                 let mut repository = repository.ok_or_else(no_repository_error)?;
                 submission::decide(&state, &mut repository, &keys, &access, &submitted, now_ms)
             });
-            let SubmissionDecision { step, is_published } = decided.await?;
+            let TrustChangeDecision { step, is_published } = decided.await?;
             let plan = PlannedTransaction {
                 preconditions: step.preconditions,
                 changes: step.changes,
@@ -111,11 +111,11 @@ pub(super) fn reset(state: &State) -> PlannedTransaction {
     }
 }
 
-fn open_keys(state: &State, ring: &KeyRing) -> Result<ManagerKeys, Status> {
+fn open_keys(state: &State, ring: &KeyRing) -> Result<ManagerSigningKeys, Status> {
     if trust::root_version(state) == 0 {
         return Err(no_repository_error());
     }
-    ManagerKeys::open(state, ring)
+    ManagerSigningKeys::open(state, ring)
         .map_err(|error| internal("cannot decrypt its key for the trust metadata", &error))
 }
 

@@ -18,12 +18,12 @@ use crate::queries;
 use crate::status_error::{failed_precondition, internal};
 
 /// Encryption key for a fixed-size volume, and the id of the secret that stores it.
-pub(super) struct NewVolumeKey {
+pub(super) struct NewVolumeEncryptionKey {
     id: [u8; 16],
     value: Zeroizing<[u8; limits::VOLUME_KEY_BYTES]>,
 }
 
-impl NewVolumeKey {
+impl NewVolumeEncryptionKey {
     pub(super) fn generate(entropy: &dyn Entropy) -> Result<Self, Status> {
         let (mut id, mut value) = ([0; 16], Zeroizing::new([0; limits::VOLUME_KEY_BYTES]));
         let filled = entropy.fill(&mut id).and_then(|()| entropy.fill(&mut *value));

@@ -1,4 +1,4 @@
-use bulkhead_identity::enrollment::join::{JoinAttempts, JoinOptions, enroll};
+use bulkhead_identity::enrollment::join::{JoinAttemptStore, JoinOptions, enroll};
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenSecret};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::Kind;
@@ -65,7 +65,7 @@ async fn enroll_manager(
     };
     let (steps, mut read) = mpsc::channel(64);
     let drain = async { while read.recv().await.is_some() {} };
-    let attempts = JoinAttempts::default();
+    let attempts = JoinAttemptStore::default();
     let (enrolled, ()) = tokio::join!(enroll(request, &attempts, &*manager.clock, steps), drain);
     enrolled.expect("admitted")
 }

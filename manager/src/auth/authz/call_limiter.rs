@@ -1,4 +1,4 @@
-//! Enforces the [`CallBudget`] of each method for each caller: the rate of its calls, and the number of its open calls.
+//! Enforces the [`RpcRateLimit`] of each method for each caller: the rate of its calls, and the number of its open calls.
 //!
 //! A call that exceeds the rate is delayed, so a client that sends one request after another only slows down. A call is
 //! rejected if it would wait too long, or if the caller has too many open calls.
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bulkhead_platform::rate_limit::{KeyedRateLimiter, RateLimit};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::method::CallBudget;
+use bulkhead_proto::method::RpcRateLimit;
 use bulkhead_proto::{KeyId, Method, NodeId};
 
 /// Maximum number of callers outside the cluster that have their own token bucket for one method. Further ones share a
@@ -20,7 +20,7 @@ const MAX_UNLISTED_CALLERS: usize = 4_096;
 
 /// The caller whose budget a call is charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum BudgetOwner {
+pub(super) enum RateLimitKey {
     /// A node or a user whose key the cluster state lists. All of its keys share one budget.
     Listed(NodeId),
     /// The local socket.
@@ -33,38 +33,38 @@ pub(super) enum BudgetOwner {
 
 /// The rate limiter for the calls to one manager.
 #[derive(Debug)]
-pub(crate) struct CallLimiter {
+pub(crate) struct RpcRateLimiter {
     /// The limiter of each method, in the order of [`Method::ALL`].
-    methods: Vec<Arc<Mutex<MethodLimiter>>>,
+    methods: Vec<Arc<Mutex<RpcMethodRateLimiter>>>,
     /// The limiter of all paths that are not a method.
-    other: Arc<Mutex<MethodLimiter>>,
+    other: Arc<Mutex<RpcMethodRateLimiter>>,
 }
 
-impl Default for CallLimiter {
+impl Default for RpcRateLimiter {
     fn default() -> Self {
-        let limiter = |budget| Arc::new(Mutex::new(MethodLimiter::new(budget)));
+        let limiter = |budget| Arc::new(Mutex::new(RpcMethodRateLimiter::new(budget)));
         Self {
             methods: Method::ALL
                 .iter()
                 .map(|method| limiter(method.budget()))
                 .collect(),
-            other: limiter(CallBudget::OTHER),
+            other: limiter(RpcRateLimit::OTHER),
         }
     }
 }
 
-impl CallLimiter {
+impl RpcRateLimiter {
     /// Charges a call to the budget of `owner`. Returns `None`, and charges nothing, if the call must be rejected.
     pub(super) fn admit(
         &self,
         method: Option<Method>,
-        owner: BudgetOwner,
+        owner: RateLimitKey,
         is_admin: bool,
         now: Duration,
-    ) -> Option<CallPermit> {
+    ) -> Option<RpcPermit> {
         let limiter = method.map_or(&self.other, |method| &self.methods[method as usize]);
         let delay = lock(limiter).admit(owner, is_admin, now)?;
-        Some(CallPermit {
+        Some(RpcPermit {
             delay,
             limiter: limiter.clone(),
             owner,
@@ -74,14 +74,14 @@ impl CallLimiter {
 
 /// An admitted call. It counts as open until this value is dropped.
 #[derive(Debug)]
-pub(super) struct CallPermit {
+pub(super) struct RpcPermit {
     /// How long the call must wait before it starts.
     pub(super) delay: Duration,
-    limiter: Arc<Mutex<MethodLimiter>>,
-    owner: BudgetOwner,
+    limiter: Arc<Mutex<RpcMethodRateLimiter>>,
+    owner: RateLimitKey,
 }
 
-impl Drop for CallPermit {
+impl Drop for RpcPermit {
     fn drop(&mut self) {
         if let Entry::Occupied(mut open) = lock(&self.limiter).open.entry(self.owner) {
             *open.get_mut() -= 1;
@@ -93,17 +93,17 @@ impl Drop for CallPermit {
 }
 
 #[derive(Debug)]
-struct MethodLimiter {
-    budget: CallBudget,
+struct RpcMethodRateLimiter {
+    budget: RpcRateLimit,
     /// The token buckets of the cluster's nodes and users. They never share a bucket, and their number bounds the keys.
-    listed: KeyedRateLimiter<BudgetOwner>,
-    unlisted: KeyedRateLimiter<BudgetOwner>,
+    listed: KeyedRateLimiter<RateLimitKey>,
+    unlisted: KeyedRateLimiter<RateLimitKey>,
     /// The number of open calls of each caller that has any.
-    open: BTreeMap<BudgetOwner, u32>,
+    open: BTreeMap<RateLimitKey, u32>,
 }
 
-impl MethodLimiter {
-    fn new(budget: CallBudget) -> Self {
+impl RpcMethodRateLimiter {
+    fn new(budget: RpcRateLimit) -> Self {
         // The buckets have the size of an administrator's budget. A call of any other caller costs more tokens.
         let interval = Duration::from_secs(1) / (budget.per_second * budget.admin_factor);
         let rate = RateLimit::events(budget.burst * budget.admin_factor, interval);
@@ -116,18 +116,18 @@ impl MethodLimiter {
     }
 
     /// Counts a call as open and returns its delay, or returns `None` if the call must be rejected.
-    fn admit(&mut self, owner: BudgetOwner, is_admin: bool, now: Duration) -> Option<Duration> {
+    fn admit(&mut self, owner: RateLimitKey, is_admin: bool, now: Duration) -> Option<Duration> {
         let (max_open, cost) = if is_admin {
             (self.budget.max_open * self.budget.admin_factor, 1)
         } else {
             (self.budget.max_open, self.budget.admin_factor)
         };
         let buckets = match owner {
-            BudgetOwner::Listed(_) | BudgetOwner::Local => &mut self.listed,
-            BudgetOwner::Unlisted(_) | BudgetOwner::Anonymous(_) => &mut self.unlisted,
+            RateLimitKey::Listed(_) | RateLimitKey::Local => &mut self.listed,
+            RateLimitKey::Unlisted(_) | RateLimitKey::Anonymous(_) => &mut self.unlisted,
         };
         let delay = buckets.wait_time(owner, now);
-        if delay > CallBudget::MAX_DELAY || self.open.get(&owner).is_some_and(|open| *open >= max_open) {
+        if delay > RpcRateLimit::MAX_DELAY || self.open.get(&owner).is_some_and(|open| *open >= max_open) {
             return None;
         }
         buckets.spend(owner, cost.into(), now);
@@ -143,16 +143,16 @@ mod tests {
     use super::*;
 
     const NOW: Duration = Duration::from_secs(1);
-    const CALLER: BudgetOwner = BudgetOwner::Listed(NodeId::from_bytes([1; 16]));
-    const OTHER_CALLER: BudgetOwner = BudgetOwner::Listed(NodeId::from_bytes([2; 16]));
+    const CALLER: RateLimitKey = RateLimitKey::Listed(NodeId::from_bytes([1; 16]));
+    const OTHER_CALLER: RateLimitKey = RateLimitKey::Listed(NodeId::from_bytes([2; 16]));
 
-    fn address(number: u32) -> BudgetOwner {
-        BudgetOwner::Anonymous(Some(Ipv4Addr::from_bits(number).into()))
+    fn address(number: u32) -> RateLimitKey {
+        RateLimitKey::Anonymous(Some(Ipv4Addr::from_bits(number).into()))
     }
 
     #[test]
     fn flood_of_any_method_is_delayed_then_rejected_without_affecting_other_callers() {
-        let limiter = CallLimiter::default();
+        let limiter = RpcRateLimiter::default();
         for &method in Method::ALL {
             let admit = |owner, now| {
                 limiter
@@ -162,7 +162,7 @@ mod tests {
             let delays: Vec<Duration> = std::iter::from_fn(|| admit(CALLER, NOW)).collect();
             let (immediate, delayed): (Vec<Duration>, Vec<Duration>) =
                 delays.iter().partition(|delay| delay.is_zero());
-            let CallBudget {
+            let RpcRateLimit {
                 burst, per_second, ..
             } = method.budget();
             assert_eq!(immediate.len(), burst as usize, "{method:?}");
@@ -174,9 +174,9 @@ mod tests {
 
     #[test]
     fn caller_with_too_many_open_streams_is_rejected_until_one_closes() {
-        let limiter = CallLimiter::default();
+        let limiter = RpcRateLimiter::default();
         let watch = || limiter.admit(Some(Method::ControlWatch), CALLER, false, NOW);
-        let mut open: Vec<CallPermit> = std::iter::from_fn(watch).collect();
+        let mut open: Vec<RpcPermit> = std::iter::from_fn(watch).collect();
         assert_eq!(open.len(), Method::ControlWatch.budget().max_open as usize);
         open.pop();
         assert!(watch().is_some());
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn rate_limiter_uses_bounded_memory_during_a_flood_from_many_addresses() {
-        let mut limiter = MethodLimiter::new(Method::EnrollmentGetManagers.budget());
+        let mut limiter = RpcMethodRateLimiter::new(Method::EnrollmentGetManagers.budget());
         let admitted = (0..100_000).filter(|number| limiter.admit(address(*number), false, NOW).is_some());
         assert!(admitted.count() < 10_000);
         assert_eq!(limiter.unlisted.bucket_count(), MAX_UNLISTED_CALLERS + 1);
@@ -206,10 +206,10 @@ mod tests {
             (Method::PeerForward, CALLER, false),
             (Method::ControlCreateSecret, CALLER, true),
         ];
-        let limiter = CallLimiter::default();
+        let limiter = RpcRateLimiter::default();
         for (method, owner, is_admin) in loads {
             let permits = (0..1_000).map(|_| limiter.admit(Some(method), owner, is_admin, NOW));
-            let permits: Option<Vec<CallPermit>> = permits.collect();
+            let permits: Option<Vec<RpcPermit>> = permits.collect();
             let permits = permits.unwrap_or_else(|| panic!("{method:?} was rejected"));
             assert!(permits.iter().all(|permit| permit.delay.is_zero()), "{method:?}");
         }

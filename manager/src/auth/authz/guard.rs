@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::call_limiter::CallPermit;
+use super::call_limiter::RpcPermit;
 use super::{
     CallerKeyStatus, Principal, RpcAuthorizer, lost_contact_error, response_withheld_error,
     root_rotated_error,
@@ -43,7 +43,7 @@ pub(super) struct AuthorizedResponseBody {
     started: bool,
     closed: bool,
     /// Counts the call as open until the response has ended.
-    permit: Option<CallPermit>,
+    permit: Option<RpcPermit>,
 }
 
 impl AuthorizedResponseBody {
@@ -63,7 +63,7 @@ impl AuthorizedResponseBody {
         }
     }
 
-    pub(super) fn holding(mut self, permit: CallPermit) -> Self {
+    pub(super) fn holding(mut self, permit: RpcPermit) -> Self {
         self.permit = Some(permit);
         self
     }
@@ -140,12 +140,12 @@ impl HttpBody for AuthorizedResponseBody {
 
 /// A request body that fails once the caller is no longer authorized. Without it, a client could send the
 /// headers of a request, and withhold the body until after its key has been revoked.
-pub(super) struct GuardedRequestBody {
+pub(super) struct AuthorizedRequestBody {
     pub(super) body: Body,
     pub(super) authorization: StreamAuthorization,
 }
 
-impl HttpBody for GuardedRequestBody {
+impl HttpBody for AuthorizedRequestBody {
     type Data = bytes::Bytes;
     type Error = Status;
 

@@ -18,8 +18,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::call_limiter::{BudgetOwner, CallLimiter, CallPermit};
-use super::guard::{AuthorizedResponseBody, GuardedRequestBody, StreamAuthorization};
+use super::call_limiter::{RateLimitKey, RpcPermit, RpcRateLimiter};
+use super::guard::{AuthorizedRequestBody, AuthorizedResponseBody, StreamAuthorization};
 use super::{
     AuthzDecision, CallerKeyStatus, KeyRegistry, Principal, RaftReplicaFreshness, decide, denied,
     over_budget_error, root_rotated_error, stale_replica_error, unlisted_key_error,
@@ -48,7 +48,7 @@ pub(crate) struct RpcAuthorizer {
     pub(crate) peers: PeerManagers,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) notes: AuditBuffer,
-    pub(crate) limiter: CallLimiter,
+    pub(crate) limiter: RpcRateLimiter,
     /// Closes all open streams when cancelled.
     pub(crate) stop: CancellationToken,
 }
@@ -110,7 +110,7 @@ where
                 });
             request.extensions_mut().insert(principal);
             if let Some(authorization) = authorization.clone() {
-                request = request.map(|body| Body::new(GuardedRequestBody { body, authorization }));
+                request = request.map(|body| Body::new(AuthorizedRequestBody { body, authorization }));
             }
             let response = ready.call(request).await?;
             // A handler denies a request about a stack in which the user lacks the permission.
@@ -156,7 +156,7 @@ impl RpcAuthorizer {
         path: &str,
         method: Option<Method>,
         principal: &mut Principal,
-    ) -> Result<CallPermit, Status> {
+    ) -> Result<RpcPermit, Status> {
         // The budget comes first, because authorizing a call may cost a round trip to the leader.
         let permit = self.charge(method, principal)?;
         if !permit.delay.is_zero() {
@@ -177,15 +177,15 @@ impl RpcAuthorizer {
     }
 
     /// Charges a call to the caller's budget for the method.
-    fn charge(&self, method: Option<Method>, principal: &Principal) -> Result<CallPermit, Status> {
+    fn charge(&self, method: Option<Method>, principal: &Principal) -> Result<RpcPermit, Status> {
         let (owner, is_admin) = match &principal.certificate {
             Some(certificate) if self.key(principal) == CallerKeyStatus::Listed => {
                 let is_admin = self.access(principal).allows(Permission::Admin, "");
-                (BudgetOwner::Listed(certificate.subject().node), is_admin)
+                (RateLimitKey::Listed(certificate.subject().node), is_admin)
             }
-            Some(certificate) => (BudgetOwner::Unlisted(certificate.key_id()), false),
-            None if principal.caller == CallerClass::Local => (BudgetOwner::Local, true),
-            None => (BudgetOwner::Anonymous(principal.ip().map(source_prefix)), false),
+            Some(certificate) => (RateLimitKey::Unlisted(certificate.key_id()), false),
+            None if principal.caller == CallerClass::Local => (RateLimitKey::Local, true),
+            None => (RateLimitKey::Anonymous(principal.ip().map(source_prefix)), false),
         };
         let permit = self
             .limiter

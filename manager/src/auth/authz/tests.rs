@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll};
-use bulkhead_identity::tls::ExpectedServer;
+use bulkhead_identity::tls::ExpectedServerIdentity;
 use bulkhead_identity::{ConnectInfo, PeerIdentity};
 use bulkhead_platform::environment::{Clock, SystemEntropy};
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -68,7 +68,7 @@ fn authorizer(
         peers: manager.peers.clone(),
         clock: manager.clock.clone(),
         notes: AuditBuffer::default(),
-        limiter: CallLimiter::default(),
+        limiter: RpcRateLimiter::default(),
         stop: stop.clone(),
     })
 }
@@ -365,7 +365,7 @@ async fn request_with_a_replaced_node_key_is_denied_and_audited_once() {
         reenroll(
             &current,
             &manager.address,
-            ExpectedServer::AnyManager,
+            ExpectedServerIdentity::AnyManager,
             &SystemEntropy,
         )
         .await
@@ -421,7 +421,7 @@ async fn reenrollment_with_an_old_node_key_raises_a_clone_alarm_only_with_proof_
     let error = reenroll(
         &current,
         &manager.address,
-        ExpectedServer::AnyManager,
+        ExpectedServerIdentity::AnyManager,
         &SystemEntropy,
     )
     .await;

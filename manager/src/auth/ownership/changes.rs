@@ -32,7 +32,7 @@ pub(crate) fn check_changes(state: &State, access: &UserAccess, changes: &[Chang
         Step::Create(object) | Step::Replace(object) => object.object.as_ref(),
         _ => None,
     });
-    let check = TransactionCheck {
+    let check = TransactionOwnershipCheck {
         state,
         access,
         written: written
@@ -77,14 +77,14 @@ pub(crate) fn other_owner_error(kind: Kind, name: &str, owner: &str, stack: &str
 }
 
 /// The check of one transaction.
-struct TransactionCheck<'a> {
+struct TransactionOwnershipCheck<'a> {
     state: &'a State,
     access: &'a UserAccess,
     /// The objects that the transaction creates or replaces.
     written: BTreeMap<ObjectKey, &'a Any>,
 }
 
-impl TransactionCheck<'_> {
+impl TransactionOwnershipCheck<'_> {
     fn stored(&self, key: Option<ObjectKey>) -> Option<&Any> {
         self.state.get(key?)?.object.as_ref()
     }

@@ -231,7 +231,7 @@ async fn external_signer_request_follows_protocol_and_returned_certificate_is_ac
 /// manager rejects each such certificate and marks the signer as failing.
 #[tokio::test]
 async fn external_signer_certificate_that_differs_from_request_is_rejected_with_reason() {
-    use TemplateMismatchError as D;
+    use CertificateTemplateMismatchError as D;
     let (external_root, key) = (root(), public());
     let wanted = worker_template(&key);
     let (from, to) = (wanted.not_before_ms(), wanted.not_after_ms());
@@ -243,7 +243,7 @@ async fn external_signer_certificate_that_differs_from_request_is_rejected_with_
     let next = RootCertificate::from_der(root().root_der()).expect("a root");
     let mut serial = [0x41; 16];
     serial[15] = 0;
-    type Matcher = fn(&TemplateMismatchError) -> bool;
+    type Matcher = fn(&CertificateTemplateMismatchError) -> bool;
     let mismatches: Vec<(&str, CertificateTemplate, Matcher)> = vec![
         (
             "another key",
@@ -326,7 +326,10 @@ async fn malformed_external_signer_response_is_rejected() {
             |error| matches!(error, SignerError::Format(_)),
         ),
         ("empty", http("200 OK", "", br#"{"certificate":""}"#), |error| {
-            matches!(error, SignerError::Mismatch(TemplateMismatchError::Profile(_)))
+            matches!(
+                error,
+                SignerError::Mismatch(CertificateTemplateMismatchError::Profile(_))
+            )
         }),
         (
             "a redirect",
@@ -437,14 +440,14 @@ fn external_signer_is_probed_periodically_and_more_often_while_it_is_failing() {
     let retry = super::super::millis(limits::SIGNER_RETRY_INTERVAL);
     let mut health = ExternalSignerHealth::default();
     assert!(
-        health.is_due(CertificateSigningUrgency::Later, 1_000_000),
+        health.is_due(ExternalSignerUrgency::Later, 1_000_000),
         "never probed"
     );
     health.record_result(1_000_000, Ok(()));
     assert!(health.is_healthy());
-    let due = |health: &ExternalSignerHealth, at| health.is_due(CertificateSigningUrgency::Later, at);
+    let due = |health: &ExternalSignerHealth, at| health.is_due(ExternalSignerUrgency::Later, at);
     assert!(!due(&health, 1_000_000 + check - 1) && due(&health, 1_000_000 + check));
-    assert!(health.is_due(CertificateSigningUrgency::Soon, 1_000_000 + retry));
+    assert!(health.is_due(ExternalSignerUrgency::Soon, 1_000_000 + retry));
     health.record_result(2_000_000, Err("down".into()));
     health.record_result(3_000_000, Err("still down".into()));
     assert!(!health.is_healthy());

@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{Cluster, ExternalSigner, RotationPhase};
 use bulkhead_raft::RaftReplica;
 use tokio_util::sync::CancellationToken;
 
-use super::CertificateSigningUrgency;
+use super::ExternalSignerUrgency;
 use crate::ca::{ClusterCa, trust};
 use crate::ticker::Ticker;
 
@@ -41,12 +41,12 @@ pub(crate) async fn watch(replica: RaftReplica, ca: ClusterCa, stop: Cancellatio
 }
 
 /// Returns how soon the signer of this root CA will be needed.
-fn urgency(cluster: &Cluster, root: &[u8]) -> CertificateSigningUrgency {
+fn urgency(cluster: &Cluster, root: &[u8]) -> ExternalSignerUrgency {
     let rotation = cluster.rotation.as_ref();
     match rotation.is_some_and(|rotation| rotation.phase() == RotationPhase::Bundle && rotation.root == root)
     {
-        true => CertificateSigningUrgency::Soon,
-        false => CertificateSigningUrgency::Later,
+        true => ExternalSignerUrgency::Soon,
+        false => ExternalSignerUrgency::Later,
     }
 }
 

@@ -8,7 +8,7 @@ use bulkhead_platform::error::error_chain;
 use tokio_util::sync::CancellationToken;
 
 use crate::ca::ClusterCa;
-use crate::ca::rotation::{self, SignerReadiness};
+use crate::ca::rotation::{self, NewRootSigningReadiness};
 use crate::context::ManagerContext;
 use crate::controllers::key_ring_renewal;
 use crate::keys::autolock;
@@ -33,7 +33,7 @@ async fn step(context: &ManagerContext, ca: &ClusterCa) -> bool {
         return false;
     };
     let (state, now) = (context.replica.state(), context.now_ms());
-    let signer = SignerReadiness::of(&state, ca.signers());
+    let signer = NewRootSigningReadiness::of(&state, ca.signers());
     let planned = rotation::plan(&state, signer, now).or_else(|| autolock::plan(&state));
     let planned = match planned {
         Some(planned) => Ok(Some(planned)),

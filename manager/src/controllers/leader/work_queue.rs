@@ -9,11 +9,11 @@ use std::ops::Bound;
 
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::wire::{Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, Task, Volume};
-use bulkhead_raft::state::{ObjectDifference, ObjectKey, State, StateObject as _, current_spec};
+use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
 use crate::auth::ownership::shared_with;
 use crate::controllers::orchestrator::update::{is_in_progress, policy};
-use crate::controllers::orchestrator::{self, SlotsToReconcile};
+use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
 use crate::plan::ControllerPlan;
 
@@ -31,7 +31,7 @@ const EXPIRY_SWEEP_INTERVAL_MS: i64 = 60_000;
 #[derive(Debug, Default)]
 pub struct WorkQueue {
     cache: SchedulerCache,
-    changes: PendingChanges,
+    changes: UnprocessedStateChanges,
     /// The services that the leader reconciled in its last plan.
     planned: BTreeSet<ObjectKey>,
     /// The service that was reconciled last. The next pass starts with the service after it, so that a large
@@ -44,9 +44,9 @@ pub struct WorkQueue {
 
 /// State changes that the leader has not planned for yet.
 #[derive(Debug, Default)]
-struct PendingChanges {
+struct UnprocessedStateChanges {
     /// The services to reconcile, each with the slots (replica positions) that need reconciliation.
-    services: BTreeMap<ObjectKey, SlotsToReconcile>,
+    services: BTreeMap<ObjectKey, ReplicaSlotsToReconcile>,
     /// There are pending tasks that the scheduler has not tried to place yet.
     has_new_pending: bool,
     /// Whether node capacity has changed, so that a pending task that did not fit before may fit now.
@@ -171,9 +171,9 @@ impl WorkQueue {
     }
 }
 
-impl PendingChanges {
+impl UnprocessedStateChanges {
     /// Removes and returns the next service after `last` that needs reconciliation, wrapping around.
-    fn next_service(&mut self, last: Option<ObjectKey>) -> Option<(ObjectKey, SlotsToReconcile)> {
+    fn next_service(&mut self, last: Option<ObjectKey>) -> Option<(ObjectKey, ReplicaSlotsToReconcile)> {
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         let after = self.services.range((from, Bound::Unbounded)).next();
         let (next, _) = after.or(self.services.first_key_value())?;
@@ -199,7 +199,7 @@ impl PendingChanges {
 
     /// Tracks the secrets and configs that have been replaced by a new value. Also detects service updates
     /// and task exits, because these can leave an old value unused and ready for deletion.
-    fn track_replaced_values(&mut self, state: &State, difference: &ObjectDifference<'_>) {
+    fn track_replaced_values(&mut self, state: &State, difference: &ChangedObject<'_>) {
         let object = difference.new.or(difference.old);
         let key = object.and_then(|stored| stored.object.as_ref()?.key());
         if let Some(key) = key.filter(|key| matches!(key.kind(), Kind::Secret | Kind::Config)) {
@@ -217,7 +217,7 @@ impl PendingChanges {
     }
 
     /// Marks the services of each stack that has gained or lost the consent to use an object.
-    fn track_sharing(&mut self, state: &State, difference: &ObjectDifference<'_>) {
+    fn track_sharing(&mut self, state: &State, difference: &ChangedObject<'_>) {
         let [old, new] = [difference.old, difference.new].map(|stored| {
             stored
                 .and_then(|stored| stored.object.as_ref())
@@ -235,7 +235,7 @@ impl PendingChanges {
     fn mark_services_dirty(&mut self, services: impl IntoIterator<Item = ObjectKey>) {
         let services = services.into_iter();
         self.services
-            .extend(services.map(|service| (service, SlotsToReconcile::all())));
+            .extend(services.map(|service| (service, ReplicaSlotsToReconcile::all())));
     }
 
     fn mark_matching_dirty(&mut self, state: &State, predicate: impl Fn(&&Service) -> bool) {
@@ -247,7 +247,7 @@ impl PendingChanges {
         );
     }
 
-    fn record<'a>(&mut self, state: &State, difference: &ObjectDifference<'a>) {
+    fn record<'a>(&mut self, state: &State, difference: &ChangedObject<'a>) {
         self.track_replaced_values(state, difference);
         self.track_sharing(state, difference);
         if let Some((old, new)) = difference.of::<Task>() {
@@ -357,7 +357,7 @@ mod tests {
         let mut state = fixture();
         commit(&mut state, vec![create(secret.clone()), create(consumer.clone())]);
         let mut queue = WorkQueue::new(&state);
-        queue.changes = PendingChanges::default();
+        queue.changes = UnprocessedStateChanges::default();
         secret.shared_with.clear();
         commit(&mut state, vec![replace(secret)]);
         queue.follow(&state);
@@ -425,7 +425,7 @@ mod tests {
     fn work_after(changes: Vec<Change>) -> (Vec<u8>, bool) {
         let mut state = fixture();
         let mut queue = WorkQueue::new(&state);
-        queue.changes = PendingChanges::default();
+        queue.changes = UnprocessedStateChanges::default();
         commit(&mut state, changes);
         queue.follow(&state);
         let services = queue.changes.services.keys().map(|key| key.id()[0]).collect();

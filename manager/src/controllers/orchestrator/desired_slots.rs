@@ -9,13 +9,13 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::State;
 
-use super::SlotsToReconcile;
+use super::ReplicaSlotsToReconcile;
 use super::replicated::Slots;
 use crate::controllers::scheduler::PlacementRequest;
 
 /// The slots of a service that should have a task. A slot is the numbered position of one replica.
 #[derive(Debug, PartialEq)]
-pub(super) enum DesiredSlots {
+pub(super) enum DesiredReplicaSlots {
     /// The slots of a replicated service, numbered from 1 to this replica count.
     Replicated(u32),
     /// The slots (replica positions) of a global service, which runs one task per node. A slot belongs to the
@@ -23,46 +23,46 @@ pub(super) enum DesiredSlots {
     Global(BTreeSet<u32>),
 }
 
-impl DesiredSlots {
+impl DesiredReplicaSlots {
     pub(super) fn of(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> Self {
         match spec.global {
-            _ if service.removing => DesiredSlots::Replicated(0),
-            true => DesiredSlots::Global(global_slots(state, service, spec, slots)),
-            false => DesiredSlots::Replicated(spec.replicas),
+            _ if service.removing => DesiredReplicaSlots::Replicated(0),
+            true => DesiredReplicaSlots::Global(global_slots(state, service, spec, slots)),
+            false => DesiredReplicaSlots::Replicated(spec.replicas),
         }
     }
 
     /// Returns the number of slots (replica positions) that the service should have.
     pub(super) fn count(&self) -> u32 {
         match self {
-            DesiredSlots::Replicated(count) => *count,
-            DesiredSlots::Global(slots) => u32::try_from(slots.len()).unwrap_or(u32::MAX),
+            DesiredReplicaSlots::Replicated(count) => *count,
+            DesiredReplicaSlots::Global(slots) => u32::try_from(slots.len()).unwrap_or(u32::MAX),
         }
     }
 
     pub(super) fn contains(&self, slot: u32) -> bool {
         match self {
-            DesiredSlots::Replicated(count) => slot <= *count,
-            DesiredSlots::Global(slots) => slots.contains(&slot),
+            DesiredReplicaSlots::Replicated(count) => slot <= *count,
+            DesiredReplicaSlots::Global(slots) => slots.contains(&slot),
         }
     }
 
     /// Iterates over the slots in ascending order.
     pub(super) fn iter(&self) -> Box<dyn Iterator<Item = u32> + '_> {
         match self {
-            DesiredSlots::Replicated(count) => Box::new(1..=*count),
-            DesiredSlots::Global(slots) => Box::new(slots.iter().copied()),
+            DesiredReplicaSlots::Replicated(count) => Box::new(1..=*count),
+            DesiredReplicaSlots::Global(slots) => Box::new(slots.iter().copied()),
         }
     }
 
     /// Removes and returns the next desired slot that must be reconciled.
-    pub(super) fn next(&mut self, dirty: &mut SlotsToReconcile) -> Option<u32> {
+    pub(super) fn next(&mut self, dirty: &mut ReplicaSlotsToReconcile) -> Option<u32> {
         match self {
-            DesiredSlots::Replicated(count) => dirty.next(*count),
-            DesiredSlots::Global(slots) => {
+            DesiredReplicaSlots::Replicated(count) => dirty.next(*count),
+            DesiredReplicaSlots::Global(slots) => {
                 let next = slots.pop_first();
                 if next.is_none() {
-                    *dirty = SlotsToReconcile::default();
+                    *dirty = ReplicaSlotsToReconcile::default();
                 }
                 next
             }

@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 /// numbers, and optionally all slots from some number upward. Slots above the replica count are reconciled
 /// even if they are not in the set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct SlotsToReconcile {
+pub(crate) struct ReplicaSlotsToReconcile {
     slots: BTreeSet<u32>,
     from: Option<u32>,
 }
 
-impl SlotsToReconcile {
+impl ReplicaSlotsToReconcile {
     /// Returns a set that marks every slot of the service as needing reconciliation.
     pub(crate) fn all() -> Self {
         Self {
@@ -66,12 +66,12 @@ mod tests {
 
     #[test]
     fn replica_queued_twice_for_reconciliation_is_reconciled_once() {
-        let mut dirty = SlotsToReconcile::default();
+        let mut dirty = ReplicaSlotsToReconcile::default();
         assert!(dirty.is_empty());
         [7, 2, 9, 2].into_iter().for_each(|slot| dirty.add(slot));
         let mut next = |replicas| std::iter::from_fn(|| dirty.next(replicas)).collect::<Vec<_>>();
         assert_eq!((next(8), next(8)), (vec![2, 7], vec![]));
-        let mut all = SlotsToReconcile::all();
+        let mut all = ReplicaSlotsToReconcile::all();
         all.add(2);
         assert_eq!((all.is_all(), all.next(3), all.is_all()), (true, Some(1), false));
         all.add(1);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bulkhead_proto::wire::{Availability, Node, Service, ServiceSpec, Task, UpdateState};
 use bulkhead_raft::state::State;
 
-use super::desired_slots::DesiredSlots;
+use super::desired_slots::DesiredReplicaSlots;
 use super::replicated::Slots;
 use super::restart::{self, RestartDecision};
 use super::{task, update};
@@ -53,7 +53,7 @@ pub(super) fn waiting_slots(
     state: &State,
     service: &Service,
     spec: &ServiceSpec,
-    desired: &DesiredSlots,
+    desired: &DesiredReplicaSlots,
     slots: &Slots<'_>,
     renew: &BTreeSet<u32>,
     now_ms: i64,

@@ -8,9 +8,9 @@ use bulkhead_proto::object::{self, current_spec, with_task_template};
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
 use bulkhead_raft::state::State;
 
-use super::SlotsToReconcile;
+use super::ReplicaSlotsToReconcile;
 use super::cron::DueCronRuns;
-use super::desired_slots::{DesiredSlots, next_dependency_check};
+use super::desired_slots::{DesiredReplicaSlots, next_dependency_check};
 use super::enforcer::{EvictionDecision, PlacementRules};
 use super::restart::{self, RestartDecision};
 use super::{drain, outage, revision, task, update};
@@ -37,12 +37,12 @@ const MAX_DELETIONS_PER_PASS: usize = 500;
 fn collect_slots<'a>(
     cache: &'a SchedulerCache,
     service: &wire::Service,
-    dirty: &mut SlotsToReconcile,
+    dirty: &mut ReplicaSlotsToReconcile,
 ) -> Slots<'a> {
     let updating = update::is_in_progress(service);
     let latest = current_spec(service);
     if service.removing || updating || latest.is_some_and(|spec| spec.global) {
-        *dirty = SlotsToReconcile::all();
+        *dirty = ReplicaSlotsToReconcile::all();
     }
     let surplus = latest.map_or(0, |spec| spec.replicas).saturating_add(1);
     let from = dirty.from().map_or(surplus, |from| from.min(surplus));
@@ -53,7 +53,7 @@ fn collect_slots<'a>(
         slots.entry(task.slot).or_default().push(task);
     }
     if !dirty.is_all() && has_task_to_move(cache.state(), &slots) {
-        *dirty = SlotsToReconcile::all();
+        *dirty = ReplicaSlotsToReconcile::all();
         return collect_slots(cache, service, dirty);
     }
     slots
@@ -70,7 +70,7 @@ fn has_task_to_move(state: &State, slots: &Slots<'_>) -> bool {
 pub(crate) fn plan(
     cache: &SchedulerCache,
     service: &wire::Service,
-    dirty: &mut SlotsToReconcile,
+    dirty: &mut ReplicaSlotsToReconcile,
     now_ms: i64,
 ) -> ControllerPlan {
     let state = cache.state();
@@ -81,7 +81,7 @@ pub(crate) fn plan(
     }
     match ReconcilePass::new(state, service, now_ms) {
         Some(pass) => plan.append(pass.run(&slots, dirty)),
-        None => *dirty = SlotsToReconcile::default(), // the service has no spec
+        None => *dirty = ReplicaSlotsToReconcile::default(), // the service has no spec
     }
     plan
 }
@@ -122,11 +122,11 @@ impl<'a> ReconcilePass<'a> {
         })
     }
 
-    fn run(&self, slots: &Slots<'_>, dirty: &mut SlotsToReconcile) -> ControllerPlan {
+    fn run(&self, slots: &Slots<'_>, dirty: &mut ReplicaSlotsToReconcile) -> ControllerPlan {
         let mut plan = ControllerPlan::default();
         if self.service.removing && slots.is_empty() {
             plan.steps.push(AtomicChangeSet::deleting(self.service));
-            *dirty = SlotsToReconcile::default();
+            *dirty = ReplicaSlotsToReconcile::default();
             return plan;
         }
         let is_new = slots.is_empty() && self.service.attempt_floor == 0;
@@ -135,10 +135,10 @@ impl<'a> ReconcilePass<'a> {
             && let Some(at) = next_dependency_check(self.state, self.service, self.spec, self.now_ms)
         {
             plan.wake_at(at);
-            *dirty = SlotsToReconcile::default();
+            *dirty = ReplicaSlotsToReconcile::default();
             return plan;
         }
-        let mut desired = DesiredSlots::of(self.state, self.service, self.spec, slots);
+        let mut desired = DesiredReplicaSlots::of(self.state, self.service, self.spec, slots);
         let schedule = self.spec.schedule.as_ref().filter(|_| !self.service.removing);
         let due = schedule.map(|schedule| DueCronRuns::of(schedule, self.service, self.now_ms));
         let update = match &due {

@@ -1,6 +1,6 @@
 //! Derives task ids, and implements the task transitions that managers make.
 
-use bulkhead_proto::slot::SlotKey;
+use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
 use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
@@ -21,7 +21,7 @@ pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
         .chain_update(attempt.to_be_bytes())
         .finalize();
     let unique = *digest.first_chunk().expect("a SHA-256 digest has 32 bytes");
-    SlotKey::new(service, slot).task_id(unique).to_wire()
+    ReplicaSlotKey::new(service, slot).task_id(unique).to_wire()
 }
 
 /// Builds a new pending task for one attempt to run a replica of a service.
@@ -86,11 +86,14 @@ mod tests {
 
     #[test]
     fn replacement_task_gets_a_new_id_but_keeps_the_virtual_ip_of_its_replica() {
-        let key = |id: &[u8]| SlotKey::of_task(id.try_into().expect("a task id"));
+        let key = |id: &[u8]| ReplicaSlotKey::of_task(id.try_into().expect("a task id"));
         let [first, replacement, neighbor] =
             [(1, 1), (1, 2), (2, 1)].map(|(slot, attempt)| id(&[7; 16], slot, attempt));
         assert_ne!(first, replacement);
-        assert_eq!([key(&first), key(&replacement)], [SlotKey::new(&[7; 16], 1); 2]);
+        assert_eq!(
+            [key(&first), key(&replacement)],
+            [ReplicaSlotKey::new(&[7; 16], 1); 2]
+        );
         assert_ne!(key(&first), key(&neighbor));
     }
 }

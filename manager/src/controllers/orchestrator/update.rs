@@ -15,7 +15,7 @@ use bulkhead_proto::wire::{
 };
 
 use super::cron::DueCronRuns;
-use super::desired_slots::DesiredSlots;
+use super::desired_slots::DesiredReplicaSlots;
 use super::replicated::Slots;
 use super::restart::{self, RestartDecision};
 use super::{revision, task};
@@ -89,7 +89,7 @@ pub(super) fn plan(
     service: &wire::Service,
     number: u64,
     spec: &wire::ServiceSpec,
-    desired: &DesiredSlots,
+    desired: &DesiredReplicaSlots,
     slots: &Slots<'_>,
     now_ms: i64,
 ) -> UpdateDecision {

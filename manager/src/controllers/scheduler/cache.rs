@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, Task, TaskState};
-use bulkhead_raft::state::{ObjectDifference, ObjectKey, State, StateObject as _};
+use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _};
 use imbl::OrdMap;
 
-use super::node_info::{Id, NodeUsageAdjustment};
+use super::node_info::{Id, NodeUsageChange};
 use super::node_set::NodeSet;
 use crate::queries::spec_of;
 
@@ -81,16 +81,16 @@ impl SchedulerCache {
     }
 
     /// Advances the scheduler cache to a newer cluster state, and calls `on_change` for each changed object.
-    pub(crate) fn follow(&mut self, state: State, mut on_change: impl FnMut(&ObjectDifference<'_>)) {
+    pub(crate) fn follow(&mut self, state: State, mut on_change: impl FnMut(&ChangedObject<'_>)) {
         let older = std::mem::replace(&mut self.state, state.clone());
         for difference in state.since(&older) {
             if let Some((old, new)) = difference.of::<Task>() {
                 if let Some(task) = old {
-                    self.count(&older, task, NodeUsageAdjustment::Remove);
+                    self.count(&older, task, NodeUsageChange::Remove);
                     self.untrack(&older, task);
                 }
                 if let Some((task, object)) = new.zip(difference.new) {
-                    self.count(&state, task, NodeUsageAdjustment::Add);
+                    self.count(&state, task, NodeUsageChange::Add);
                     self.track(&state, task, object);
                 }
                 self.update_slot_index(old, new);
@@ -180,7 +180,7 @@ impl SchedulerCache {
 
     /// Adds a task's resource reservations, and its failure if it failed, to the totals of its node, or
     /// subtracts them. The task's spec is looked up in `state`.
-    fn count(&mut self, state: &State, task: &Task, count: NodeUsageAdjustment) {
+    fn count(&mut self, state: &State, task: &Task, count: NodeUsageChange) {
         let [Some(task_id), Some(service), Some(node)] =
             [&task.id, &task.service_id, &task.node_id].map(|bytes| id(bytes))
         else {

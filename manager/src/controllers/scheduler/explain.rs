@@ -6,9 +6,9 @@ use bulkhead_proto::wire::{self, Node, NodeVerdict, Placement};
 use bulkhead_raft::state::State;
 
 use super::filter::filter_reasons;
-use super::filter_reason::FilterReason;
+use super::filter_reason::NodeRejectionReason;
 use super::node_info::NodeInfo;
-use super::reservations::TentativeReservations;
+use super::reservations::UncommittedReservations;
 use super::volumes::VolumePlacements;
 use super::{PlacementRequest, SchedulerCache};
 
@@ -30,7 +30,7 @@ const MAX_PLACEMENT_LINES: usize = 4;
 pub(crate) struct PendingTaskExplanation {
     /// Node names, grouped by the reasons why the scheduler rejects those nodes for the task. The group with
     /// no reasons holds the nodes that can run the task.
-    pub(super) groups: Vec<(Vec<FilterReason>, Vec<String>)>,
+    pub(super) groups: Vec<(Vec<NodeRejectionReason>, Vec<String>)>,
     /// The smallest change that would let the task be placed now. `None` if a node would accept it, or if
     /// there is no simple fix.
     pub(crate) nearest_fix: Option<String>,
@@ -49,7 +49,7 @@ pub(crate) fn explain(
 ) -> Option<PendingTaskExplanation> {
     let mut request = PlacementRequest::new(cache.state(), service, spec)?;
     request.volumes = VolumePlacements::new(cache.state()).constraints(spec, slot);
-    let mut reservations = TentativeReservations::of(&cache.nodes);
+    let mut reservations = UncommittedReservations::of(&cache.nodes);
     let infos = reservations.node_infos();
     let fits_when_empty = |info: &&NodeInfo| {
         filter_reasons(&info.without_tasks(), &request).all(|reason| reason.is_transient())
@@ -65,7 +65,7 @@ pub(crate) fn explain(
 impl PendingTaskExplanation {
     /// Returns each node with its rejection reasons, for the table of `service explain`.
     pub(crate) fn verdicts(&self, state: &State) -> Vec<NodeVerdict> {
-        let verdict = |reasons: &[FilterReason], name: &str| {
+        let verdict = |reasons: &[NodeRejectionReason], name: &str| {
             let texts = reasons.iter().map(|reason| reason.describe(name));
             let filter_reasons = texts.map(|wording| wire::FilterFailure {
                 filter: wording.filter.to_owned(),
@@ -106,8 +106,8 @@ impl PendingTaskExplanation {
 }
 
 /// Formats a line that gives a node count and the reasons why those nodes were rejected.
-fn line(count: usize, at_best: &str, reasons: &[FilterReason]) -> String {
-    let reasons: Vec<String> = reasons.iter().map(FilterReason::to_string).collect();
+fn line(count: usize, at_best: &str, reasons: &[NodeRejectionReason]) -> String {
+    let reasons: Vec<String> = reasons.iter().map(NodeRejectionReason::to_string).collect();
     let noun = if count == 1 { "node" } else { "nodes" };
     format!("{count} {noun}{at_best}: {}", reasons.join("; "))
 }
@@ -116,10 +116,11 @@ fn line(count: usize, at_best: &str, reasons: &[FilterReason]) -> String {
 /// share one line, which shows only the largest free amount. Per-node amounts would change whenever any task
 /// starts or stops, forcing updates of thousands of pending tasks.
 pub(super) fn summary(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<String> {
-    let mut groups: BTreeMap<Vec<FilterReason>, (BTreeSet<Vec<FilterReason>>, usize)> = BTreeMap::new();
+    let mut groups: BTreeMap<Vec<NodeRejectionReason>, (BTreeSet<Vec<NodeRejectionReason>>, usize)> =
+        BTreeMap::new();
     for info in infos {
         let reasons: Vec<_> = filter_reasons(info, request).collect();
-        let kind = reasons.iter().map(FilterReason::kind).collect();
+        let kind = reasons.iter().map(NodeRejectionReason::kind).collect();
         let (all, count) = groups.entry(kind).or_default();
         all.insert(reasons);
         *count += 1;
@@ -138,8 +139,11 @@ pub(super) fn summary(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Ve
 
 /// Groups the nodes by the reasons why the scheduler rejects them. The groups are sorted by size, then by
 /// reasons, so that the order is deterministic.
-fn group(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<(Vec<FilterReason>, Vec<String>)> {
-    let mut groups: BTreeMap<Vec<FilterReason>, Vec<String>> = BTreeMap::new();
+fn group(
+    infos: &[&NodeInfo],
+    request: &PlacementRequest<'_>,
+) -> Vec<(Vec<NodeRejectionReason>, Vec<String>)> {
+    let mut groups: BTreeMap<Vec<NodeRejectionReason>, Vec<String>> = BTreeMap::new();
     for info in infos {
         let nodes = groups.entry(filter_reasons(info, request).collect()).or_default();
         nodes.push(info.node().name.clone());
@@ -150,7 +154,7 @@ fn group(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<(Vec<Filter
 }
 
 /// Returns the smallest change that would let some node accept the task now.
-fn nearest_fix(groups: &[(Vec<FilterReason>, Vec<String>)]) -> Option<String> {
+fn nearest_fix(groups: &[(Vec<NodeRejectionReason>, Vec<String>)]) -> Option<String> {
     if groups.is_empty() {
         return Some(
             "would fit once a worker has joined: bulkhead cluster join-token create --role worker".to_owned(),

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint, SecretExposure};
+use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint, TaskSecretAccess};
 use bulkhead_proto::object::noun;
 use bulkhead_proto::stack_name::share_command;
 use bulkhead_proto::{platform, policy, wire};
 use bulkhead_raft::state::State;
 
 use super::cache;
-use super::filter_reason::FilterReason;
+use super::filter_reason::NodeRejectionReason;
 use super::grants::{self, HostAccessRequest};
 use super::node_info::{Id, NodeEquivalenceClass, NodeInfo};
 use super::volumes::VolumeConstraint;
@@ -27,10 +27,10 @@ pub(crate) struct PlacementRequest<'a> {
     /// The platforms for which the image is built. Empty if they are unknown, as for an image that a dry run has not pulled.
     image_platforms: Arc<[String]>,
     conditions: Vec<ParsedConstraint>,
-    secret_exposure: SecretExposure,
+    secret_exposure: TaskSecretAccess,
     host_access: Vec<HostAccessRequest<'a>>,
     /// Set if the task uses an object of another stack without the owner's consent, so that no node may run it.
-    missing_consent: Option<FilterReason>,
+    missing_consent: Option<NodeRejectionReason>,
 }
 
 /// A placement constraint that is parsed once and then evaluated against every node.
@@ -45,9 +45,9 @@ impl<'a> PlacementRequest<'a> {
     /// malformed.
     pub(crate) fn new(state: &State, service: &[u8], spec: &'a wire::ServiceSpec) -> Option<Self> {
         let secret_exposure = if spec.secrets.is_empty() {
-            SecretExposure::NoSecrets
+            TaskSecretAccess::NoSecrets
         } else {
-            SecretExposure::HasSecrets
+            TaskSecretAccess::HasSecrets
         };
         Some(Self {
             service: cache::id(service)?,
@@ -62,7 +62,7 @@ impl<'a> PlacementRequest<'a> {
             secret_exposure,
             host_access: grants::host_access_requests(state, spec),
             missing_consent: withheld_object(state, service, spec).map(|(kind, name)| {
-                FilterReason::NotShared {
+                NodeRejectionReason::NotShared {
                     what: format!("{} {name}", noun(kind)),
                     command: share_command(kind, &name, &spec.stack),
                 }
@@ -120,7 +120,7 @@ impl ParsedConstraint {
         }
     }
 
-    fn check(&self, node: &wire::Node, secret_exposure: SecretExposure) -> Option<FilterReason> {
+    fn check(&self, node: &wire::Node, secret_exposure: TaskSecretAccess) -> Option<NodeRejectionReason> {
         let holds = |secret_exposure| {
             self.constraint
                 .as_ref()
@@ -130,10 +130,10 @@ impl ParsedConstraint {
             return None;
         }
         let text = self.text.clone();
-        Some(if holds(SecretExposure::NoSecrets) {
-            FilterReason::SelfReported { text }
+        Some(if holds(TaskSecretAccess::NoSecrets) {
+            NodeRejectionReason::SelfReported { text }
         } else {
-            FilterReason::Constraint { text }
+            NodeRejectionReason::Constraint { text }
         })
     }
 }
@@ -167,7 +167,7 @@ pub(super) fn fits(
 pub(super) fn filter_reasons<'r>(
     info: &'r NodeInfo,
     request: &'r PlacementRequest<'_>,
-) -> impl Iterator<Item = FilterReason> + 'r {
+) -> impl Iterator<Item = NodeRejectionReason> + 'r {
     dynamic_reasons(info, request).chain(static_reasons(info.node(), request))
 }
 
@@ -176,25 +176,25 @@ pub(super) fn filter_reasons<'r>(
 pub(super) fn dynamic_reasons<'r>(
     info: &'r NodeInfo,
     request: &'r PlacementRequest<'_>,
-) -> impl Iterator<Item = FilterReason> + 'r {
+) -> impl Iterator<Item = NodeRejectionReason> + 'r {
     let spec = request.spec;
-    let unready = (info.summary().status != wire::NodeStatus::Ready).then_some(FilterReason::NotReady);
+    let unready = (info.summary().status != wire::NodeStatus::Ready).then_some(NodeRejectionReason::NotReady);
     let unavailable = match info.summary().availability {
         wire::Availability::Active => None,
         // A node with unspecified availability accepts no tasks.
-        wire::Availability::Unspecified | wire::Availability::Pause => Some(FilterReason::Paused),
-        wire::Availability::Drain => Some(FilterReason::Draining),
+        wire::Availability::Unspecified | wire::Availability::Pause => Some(NodeRejectionReason::Paused),
+        wire::Availability::Drain => Some(NodeRejectionReason::Draining),
     };
     let reserved = spec.reservation.unwrap_or_default();
     let wanted = reserved.cpu_millis;
     let free = info.free_cpu_millis();
-    let cpu = (wanted > free).then_some(FilterReason::Cpu { wanted, free });
+    let cpu = (wanted > free).then_some(NodeRejectionReason::Cpu { wanted, free });
     let wanted = reserved.memory_bytes;
     let free = info.free_memory_bytes();
-    let memory = (wanted > free).then_some(FilterReason::Memory { wanted, free });
+    let memory = (wanted > free).then_some(NodeRejectionReason::Memory { wanted, free });
     let generic_resources = spec.resources.iter().filter_map(|resource| {
         let free = info.free(&resource.name);
-        (resource.amount > free).then(|| FilterReason::Resource {
+        (resource.amount > free).then(|| NodeRejectionReason::Resource {
             name: resource.name.clone(),
             wanted: resource.amount,
             free,
@@ -206,7 +206,7 @@ pub(super) fn dynamic_reasons<'r>(
         spec.max_replicas_per_node
     };
     let replica_limit = (max_replicas > 0 && info.replicas(request.service) >= u64::from(max_replicas))
-        .then_some(FilterReason::ReplicaLimit { max_replicas });
+        .then_some(NodeRejectionReason::ReplicaLimit { max_replicas });
     let ports = spec.ports.iter().map(wire::PublishedPort::on_host);
     let taken = ports.filter(|port| info.port_taken(*port, request.service));
     let volumes = request.volumes.iter();
@@ -214,7 +214,7 @@ pub(super) fn dynamic_reasons<'r>(
         .into_iter()
         .flatten()
         .chain(generic_resources)
-        .chain(taken.map(|port| FilterReason::HostPort { port }))
+        .chain(taken.map(|port| NodeRejectionReason::HostPort { port }))
         .chain(volumes.filter_map(|constraint| check_volume(constraint, info.node())))
 }
 
@@ -224,7 +224,7 @@ pub(super) fn dynamic_reasons<'r>(
 fn static_reasons<'r>(
     node: &'r wire::Node,
     request: &'r PlacementRequest<'_>,
-) -> impl Iterator<Item = FilterReason> + 'r {
+) -> impl Iterator<Item = NodeRejectionReason> + 'r {
     let conditions = request.conditions.iter();
     conditions
         .filter_map(|condition| condition.check(node, request.secret_exposure))
@@ -240,15 +240,18 @@ fn static_reasons<'r>(
 }
 
 /// Returns the reasons why the node's platform does not suit the service or its image.
-fn platform_reasons(node: &wire::Node, request: &PlacementRequest<'_>) -> impl Iterator<Item = FilterReason> {
+fn platform_reasons(
+    node: &wire::Node,
+    request: &PlacementRequest<'_>,
+) -> impl Iterator<Item = NodeRejectionReason> {
     let actual = platform::linux(node.architecture());
     let (wanted, available) = (&request.spec.platform, &request.image_platforms);
-    let other_platform = (!wanted.is_empty() && *wanted != actual).then(|| FilterReason::Platform {
+    let other_platform = (!wanted.is_empty() && *wanted != actual).then(|| NodeRejectionReason::Platform {
         wanted: wanted.clone(),
         actual: actual.clone(),
     });
     let no_image =
-        (!available.is_empty() && !available.contains(&actual)).then(|| FilterReason::ImagePlatform {
+        (!available.is_empty() && !available.contains(&actual)).then(|| NodeRejectionReason::ImagePlatform {
             available: available.clone(),
             actual,
         });
@@ -260,7 +263,7 @@ fn platform_reasons(node: &wire::Node, request: &PlacementRequest<'_>) -> impl I
 fn missing_features<'r>(
     node: &'r wire::Node,
     spec: &'r wire::ServiceSpec,
-) -> impl Iterator<Item = FilterReason> + 'r {
+) -> impl Iterator<Item = NodeRejectionReason> + 'r {
     let descriptions = node.description.iter();
     descriptions.flat_map(|description| {
         let limit = spec.limit.unwrap_or_default();
@@ -280,28 +283,28 @@ fn missing_features<'r>(
             .iter()
             .map(|published| published.host)
             .filter(move |port| *port < first);
-        low.map(move |port| FilterReason::LowPort { port, first })
-            .chain(limits.map(|(resource_name, _)| FilterReason::NoLimit { resource_name }))
-            .chain((description.no_mesh && needs_proxy).then_some(FilterReason::NoMesh))
+        low.map(move |port| NodeRejectionReason::LowPort { port, first })
+            .chain(limits.map(|(resource_name, _)| NodeRejectionReason::NoLimit { resource_name }))
+            .chain((description.no_mesh && needs_proxy).then_some(NodeRejectionReason::NoMesh))
     })
 }
 
-fn check_volume(constraint: &VolumeConstraint, node: &wire::Node) -> Option<FilterReason> {
+fn check_volume(constraint: &VolumeConstraint, node: &wire::Node) -> Option<NodeRejectionReason> {
     let volume = constraint.volume.clone();
     match &constraint.node_name {
-        _ if constraint.removing => Some(FilterReason::VolumeRemoving { volume }),
+        _ if constraint.removing => Some(NodeRejectionReason::VolumeRemoving { volume }),
         _ if constraint.node == node.id => None,
         _ if constraint.node.is_empty() => {
             let lacks_size_limits = node
                 .description
                 .as_ref()
                 .is_some_and(|description| description.no_volume_size);
-            lacks_size_limits.then_some(FilterReason::NoVolumeSize { volume })
+            lacks_size_limits.then_some(NodeRejectionReason::NoVolumeSize { volume })
         }
-        Some(volume_node_name) => Some(FilterReason::VolumeElsewhere {
+        Some(volume_node_name) => Some(NodeRejectionReason::VolumeElsewhere {
             volume,
             volume_node_name: volume_node_name.clone(),
         }),
-        None => Some(FilterReason::VolumeLost { volume }),
+        None => Some(NodeRejectionReason::VolumeLost { volume }),
     }
 }

@@ -10,7 +10,7 @@ use bulkhead_proto::constraint::{ConstraintOperator, NodeAttribute, PlacementCon
 use bulkhead_proto::port::HostPort;
 
 /// The text that tells the user why the scheduler rejected a node for a task.
-pub(super) struct FilterReasonText {
+pub(super) struct NodeRejectionMessage {
     /// The name of the filter in the output of `service explain`.
     pub(super) filter: &'static str,
     /// The reason why the node is rejected.
@@ -22,7 +22,7 @@ pub(super) struct FilterReasonText {
     pub(super) fix: Option<SuggestedPlacementFix>,
 }
 
-/// Declares [`FilterReason`] and the [`FilterReasonText`] of each variant. The texts may use the variant's
+/// Declares [`NodeRejectionReason`] and the [`NodeRejectionMessage`] of each variant. The texts may use the variant's
 /// fields and the node's name.
 macro_rules! filter_reasons {
     (on $node:ident; $(
@@ -32,14 +32,14 @@ macro_rules! filter_reasons {
     )*) => {
         /// The reason why a filter rejects a node for a task.
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-        pub(super) enum FilterReason { $($name $({ $($field: $type),* })?,)* }
+        pub(super) enum NodeRejectionReason { $($name $({ $($field: $type),* })?,)* }
 
-        impl FilterReason {
+        impl NodeRejectionReason {
             /// Returns the user-facing text of this reason for the named node.
-            pub(super) fn describe(&self, $node: &str) -> FilterReasonText {
+            pub(super) fn describe(&self, $node: &str) -> NodeRejectionMessage {
                 match self {$(
                     Self::$name $({ $($field),* })? => {
-                        FilterReasonText { filter: $filter, reason: $reason.into(), advice: $advice.into(), fix: $fix }
+                        NodeRejectionMessage { filter: $filter, reason: $reason.into(), advice: $advice.into(), fix: $fix }
                     }
                 )*}
             }
@@ -184,7 +184,7 @@ filter_reasons! {
     }
 }
 
-impl FilterReason {
+impl NodeRejectionReason {
     /// Returns whether the node lacks a resource that other tasks may have reserved.
     pub(super) fn is_capacity_shortage(&self) -> bool {
         matches!(
@@ -218,7 +218,7 @@ impl FilterReason {
     }
 }
 
-impl fmt::Display for FilterReason {
+impl fmt::Display for NodeRejectionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.describe("").reason)
     }

@@ -7,7 +7,7 @@ use bulkhead_proto::grant::{HostAccess, covers, is_device};
 use bulkhead_proto::wire::{Grant, Node, ServiceSpec};
 use bulkhead_raft::state::State;
 
-use super::filter_reason::FilterReason;
+use super::filter_reason::NodeRejectionReason;
 
 /// A host resource that a service requests, and the nodes on which it is granted.
 #[derive(Debug, Clone)]
@@ -34,11 +34,11 @@ impl HostAccessRequest<'_> {
     }
 
     /// Returns the reason why the service may not use this host resource on `node`, if there is one.
-    pub(super) fn filter_reason(&self, node: &Node) -> Option<FilterReason> {
+    pub(super) fn filter_reason(&self, node: &Node) -> Option<NodeRejectionReason> {
         let what = || self.resource.to_string();
         let mut granted = self.granted_on.iter();
         if !granted.any(|id| id.is_empty() || *id == node.id) {
-            return Some(FilterReason::NotGranted { what: what() });
+            return Some(NodeRejectionReason::NotGranted { what: what() });
         }
         let reported = node.description.as_ref();
         let is_allowlisted = match self.resource {
@@ -52,7 +52,7 @@ impl HostAccessRequest<'_> {
                     Path::new(&directory.source).starts_with(&allowed.path) && mode_allowed && same_kind
                 }),
         };
-        (!is_allowlisted).then(|| FilterReason::NotAllowlisted { what: what() })
+        (!is_allowlisted).then(|| NodeRejectionReason::NotAllowlisted { what: what() })
     }
 }
 
@@ -88,8 +88,8 @@ mod tests {
         };
         let what = "host path /srv/media/films".to_owned();
         let (not_granted, not_allowlisted) = (
-            Some(FilterReason::NotGranted { what: what.clone() }),
-            Some(FilterReason::NotAllowlisted { what }),
+            Some(NodeRejectionReason::NotGranted { what: what.clone() }),
+            Some(NodeRejectionReason::NotAllowlisted { what }),
         );
         for (granted_on, node, expected) in [
             (vec![vec![]], node(1, "/srv/media", false), None),

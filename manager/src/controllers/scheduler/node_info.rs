@@ -18,7 +18,7 @@ pub(super) type Load = (u64, Id);
 
 /// Whether a task is added to or removed from a node's counts of tasks and reserved resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NodeUsageAdjustment {
+pub(super) enum NodeUsageChange {
     Add,
     Remove,
 }
@@ -97,7 +97,7 @@ pub(super) struct NodeInfo {
 
 impl NodeInfo {
     /// Adds or removes the reservations of one task.
-    pub(super) fn adjust(&mut self, service: Id, spec: &ServiceSpec, adjustment: NodeUsageAdjustment) {
+    pub(super) fn adjust(&mut self, service: Id, spec: &ServiceSpec, adjustment: NodeUsageChange) {
         fn change<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K, change: impl FnOnce(u64) -> u64) {
             match change(counts.get(&key).copied().unwrap_or(0)) {
                 0 => counts.remove(&key),
@@ -107,14 +107,14 @@ impl NodeInfo {
         // Placements never exceed a node's capacity, so the sums stay below the largest value that a node has
         // reported.
         let sum = match adjustment {
-            NodeUsageAdjustment::Add => u64::wrapping_add,
-            NodeUsageAdjustment::Remove => u64::wrapping_sub,
+            NodeUsageChange::Add => u64::wrapping_add,
+            NodeUsageChange::Remove => u64::wrapping_sub,
         };
         let reserved = spec.reservation.unwrap_or_default();
         self.tasks = sum(self.tasks, 1);
         self.cpu_millis = sum(self.cpu_millis, reserved.cpu_millis);
         self.memory_bytes = sum(self.memory_bytes, reserved.memory_bytes);
-        if adjustment == NodeUsageAdjustment::Remove && is_injected(Bug::ReleasesReservationTwice) {
+        if adjustment == NodeUsageChange::Remove && is_injected(Bug::ReleasesReservationTwice) {
             self.memory_bytes = sum(self.memory_bytes, reserved.memory_bytes);
         }
         change(&mut self.replicas, service, |now| sum(now, 1));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bulkhead_proto::wire::{Node, Object, ServiceSpec};
 use bulkhead_raft::state::StateObject as _;
 
-use super::node_info::{Id, Load, NodeInfo, NodeSummary, NodeUsageAdjustment};
+use super::node_info::{Id, Load, NodeInfo, NodeSummary, NodeUsageChange};
 
 /// After this many recent failures of a service on a node, every other suitable node is preferred, because
 /// the node may be at fault. Fewer failures are more likely caused by the application.
@@ -40,7 +40,7 @@ impl NodeSet {
     }
 
     /// Adds or removes the reservations of one task.
-    pub(super) fn adjust(&mut self, node: Id, service: Id, spec: &ServiceSpec, count: NodeUsageAdjustment) {
+    pub(super) fn adjust(&mut self, node: Id, service: Id, spec: &ServiceSpec, count: NodeUsageChange) {
         let has_replicas = self.change(node, |info| {
             info.adjust(service, spec, count);
             info.replicas(service) > 0
@@ -59,12 +59,12 @@ impl NodeSet {
         service: Id,
         at_ms: i64,
         task: Id,
-        count: NodeUsageAdjustment,
+        count: NodeUsageChange,
     ) {
         let failure = (service, node, at_ms, task);
         match count {
-            NodeUsageAdjustment::Add => self.failures.insert(failure),
-            NodeUsageAdjustment::Remove => self.failures.remove(&failure),
+            NodeUsageChange::Add => self.failures.insert(failure),
+            NodeUsageChange::Remove => self.failures.remove(&failure),
         };
     }
 

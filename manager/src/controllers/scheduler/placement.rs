@@ -10,10 +10,10 @@ use bulkhead_raft::state::{ObjectKey, unchanged_since};
 use super::PlacementRequest;
 use super::cache::{self, SchedulerCache};
 use super::filter::fits;
-use super::node_info::{NodeEquivalenceClass, NodeInfo, NodeUsageAdjustment};
+use super::node_info::{NodeEquivalenceClass, NodeInfo, NodeUsageChange};
 use super::preemption::{self, PreemptionCandidate, PreemptionPlanner};
 use super::ranking::NodeRanking;
-use super::reservations::{NodeIndex, TentativeReservations};
+use super::reservations::{NodeIndex, UncommittedReservations};
 use super::volumes::{VolumeConstraint, VolumePlacements, has_volumes};
 use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::controllers::orchestrator::outage::{TaskOnDownNode, is_pending_replacement};
@@ -56,11 +56,11 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
     plan.is_partial = plan.steps.len() == PLACEMENTS_PER_PASS;
     let mut preemptor = PreemptionPlanner::new(cache);
     let (mut check_budget, mut reason_updates) = (MAX_EXPLAIN_CHECKS, 0);
-    let mut reservations = TentativeReservations::of(&cache.nodes);
+    let mut reservations = UncommittedReservations::of(&cache.nodes);
     plan.steps
         .extend(plan_moves_to_free_nodes(cache, &mut reservations, now_ms));
     let mut volumes = VolumePlacements::new(cache.state());
-    let mut group: Option<TaskGroup<'_>> = None;
+    let mut group: Option<PendingTaskGroup<'_>> = None;
     let mut replacements = 0;
     for task in cache.pending_tasks() {
         if plan.steps.len() >= PLACEMENTS_PER_PASS || replacements >= MAX_REPLACEMENTS_PER_PASS {
@@ -73,7 +73,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
         }
         let group = match &mut group {
             Some(group) if group.includes(task) => group,
-            other => match TaskGroup::for_task(cache, task) {
+            other => match PendingTaskGroup::for_task(cache, task) {
                 Some(new) => other.insert(new),
                 None => continue,
             },
@@ -86,12 +86,12 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
         step.unless_changed(task);
         // A stop-first replacement never runs together with its predecessor, so it may use the same resources.
         let predecessor = cache.predecessor_of(task);
-        group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageAdjustment::Remove);
+        group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageChange::Remove);
         let candidate = group
             .reserve_node(&mut reservations, now_ms)
             .map(PreemptionCandidate::without_preemption);
         let candidate = candidate.or_else(|| group.reserve_by_preemption(&mut reservations, &mut preemptor));
-        group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageAdjustment::Add);
+        group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageChange::Add);
         let changed = if let Some(candidate) = candidate {
             replacements += usize::from(predecessor.is_some());
             let node_index = candidate.node_index;
@@ -141,7 +141,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
 /// can be slow, because preempted tasks may take a long time to stop.
 fn plan_moves_to_free_nodes(
     cache: &SchedulerCache,
-    reservations: &mut TentativeReservations<'_>,
+    reservations: &mut UncommittedReservations<'_>,
     now_ms: i64,
 ) -> Vec<AtomicChangeSet> {
     let mut steps = Vec::new();
@@ -151,7 +151,7 @@ fn plan_moves_to_free_nodes(
             && !preemption::victims_have_stopped(cache.state(), task)
     };
     for task in cache.preempting_tasks().filter(waits).take(MAX_MOVES_PER_PASS) {
-        let Some(mut group) = TaskGroup::for_task(cache, task) else {
+        let Some(mut group) = PendingTaskGroup::for_task(cache, task) else {
             continue;
         };
         let may_move = can_overlap_when_moved(group.request.spec) && !group.has_volumes;
@@ -183,7 +183,7 @@ fn are_equivalent_reasons(reasons: &[String], known: &[String]) -> bool {
 }
 
 /// Placement state for consecutive pending tasks of the same spec.
-struct TaskGroup<'a> {
+struct PendingTaskGroup<'a> {
     request: PlacementRequest<'a>,
     spec_version: u64,
     has_volumes: bool,
@@ -195,7 +195,7 @@ struct TaskGroup<'a> {
     pending_reasons: Option<Vec<String>>,
 }
 
-impl<'a> TaskGroup<'a> {
+impl<'a> PendingTaskGroup<'a> {
     fn for_task(cache: &'a SchedulerCache, task: &'a wire::Task) -> Option<Self> {
         let spec = spec_of(cache.state(), task)?;
         Some(Self {
@@ -228,9 +228,9 @@ impl<'a> TaskGroup<'a> {
     fn adjust_predecessor(
         &mut self,
         cache: &SchedulerCache,
-        reservations: &mut TentativeReservations<'_>,
+        reservations: &mut UncommittedReservations<'_>,
         predecessor: Option<&wire::Task>,
-        adjustment: NodeUsageAdjustment,
+        adjustment: NodeUsageChange,
     ) {
         if let Some(old) = predecessor
             && let Some((node, spec)) = cache::id(&old.node_id).zip(spec_of(cache.state(), old))
@@ -243,7 +243,7 @@ impl<'a> TaskGroup<'a> {
     /// Reserves the best node for one task.
     fn reserve_node(
         &mut self,
-        reservations: &mut TentativeReservations<'_>,
+        reservations: &mut UncommittedReservations<'_>,
         now_ms: i64,
     ) -> Option<NodeIndex> {
         let (request, suits) = (&self.request, &mut self.class_matches);
@@ -265,7 +265,7 @@ impl<'a> TaskGroup<'a> {
     /// Reserves a node for one task by preempting tasks of lower priority.
     fn reserve_by_preemption<'b>(
         &mut self,
-        reservations: &mut TentativeReservations<'_>,
+        reservations: &mut UncommittedReservations<'_>,
         preemptor: &mut PreemptionPlanner<'b>,
     ) -> Option<PreemptionCandidate<'b>> {
         let candidate = preemptor.preempt(reservations, &self.request, self.spec_version)?;
@@ -278,7 +278,7 @@ impl<'a> TaskGroup<'a> {
     /// left.
     fn explain_pending(
         &mut self,
-        reservations: &mut TentativeReservations<'_>,
+        reservations: &mut UncommittedReservations<'_>,
         check_budget: &mut usize,
         reserve: usize,
     ) -> Option<&[String]> {

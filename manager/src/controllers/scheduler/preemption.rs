@@ -11,8 +11,8 @@ use bulkhead_raft::state::{State, StateObject as _, current_spec};
 
 use super::cache::{SchedulerCache, id};
 use super::filter::{PlacementRequest, dynamic_reasons, filter_reasons};
-use super::node_info::{Id, NodeInfo, NodeUsageAdjustment};
-use super::reservations::{NodeIndex, TentativeReservations};
+use super::node_info::{Id, NodeInfo, NodeUsageChange};
+use super::reservations::{NodeIndex, UncommittedReservations};
 use crate::controllers::orchestrator::task;
 use crate::plan::AtomicChangeSet;
 use crate::queries::spec_of;
@@ -109,7 +109,7 @@ impl<'a> PreemptionPlanner<'a> {
     /// where the tasks to stop have the lowest priority, then the node with the fewest tasks to stop.
     pub(super) fn preempt(
         &mut self,
-        reservations: &mut TentativeReservations<'_>,
+        reservations: &mut UncommittedReservations<'_>,
         request: &PlacementRequest<'_>,
         spec_version: u64,
     ) -> Option<PreemptionCandidate<'a>> {
@@ -197,16 +197,16 @@ impl<'a> PreemptionPlanner<'a> {
             if is_enough(&remaining) {
                 break;
             }
-            count(&mut remaining, entry, NodeUsageAdjustment::Remove);
+            count(&mut remaining, entry, NodeUsageChange::Remove);
             chosen.push(entry);
         }
         // Drop the chosen tasks that are too small to make a difference.
         for number in (0..chosen.len()).rev() {
-            count(&mut remaining, chosen[number], NodeUsageAdjustment::Add);
+            count(&mut remaining, chosen[number], NodeUsageChange::Add);
             if is_enough(&remaining) {
                 chosen.remove(number);
             } else {
-                count(&mut remaining, chosen[number], NodeUsageAdjustment::Remove);
+                count(&mut remaining, chosen[number], NodeUsageChange::Remove);
             }
         }
         let (stopping, victims): (Vec<_>, Vec<_>) =

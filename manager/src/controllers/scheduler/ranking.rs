@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use super::PlacementRequest;
 use super::node_info::NodeInfo;
-use super::reservations::{NodeIndex, TentativeReservations, WorkerPlacementRank};
+use super::reservations::{NodeIndex, UncommittedReservations, WorkerPlacementRank};
 
 /// The candidate nodes for a service spec, in order of preference. The ranking is reused for consecutive
 /// tasks with that spec. A node that cannot fit one task is not tried for the next.
@@ -29,7 +29,7 @@ pub(super) enum NodeRanking {
 
 impl NodeRanking {
     pub(super) fn new(
-        reservations: &mut TentativeReservations<'_>,
+        reservations: &mut UncommittedReservations<'_>,
         request: &PlacementRequest<'_>,
         now_ms: i64,
     ) -> Self {
@@ -57,7 +57,7 @@ impl NodeRanking {
     /// Returns the best node for one more task among those that `fits` accepts.
     pub(super) fn take(
         &mut self,
-        reservations: &mut TentativeReservations<'_>,
+        reservations: &mut UncommittedReservations<'_>,
         request: &PlacementRequest<'_>,
         mut fits: impl FnMut(&NodeInfo) -> bool,
         now_ms: i64,
@@ -107,7 +107,7 @@ pub(super) struct TopologySpread {
 
 impl TopologySpread {
     fn new(
-        reservations: &mut TentativeReservations<'_>,
+        reservations: &mut UncommittedReservations<'_>,
         request: &PlacementRequest<'_>,
         now_ms: i64,
     ) -> Self {
@@ -142,7 +142,7 @@ impl TopologySpread {
     /// their replica count, lowest first.
     fn take(
         &mut self,
-        reservations: &TentativeReservations<'_>,
+        reservations: &UncommittedReservations<'_>,
         mut fits: impl FnMut(&NodeInfo) -> bool,
     ) -> Option<NodeIndex> {
         loop {

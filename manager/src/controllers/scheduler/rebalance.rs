@@ -8,7 +8,7 @@ use bulkhead_raft::state::current_spec;
 
 use super::cache::{SchedulerCache, id};
 use super::filter::{PlacementRequest, fits};
-use super::reservations::{NodeIndex, TentativeReservations};
+use super::reservations::{NodeIndex, UncommittedReservations};
 use super::volumes::has_volumes;
 use crate::controllers::orchestrator::can_overlap_when_moved;
 
@@ -37,7 +37,7 @@ pub(crate) fn plan<'a>(
     services: impl Iterator<Item = &'a Service>,
     now_ms: i64,
 ) -> Vec<PlannedTaskMove<'a>> {
-    let mut reservations = TentativeReservations::of(&cache.nodes);
+    let mut reservations = UncommittedReservations::of(&cache.nodes);
     let node_indexes = reservations.all();
     let mut moved_away = BTreeMap::new();
     let mut moves = Vec::new();
@@ -61,7 +61,7 @@ pub(crate) fn plan<'a>(
 fn plan_for_service<'a>(
     cache: &'a SchedulerCache,
     service: &'a Service,
-    reservations: &mut TentativeReservations<'_>,
+    reservations: &mut UncommittedReservations<'_>,
     node_indexes: &[NodeIndex],
     moved_away: &mut BTreeMap<NodeIndex, u64>,
     now_ms: i64,
@@ -92,7 +92,7 @@ fn plan_for_service<'a>(
     let mut excluded: BTreeSet<NodeIndex> = known.filter(|node| node.fails).map(|node| node.index).collect();
     let mut moves = Vec::new();
     while moves.len() < MAX_MOVES {
-        let load = |node_index: NodeIndex, reservations: &TentativeReservations<'_>| {
+        let load = |node_index: NodeIndex, reservations: &UncommittedReservations<'_>| {
             reservations.node_info(node_index).tasks - moved_away.get(&node_index).copied().unwrap_or(0)
         };
         let replica_count = |node_index: NodeIndex, tasks_by_node: &BTreeMap<NodeIndex, Vec<&Task>>| {

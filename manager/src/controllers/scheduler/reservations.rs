@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map};
 
 use bulkhead_proto::wire::ServiceSpec;
 
-use super::node_info::{Id, Load, NodeInfo, NodeUsageAdjustment};
+use super::node_info::{Id, Load, NodeInfo, NodeUsageChange};
 use super::node_set::NodeSet;
 
 /// A copy-on-write view of the nodes for one scheduling pass. The scheduler cache sees a placement only after
 /// it is committed, so the pass copies each node on which it places a task. The cost grows with the number of
 /// placements, not with the number of nodes.
 #[derive(Debug)]
-pub(super) struct TentativeReservations<'a> {
+pub(super) struct UncommittedReservations<'a> {
     cached: &'a NodeSet,
     /// The cached nodes that have not been visited yet, least loaded first.
     unvisited: btree_map::Iter<'a, Load, NodeInfo>,
@@ -23,16 +23,16 @@ pub(super) struct TentativeReservations<'a> {
     by_id: BTreeMap<Id, NodeIndex>,
     /// The workers that this scheduling pass has already read from the cache, ordered by current load.
     visited: BinaryHeap<Reverse<(Load, NodeIndex)>>,
-    /// The workers returned since the last [`TentativeReservations::restart`].
+    /// The workers returned since the last [`UncommittedReservations::restart`].
     yielded: Vec<NodeIndex>,
     /// The (service, worker) pairs for which this pass placed tasks.
     placed: BTreeSet<(Id, NodeIndex)>,
 }
 
-/// Index of a worker in [`TentativeReservations`].
+/// Index of a worker in [`UncommittedReservations`].
 pub(super) type NodeIndex = usize;
 
-impl<'a> TentativeReservations<'a> {
+impl<'a> UncommittedReservations<'a> {
     /// Creates a view of the cached nodes, without any placements of its own.
     pub(super) fn of(cached: &'a NodeSet) -> Self {
         Self {
@@ -46,7 +46,7 @@ impl<'a> TentativeReservations<'a> {
         }
     }
 
-    /// Makes [`TentativeReservations::least_loaded`] start over with all workers.
+    /// Makes [`UncommittedReservations::least_loaded`] start over with all workers.
     pub(super) fn restart(&mut self) {
         for node_index in std::mem::take(&mut self.yielded) {
             self.visited.push(Reverse((self.load(node_index), node_index)));
@@ -117,19 +117,13 @@ impl<'a> TentativeReservations<'a> {
         self.workers[node_index]
             .1
             .to_mut()
-            .adjust(service, spec, NodeUsageAdjustment::Add);
+            .adjust(service, spec, NodeUsageChange::Add);
         self.placed.insert((service, node_index));
     }
 
     /// Adds or removes the reservations of a task that is already on its node. Any [`super::ranking::NodeRanking`]
     /// must be rebuilt afterward.
-    pub(super) fn adjust(
-        &mut self,
-        node: Id,
-        service: Id,
-        spec: &ServiceSpec,
-        adjustment: NodeUsageAdjustment,
-    ) {
+    pub(super) fn adjust(&mut self, node: Id, service: Id, spec: &ServiceSpec, adjustment: NodeUsageChange) {
         let Some(node_index) = self.find(node) else {
             return;
         };

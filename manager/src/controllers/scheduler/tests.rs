@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use prost::Message as _;
 
 use super::explain::PendingTaskExplanation;
-use super::filter_reason::FilterReason;
+use super::filter_reason::NodeRejectionReason;
 use super::placement::PLACEMENTS_PER_PASS;
 use super::*;
 
@@ -331,9 +331,9 @@ fn tasks_are_not_scheduled_on_managers_or_on_unavailable_workers() {
     assert_eq!(
         reasons,
         [
-            [FilterReason::NotReady],
-            [FilterReason::Paused],
-            [FilterReason::Draining]
+            [NodeRejectionReason::NotReady],
+            [NodeRejectionReason::Paused],
+            [NodeRejectionReason::Draining]
         ]
     );
     assert!(explanation.schedulable_when_empty);

@@ -33,7 +33,7 @@ async fn worker_that_renewed_its_key_after_the_backup_can_rejoin_the_restored_cl
         reenroll(
             credentials,
             &manager.address,
-            ExpectedServer::AnyManager,
+            ExpectedServerIdentity::AnyManager,
             &SystemEntropy,
         )
         .await
@@ -82,7 +82,7 @@ async fn reenrollment_requires_the_key_that_the_cluster_recorded_for_the_node() 
         reenroll(
             credentials,
             &manager.address,
-            ExpectedServer::AnyManager,
+            ExpectedServerIdentity::AnyManager,
             &SystemEntropy,
         )
         .await

@@ -22,9 +22,9 @@ use tokio::task::JoinHandle;
 use super::super::{ImageRegistry, PeerManagerChannels, index};
 use super::*;
 
-struct EmptyPeerList;
+struct NoPeerManagers;
 
-impl PeerManagerChannels for EmptyPeerList {
+impl PeerManagerChannels for NoPeerManagers {
     fn others(&self) -> Vec<(bulkhead_proto::MemberId, tonic::transport::Channel)> {
         Vec::new()
     }
@@ -88,7 +88,7 @@ fn has_authorization(request: &Request<Body>, value: &str) -> bool {
 
 fn transfer(remote: RemoteRegistry, directory: &tempfile::TempDir) -> ImageTransfer {
     ImageTransfer {
-        local: ImageRegistry::open(directory.path(), Arc::new(EmptyPeerList)).expect("a store"),
+        local: ImageRegistry::open(directory.path(), Arc::new(NoPeerManagers)).expect("a store"),
         remote,
         reference: "a/web:1".parse().expect("a reference"),
         progress: TransferProgress::default(),

@@ -143,7 +143,7 @@ fn leader_replaces_the_tuf_key_of_a_removed_manager_automatically() {
     assert!(!cluster.keys().contains(&exposed));
     let mut repository = cluster.repository();
     for stored in cluster.state.all::<TrustFile>() {
-        let status = repository.role_status(role_of_file(&stored.name), &StoredMetadata(&cluster.state));
+        let status = repository.role_status(role_of_file(&stored.name), &StoredTufMetadata(&cluster.state));
         assert!(
             !status.expect("a valid role").signers.keys.contains(&exposed),
             "{}",

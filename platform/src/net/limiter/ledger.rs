@@ -2,7 +2,7 @@
 //!
 //! The accounts form a tree, such as port, network and address. To free resources, the ledger descends from the root
 //! to the account with the largest share at each level. An account's share is its fraction of the resource that it
-//! uses most (Ghodsi et al., "Dominant Resource Fairness", 2011). No operation except [`Ledger::stalled`] visits
+//! uses most (Ghodsi et al., "Dominant Resource Fairness", 2011). No operation except [`ConnectionLedger::stalled`] visits
 //! all connections or all clients, so a flood does not make the limiter slow.
 
 use std::cmp::Reverse;
@@ -34,25 +34,25 @@ impl Usage {
 struct Entry<T> {
     client: Client,
     usage: Usage,
-    /// Whether the connection had buffered data at the last call of [`Ledger::stalled`], and has delivered none since.
+    /// Whether the connection had buffered data at the last call of [`ConnectionLedger::stalled`], and has delivered none since.
     is_stalled: bool,
     value: T,
 }
 
 /// The open connections of one limiter, each with a value of type `T`.
 #[derive(Debug)]
-pub(super) struct Ledger<T> {
+pub(super) struct ConnectionLedger<T> {
     capacity: Resources,
-    root: AccountNode,
+    root: AccountTreeNode,
     entries: BTreeMap<ConnectionId, Entry<T>>,
     last_id: ConnectionId,
 }
 
-impl<T> Ledger<T> {
+impl<T> ConnectionLedger<T> {
     pub(super) fn new(capacity: Resources) -> Self {
         Self {
             capacity,
-            root: AccountNode::default(),
+            root: AccountTreeNode::default(),
             entries: BTreeMap::new(),
             last_id: 0,
         }
@@ -65,7 +65,7 @@ impl<T> Ledger<T> {
     /// Adds a connection, even if the capacity is then exceeded.
     pub(super) fn insert(&mut self, client: Client, usage: Usage, value: T) -> ConnectionId {
         self.last_id += 1;
-        let change = UsageChange::new(self.last_id, None, Some(usage));
+        let change = ConnectionUsageChange::new(self.last_id, None, Some(usage));
         self.root.apply(&client.0, &change, self.capacity);
         let entry = Entry {
             client,
@@ -79,7 +79,7 @@ impl<T> Ledger<T> {
 
     pub(super) fn remove(&mut self, id: ConnectionId) -> Option<(Client, Usage, T)> {
         let entry = self.entries.remove(&id)?;
-        let change = UsageChange::new(id, Some(entry.usage), None);
+        let change = ConnectionUsageChange::new(id, Some(entry.usage), None);
         self.root.apply(&entry.client.0, &change, self.capacity);
         Some((entry.client, entry.usage, entry.value))
     }
@@ -92,7 +92,7 @@ impl<T> Ledger<T> {
         let before = entry.usage;
         update(&mut entry.usage);
         entry.is_stalled &= entry.usage.buffered_bytes >= before.buffered_bytes;
-        let change = UsageChange::new(id, Some(before), Some(entry.usage));
+        let change = ConnectionUsageChange::new(id, Some(before), Some(entry.usage));
         self.root.apply(&entry.client.0, &change, self.capacity);
     }
 
@@ -104,10 +104,10 @@ impl<T> Ledger<T> {
         let Some(level) = client.replaceable_level() else {
             return;
         };
-        let removal = UsageChange::new(id, Some(*usage), None);
+        let removal = ConnectionUsageChange::new(id, Some(*usage), None);
         self.root.apply(&client.0, &removal, self.capacity);
         client.0[level] = Account::Established;
-        let insertion = UsageChange::new(id, None, Some(*usage));
+        let insertion = ConnectionUsageChange::new(id, None, Some(*usage));
         self.root.apply(&client.0, &insertion, self.capacity);
     }
 
@@ -150,13 +150,13 @@ impl<T> Ledger<T> {
 }
 
 /// The change of one connection's usage. `None` means that the connection is not in the account.
-struct UsageChange {
+struct ConnectionUsageChange {
     id: ConnectionId,
     before: Option<Usage>,
     after: Option<Usage>,
 }
 
-impl UsageChange {
+impl ConnectionUsageChange {
     fn new(id: ConnectionId, before: Option<Usage>, after: Option<Usage>) -> Self {
         Self { id, before, after }
     }
@@ -168,18 +168,18 @@ type Rank = (u128, Reverse<ConnectionId>, Account);
 
 /// An account, which has either child accounts or connections.
 #[derive(Debug, Default)]
-struct AccountNode {
+struct AccountTreeNode {
     used: Resources,
     first_connection: ConnectionId,
-    children: BTreeMap<Account, Box<AccountNode>>,
+    children: BTreeMap<Account, Box<AccountTreeNode>>,
     ranking: BTreeSet<Rank>,
     connections: BTreeSet<ConnectionId>,
     by_buffered_bytes: BTreeSet<(usize, ConnectionId)>,
 }
 
-impl AccountNode {
+impl AccountTreeNode {
     /// Applies a change to this account and to its descendants on `path`.
-    fn apply(&mut self, path: &[Account], change: &UsageChange, capacity: Resources) {
+    fn apply(&mut self, path: &[Account], change: &ConnectionUsageChange, capacity: Resources) {
         let (before, after) = (
             change.before.unwrap_or_default(),
             change.after.unwrap_or_default(),
@@ -198,9 +198,9 @@ impl AccountNode {
             return;
         };
         let child = self.children.entry(account).or_insert_with(|| {
-            Box::new(AccountNode {
+            Box::new(AccountTreeNode {
                 first_connection: change.id,
-                ..AccountNode::default()
+                ..AccountTreeNode::default()
             })
         });
         self.ranking.remove(&child.rank(account, capacity));

@@ -38,7 +38,7 @@ impl LimitedListener {
                 Ok((stream, address)) => {
                     let client = Client::default().replaceable().at(address.ip());
                     if let Some(permit) = self.limiter.admit(client, Resources::connections(1)) {
-                        return (Box::new(TrackedStream { stream, permit }), address);
+                        return (Box::new(RemotelyClosableStream { stream, permit }), address);
                     }
                 }
                 Err(error) if is_per_connection_error(&error) => {}
@@ -63,12 +63,12 @@ pub fn is_per_connection_error(error: &io::Error) -> bool {
 
 /// A stream whose reads and writes fail once its permit is closed.
 #[derive(Debug)]
-pub struct TrackedStream {
+pub struct RemotelyClosableStream {
     pub stream: Stream,
     pub permit: Arc<ConnectionPermit>,
 }
 
-impl TrackedStream {
+impl RemotelyClosableStream {
     /// Returns the stream, or an error if the permit is closed.
     fn open(&mut self, cx: &Context<'_>) -> io::Result<Pin<&mut Stream>> {
         match self.permit.poll_closed(cx) {
@@ -78,7 +78,7 @@ impl TrackedStream {
     }
 }
 
-impl AsyncRead for TrackedStream {
+impl AsyncRead for RemotelyClosableStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -94,7 +94,7 @@ impl AsyncRead for TrackedStream {
     }
 }
 
-impl AsyncWrite for TrackedStream {
+impl AsyncWrite for RemotelyClosableStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.get_mut().open(cx)?.poll_write(cx, bytes)
     }

@@ -17,12 +17,12 @@ const ACCOUNTING_UNIT_BYTES: usize = 64 << 10;
 
 /// The signal with which a limiter closes a connection. It wakes one async task.
 #[derive(Debug, Default)]
-pub(super) struct CloseSignal {
+pub(super) struct ConnectionCloseSignal {
     closed: AtomicBool,
     task: AtomicWaker,
 }
 
-impl CloseSignal {
+impl ConnectionCloseSignal {
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.task.wake();
@@ -32,11 +32,11 @@ impl CloseSignal {
 /// A connection's right to use resources. Dropping the permit returns them to the limiter.
 ///
 /// The limiter can close the connection at any time, so the connection's async task must use
-/// [`ConnectionPermit::run_until_closed`] or a [`super::TrackedStream`].
+/// [`ConnectionPermit::run_until_closed`] or a [`super::RemotelyClosableStream`].
 #[derive(Debug)]
 pub struct ConnectionPermit {
     registration: Mutex<(ConnectionLimiter, ConnectionId)>,
-    signal: Arc<CloseSignal>,
+    signal: Arc<ConnectionCloseSignal>,
     active: AtomicBool,
     established: AtomicBool,
     state_bytes: AtomicUsize,
@@ -44,7 +44,11 @@ pub struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    pub(super) fn new(limiter: ConnectionLimiter, id: ConnectionId, signal: Arc<CloseSignal>) -> Self {
+    pub(super) fn new(
+        limiter: ConnectionLimiter,
+        id: ConnectionId,
+        signal: Arc<ConnectionCloseSignal>,
+    ) -> Self {
         Self {
             registration: Mutex::new((limiter, id)),
             signal,
@@ -120,12 +124,12 @@ impl ConnectionPermit {
 
     /// Reserves memory for the state of a request, such as its headers.
     pub fn reserve_state(self: &Arc<Self>, bytes: usize) -> MemoryReservation {
-        MemoryReservation::new(self.clone(), MemoryUse::State, bytes)
+        MemoryReservation::new(self.clone(), MemoryPurpose::State, bytes)
     }
 
     /// Reserves memory for data that waits for a reader. See [`ConnectionLimiter::close_stalled`].
     pub fn reserve_buffer(self: &Arc<Self>, bytes: usize) -> MemoryReservation {
-        MemoryReservation::new(self.clone(), MemoryUse::Buffer, bytes)
+        MemoryReservation::new(self.clone(), MemoryPurpose::Buffer, bytes)
     }
 
     fn update(&self, update: impl FnOnce(&mut Usage)) {
@@ -153,7 +157,7 @@ impl Drop for ConnectionPermit {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum MemoryUse {
+enum MemoryPurpose {
     State,
     Buffer,
 }
@@ -163,12 +167,12 @@ enum MemoryUse {
 #[derive(Debug)]
 pub struct MemoryReservation {
     permit: Arc<ConnectionPermit>,
-    memory_use: MemoryUse,
+    memory_use: MemoryPurpose,
     bytes: usize,
 }
 
 impl MemoryReservation {
-    fn new(permit: Arc<ConnectionPermit>, memory_use: MemoryUse, bytes: usize) -> Self {
+    fn new(permit: Arc<ConnectionPermit>, memory_use: MemoryPurpose, bytes: usize) -> Self {
         let mut reservation = Self {
             permit,
             memory_use,
@@ -186,8 +190,8 @@ impl MemoryReservation {
             return;
         }
         let total = match self.memory_use {
-            MemoryUse::State => &self.permit.state_bytes,
-            MemoryUse::Buffer => &self.permit.buffered_bytes,
+            MemoryPurpose::State => &self.permit.state_bytes,
+            MemoryPurpose::Buffer => &self.permit.buffered_bytes,
         };
         let before = total.fetch_add(difference, Ordering::Relaxed);
         if before / ACCOUNTING_UNIT_BYTES != before.wrapping_add(difference) / ACCOUNTING_UNIT_BYTES {

@@ -11,7 +11,7 @@ use futures::executor::block_on;
 use proptest::prelude::*;
 
 use super::*;
-use crate::encryption::{EncryptedFrame, RaftStoreSection};
+use crate::encryption::{EncryptedFrame, RaftStoreFileKind};
 use crate::file_system::DiskFault;
 use crate::file_system::tests::seeded_chooser;
 
@@ -328,7 +328,7 @@ fn raft_log_crash_at_any_point_loses_nothing_acknowledged() {
         loop {
             let (mut run, cut) = run_until_fault(next.fetch_add(1, Relaxed), DiskFault::WriteError);
             run.store = None;
-            let mut choices = crate::file_system::tests::CrashOutcomeEnumerator::default();
+            let mut choices = crate::file_system::tests::ExhaustiveCrashSimulator::default();
             loop {
                 let fs = run.fs.fork();
                 run.crash(&fs, &mut |below| choices.pick(below));
@@ -493,7 +493,7 @@ fn raft_log_corruption_error_names_file_and_offset() {
     let starts: Vec<usize> = (0..content.len())
         .step_by(files::BLOCK_BYTES)
         .filter(|at| {
-            EncryptedFrame::read(RaftStoreSection::Log, &content[*at..])
+            EncryptedFrame::read(RaftStoreFileKind::Log, &content[*at..])
                 .is_ok_and(|frame| frame.position.number >= files::segment_of(&last).expect("its name"))
         })
         .collect();
@@ -510,7 +510,7 @@ fn raft_log_corruption_error_names_file_and_offset() {
     }
     // Without the marker, a later frame still proves the acknowledgment of all but the last one.
     let copy = fs.fork();
-    AckFileRewinder::write(&copy, 0);
+    LostAckWriteSimulator::write(&copy, 0);
     let tail = *starts.last().expect("a frame");
     for at in &starts {
         let copy = copy.fork();
@@ -528,11 +528,11 @@ fn raft_log_corruption_error_names_file_and_offset() {
 
 /// A test helper that rewinds the file that records the last acknowledged log write, as if its last update
 /// had not reached the disk.
-struct AckFileRewinder;
+struct LostAckWriteSimulator;
 
-impl AckFileRewinder {
+impl LostAckWriteSimulator {
     fn write(fs: &SimFileSystem, sequence: u64) {
-        let (mark, _) = files::LastAckedWriteFile::open(&store(fs, sealing())).expect("a mark");
+        let (mark, _) = files::LastAcknowledgedWriteFile::open(&store(fs, sealing())).expect("a mark");
         mark.set(sequence).and_then(|()| mark.sync()).expect("a write");
     }
 }

@@ -4,14 +4,14 @@ use crate::log_store::tests::log_state_with;
 
 const SECRET: [u8; 32] = [3; 32];
 
-fn key(id: u64) -> WatermarkHmacKey {
-    WatermarkHmacKey::new(&SECRET, &[5; 16], 1, id)
+fn key(id: u64) -> RollbackDetectionKey {
+    RollbackDetectionKey::new(&SECRET, &[5; 16], 1, id)
 }
 
-fn new_detector(id: u64) -> RollbackDetector {
-    RollbackDetector(Arc::new(RollbackDetectorState {
+fn new_detector(id: u64) -> LogRollbackDetector {
+    LogRollbackDetector(Arc::new(LogRollbackDetectorState {
         key: Some(key(id)),
-        ..RollbackDetectorState::default()
+        ..LogRollbackDetectorState::default()
     }))
 }
 
@@ -35,14 +35,14 @@ fn unsigned(mark: Watermark) -> Watermark {
 }
 
 /// Returns a Raft member whose store has this vote term and last entry.
-fn member(id: u64, vote_term: u64, last: (u64, u64)) -> (RollbackDetector, DurableWatermark) {
-    let (detector, durable) = (new_detector(id), DurableWatermark::default());
+fn member(id: u64, vote_term: u64, last: (u64, u64)) -> (LogRollbackDetector, DurableLogPosition) {
+    let (detector, durable) = (new_detector(id), DurableLogPosition::default());
     durable.set(&log_state_with(vote_term, last));
     detector.register_store(id, durable.clone());
     (detector, durable)
 }
 
-fn message(from: u64, to: u64, detector: &RollbackDetector) -> RaftMessage {
+fn message(from: u64, to: u64, detector: &LogRollbackDetector) -> RaftMessage {
     let mut message = RaftMessage {
         from,
         to,
@@ -54,7 +54,7 @@ fn message(from: u64, to: u64, detector: &RollbackDetector) -> RaftMessage {
 
 /// Returns the watermarks (the members' latest votes and log entries) that the rollback detector sends to an
 /// unknown member.
-fn relayed_watermarks(detector: &RollbackDetector) -> Vec<Watermark> {
+fn relayed_watermarks(detector: &LogRollbackDetector) -> Vec<Watermark> {
     message(1, 999, detector)
         .known
         .into_iter()
@@ -93,7 +93,7 @@ fn raft_store_reverted_to_an_old_copy_is_detected_from_log_positions_reported_by
             assert_eq!((found.by, unsigned(found.own)), (by.0, mark(2, vote, last)));
             // From now on it rejects all messages, even from a member without watermarks.
             again
-                .check_watermarks(&message(9, 2, &RollbackDetector::default()))
+                .check_watermarks(&message(9, 2, &LogRollbackDetector::default()))
                 .expect_err(store);
         }
     }
@@ -107,8 +107,8 @@ fn detection_of_reverted_raft_stores_ignores_forged_log_positions() {
     let ahead = mark(2, 9, (9, 1_000));
     let (earlier, later) = (key(2), mark(2, 5, (5, 901)));
     let others_key = key(3);
-    let another_store = WatermarkHmacKey::new(&SECRET, &[6; 16], 1, 2);
-    let another_epoch = WatermarkHmacKey::new(&SECRET, &[5; 16], 2, 2);
+    let another_store = RollbackDetectionKey::new(&SECRET, &[6; 16], 1, 2);
+    let another_epoch = RollbackDetectionKey::new(&SECRET, &[5; 16], 2, 2);
     let invented = [
         ahead,
         Watermark {
@@ -233,7 +233,7 @@ fn saved_log_positions_of_raft_peers_survive_restart_and_are_reset_if_corrupt() 
     let path = Path::new("/data/members");
     fs.create_directory(Path::new("/data"))
         .expect("the directory is created");
-    let open = || RollbackDetector::open(&fs, path, key(1)).expect("a file");
+    let open = || LogRollbackDetector::open(&fs, path, key(1)).expect("a file");
     let first = open();
     first
         .check_watermarks(&message(2, 1, &member(2, 5, (5, 7)).0))

@@ -101,11 +101,11 @@ pub(super) async fn task_start() -> anyhow::Result<Vec<BenchmarkResultRow>> {
 
 #[derive(Deserialize)]
 struct SchedulerResults {
-    sizes: Vec<ClusterSizeResults>,
+    sizes: Vec<SchedulerResultsForClusterSize>,
 }
 
 #[derive(Deserialize)]
-struct ClusterSizeResults {
+struct SchedulerResultsForClusterSize {
     nodes: u32,
     placements_per_s: f64,
     idle_pass_ms: f64,

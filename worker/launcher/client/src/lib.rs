@@ -11,8 +11,8 @@ pub mod testing;
 
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
-    DeniedTraffic, HostInfo, LauncherError, LauncherEvent, LauncherMessage, LauncherReply, LayerRecord,
-    Request, RequestEnvelope, SandboxProfile, TaskId, TaskSpec, TaskStatus,
+    DeniedTraffic, HostInfo, LauncherError, LauncherEvent, LauncherMessage, LauncherReply, Request,
+    RequestEnvelope, SandboxProfile, TaskId, TaskSpec, TaskStatus, UnpackedLayerMetadata,
 };
 use bulkhead_platform::sync::lock;
 use futures::future::BoxFuture;
@@ -57,7 +57,7 @@ pub enum RuntimeError {
 
 /// A queued request to the launcher.
 #[derive(Debug)]
-pub struct LauncherCall {
+pub struct QueuedLauncherRequest {
     /// The request.
     pub request: Request,
     /// The file descriptors to send with the request.
@@ -98,7 +98,7 @@ impl LauncherConnection {
     /// Creates an in-process launcher for simulations. `serve` responds to requests and may send events until
     /// it returns.
     pub fn in_process<F>(
-        serve: impl FnOnce(mpsc::Receiver<LauncherCall>, mpsc::Sender<LauncherEvent>) -> F,
+        serve: impl FnOnce(mpsc::Receiver<QueuedLauncherRequest>, mpsc::Sender<LauncherEvent>) -> F,
     ) -> Self
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
@@ -119,7 +119,7 @@ impl LauncherConnection {
 /// A handle to the launcher.
 #[derive(Debug, Clone)]
 pub struct LauncherClient {
-    calls: mpsc::Sender<LauncherCall>,
+    calls: mpsc::Sender<QueuedLauncherRequest>,
     disconnected: Arc<AtomicBool>,
 }
 
@@ -144,8 +144,8 @@ impl LauncherClient {
     }
 
     /// Lists all unpacked layers.
-    pub async fn layers(&self) -> Result<Vec<LayerRecord>, RuntimeError> {
-        let mut all: Vec<LayerRecord> = Vec::new();
+    pub async fn layers(&self) -> Result<Vec<UnpackedLayerMetadata>, RuntimeError> {
+        let mut all: Vec<UnpackedLayerMetadata> = Vec::new();
         for _ in 0..MAX_PAGES {
             let after = all.last().map(|record| record.diff_id.clone());
             let LauncherReply::Layers { layers, more } =
@@ -316,7 +316,7 @@ impl LauncherClient {
         descriptors: Vec<OwnedFd>,
     ) -> Result<LauncherResponse, RuntimeError> {
         let (respond_to, response) = oneshot::channel();
-        let call = LauncherCall {
+        let call = QueuedLauncherRequest {
             request,
             descriptors,
             respond_to,
@@ -330,7 +330,7 @@ impl LauncherClient {
 /// or every handle is dropped; in-flight requests then fail with [`RuntimeError::Closed`].
 async fn drive(
     socket: AsyncFd<SeqpacketConnection>,
-    mut calls: mpsc::Receiver<LauncherCall>,
+    mut calls: mpsc::Receiver<QueuedLauncherRequest>,
     events: mpsc::Sender<LauncherEvent>,
 ) -> io::Result<()> {
     let permits = Semaphore::new(MAX_IN_FLIGHT);

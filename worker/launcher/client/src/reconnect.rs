@@ -3,7 +3,9 @@
 //! Each launcher connects to the proxy's listening socket. A request waits while no launcher is connected, and is sent again if the launcher
 //! exits without a response. That is safe because the proxy's requests are idempotent and carry no descriptors.
 
-use super::{LauncherCall, LauncherClient, LauncherConnection, MAX_IN_FLIGHT, RuntimeError, register};
+use super::{
+    LauncherClient, LauncherConnection, MAX_IN_FLIGHT, QueuedLauncherRequest, RuntimeError, register,
+};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use futures::StreamExt as _;
 use std::io;
@@ -74,7 +76,7 @@ async fn accept_launchers(
 
 /// Sends a request to the connected launcher. If the launcher restarts before it responds, sends the request
 /// again. Stops when a response arrives or the caller stops waiting.
-async fn forward(mut call: LauncherCall, mut current: watch::Receiver<Option<LauncherClient>>) {
+async fn forward(mut call: QueuedLauncherRequest, mut current: watch::Receiver<Option<LauncherClient>>) {
     let response = async {
         loop {
             let runtime = current.borrow_and_update().clone();

@@ -3,7 +3,7 @@
 
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_platform::error::error_chain;
-use bulkhead_platform::hardening::{self, ConfineError, DaemonKind};
+use bulkhead_platform::hardening::{self, DaemonKind, DropPrivilegesError};
 use bulkhead_platform::logging;
 use std::error::Error;
 use std::io;
@@ -19,7 +19,7 @@ const RUNTIME_THREADS: usize = 2;
 #[derive(Debug, thiserror::Error)]
 enum StartupError {
     #[error(transparent)]
-    Confine(#[from] ConfineError),
+    Confine(#[from] DropPrivilegesError),
     #[error("this binary must be started by bulkhead-launcher")]
     NoLauncher,
     #[error(transparent)]

@@ -25,9 +25,9 @@ pub use error::{LauncherError, LauncherErrorCode};
 pub use exec::{CopyOperation, ExecEvent, ExecSpec, WindowSize};
 pub use host::{AllowedPath, GenericHostResource, HostInfo};
 pub use id::{DiffId, InvalidIdError, TaskId, VolumeId};
-pub use layer::{LayerRecord, UnpackLayerRequest};
+pub use layer::{UnpackLayerRequest, UnpackedLayerMetadata};
 pub use network::{
-    DeniedTraffic, NetworkDestination, ResolverSettings, TaskNetworkConfig, WORKLOAD_API_PATH,
+    DeniedTraffic, DnsResolverSettings, NetworkDestination, TaskNetworkConfig, WORKLOAD_API_PATH,
 };
 use serde::{Deserialize, Serialize};
 pub use spec::{
@@ -237,11 +237,11 @@ pub enum LauncherReply {
     /// The reply to `Probe`: the host's features and resources.
     Node(HostInfo),
     /// The reply to `UnpackLayer`: the metadata of the unpacked layer.
-    Layer(LayerRecord),
+    Layer(UnpackedLayerMetadata),
     /// The reply to `Layers`: one page of the unpacked layers.
     Layers {
         /// The layers, ordered by id.
-        layers: Vec<LayerRecord>,
+        layers: Vec<UnpackedLayerMetadata>,
         /// Whether another page follows.
         more: bool,
     },

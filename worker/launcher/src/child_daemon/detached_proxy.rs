@@ -51,7 +51,7 @@ pub(crate) struct DetachedProxy {
 
 /// The record from which a restarted launcher recognizes the proxy process that is still running.
 #[derive(Debug, Serialize, Deserialize)]
-struct ProxyRecord {
+struct ProxyProcessRecord {
     process: ProcessId,
     boot_id: String,
     fingerprint: String,
@@ -74,7 +74,7 @@ impl DetachedProxy {
         let process = PidfdProcess::open(child.id())?;
         // The proxy opens no port before the connection below, so a crash before the record is written blocks none.
         move_process(process.pid, &self.cgroups)?;
-        let record = ProxyRecord {
+        let record = ProxyProcessRecord {
             process: ProcessId::from_pid(process.pid)?,
             boot_id: boot_id()?,
             fingerprint,
@@ -161,8 +161,8 @@ fn running_process(record_file: &Path) -> Option<PidfdProcess> {
 }
 
 /// Reads the file that identifies a running proxy. Returns `None` if the file was written before the last boot.
-fn read_record(file: &Path) -> Option<ProxyRecord> {
-    let record: ProxyRecord = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
+fn read_record(file: &Path) -> Option<ProxyProcessRecord> {
+    let record: ProxyProcessRecord = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
     (record.boot_id == boot_id().ok()?).then_some(record)
 }
 

@@ -121,9 +121,9 @@ fn open(path: &Path, metadata: &Metadata) -> io::Result<ArchiveEntryContent> {
 
 /// A reader that treats EOF as an error. A complete archive has an end-of-archive marker, so reaching EOF
 /// means that it was truncated.
-struct TruncationDetector<R>(R);
+struct TruncationDetectingReader<R>(R);
 
-impl<R: Read> Read for TruncationDetector<R> {
+impl<R: Read> Read for TruncationDetectingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.0.read(buffer)? {
             0 if !buffer.is_empty() => Err(io::Error::new(
@@ -139,7 +139,7 @@ impl<R: Read> Read for TruncationDetector<R> {
 /// current user owns the extracted files.
 fn extract(path: &Path, input: impl Read) -> io::Result<()> {
     let into = path.is_dir();
-    let mut archive = Archive::new(TruncationDetector(input));
+    let mut archive = Archive::new(TruncationDetectingReader(input));
     archive.set_preserve_permissions(true);
     for entry in archive.entries()? {
         let mut entry = entry?;
@@ -162,7 +162,7 @@ fn extract(path: &Path, input: impl Read) -> io::Result<()> {
 /// and owner of `root` are set last, because the mode marks a volume as initialized. An interrupted copy
 /// therefore starts over.
 fn extract_all(root: &Path, input: impl Read) -> io::Result<()> {
-    let mut archive = Archive::new(TruncationDetector(input));
+    let mut archive = Archive::new(TruncationDetectingReader(input));
     archive.set_preserve_permissions(true);
     archive.set_preserve_ownerships(true);
     let mut root_attributes = None;

@@ -12,7 +12,7 @@ mod shared;
 
 pub(crate) use discover::{CgroupHierarchy, LIMIT_CONTROLLERS, discover};
 pub(crate) use freezer::{CgroupFreezer, CgroupThawHandle};
-pub(crate) use shared::SharedResource;
+pub(crate) use shared::SharedCgroupResource;
 
 use super::process::PidfdProcess;
 use crate::error::LauncherErrorContext;

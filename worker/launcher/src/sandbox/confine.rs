@@ -5,7 +5,7 @@
 //! step needs a privilege that a later step drops. A failure is reported to the supervisor, and the command
 //! does not run.
 
-use super::landlock::{self, IpcScope};
+use super::landlock::{self, LandlockIpcScope};
 use super::mounts::StagedMounts;
 use super::seccomp::SeccompFilters;
 use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, UserSpec};
@@ -82,7 +82,7 @@ pub(crate) fn run_task(
         streams: [null.as_fd(), output, error],
         terminal: false,
         copy: None,
-        scope: IpcScope::Descendants,
+        scope: LandlockIpcScope::Descendants,
         report,
     };
     command.run(&user)
@@ -103,7 +103,7 @@ pub(crate) struct SandboxedCommand<'a> {
     /// A copy operation to run instead of executing the command.
     pub copy: Option<&'a CopyOperation>,
     /// The Landlock scope for signals and abstract sockets.
-    pub scope: IpcScope,
+    pub scope: LandlockIpcScope,
     /// The pipe for reporting a failure. It is closed on `execve`.
     pub report: BorrowedFd<'a>,
 }
@@ -113,7 +113,7 @@ impl SandboxedCommand<'_> {
     /// executes the command. Returns only on failure.
     pub(crate) fn run(self, user: &ResolvedUser) -> Result<Infallible, LauncherError> {
         let spec = self.spec;
-        let is_exec = self.scope != IpcScope::Descendants;
+        let is_exec = self.scope != LandlockIpcScope::Descendants;
         // The main process reads from the shared /dev/null, whose owner must not change. An exec command owns
         // all three streams.
         for stream in &self.streams[usize::from(!is_exec)..] {

@@ -16,7 +16,7 @@ const TARGET_ABI: ABI = ABI::V6;
 /// The set of processes that a sandboxed command may send signals to, or connect to through abstract Unix
 /// sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IpcScope {
+pub(crate) enum LandlockIpcScope {
     /// The command may send signals only to its own descendants, and may connect only to their abstract Unix
     /// sockets.
     Descendants,
@@ -30,11 +30,11 @@ pub(crate) enum IpcScope {
 
 /// Applies a Landlock ruleset to the current thread that allows writing only to devices and to the
 /// directories in `writable`, as seen from the task's root.
-pub(crate) fn restrict(writable: &[&str], ipc_scope: IpcScope) -> io::Result<()> {
+pub(crate) fn restrict(writable: &[&str], ipc_scope: LandlockIpcScope) -> io::Result<()> {
     enforce(writable, ipc_scope).map_err(io::Error::other)
 }
 
-fn enforce(writable: &[&str], ipc_scope: IpcScope) -> Result<(), RulesetError> {
+fn enforce(writable: &[&str], ipc_scope: LandlockIpcScope) -> Result<(), RulesetError> {
     let everything = AccessFs::from_all(TARGET_ABI);
     let read_access = AccessFs::Execute | AccessFs::ReadFile | AccessFs::ReadDir;
     let devices = AccessFs::WriteFile | AccessFs::IoctlDev;
@@ -42,9 +42,9 @@ fn enforce(writable: &[&str], ipc_scope: IpcScope) -> Result<(), RulesetError> {
         .set_compatibility(CompatLevel::BestEffort)
         .handle_access(everything)?;
     let rules = match ipc_scope {
-        IpcScope::Descendants => rules.scope(Scope::AbstractUnixSocket | Scope::Signal)?,
-        IpcScope::TaskInHostNetwork => rules.scope(Scope::AbstractUnixSocket)?,
-        IpcScope::Task => rules,
+        LandlockIpcScope::Descendants => rules.scope(Scope::AbstractUnixSocket | Scope::Signal)?,
+        LandlockIpcScope::TaskInHostNetwork => rules.scope(Scope::AbstractUnixSocket)?,
+        LandlockIpcScope::Task => rules,
     };
     let mut rules = rules.create()?;
     let base_rules = [("/", read_access), ("/dev", read_access | devices)];

@@ -12,7 +12,7 @@ use super::sys::mount_setattr;
 use super::user::ResolvedUser;
 use crate::error::LauncherErrorContext;
 use crate::id_range::IdRange;
-use crate::safe_fs::{FsIdGuard, change_owner, create_file, open_directory};
+use crate::safe_fs::{FilesystemUidGuard, change_owner, create_file, open_directory};
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::disk::{CONTENT_DIR, EncryptedDisk};
 use bulkhead_launcher_protocol::message::{
@@ -198,7 +198,7 @@ impl StagedMounts {
         let secrets = secrets.transpose().step("create the file system for secrets")?;
         placed.extend(host.mounts);
 
-        let owner = FsIdGuard::become_id(base);
+        let owner = FilesystemUidGuard::become_id(base);
         build_skeleton(spec, &all_mount_points, &groups, &names)
             .step("create the mount points of the task's root file system")?;
         placed.extend(time_zone.stage().step("copy the host's time zone")?);

@@ -1,7 +1,7 @@
 //! Generates a task's `/etc/hosts` and `/etc/resolv.conf`.
 
 use crate::syntax::is_name;
-use bulkhead_launcher_protocol::message::{LauncherError, MAX_DESTINATIONS, ResolverSettings, TaskSpec};
+use bulkhead_launcher_protocol::message::{DnsResolverSettings, LauncherError, MAX_DESTINATIONS, TaskSpec};
 use std::fs::File;
 use std::io::Read as _;
 use std::net::Ipv4Addr;
@@ -12,7 +12,7 @@ const MAX_HOST_FILE_BYTES: u64 = 1 << 20;
 const MAX_NAME_CHARS: usize = 63 + 1 + 253;
 
 /// Checks that no DNS setting of a task can inject a field or a line into `/etc/hosts` or `/etc/resolv.conf`.
-pub(crate) fn validate(settings: &ResolverSettings) -> Result<(), LauncherError> {
+pub(crate) fn validate(settings: &DnsResolverSettings) -> Result<(), LauncherError> {
     let hosts = settings.extra_hosts.iter().map(|(name, _)| name);
     let names = settings.qualified_name.iter().chain(&settings.own_names);
     let names: Vec<&String> = names.chain(hosts).chain(&settings.search).collect();
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn hosts_file_lists_extra_hosts_before_the_task_and_its_upstreams() {
         let mut spec = valid_spec();
-        spec.options.resolver = ResolverSettings {
+        spec.options.resolver = DnsResolverSettings {
             qualified_name: Some("web-1.lan".into()),
             own_names: vec!["web-1".into(), "web".into()],
             extra_hosts: vec![("DB".into(), [192, 0, 2, 1].into())],
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn resolver_setting_with_a_line_break_is_rejected() {
-        let changes: [fn(&mut ResolverSettings, String); 5] = [
+        let changes: [fn(&mut DnsResolverSettings, String); 5] = [
             |settings, text| settings.qualified_name = Some(text),
             |settings, text| settings.own_names.push(text),
             |settings, text| settings.extra_hosts.push((text, Ipv4Addr::LOCALHOST.into())),
@@ -141,7 +141,7 @@ mod tests {
         ];
         for change in changes {
             for (text, is_valid) in [("a", true), ("a\nb", false)] {
-                let mut settings = ResolverSettings::default();
+                let mut settings = DnsResolverSettings::default();
                 change(&mut settings, text.to_owned());
                 assert_eq!(validate(&settings).is_ok(), is_valid, "{settings:?}");
             }

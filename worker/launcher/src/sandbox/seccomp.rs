@@ -79,17 +79,17 @@ const ALLOWED: [&str; 8] = [
 const NAMESPACE_FLAGS: u32 = 0x7e02_0080;
 const AF_NETLINK: u32 = 16;
 
-struct ArgumentRule {
+struct SyscallArgumentRule {
     call: libc::c_long,
     /// An optional precondition, as (argument index, value). The rule applies only if the low 32 bits of that
     /// argument equal the value.
     when: Option<(u32, u32)>,
     argument: u32,
-    check: ArgumentCondition,
+    check: SyscallArgumentCondition,
 }
 
 /// A condition on the low 32 bits of an argument.
-enum ArgumentCondition {
+enum SyscallArgumentCondition {
     OneOf(&'static [u32]),
     NoneOf(&'static [u32]),
     NoBits(u32),
@@ -97,34 +97,42 @@ enum ArgumentCondition {
 
 /// The seccomp rules that restrict system call arguments. Each rule compares only the low 32 bits of an
 /// argument, because the kernel ignores the rest.
-const ARGUMENT_RULES: &[ArgumentRule] = &[
+const ARGUMENT_RULES: &[SyscallArgumentRule] = &[
     // TIOCSTI and TIOCLINUX inject input into a terminal that another process reads (CVE-2017-5226).
-    rule(libc::SYS_ioctl, 1, ArgumentCondition::NoneOf(&[0x5412, 0x541c])),
+    rule(
+        libc::SYS_ioctl,
+        1,
+        SyscallArgumentCondition::NoneOf(&[0x5412, 0x541c]),
+    ),
     // Unix, IPv4, IPv6 and netlink routing. Every other family is kernel code that few applications need and
     // many escapes have used (AF_ALG, AF_PACKET, AF_VSOCK).
     rule(
         libc::SYS_socket,
         0,
-        ArgumentCondition::OneOf(&[1, 2, 10, AF_NETLINK]),
+        SyscallArgumentCondition::OneOf(&[1, 2, 10, AF_NETLINK]),
     ),
-    rule(libc::SYS_socketpair, 0, ArgumentCondition::OneOf(&[1])),
-    ArgumentRule {
+    rule(libc::SYS_socketpair, 0, SyscallArgumentCondition::OneOf(&[1])),
+    SyscallArgumentRule {
         call: libc::SYS_socket,
         when: Some((0, AF_NETLINK)),
         argument: 2,
-        check: ArgumentCondition::OneOf(&[0]),
+        check: SyscallArgumentCondition::OneOf(&[0]),
     },
-    rule(libc::SYS_clone, 0, ArgumentCondition::NoBits(NAMESPACE_FLAGS)),
+    rule(
+        libc::SYS_clone,
+        0,
+        SyscallArgumentCondition::NoBits(NAMESPACE_FLAGS),
+    ),
     // PER_LINUX and PER_LINUX32, each with or without UNAME26, or a query of the current personality.
     rule(
         libc::SYS_personality,
         0,
-        ArgumentCondition::OneOf(&[0, 8, 0x20000, 0x20008, u32::MAX]),
+        SyscallArgumentCondition::OneOf(&[0, 8, 0x20000, 0x20008, u32::MAX]),
     ),
 ];
 
-const fn rule(call: libc::c_long, argument: u32, check: ArgumentCondition) -> ArgumentRule {
-    ArgumentRule {
+const fn rule(call: libc::c_long, argument: u32, check: SyscallArgumentCondition) -> SyscallArgumentRule {
+    SyscallArgumentRule {
         call,
         when: None,
         argument,
@@ -253,7 +261,7 @@ fn op(code: u16, jt: usize, jf: usize, k: u32) -> u64 {
     u64::from_ne_bytes([a, b, jump(jt), jump(jf), c, d, e, f])
 }
 
-fn compile_arguments(rules: &[ArgumentRule]) -> Vec<u64> {
+fn compile_arguments(rules: &[SyscallArgumentRule]) -> Vec<u64> {
     // Allow a foreign ABI here; the list filter kills it.
     let mut program = vec![
         op(LOAD, 0, 0, 4),
@@ -264,18 +272,18 @@ fn compile_arguments(rules: &[ArgumentRule]) -> Vec<u64> {
         let number = u32::try_from(rule.call).expect("call numbers are small");
         let mut body = vec![op(LOAD, 0, 0, low_half_offset(rule.argument))];
         match rule.check {
-            ArgumentCondition::OneOf(values) => {
+            SyscallArgumentCondition::OneOf(values) => {
                 for (i, value) in values.iter().enumerate() {
                     body.push(op(JUMP_EQUAL, values.len() - i, 0, *value));
                 }
             }
-            ArgumentCondition::NoneOf(values) => {
+            SyscallArgumentCondition::NoneOf(values) => {
                 for (i, value) in values.iter().enumerate() {
                     let last = i + 1 == values.len();
                     body.push(op(JUMP_EQUAL, values.len() - 1 - i, usize::from(last), *value));
                 }
             }
-            ArgumentCondition::NoBits(mask) => body.push(op(JUMP_BITS, 0, 1, mask)),
+            SyscallArgumentCondition::NoBits(mask) => body.push(op(JUMP_BITS, 0, 1, mask)),
         }
         body.push(op(RETURN, 0, 0, DENY));
         if let Some((argument, value)) = rule.when {

@@ -33,11 +33,11 @@ fn write_snapshot(path: &Path) -> io::Result<bool> {
     let paused_tasks = receive(&launcher)?;
     // Without the temporary file, the archive is the same, and the time limit still ends the pause.
     let file = (paused_tasks > 0).then(|| create_spool_file().ok()).flatten();
-    let mut spool = FileBufferedWriter {
+    let mut spool = TempFileBufferedWriter {
         file,
         output: stream(io::stdout().as_fd())?,
     };
-    let output = PauseCheckingWriter {
+    let output = PausedVolumeExportWriter {
         launcher: &launcher,
         output: &mut spool,
     };
@@ -71,12 +71,12 @@ fn create_spool_file() -> io::Result<(File, u64)> {
 }
 
 /// A writer for a volume export that fails as soon as the launcher has resumed the tasks that use the volume.
-struct PauseCheckingWriter<'a, W> {
+struct PausedVolumeExportWriter<'a, W> {
     launcher: &'a SeqpacketConnection,
     output: W,
 }
 
-impl<W: Write> Write for PauseCheckingWriter<'_, W> {
+impl<W: Write> Write for PausedVolumeExportWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if clock::wait_readable(self.launcher, Some(clock::monotonic()))? {
             receive(self.launcher)?;
@@ -90,14 +90,14 @@ impl<W: Write> Write for PauseCheckingWriter<'_, W> {
 }
 
 /// A writer that buffers its data in a temporary file until the file reaches its size limit or
-/// [`FileBufferedWriter::drain`] is called.
-struct FileBufferedWriter<W> {
+/// [`TempFileBufferedWriter::drain`] is called.
+struct TempFileBufferedWriter<W> {
     /// The file, and the number of bytes that may still be written to it.
     file: Option<(File, u64)>,
     output: W,
 }
 
-impl<W: Write> FileBufferedWriter<W> {
+impl<W: Write> TempFileBufferedWriter<W> {
     /// Writes the file's content to the output. Later data goes directly to the output.
     fn drain(&mut self) -> io::Result<()> {
         if let Some((mut file, _)) = self.file.take() {
@@ -108,7 +108,7 @@ impl<W: Write> FileBufferedWriter<W> {
     }
 }
 
-impl<W: Write> Write for FileBufferedWriter<W> {
+impl<W: Write> Write for TempFileBufferedWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if let Some((file, room)) = &mut self.file
             && let Some(left) = room.checked_sub(bytes.len() as u64)
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn buffered_writer_spools_to_a_temporary_file_and_preserves_order() {
         let file = tempfile::tempfile().expect("a temporary file");
-        let mut spool = FileBufferedWriter {
+        let mut spool = TempFileBufferedWriter {
             file: Some((file, 5)),
             output: Vec::new(),
         };
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn volume_copy_fails_if_the_paused_tasks_are_resumed_early() {
         let (launcher, other_end) = SeqpacketConnection::pair().expect("a socket pair");
-        let mut writer = PauseCheckingWriter {
+        let mut writer = PausedVolumeExportWriter {
             launcher: &launcher,
             output: Vec::new(),
         };

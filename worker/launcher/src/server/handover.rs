@@ -1,7 +1,7 @@
 //! Connects a new proxy to the outdated proxy that it replaces, and limits how long the outdated one may run.
 
 use super::LauncherServer;
-use crate::child_daemon::{ChildDaemonKind, RequestOrigin};
+use crate::child_daemon::{ChildDaemonKind, RequestReplyAddress};
 use crate::clock;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{LauncherError, LauncherReply};
@@ -19,12 +19,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The deadlines after which the launcher kills an outdated proxy that has not finished handing over to its
 /// replacement.
 #[derive(Debug, Default)]
-pub(crate) struct HandoverDeadlines {
+pub(crate) struct ProxyUpgradeDeadlines {
     overall: Option<Duration>,
     response: Option<Duration>,
 }
 
-impl HandoverDeadlines {
+impl ProxyUpgradeDeadlines {
     pub(super) fn earliest(&self) -> Option<Duration> {
         self.overall.into_iter().chain(self.response).min()
     }
@@ -40,7 +40,7 @@ impl LauncherServer {
     }
 
     /// Records the new proxy's request for a connection to the outdated proxy that it replaces.
-    pub(super) fn request_predecessor(&mut self, requester: RequestOrigin) {
+    pub(super) fn request_predecessor(&mut self, requester: RequestReplyAddress) {
         if requester.kind == ChildDaemonKind::Proxy {
             self.child(ChildDaemonKind::Proxy).handover = Some(requester);
             self.handover
@@ -51,7 +51,7 @@ impl LauncherServer {
 
     /// Records a running proxy's request for a connection to its future replacement. If the proxy is up to
     /// date, this launcher never replies. The proxy repeats the request after the next launcher restart.
-    pub(super) fn request_successor(&mut self, requester: RequestOrigin) {
+    pub(super) fn request_successor(&mut self, requester: RequestReplyAddress) {
         if requester.kind == ChildDaemonKind::PreviousProxy {
             self.child(ChildDaemonKind::PreviousProxy).handover = Some(requester);
         }
@@ -67,10 +67,10 @@ impl LauncherServer {
             .is_some_and(|deadline| clock::monotonic() >= deadline)
         {
             self.child(ChildDaemonKind::PreviousProxy).signal(Signal::KILL);
-            self.handover = HandoverDeadlines::default();
+            self.handover = ProxyUpgradeDeadlines::default();
         }
         if !self.child(ChildDaemonKind::PreviousProxy).is_running() {
-            self.handover = HandoverDeadlines::default();
+            self.handover = ProxyUpgradeDeadlines::default();
             if let Some(successor) = self.child(ChildDaemonKind::Proxy).handover.take() {
                 self.send_reply(successor, Ok(LauncherReply::Sockets), Vec::new());
             }

@@ -20,7 +20,7 @@ const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A copy of a volume during which no task may write to the volume.
 #[derive(Debug)]
-pub(crate) struct VolumePause {
+pub(crate) struct VolumeWritePause {
     volume: String,
     copy_process: SeqpacketConnection,
     timeout: Duration,
@@ -33,7 +33,7 @@ pub(crate) struct VolumePause {
     is_copying: bool,
 }
 
-impl VolumePause {
+impl VolumeWritePause {
     /// Returns whether a task must wait for this volume copy before it starts. That includes a task with a
     /// read-only mount, because it can initialize a new volume.
     pub(super) fn delays(&self, start: &PendingTaskStart) -> bool {
@@ -113,7 +113,7 @@ impl VolumePause {
     }
 }
 
-impl AsFd for VolumePause {
+impl AsFd for VolumeWritePause {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.copy_process.as_fd()
     }
@@ -126,7 +126,7 @@ impl LauncherServer {
         volume: &str,
         copy: &CopyOperation,
         timeout_ms: u64,
-    ) -> Result<(VolumePause, OwnedFd), LauncherError> {
+    ) -> Result<(VolumeWritePause, OwnedFd), LauncherError> {
         if !matches!(copy, CopyOperation::Out { .. }) {
             return Err(LauncherError::invalid(
                 "tasks can be paused only while a volume is read",
@@ -144,7 +144,7 @@ impl LauncherServer {
         }
         let (ours, theirs) =
             SeqpacketConnection::pair().step_as(LauncherErrorCode::Busy, "create a socket pair")?;
-        let pause = VolumePause {
+        let pause = VolumeWritePause {
             volume: volume.to_owned(),
             copy_process: ours,
             timeout: Duration::from_millis(timeout_ms),
@@ -172,7 +172,7 @@ impl LauncherServer {
     }
 
     /// Thaws the tasks of a pause that has ended, except those that another copy still needs paused.
-    fn resume_tasks(&mut self, ended: &VolumePause) {
+    fn resume_tasks(&mut self, ended: &VolumeWritePause) {
         for (id, freezer) in &ended.tasks {
             if self.pauses.iter().any(|pause| pause.tasks.contains_key(id)) {
                 continue;

@@ -5,9 +5,9 @@
 //! whole tasks instead. If the launcher is down or too late, the limits of the parent cgroup still protect the host.
 
 use super::{LauncherServer, TrackedTask};
-use crate::allocatable::Capacity;
+use crate::allocatable::MemoryAndPidCapacity;
 use crate::clock;
-use crate::sandbox::cgroup::SharedResource;
+use crate::sandbox::cgroup::SharedCgroupResource;
 use std::io;
 use std::time::Duration;
 
@@ -22,13 +22,13 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Logs failures to read a cgroup's usage, at most once per [`WARNING_INTERVAL`].
 #[derive(Debug, Default)]
-pub(crate) struct UsageErrorLog {
+pub(crate) struct CgroupReadErrorLogger {
     quiet_until: Duration,
 }
 
-impl UsageErrorLog {
+impl CgroupReadErrorLogger {
     /// Returns the measured usage of `cgroup`, or logs why there is none.
-    fn check(&mut self, usage: io::Result<u64>, resource: SharedResource, cgroup: &str) -> Option<u64> {
+    fn check(&mut self, usage: io::Result<u64>, resource: SharedCgroupResource, cgroup: &str) -> Option<u64> {
         if let Err(error) = &usage
             && clock::monotonic() >= self.quiet_until
         {
@@ -53,15 +53,15 @@ impl LauncherServer {
         if clock::monotonic() < self.pressure_check_at {
             return;
         }
-        self.relieve(SharedResource::Pids);
-        let free_bytes = self.relieve(SharedResource::Memory);
+        self.relieve(SharedCgroupResource::Pids);
+        let free_bytes = self.relieve(SharedCgroupResource::Memory);
         let interval = Duration::from_millis(free_bytes / MAX_BYTES_PER_MS);
         self.pressure_check_at = clock::monotonic() + interval.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
     }
 
     /// Kills a task if all tasks together use more of `resource` than is allocatable. Returns the amount that
     /// was free.
-    fn relieve(&mut self, resource: SharedResource) -> u64 {
+    fn relieve(&mut self, resource: SharedCgroupResource) -> u64 {
         let allocatable = resource.of(self.allocatable);
         let errors = &mut self.usage_errors;
         // If the total is unknown, the sum over the tasks replaces it.
@@ -94,7 +94,11 @@ impl LauncherServer {
 }
 
 /// Measures a task's use of a resource. A task whose usage is unknown counts as using none, so it is not killed.
-fn measure(task: &TrackedTask, resource: SharedResource, errors: &mut UsageErrorLog) -> TaskUsage {
+fn measure(
+    task: &TrackedTask,
+    resource: SharedCgroupResource,
+    errors: &mut CgroupReadErrorLogger,
+) -> TaskUsage {
     let used = errors.check(
         task.record.groups.usage(resource),
         resource,
@@ -102,8 +106,8 @@ fn measure(task: &TrackedTask, resource: SharedResource, errors: &mut UsageError
     );
     let requested = &task.record.requested_limits;
     let (limit, reserved) = match resource {
-        SharedResource::Memory => (requested.memory_bytes, requested.reserved_memory_bytes),
-        SharedResource::Pids => (requested.pids.into(), 0),
+        SharedCgroupResource::Memory => (requested.memory_bytes, requested.reserved_memory_bytes),
+        SharedCgroupResource::Pids => (requested.pids.into(), 0),
     };
     TaskUsage {
         used: used.unwrap_or(0),
@@ -135,14 +139,14 @@ fn choose_victim(tasks: &[TaskUsage], allocatable: u64) -> Option<usize> {
 }
 
 /// Returns the exit message of a task that was killed to free a resource.
-pub(super) fn exit_message(resource: SharedResource, allocatable: Capacity) -> String {
+pub(super) fn exit_message(resource: SharedCgroupResource, allocatable: MemoryAndPidCapacity) -> String {
     match resource {
-        SharedResource::Memory => format!(
+        SharedCgroupResource::Memory => format!(
             "out of memory: the tasks of its node needed more than {} MiB, and it was furthest above its reservation; \
              set 'mem_reservation' (--reserve-memory) to protect it, or 'mem_limit' (--limit-memory) to contain it",
             allocatable.memory_bytes >> 20
         ),
-        SharedResource::Pids => format!(
+        SharedCgroupResource::Pids => format!(
             "killed: the tasks of its node had more than {} processes, and it had the most; set 'pids_limit' \
              (--limit-pids) to contain it",
             allocatable.pids
@@ -156,10 +160,10 @@ mod tests {
 
     #[test]
     fn unreadable_cgroup_usage_is_unknown_and_is_logged_once_per_interval() {
-        let mut errors = UsageErrorLog::default();
+        let mut errors = CgroupReadErrorLogger::default();
         let mut check = |usage| {
             (
-                errors.check(usage, SharedResource::Pids, "task"),
+                errors.check(usage, SharedCgroupResource::Pids, "task"),
                 errors.quiet_until,
             )
         };

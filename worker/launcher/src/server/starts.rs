@@ -9,7 +9,7 @@ use bulkhead_launcher_protocol::message::Ulimit;
 /// is in progress.
 #[derive(Debug)]
 pub(crate) struct PendingTaskStart {
-    pub(super) requester: RequestOrigin,
+    pub(super) requester: RequestReplyAddress,
     pub(super) spec: TaskSpec,
     secrets: Option<OwnedFd>,
 }
@@ -17,7 +17,7 @@ pub(crate) struct PendingTaskStart {
 impl LauncherServer {
     pub(super) fn request_start(
         &mut self,
-        asker: RequestOrigin,
+        asker: RequestReplyAddress,
         mut spec: TaskSpec,
         secrets: Option<OwnedFd>,
     ) -> HandlerResult {
@@ -66,7 +66,7 @@ impl LauncherServer {
             if self.layers.verified(diff_id).is_none() {
                 self.submit_job(
                     StorageJobTarget::Layer(diff_id.clone()),
-                    LayerJob::Verify,
+                    ImageLayerJob::Verify,
                     None,
                     None,
                 )?;
@@ -131,7 +131,7 @@ impl LauncherServer {
     fn apply_default_limits(&self, spec: &mut TaskSpec) {
         spec.limits = self.allocatable.task_limits(&spec.limits);
         // Without the pids controller, an rlimit contains a fork bomb. The kernel counts it per user namespace.
-        let controller = SharedResource::Pids.controller();
+        let controller = SharedCgroupResource::Pids.controller();
         if !self.host_info.controllers.iter().any(|name| name == controller) {
             let limit = Ulimit {
                 name: "nproc".to_owned(),

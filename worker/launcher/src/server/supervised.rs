@@ -78,7 +78,7 @@ impl LauncherServer {
             return;
         };
         if let Some(resource) = task.killed_for {
-            exit.out_of_memory |= resource == SharedResource::Memory;
+            exit.out_of_memory |= resource == SharedCgroupResource::Memory;
             exit.message = pressure::exit_message(resource, self.allocatable);
             if let Err(error) = self.directories.save_exit(id, &exit) {
                 tracing::warn!(task.id = %id, %error, "could not record why a task was killed");
@@ -112,7 +112,7 @@ impl LauncherServer {
         }
     }
 
-    pub(super) fn remove(&mut self, requester: RequestOrigin, id: &TaskId) -> HandlerResult {
+    pub(super) fn remove(&mut self, requester: RequestReplyAddress, id: &TaskId) -> HandlerResult {
         let Some(task) = self.tasks.get_mut(id) else {
             return Ok(Some(LauncherReply::Done));
         };
@@ -225,7 +225,7 @@ impl LauncherServer {
     /// Forwards a request to a task's supervisor, which responds in request order.
     pub(super) fn forward_to_supervisor(
         &mut self,
-        requester: RequestOrigin,
+        requester: RequestReplyAddress,
         id: &TaskId,
         request: &Request,
     ) -> HandlerResult {

@@ -5,7 +5,7 @@ use super::*;
 impl LauncherServer {
     pub(super) fn unpack_layer(
         &mut self,
-        requester: RequestOrigin,
+        requester: RequestReplyAddress,
         layer: UnpackLayerRequest,
         blob: Option<OwnedFd>,
     ) -> HandlerResult {
@@ -15,7 +15,7 @@ impl LauncherServer {
         if self.layers.contains(&layer.diff_id) {
             return self.submit_job(
                 StorageJobTarget::Layer(layer.diff_id),
-                LayerJob::Verify,
+                ImageLayerJob::Verify,
                 None,
                 Some(requester),
             );
@@ -30,15 +30,20 @@ impl LauncherServer {
             ));
         }
         let job_target = StorageJobTarget::Layer(layer.diff_id.clone());
-        self.submit_job(job_target, LayerJob::Unpack(layer), Some(blob), Some(requester))
+        self.submit_job(
+            job_target,
+            ImageLayerJob::Unpack(layer),
+            Some(blob),
+            Some(requester),
+        )
     }
 
     pub(super) fn submit_job(
         &mut self,
         job_target: StorageJobTarget,
-        job: LayerJob,
+        job: ImageLayerJob,
         blob: Option<OwnedFd>,
-        requester: Option<RequestOrigin>,
+        requester: Option<RequestReplyAddress>,
     ) -> HandlerResult {
         self.jobs.submit(JobRequest {
             target: job_target,
@@ -49,7 +54,7 @@ impl LauncherServer {
         Ok(None)
     }
 
-    pub(super) fn remove_layer(&mut self, requester: RequestOrigin, diff_id: DiffId) -> HandlerResult {
+    pub(super) fn remove_layer(&mut self, requester: RequestReplyAddress, diff_id: DiffId) -> HandlerResult {
         let mut tasks = self
             .tasks
             .values()
@@ -67,13 +72,13 @@ impl LauncherServer {
         self.layers.forget(&diff_id);
         self.submit_job(
             StorageJobTarget::Layer(diff_id),
-            LayerJob::Remove,
+            ImageLayerJob::Remove,
             None,
             Some(requester),
         )
     }
 
-    pub(super) fn remove_volume(&mut self, requester: RequestOrigin, id: &VolumeId) -> HandlerResult {
+    pub(super) fn remove_volume(&mut self, requester: RequestReplyAddress, id: &VolumeId) -> HandlerResult {
         let uses = |task: &TrackedTask| {
             task.is_alive() && task.record.volumes.iter().any(|name| name == id.as_str())
         };
@@ -84,13 +89,17 @@ impl LauncherServer {
     }
 
     /// Removes a volume, if it exists.
-    pub(crate) fn discard_volume(&mut self, name: &str, requester: Option<RequestOrigin>) -> HandlerResult {
+    pub(crate) fn discard_volume(
+        &mut self,
+        name: &str,
+        requester: Option<RequestReplyAddress>,
+    ) -> HandlerResult {
         if !self.volumes.path(name).exists() {
             return Ok(Some(LauncherReply::Done));
         }
         self.submit_job(
             StorageJobTarget::Volume(name.to_owned()),
-            LayerJob::Remove,
+            ImageLayerJob::Remove,
             None,
             requester,
         )
@@ -160,7 +169,7 @@ impl LauncherServer {
         };
         if let Err(error) = &result {
             tracing::warn!(on = ?job_request.target, reason = ?error.to_string(), "an operation on an image layer or volume failed");
-            if let (StorageJobTarget::Layer(diff_id), LayerJob::Verify) =
+            if let (StorageJobTarget::Layer(diff_id), ImageLayerJob::Verify) =
                 (&job_request.target, &job_request.job)
             {
                 // Fail the starts that are waiting for this layer.
@@ -174,7 +183,7 @@ impl LauncherServer {
 
     fn send_reply_to_all(
         &mut self,
-        requesters: Vec<RequestOrigin>,
+        requesters: Vec<RequestReplyAddress>,
         result: &Result<LauncherReply, LauncherError>,
     ) {
         for requester in requesters {

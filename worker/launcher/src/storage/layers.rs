@@ -5,10 +5,10 @@
 use crate::error::LauncherErrorContext;
 use crate::id_range::IMAGE_RANGE;
 use crate::safe_fs;
-use crate::safe_fs::FsIdGuard;
-use crate::unpack::{JobResult, LayerJob};
+use crate::safe_fs::FilesystemUidGuard;
+use crate::unpack::{ImageLayerJob, JobResult};
 use bulkhead_launcher_protocol::message::{
-    DiffId, LauncherError, LauncherErrorCode, LauncherReply, LayerRecord,
+    DiffId, LauncherError, LauncherErrorCode, LauncherReply, UnpackedLayerMetadata,
 };
 use rustix::fs::{Mode, fchmod, mkdirat};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub(crate) struct LayerStore {
     directory: PathBuf,
-    known: BTreeMap<DiffId, LayerRecord>,
+    known: BTreeMap<DiffId, UnpackedLayerMetadata>,
     /// The layers that are verified and may be used.
     verified: BTreeSet<DiffId>,
 }
@@ -35,7 +35,7 @@ impl LayerStore {
             // After a crash, a `.partial` directory may already contain a record.
             let record = fs::read(path.join("record")).ok();
             let record = record.filter(|_| path.extension().is_none());
-            match record.and_then(|text| serde_json::from_slice::<LayerRecord>(&text).ok()) {
+            match record.and_then(|text| serde_json::from_slice::<UnpackedLayerMetadata>(&text).ok()) {
                 Some(record) => drop(known.insert(record.diff_id.clone(), record)),
                 None => discard(&path),
             }
@@ -48,7 +48,7 @@ impl LayerStore {
     }
 
     /// Returns the record of a layer if it is verified.
-    pub(crate) fn verified(&self, diff_id: &DiffId) -> Option<&LayerRecord> {
+    pub(crate) fn verified(&self, diff_id: &DiffId) -> Option<&UnpackedLayerMetadata> {
         self.known.get(self.verified.get(diff_id)?)
     }
 
@@ -65,7 +65,10 @@ impl LayerStore {
     }
 
     /// Returns the records of the layers whose id is greater than `after`, for pagination.
-    pub(crate) fn records_after(&self, after: Option<&DiffId>) -> impl Iterator<Item = &LayerRecord> {
+    pub(crate) fn records_after(
+        &self,
+        after: Option<&DiffId>,
+    ) -> impl Iterator<Item = &UnpackedLayerMetadata> {
         self.known
             .values()
             .filter(move |record| Some(&record.diff_id) > after)
@@ -91,8 +94,8 @@ impl LayerStore {
 
     /// Returns the directory of the image layer that a job operates on. For an unpack job, creates the
     /// directory first.
-    pub(crate) fn prepare(&self, diff_id: &DiffId, job: &LayerJob) -> io::Result<PathBuf> {
-        if !matches!(job, LayerJob::Unpack(_)) {
+    pub(crate) fn prepare(&self, diff_id: &DiffId, job: &ImageLayerJob) -> io::Result<PathBuf> {
+        if !matches!(job, ImageLayerJob::Unpack(_)) {
             return Ok(self.path(diff_id));
         }
         let path = self.partial(diff_id);
@@ -106,16 +109,16 @@ impl LayerStore {
     pub(crate) fn finish_job(
         &mut self,
         diff_id: &DiffId,
-        job: &LayerJob,
+        job: &ImageLayerJob,
         outcome: JobResult,
     ) -> Result<LauncherReply, LauncherError> {
-        if outcome.is_err() && matches!(job, LayerJob::Unpack(_)) {
+        if outcome.is_err() && matches!(job, ImageLayerJob::Unpack(_)) {
             discard(&self.partial(diff_id));
         }
         let totals = outcome?;
         match job {
-            LayerJob::Unpack(_) => {
-                let record = LayerRecord {
+            ImageLayerJob::Unpack(_) => {
+                let record = UnpackedLayerMetadata {
                     diff_id: diff_id.clone(),
                     tree_digest: totals.tree_digest,
                     entries: totals.entries,
@@ -128,7 +131,7 @@ impl LayerStore {
                 self.verified.insert(diff_id.clone());
                 Ok(LauncherReply::Layer(record))
             }
-            LayerJob::Verify => {
+            ImageLayerJob::Verify => {
                 let record = self.known.get(diff_id).ok_or_else(|| {
                     LauncherError::new(
                         LauncherErrorCode::UnknownLayer,
@@ -144,7 +147,7 @@ impl LayerStore {
                     format!("the unpacked layer {diff_id} was changed on disk; remove and unpack it again");
                 Err(LauncherError::new(LauncherErrorCode::DigestMismatch, message))
             }
-            LayerJob::Remove => {
+            ImageLayerJob::Remove => {
                 let path = self.path(diff_id);
                 let emptied = ["root", "mask"]
                     .iter()
@@ -156,7 +159,7 @@ impl LayerStore {
         }
     }
 
-    fn publish(&self, record: &LayerRecord) -> io::Result<()> {
+    fn publish(&self, record: &UnpackedLayerMetadata) -> io::Result<()> {
         let partial = self.partial(&record.diff_id);
         safe_fs::write_atomic(&partial.join("record"), &serde_json::to_vec(record)?)?;
         fs::rename(&partial, self.path(&record.diff_id))
@@ -182,7 +185,7 @@ fn discard(path: &Path) {
 /// Creates a directory with the subdirectories `names`, which belong to the host uid range reserved for image files.
 pub(crate) fn create_image_owned_dirs(path: &Path, names: &[&str], mode: u32) -> io::Result<()> {
     let directory = safe_fs::create_shared_dir(path, IMAGE_RANGE.base())?;
-    let owner = FsIdGuard::become_id(IMAGE_RANGE.base());
+    let owner = FilesystemUidGuard::become_id(IMAGE_RANGE.base());
     for name in names {
         mkdirat(&directory, *name, Mode::from_raw_mode(mode))?;
     }

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 const TAIL_BYTES: usize = 8 << 10;
 
 /// A sandbox restriction, and the error messages that applications print when they run into it.
-struct Symptom {
+struct SandboxDenialPattern {
     /// The error messages to search for, in lowercase, as libc and the runtimes of Go, Java and Node.js word
     /// them.
     texts: &'static [&'static str],
@@ -20,8 +20,8 @@ struct Symptom {
 }
 
 /// The sandbox restrictions that can be recognized in a task's output, most specific first.
-const SYMPTOMS: [Symptom; 5] = [
-    Symptom {
+const SYMPTOMS: [SandboxDenialPattern; 5] = [
+    SandboxDenialPattern {
         texts: &["read-only file system"],
         hint: |_| {
             Some(
@@ -30,13 +30,13 @@ const SYMPTOMS: [Symptom; 5] = [
             )
         },
     },
-    Symptom {
+    SandboxDenialPattern {
         texts: &["failed to map segment", "noexec"],
         hint: |_| {
             Some("files in /tmp and in a tmpfs cannot be executed: add the directory to 'volumes' (--volume)")
         },
     },
-    Symptom {
+    SandboxDenialPattern {
         texts: &["no space left on device"],
         hint: |_| {
             Some(
@@ -45,7 +45,7 @@ const SYMPTOMS: [Symptom; 5] = [
             )
         },
     },
-    Symptom {
+    SandboxDenialPattern {
         texts: &[
             "network is unreachable",
             "network unreachable",
@@ -65,7 +65,7 @@ const SYMPTOMS: [Symptom; 5] = [
             )
         },
     },
-    Symptom {
+    SandboxDenialPattern {
         texts: &["operation not permitted"],
         hint: |spec| {
             Some(match spec.sandbox {
@@ -87,9 +87,9 @@ const SYMPTOMS: [Symptom; 5] = [
 
 /// The last bytes that a task wrote to stdout and stderr.
 #[derive(Debug, Default)]
-pub(super) struct OutputTail(VecDeque<u8>);
+pub(super) struct TaskOutputTail(VecDeque<u8>);
 
-impl OutputTail {
+impl TaskOutputTail {
     pub(super) fn push(&mut self, output: &[u8]) {
         let output = &output[output.len().saturating_sub(TAIL_BYTES)..];
         let excess = (self.0.len() + output.len()).saturating_sub(TAIL_BYTES);
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn output_tail_keeps_only_the_last_bytes() {
-        let mut tail = OutputTail::default();
+        let mut tail = TaskOutputTail::default();
         for output in ["a".repeat(3 * TAIL_BYTES), "b".into(), "c".into()] {
             tail.push(output.as_bytes());
         }

@@ -12,8 +12,8 @@ use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::log_file::{LogRecordKind, TaskLogDecoder};
 use bulkhead_launcher_protocol::message::{
     DiffId, ExitRecord, HostInfo, LauncherError, LauncherEvent, LauncherMessage, LauncherReply,
-    LayerCompression, LayerRecord, Request, RequestEnvelope, SecretFile, TaskId, TaskResourceLimits,
-    TaskSignal, TaskSpec, TaskState, TaskStatus, UnpackLayerRequest,
+    LayerCompression, Request, RequestEnvelope, SecretFile, TaskId, TaskResourceLimits, TaskSignal, TaskSpec,
+    TaskState, TaskStatus, UnpackLayerRequest, UnpackedLayerMetadata,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, accept, bind, listen, socket};
@@ -309,7 +309,7 @@ impl TestLauncher {
         blob: &[u8],
         diff_id: DiffId,
         compression: LayerCompression,
-    ) -> Result<LayerRecord, LauncherError> {
+    ) -> Result<UnpackedLayerMetadata, LauncherError> {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(blob).unwrap();
         file.rewind().unwrap();
@@ -326,7 +326,7 @@ impl TestLauncher {
         }
     }
 
-    pub fn unpack(&mut self, layer: LayerArchiveBuilder) -> Result<LayerRecord, LauncherError> {
+    pub fn unpack(&mut self, layer: LayerArchiveBuilder) -> Result<UnpackedLayerMetadata, LauncherError> {
         let tar = layer.bytes();
         self.unpack_as(&tar, diff_id(&tar), LayerCompression::None)
     }

@@ -1,7 +1,7 @@
 //! Opens connections to tasks on this node, and enforces the inbound policy of the task's service.
 
 use crate::budget;
-use crate::inbound::connect::{self, ClientKind, StreamEndpoint};
+use crate::inbound::connect::{self, ClientKind, ProxiedStreamEndpoint};
 use crate::inbound::http;
 use crate::mesh::ServiceMesh;
 use crate::routing_table::RoutingTable;
@@ -198,7 +198,7 @@ impl InboundConnection<UdpSocket> {
 
 impl InboundConnection<TcpStream> {
     /// Proxies traffic between the client and the application, as far as the policy allows.
-    pub(crate) async fn proxy<C: StreamEndpoint>(self, client: C, permit: &Arc<ConnectionPermit>) {
+    pub(crate) async fn proxy<C: ProxiedStreamEndpoint>(self, client: C, permit: &Arc<ConnectionPermit>) {
         let Some(site) = &self.tls else {
             return self.proxy_plaintext(client, permit).await;
         };
@@ -215,7 +215,7 @@ impl InboundConnection<TcpStream> {
         }
     }
 
-    async fn proxy_plaintext<C: StreamEndpoint>(self, mut client: C, permit: &Arc<ConnectionPermit>) {
+    async fn proxy_plaintext<C: ProxiedStreamEndpoint>(self, mut client: C, permit: &Arc<ConnectionPermit>) {
         let mut server = self.server;
         let authorizer = self.authorizer;
         match authorizer.access() {

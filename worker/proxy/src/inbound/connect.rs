@@ -120,12 +120,12 @@ fn candidate_addresses(task_address: Ipv4Addr, client: ClientKind) -> Vec<Addres
 }
 
 /// A socket in a task's network namespace. An IPv6 socket is dual-stack.
-struct NamespaceSocket<'a> {
+struct TaskNamespaceSocket<'a> {
     socket: BorrowedFd<'a>,
     has_v6: bool,
 }
 
-impl<'a> NamespaceSocket<'a> {
+impl<'a> TaskNamespaceSocket<'a> {
     fn new(socket: &'a impl AsFd) -> io::Result<Self> {
         let has_v6 = sockopt::socket_domain(socket)? == AddressFamily::INET6;
         if has_v6 {
@@ -159,7 +159,7 @@ impl<'a> NamespaceSocket<'a> {
 }
 
 async fn connect_socket(socket: OwnedFd, (from, to): AddressPair, port: u16) -> io::Result<TcpStream> {
-    let namespace_socket = NamespaceSocket::new(&socket)?;
+    let namespace_socket = TaskNamespaceSocket::new(&socket)?;
     from.map_or(Ok(()), |from| namespace_socket.bind_source(from))?;
     let to = namespace_socket.address(to, port)?;
     let socket = std::net::TcpStream::from(socket);
@@ -225,7 +225,7 @@ pub(crate) fn connect_udp(
             .unwrap_or(ANONYMOUS_SOURCE.into()),
         ClientKind::Task(address) => address.into(),
     };
-    let namespace_socket = NamespaceSocket::new(&socket)?;
+    let namespace_socket = TaskNamespaceSocket::new(&socket)?;
     namespace_socket.bind_source(visible_address)?;
     let to = |address| {
         io::Result::Ok(rustix::net::connect(
@@ -238,7 +238,7 @@ pub(crate) fn connect_udp(
 }
 
 /// One side of a proxied connection: an application's socket or a tunnel stream.
-pub(crate) trait StreamEndpoint: DuplexIo {
+pub(crate) trait ProxiedStreamEndpoint: DuplexIo {
     /// Resets the connection, so that the peer does not mistake truncated data for a clean close.
     fn reset(&mut self);
 
@@ -272,7 +272,7 @@ pub(crate) trait StreamEndpoint: DuplexIo {
     }
 }
 
-impl StreamEndpoint for TcpStream {
+impl ProxiedStreamEndpoint for TcpStream {
     fn reset(&mut self) {
         // A zero linger time makes the kernel send RST. Otherwise the application would see a complete
         // response.
@@ -285,7 +285,7 @@ impl StreamEndpoint for TcpStream {
 }
 
 /// A client connection whose TLS is terminated here.
-impl<C: StreamEndpoint> StreamEndpoint for TlsStream<C> {
+impl<C: ProxiedStreamEndpoint> ProxiedStreamEndpoint for TlsStream<C> {
     fn reset(&mut self) {
         self.get_mut().0.reset();
     }
@@ -311,8 +311,8 @@ impl RelayDirection {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        from: &mut impl StreamEndpoint,
-        to: &mut impl StreamEndpoint,
+        from: &mut impl ProxiedStreamEndpoint,
+        to: &mut impl ProxiedStreamEndpoint,
         permit: &Arc<ConnectionPermit>,
     ) -> Poll<io::Result<()>> {
         while !self.write_closed {
@@ -345,14 +345,14 @@ impl RelayDirection {
 
 /// The two sides of a proxied connection. When the limiter closes the connection, the relay is dropped, and both sides
 /// are then reset.
-struct RelayEndpoints<'a, C: StreamEndpoint, S: StreamEndpoint> {
+struct RelayEndpoints<'a, C: ProxiedStreamEndpoint, S: ProxiedStreamEndpoint> {
     client: &'a mut C,
     server: &'a mut S,
     permit: &'a ConnectionPermit,
     has_failed: bool,
 }
 
-impl<C: StreamEndpoint, S: StreamEndpoint> Drop for RelayEndpoints<'_, C, S> {
+impl<C: ProxiedStreamEndpoint, S: ProxiedStreamEndpoint> Drop for RelayEndpoints<'_, C, S> {
     fn drop(&mut self) {
         if self.has_failed || self.permit.is_closed() {
             self.client.reset();
@@ -364,8 +364,8 @@ impl<C: StreamEndpoint, S: StreamEndpoint> Drop for RelayEndpoints<'_, C, S> {
 /// Copies data in both directions until both are closed or `revoked` completes. Half-closed connections are
 /// supported, and an error on one side resets both.
 pub(crate) async fn relay(
-    client: &mut impl StreamEndpoint,
-    server: &mut impl StreamEndpoint,
+    client: &mut impl ProxiedStreamEndpoint,
+    server: &mut impl ProxiedStreamEndpoint,
     permit: &Arc<ConnectionPermit>,
     revoked: impl Future<Output = ()>,
 ) {

@@ -27,7 +27,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use meter::{ConnectionMeter, Deadlines, MeteredBody, MeteredStream, Side};
+use meter::{ConnectionMemoryMeter, MeteredBody, MeteredStream, ProxySide, StreamDeadlines};
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,7 +68,7 @@ enum ForwardError {
 }
 
 /// The side of a connection that sent data first.
-enum FirstSender {
+enum FirstSideToSend {
     Client(Vec<u8>),
     Server,
     /// One side closed the connection without sending data, as a TCP probe does.
@@ -90,7 +90,7 @@ async fn detect_protocol<C: DuplexIo>(
     mut client: C,
     server: &TcpStream,
     enforced: bool,
-) -> (impl DuplexIo + use<C>, FirstSender) {
+) -> (impl DuplexIo + use<C>, FirstSideToSend) {
     let (mut prefix, mut greeting) = ([0; DETECT_BYTES], [0; 9]);
     let server_data = async {
         let read = server.peek(&mut greeting).await?;
@@ -113,17 +113,17 @@ async fn detect_protocol<C: DuplexIo>(
     };
     let first = tokio::select! {
         data = client_data => match data {
-            Ok(data) if !data.is_empty() => FirstSender::Client(data),
-            Ok(_) | Err(_) => FirstSender::Neither,
+            Ok(data) if !data.is_empty() => FirstSideToSend::Client(data),
+            Ok(_) | Err(_) => FirstSideToSend::Neither,
         },
         data = server_data => match data {
-            Ok(0) | Err(_) => FirstSender::Neither,
-            Ok(_) => FirstSender::Server,
+            Ok(0) | Err(_) => FirstSideToSend::Neither,
+            Ok(_) => FirstSideToSend::Server,
         },
     };
     let data = match &first {
-        FirstSender::Client(data) => data.clone(),
-        FirstSender::Server | FirstSender::Neither => Vec::new(),
+        FirstSideToSend::Client(data) => data.clone(),
+        FirstSideToSend::Server | FirstSideToSend::Neither => Vec::new(),
     };
     let (rest, write) = tokio::io::split(client);
     let client = tokio::io::join(io::Cursor::new(data).chain(rest), write);
@@ -138,7 +138,7 @@ pub(crate) async fn proxy_enforced(
     permit: Arc<ConnectionPermit>,
 ) {
     let detected = timeout(meter::READ_TIMEOUT, detect_protocol(client, &server, true)).await;
-    if let Ok((client, FirstSender::Client(prefix))) = detected {
+    if let Ok((client, FirstSideToSend::Client(prefix))) = detected {
         serve(client, &prefix, server, authorizer, permit).await; // otherwise both are closed: in HTTP the client sends first
     }
 }
@@ -152,14 +152,19 @@ async fn serve(
 ) {
     let is_http2 = prefix.starts_with(HTTP2_PREFIX);
     let (bytes, deadlines) = if is_http2 {
-        (budget::HTTP2_BYTES, Deadlines::Write)
+        (budget::HTTP2_BYTES, StreamDeadlines::Write)
     } else {
-        (budget::HTTP1_BYTES, Deadlines::WriteAndRequestHead)
+        (budget::HTTP1_BYTES, StreamDeadlines::WriteAndRequestHead)
     };
     permit.change_cost(|cost| cost.bytes += bytes);
-    let meter = ConnectionMeter::new(permit);
-    let client = MeteredStream::new(client, Side::Client, meter.clone(), deadlines);
-    let server = MeteredStream::new(server, Side::Application, meter.clone(), Deadlines::None);
+    let meter = ConnectionMemoryMeter::new(permit);
+    let client = MeteredStream::new(client, ProxySide::Client, meter.clone(), deadlines);
+    let server = MeteredStream::new(
+        server,
+        ProxySide::Application,
+        meter.clone(),
+        StreamDeadlines::None,
+    );
     let application = match UpstreamConnection::handshake(server, is_http2).await {
         Ok(application) => application,
         Err(error) => return tracing::debug!(%error, "HTTP handshake with the application failed"),
@@ -173,14 +178,14 @@ async fn serve(
     let service = service_fn(move |request: Request<Incoming>| {
         let (proxy, meter) = (serving.clone(), meter.clone());
         let open = meter.begin_request(&request);
-        let request = request.map(|body| MeteredBody::new(body, Side::Client, open.clone()));
+        let request = request.map(|body| MeteredBody::new(body, ProxySide::Client, open.clone()));
         async move {
             let response = proxy.forward(request).await?;
             meter.permit.establish();
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 meter.record_upgrade();
             }
-            Ok::<_, ForwardError>(response.map(|body| MeteredBody::new(body, Side::Application, open)))
+            Ok::<_, ForwardError>(response.map(|body| MeteredBody::new(body, ProxySide::Application, open)))
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -224,10 +229,10 @@ pub(crate) async fn proxy_audited(
 ) {
     let (client, first) = detect_protocol(client, &server, false).await;
     let _open = match first {
-        FirstSender::Client(prefix) if is_http(&prefix) => {
+        FirstSideToSend::Client(prefix) if is_http(&prefix) => {
             return serve(client, &prefix, server, authorizer, permit).await;
         }
-        FirstSender::Client(_) | FirstSender::Server => {
+        FirstSideToSend::Client(_) | FirstSideToSend::Server => {
             let edge =
                 authorizer
                     .edge
@@ -236,12 +241,12 @@ pub(crate) async fn proxy_audited(
                 .stats
                 .record_allowed(edge, authorizer.would_allow_all())
         }
-        FirstSender::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
+        FirstSideToSend::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
     };
     permit.establish();
-    let meter = ConnectionMeter::new(permit);
-    let mut client = MeteredStream::new(client, Side::Client, meter.clone(), Deadlines::None);
-    let mut server = MeteredStream::new(server, Side::Application, meter, Deadlines::None);
+    let meter = ConnectionMemoryMeter::new(permit);
+    let mut client = MeteredStream::new(client, ProxySide::Client, meter.clone(), StreamDeadlines::None);
+    let mut server = MeteredStream::new(server, ProxySide::Application, meter, StreamDeadlines::None);
     tokio::select! {
         biased;
         () = authorizer.connection_revoked() => {} // the policy is now enforced, and this connection was not inspected
@@ -307,7 +312,7 @@ impl HttpProxy {
             *lock(&self.upgraded) = Some(Box::pin(proxy_upgraded(ends, forbidden)));
             return Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()));
         }
-        Ok(response.map(|body| PolicyCheckedResponseBody { body, forbidden }.boxed_unsync()))
+        Ok(response.map(|body| AuthorizedHttpResponseBody { body, forbidden }.boxed_unsync()))
     }
 
     /// Logs a denial and returns a 403 response, with a reference that a user can find in the audit log.
@@ -534,12 +539,12 @@ impl UpstreamConnection {
 type Revocation = BoxFuture<'static, ()>;
 
 /// A response body that fails as soon as its request is no longer allowed.
-struct PolicyCheckedResponseBody {
+struct AuthorizedHttpResponseBody {
     body: Incoming,
     forbidden: Revocation,
 }
 
-impl Body for PolicyCheckedResponseBody {
+impl Body for AuthorizedHttpResponseBody {
     type Data = Bytes;
     type Error = io::Error;
 

@@ -23,10 +23,10 @@ const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// Unconnected sockets by task. Clones share the pool.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SocketPool(Arc<Mutex<BTreeMap<TaskId, IdleSockets>>>);
+pub(crate) struct SocketPool(Arc<Mutex<BTreeMap<TaskId, IdleSocketList>>>);
 
 #[derive(Debug, Default)]
-struct IdleSockets {
+struct IdleSocketList {
     sockets: Vec<OwnedFd>,
     /// Whether a refill is in flight.
     refilling: bool,

@@ -1,7 +1,7 @@
 //! The pool of open tunnels to tasks on other nodes.
 
 use crate::identity::SourceTask;
-use crate::tunnel::StreamOpener;
+use crate::tunnel::TunnelStreamOpener;
 use bulkhead_identity::x509::workload;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
@@ -16,7 +16,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A shared slot for one mTLS tunnel to a task on another node, with the certificate that established the tunnel. It is
 /// `None` while there is no tunnel.
 pub(crate) type TunnelSlot =
-    Arc<tokio::sync::Mutex<Option<(Arc<workload::SpiffeCredentials>, StreamOpener)>>>;
+    Arc<tokio::sync::Mutex<Option<(Arc<workload::SpiffeCredentials>, TunnelStreamOpener)>>>;
 
 /// The tunnel to one task, and the time at which its last stream was opened.
 struct PooledConnection {

@@ -28,14 +28,14 @@ pub(super) enum EgressRoute {
 }
 
 /// The data that decides which ports on the cluster's hosts one service may connect to.
-pub(super) struct ClusterHosts<'a> {
+pub(super) struct ClusterHostEgressRules<'a> {
     pub(super) table: &'a RoutingTable,
     pub(super) service: &'a str,
     /// The published ports that are open on this node.
     pub(super) open_ports: Vec<BindAddress>,
 }
 
-impl ClusterHosts<'_> {
+impl ClusterHostEgressRules<'_> {
     /// Returns how the service reaches a port at `address`, or why it may not. `is_own_host` says whether the
     /// address belongs to this host.
     pub(super) fn route(
@@ -94,7 +94,7 @@ pub(super) fn remaining_time(grant: &HostPortGrant) -> Duration {
 /// Returns the DNS servers in the spec of a task's service. Fails if one of them is a host of the cluster
 /// that the service has no grant for.
 pub(super) fn dns_servers<'a>(table: &RoutingTable, routes: &'a TaskRoutes) -> io::Result<&'a [IpAddr]> {
-    let cluster = ClusterHosts {
+    let cluster = ClusterHostEgressRules {
         table,
         service: &routes.service,
         open_ports: Vec::new(),
@@ -167,7 +167,7 @@ mod tests {
             ..Default::default()
         };
         let open = [(80, None), (81, Some(ip("127.0.0.1"))), (9100, None)];
-        let hosts = ClusterHosts {
+        let hosts = ClusterHostEgressRules {
             table: &table,
             service: "web",
             open_ports: open.map(|(port, ip)| BindAddress { port: tcp(port), ip }).into(),

@@ -9,7 +9,7 @@ use crate::routing_table::TaskRoutes;
 use bulkhead_docker_api::response::SystemInfo;
 use bulkhead_docker_api::view::{self, WorkloadAddresses};
 use bulkhead_docker_api::{
-    ApiError, Body, ClusterReader, DockerObject, QueryParameters, handle_get, path_segments,
+    ApiError, Body, ClusterStateReader, DockerObject, QueryParameters, handle_get, path_segments,
 };
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::discovery_response::Payload;
@@ -28,13 +28,13 @@ use tokio::sync::OwnedSemaphorePermit;
 pub(crate) const MAX_CONNECTIONS: usize = 8;
 
 /// The cluster state that the discovery API serves to one task.
-struct TaskClusterView<'a> {
+struct TaskVisibleClusterState<'a> {
     routes: &'a TaskRoutes,
     task: &'a Arc<LocalTask>,
     permit: &'a Arc<OwnedSemaphorePermit>,
 }
 
-impl TaskClusterView<'_> {
+impl TaskVisibleClusterState<'_> {
     /// Returns the requested cluster state, from the short-lived cache or from a manager. If the client
     /// disconnects, the request to the manager continues, and counts toward the concurrency limit until it
     /// completes.
@@ -61,7 +61,7 @@ fn unavailable(reason: impl ToString) -> ApiError {
     ApiError::Unavailable(reason.to_string())
 }
 
-impl WorkloadAddresses for TaskClusterView<'_> {
+impl WorkloadAddresses for TaskVisibleClusterState<'_> {
     fn service(&self, name: &str) -> Option<Ipv4Addr> {
         self.routes.names.get(name).copied()
     }
@@ -71,7 +71,7 @@ impl WorkloadAddresses for TaskClusterView<'_> {
     }
 }
 
-impl ClusterReader for TaskClusterView<'_> {
+impl ClusterStateReader for TaskVisibleClusterState<'_> {
     async fn list(&self, kind: Kind) -> Result<Vec<DockerObject>, ApiError> {
         if !matches!(kind, Kind::Service | Kind::Task | Kind::Node | Kind::Network) {
             let reason = "tasks may only list services, tasks, nodes and networks";
@@ -119,7 +119,7 @@ async fn handle_request(
         return Ok((StatusCode::OK, pong.boxed_unsync()));
     }
     let response = handle_get(
-        &TaskClusterView {
+        &TaskVisibleClusterState {
             routes: task_routes,
             task,
             permit: request_permit,

@@ -5,7 +5,7 @@
 //! The egress rule applies to the name, whatever it resolves to, except that `cluster_host` decides about
 //! the addresses of the cluster's own hosts.
 
-use super::cluster_host::{ClusterHosts, EgressRoute, source_address, unspecified_address};
+use super::cluster_host::{ClusterHostEgressRules, EgressRoute, source_address, unspecified_address};
 use crate::address;
 use crate::budget;
 use crate::forward_proxy::ForwardProxy;
@@ -108,7 +108,7 @@ impl EgressTarget {
     pub(super) async fn resolve(
         host: &str,
         port: HostPort,
-        cluster: &ClusterHosts<'_>,
+        cluster: &ClusterHostEgressRules<'_>,
         dns_servers: &[IpAddr],
     ) -> Result<Self, ConnectError> {
         let resolved = if host == egress::OWN_HOST {
@@ -261,7 +261,7 @@ mod tests {
 
     #[tokio::test]
     async fn name_that_resolves_to_a_loopback_address_is_denied() {
-        let cluster = ClusterHosts {
+        let cluster = ClusterHostEgressRules {
             table: &RoutingTable::default(),
             service: "web",
             open_ports: Vec::new(),

@@ -10,7 +10,7 @@ use super::LocalTask;
 use super::cluster_host::dns_servers;
 use crate::budget;
 use crate::dns::{DnsAnswer, DnsQuery, DnsTransport, MAX_QUERY_BYTES};
-use crate::handshake::PendingClient;
+use crate::handshake::WaitingClientConnection;
 use crate::routing_table::{RoutingTable, TaskRoutes};
 use crate::stats::ServiceGraphEdge;
 use bulkhead_launcher_protocol::ipv6;
@@ -63,7 +63,7 @@ impl Default for DnsLimits {
 
 /// The way in which the proxy answers a task's DNS query.
 #[derive(Debug, PartialEq)]
-enum Resolution {
+enum DnsResolution {
     Local(DnsAnswer),
     /// A reverse lookup of the virtual address of a service or an external host.
     VirtualAddress(Ipv4Addr),
@@ -73,32 +73,32 @@ enum Resolution {
     Denied,
 }
 
-fn resolve(table: &RoutingTable, task: TaskId, routes: &TaskRoutes, query: &DnsQuery) -> Resolution {
+fn resolve(table: &RoutingTable, task: TaskId, routes: &TaskRoutes, query: &DnsQuery) -> DnsResolution {
     if !query.is_lookup() {
-        return Resolution::Local(DnsAnswer::Unsupported);
+        return DnsResolution::Local(DnsAnswer::Unsupported);
     }
     let mut hosts = routes.egress.iter().map(|rule| &rule.host);
     if let Some(address) = query.reverse_address() {
         return match ipv6::to_ipv4(address).filter(|at| SERVICE_NETWORK.matches_address(*at)) {
             Some(at) => match table.host_name_at(task, at) {
-                Some(name) => Resolution::Local(DnsAnswer::HostName(name.to_owned())),
-                None => Resolution::VirtualAddress(at),
+                Some(name) => DnsResolution::Local(DnsAnswer::HostName(name.to_owned())),
+                None => DnsResolution::VirtualAddress(at),
             },
-            None if hosts.any(|host| dns::allows_address(host, address)) => Resolution::Forward,
+            None if hosts.any(|host| dns::allows_address(host, address)) => DnsResolution::Forward,
             // Servers look up the addresses of their clients, which is not an attempt to connect to them.
-            None => Resolution::Local(DnsAnswer::NoSuchName),
+            None => DnsResolution::Local(DnsAnswer::NoSuchName),
         };
     }
     let name = query.name();
     if let Some(addresses) = table.resolve_name(task, &name) {
-        return Resolution::Local(DnsAnswer::Addresses(addresses));
+        return DnsResolution::Local(DnsAnswer::Addresses(addresses));
     }
     let owner = without_attribute_labels(&name);
     let is_allowed = hosts.any(|host| host.matches_name(&name) || host.matches_name(owner));
     if is_allowed && matches!(name.parse(), Ok(EgressHost::Name(_))) {
-        Resolution::Forward
+        DnsResolution::Forward
     } else {
-        Resolution::Denied
+        DnsResolution::Denied
     }
 }
 
@@ -149,7 +149,7 @@ impl LocalTask {
     }
 
     /// Responds to the DNS queries on a TCP connection, until it is closed or idle.
-    pub(super) async fn serve_dns_stream(&self, client: PendingClient) {
+    pub(super) async fn serve_dns_stream(&self, client: WaitingClientConnection) {
         let Ok(_permit) = self.dns_limits.connections.try_acquire() else {
             tracing::debug!(task.id = %self.id, "task has too many connections to the DNS server");
             return client.refuse();
@@ -195,15 +195,17 @@ impl LocalTask {
             return Some(DnsAnswer::Failed);
         };
         match resolve(&table, self.id, routes, query) {
-            Resolution::Local(answer) => Some(answer),
-            Resolution::VirtualAddress(at) => Some(
+            DnsResolution::Local(answer) => Some(answer),
+            DnsResolution::VirtualAddress(at) => Some(
                 self.egress
                     .name(routes, at)
                     .map_or(DnsAnswer::NoSuchName, DnsAnswer::HostName),
             ),
-            Resolution::Forward if query.name() == OWN_HOST => Some(self.virtual_address(routes, OWN_HOST)),
-            Resolution::Forward => None,
-            Resolution::Denied => {
+            DnsResolution::Forward if query.name() == OWN_HOST => {
+                Some(self.virtual_address(routes, OWN_HOST))
+            }
+            DnsResolution::Forward => None,
+            DnsResolution::Denied => {
                 self.mesh.stats.record_denied(&lookup_edge(routes, query), 1, "");
                 Some(DnsAnswer::NoSuchName)
             }
@@ -261,7 +263,7 @@ mod tests {
     use bulkhead_proto::egress::EgressDestination;
     use bulkhead_proto::wire::ServiceSpec;
 
-    fn resolve_with(rule: &str, name: &str, record_type: RecordType) -> Resolution {
+    fn resolve_with(rule: &str, name: &str, record_type: RecordType) -> DnsResolution {
         let task = TaskId::from_bytes([1; 16]);
         let spec = ServiceSpec {
             egress: vec![rule.parse::<EgressDestination>().expect("a valid rule").into()],
@@ -277,28 +279,32 @@ mod tests {
     #[test]
     fn dns_query_is_forwarded_only_if_an_egress_rule_allows_the_name() {
         for (rule, name, expected) in [
-            ("db.example.com:27017", "DB.example.com.", Resolution::Forward),
+            ("db.example.com:27017", "DB.example.com.", DnsResolution::Forward),
             (
                 "db.example.com:27017",
                 "_mongodb._tcp.db.example.com.",
-                Resolution::Forward,
+                DnsResolution::Forward,
             ),
             (
                 "db.example.com:27017",
                 "_a._b._c.db.example.com.",
-                Resolution::Denied,
+                DnsResolution::Denied,
             ),
-            ("db.example.com:27017", "data.db.example.com.", Resolution::Denied),
+            (
+                "db.example.com:27017",
+                "data.db.example.com.",
+                DnsResolution::Denied,
+            ),
             (
                 "db.example.com:27017",
                 "_mongodb._tcp.example.org.",
-                Resolution::Denied,
+                DnsResolution::Denied,
             ),
-            ("*.example.com:443", "a.b.example.com.", Resolution::Forward),
-            ("*.example.com:443", "data\\.example.com.", Resolution::Denied),
-            ("192.0.2.0/24:443", "example.com.", Resolution::Denied),
-            ("any", "example.com.", Resolution::Forward),
-            ("any", "localhost.", Resolution::Denied),
+            ("*.example.com:443", "a.b.example.com.", DnsResolution::Forward),
+            ("*.example.com:443", "data\\.example.com.", DnsResolution::Denied),
+            ("192.0.2.0/24:443", "example.com.", DnsResolution::Denied),
+            ("any", "example.com.", DnsResolution::Forward),
+            ("any", "localhost.", DnsResolution::Denied),
         ] {
             assert_eq!(
                 resolve_with(rule, name, RecordType::TXT),
@@ -310,15 +316,19 @@ mod tests {
 
     #[test]
     fn reverse_dns_lookup_is_forwarded_only_for_an_allowed_external_address() {
-        let unknown = || Resolution::Local(DnsAnswer::NoSuchName);
+        let unknown = || DnsResolution::Local(DnsAnswer::NoSuchName);
         for (rule, name, expected) in [
-            ("192.0.2.0/24:443", "7.2.0.192.in-addr.arpa.", Resolution::Forward),
+            (
+                "192.0.2.0/24:443",
+                "7.2.0.192.in-addr.arpa.",
+                DnsResolution::Forward,
+            ),
             ("192.0.2.0/24:443", "7.3.0.192.in-addr.arpa.", unknown()),
             ("any", "1.0.0.127.in-addr.arpa.", unknown()),
             (
                 "any",
                 "9.0.72.10.in-addr.arpa.",
-                Resolution::VirtualAddress([10, 72, 0, 9].into()),
+                DnsResolution::VirtualAddress([10, 72, 0, 9].into()),
             ),
         ] {
             assert_eq!(
@@ -332,6 +342,6 @@ mod tests {
     #[test]
     fn dns_zone_transfer_is_not_forwarded() {
         let resolution = resolve_with("any", "example.com.", RecordType::AXFR);
-        assert_eq!(resolution, Resolution::Local(DnsAnswer::Unsupported));
+        assert_eq!(resolution, DnsResolution::Local(DnsAnswer::Unsupported));
     }
 }

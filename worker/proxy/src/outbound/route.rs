@@ -2,7 +2,7 @@
 
 use crate::address;
 use crate::balancer::{Backend, LoadBalancer};
-use crate::handshake::PendingClient;
+use crate::handshake::WaitingClientConnection;
 use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
 use crate::inbound::connect::{self, ClientKind};
 use crate::mesh::ServiceMesh;
@@ -29,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An established connection to a replica.
-enum ReplicaConnection<S> {
+enum BackendConnection<S> {
     /// The replica runs on this node.
     Local(InboundConnection<S>),
     /// The replica runs on another node.
@@ -41,7 +41,7 @@ impl ServiceMesh {
     /// denies it. If no replica accepts, refuses the client's connection and returns the last error.
     pub(crate) async fn proxy_tcp(
         &self,
-        client: PendingClient,
+        client: WaitingClientConnection,
         from: ConnectionOrigin,
         balancer: &Mutex<LoadBalancer>,
         permit: &Arc<ConnectionPermit>,
@@ -57,8 +57,8 @@ impl ServiceMesh {
             return Ok(());
         };
         match connection {
-            ReplicaConnection::Local(inbound) => inbound.proxy(client, permit).await,
-            ReplicaConnection::Remote(mut server) => {
+            BackendConnection::Local(inbound) => inbound.proxy(client, permit).await,
+            BackendConnection::Remote(mut server) => {
                 permit.change_cost(|cost| cost.descriptors -= 1); // the tunnel has its own permit
                 connect::relay(&mut client, &mut server, permit, self.revoked(from)).await
             }
@@ -75,8 +75,8 @@ impl ServiceMesh {
     ) -> Result<(), io::ErrorKind> {
         let (_lease, connection) = self.pick_replica(from, balancer).await?;
         let relayed = match connection {
-            ReplicaConnection::Local(inbound) => inbound.relay(&mut client).await,
-            ReplicaConnection::Remote(stream) => {
+            BackendConnection::Local(inbound) => inbound.relay(&mut client).await,
+            BackendConnection::Remote(stream) => {
                 udp::relay(&mut client, &mut frame_datagrams(stream), self.revoked(from)).await
             }
         };
@@ -111,14 +111,14 @@ impl ServiceMesh {
         &self,
         from: ConnectionOrigin,
         backend: Backend,
-    ) -> io::Result<ReplicaConnection<S>> {
+    ) -> io::Result<BackendConnection<S>> {
         let port = match from {
             ConnectionOrigin::Task { to, .. } => to.port(),
             ConnectionOrigin::External(_) => backend.port,
         };
         if let Some(at) = backend.node_address {
             let stream = self.open_tunnel_stream(from, backend.task, at, HostPort::new(port, S::UDP));
-            return stream.await.map(ReplicaConnection::Remote);
+            return stream.await.map(BackendConnection::Remote);
         }
         let table = self.table();
         let (service, client) = match from {
@@ -129,7 +129,7 @@ impl ServiceMesh {
             ),
         };
         let inbound = self.open_inbound(service, client, backend.task, port).await;
-        inbound.map(ReplicaConnection::Local)
+        inbound.map(BackendConnection::Local)
     }
 
     /// Finds a replica that accepts the connection. The connection counts toward the replica's load until the
@@ -138,7 +138,7 @@ impl ServiceMesh {
         &self,
         from: ConnectionOrigin,
         balancer: &'a Mutex<LoadBalancer>,
-    ) -> Result<(BackendConnectionGuard<'a>, ReplicaConnection<S>), io::ErrorKind> {
+    ) -> Result<(BackendConnectionGuard<'a>, BackendConnection<S>), io::ErrorKind> {
         let replicas = lock(balancer).len();
         let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
         let restart_deadline = Instant::now() + LAUNCHER_RESTART_TIMEOUT;

@@ -144,9 +144,9 @@ fn slots_where(service: &ServiceRoutes, is_match: impl Fn(&SlotNames) -> bool) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routing_table::TargetReplicas;
+    use crate::routing_table::DestinationReplicas;
     use bulkhead_proto::egress::EgressDestination;
-    use bulkhead_proto::slot::SlotKey;
+    use bulkhead_proto::slot::ReplicaSlotKey;
     use bulkhead_proto::wire::{
         ProxyConfig, ProxyTask, ServiceAliases, ServiceEndpoints, ServiceSpec, TaskEndpoint, UpstreamServices,
     };
@@ -158,11 +158,11 @@ mod tests {
     const DB: TestTask = (11, 0);
 
     fn id((key, attempt): TestTask) -> TaskId {
-        SlotKey(key).task_id([attempt; 12])
+        ReplicaSlotKey(key).task_id([attempt; 12])
     }
 
     fn slot_address(key: u32) -> Ipv4Addr {
-        address::of_slot(SlotKey(key))
+        address::of_slot(ReplicaSlotKey(key))
     }
 
     /// Returns a service that `shop_web` and `shop_db` reach. Its slots have consecutive keys from `first_key`.
@@ -307,7 +307,7 @@ mod tests {
             let backend = task.map(|task| table.backend(id(task), ([192, 0, 2, 1], 7_444).into()));
             assert_eq!(
                 target(key).map(|target| target.replicas),
-                Some(TargetReplicas::Slot(backend)),
+                Some(DestinationReplicas::Slot(backend)),
                 "{key}"
             );
         }

@@ -6,7 +6,7 @@
 
 use super::set_keepalive;
 use crate::identity::{SourceTask, WorkloadIdentityStore};
-use crate::peer_trust::{MeshCertificate, PeerTrust};
+use crate::peer_trust::{MeshCertificate, TrustedMeshPeers};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bulkhead_identity::x509::workload::{self, SpiffeCredentials, SpiffeIdPath, WorkloadIdentity};
@@ -42,7 +42,7 @@ pub(super) struct TunnelPeer {
     certificate: Mutex<MeshCertificate>,
     /// The tunnel's secret, in Base64.
     secret: String,
-    trust: watch::Receiver<PeerTrust>,
+    trust: watch::Receiver<TrustedMeshPeers>,
 }
 
 impl TunnelPeer {
@@ -72,7 +72,7 @@ impl TunnelPeer {
 
     /// Waits until the peer's certificate expires, its issuer is retired, or its task or worker is revoked.
     pub(super) async fn revoked(&self) {
-        let valid_until = |trust: &PeerTrust| trust.valid_until(&lock(&self.certificate));
+        let valid_until = |trust: &TrustedMeshPeers| trust.valid_until(&lock(&self.certificate));
         wait_until(self.trust.clone(), valid_until).await;
         tracing::info!(target: "audit", peer = %self.identity(), "closed a tunnel: the peer's certificate is no longer valid");
     }
@@ -85,7 +85,10 @@ impl TunnelPeer {
 }
 
 /// Waits until the time that `deadline` returns, which may change with `trust`. `None` means immediately.
-async fn wait_until(mut trust: watch::Receiver<PeerTrust>, deadline: impl Fn(&PeerTrust) -> Option<Instant>) {
+async fn wait_until(
+    mut trust: watch::Receiver<TrustedMeshPeers>,
+    deadline: impl Fn(&TrustedMeshPeers) -> Option<Instant>,
+) {
     loop {
         let at = deadline(&trust.borrow_and_update());
         let Some(at) = at.filter(|at| Instant::now() < *at) else {
@@ -139,7 +142,7 @@ impl OutboundTunnel {
     pub(super) async fn keep_renewing(&self) -> Infallible {
         let mut own = self.own.clone();
         loop {
-            let due = |trust: &PeerTrust| {
+            let due = |trust: &TrustedMeshPeers| {
                 let peer = trust.valid_until(&lock(&self.peer.certificate))?;
                 peer.min(trust.valid_until(&own)?).checked_sub(RENEW_AHEAD)
             };

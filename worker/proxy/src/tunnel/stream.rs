@@ -1,6 +1,6 @@
 //! A TCP connection or UDP flow inside a tunnel.
 
-use crate::inbound::connect::StreamEndpoint;
+use crate::inbound::connect::ProxiedStreamEndpoint;
 use crate::queued_chunk;
 use crate::udp::DatagramEndpoint;
 use bulkhead_platform::net::limiter::ConnectionPermit;
@@ -108,7 +108,7 @@ impl AsyncWrite for TunnelStream {
 }
 
 /// Forwards chunks without copying them.
-impl StreamEndpoint for TunnelStream {
+impl ProxiedStreamEndpoint for TunnelStream {
     fn reset(&mut self) {
         self.send.send_reset(h2::Reason::CONNECT_ERROR);
     }

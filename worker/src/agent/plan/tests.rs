@@ -45,7 +45,7 @@ impl AgentState {
         self
     }
 
-    fn plan(&self) -> AgentPlan {
+    fn plan(&self) -> AgentActionPlan {
         plan(self)
     }
 }
@@ -113,7 +113,7 @@ fn task_image_is_fetched_and_unpacked_and_then_the_task_is_started() {
 fn no_task_starts_while_the_host_shuts_down() {
     let mut agent_state = AgentState::with(&[(1, Wanted::Running)]).ready();
     agent_state.host_shutting_down = true;
-    assert_eq!(agent_state.plan(), AgentPlan::default());
+    assert_eq!(agent_state.plan(), AgentActionPlan::default());
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn assigned_task_that_is_already_running_is_adopted() {
     assert_eq!(plan.events, [(id(1), TaskLifecycleEvent::Running { pid: 4 })]);
     assert_eq!(
         agent_state.with_observed(1, State::Running).plan(),
-        AgentPlan::default(),
+        AgentActionPlan::default(),
         "nothing is left to report"
     );
 }
@@ -154,7 +154,7 @@ fn worker_kills_a_task_whose_fencing_token_is_outdated() {
 #[test]
 fn worker_kills_no_task_until_it_has_received_its_first_assignments() {
     let agent_state = AgentState::default().launched(1, 1, TaskState::Running);
-    assert_eq!(agent_state.plan(), AgentPlan::default());
+    assert_eq!(agent_state.plan(), AgentActionPlan::default());
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn worker_never_starts_the_same_task_twice() {
     agent_state.in_flight.insert(AgentAction::Start(id(1)));
     assert_eq!(
         agent_state.plan(),
-        AgentPlan::default(),
+        AgentActionPlan::default(),
         "the start is still in flight"
     );
 }
@@ -223,9 +223,9 @@ fn task_starts_only_after_its_restart_delay_ends_and_its_secrets_arrive() {
         .expect("assignments");
     assert_eq!(
         agent_state.plan(),
-        AgentPlan {
+        AgentActionPlan {
             wake_at_ms: Some(101),
-            ..AgentPlan::default()
+            ..AgentActionPlan::default()
         }
     );
 
@@ -315,7 +315,7 @@ proptest! {
                 }
             }
         }
-        prop_assert_eq!(agent_state.plan(), AgentPlan::default());
+        prop_assert_eq!(agent_state.plan(), AgentActionPlan::default());
         for status in &agent_state.launched {
             let assignment = find_assignment(&agent_state.assignments, status).expect("no orphan is left");
             let running = matches!(status.state, TaskState::Running);
@@ -371,7 +371,7 @@ fn exited_task_is_restarted_after_its_delay_only_while_no_manager_is_reachable()
     let mut agent_state = agent_state
         .with_observed(1, State::Failed)
         .launched(1, 1, exited());
-    assert_eq!(agent_state.plan(), AgentPlan::default());
+    assert_eq!(agent_state.plan(), AgentActionPlan::default());
 
     agent_state.managers_unreachable = true;
     let waiting = agent_state.plan();

@@ -4,9 +4,9 @@
 use crate::agent::AssignedImageLayer;
 use crate::agent::plan::{AgentAction, AgentState};
 use crate::agent::task_state::State;
-use crate::images::eviction::{self, DiskPressure, ImageContent, UnusedImageContent};
+use crate::images::eviction::{self, DiskPressure, StoredBlobOrLayer, UnusedBlobOrLayer};
 use crate::images::{BlobStore, ImageIndex};
-use bulkhead_launcher_protocol::message::LayerRecord;
+use bulkhead_launcher_protocol::message::UnpackedLayerMetadata;
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::DesiredState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ const UNPACKED_SIZE_FACTOR: u64 = 2;
 
 /// The garbage collector for the images on this node.
 #[derive(Debug)]
-pub(super) struct ImageCollector {
+pub(super) struct ImageGarbageCollector {
     unused_blobs: ImageIndex,
     unused_layers: ImageIndex,
     layer_sizes: BTreeMap<Digest, u64>,
@@ -27,9 +27,9 @@ pub(super) struct ImageCollector {
     pub(super) ran_out_of_space: bool,
 }
 
-impl ImageCollector {
+impl ImageGarbageCollector {
     pub(super) fn open(database: &sled::Db, now_ms: i64) -> Self {
-        ImageCollector {
+        ImageGarbageCollector {
             unused_blobs: ImageIndex::open(database, "unused-blobs", now_ms),
             unused_layers: ImageIndex::open(database, "unused-layers", now_ms),
             layer_sizes: BTreeMap::new(),
@@ -39,7 +39,11 @@ impl ImageCollector {
 
     /// Records the launcher's unpacked layers, and returns those that tasks can use. A layer that is being
     /// removed is left out.
-    pub(super) fn update_layers(&mut self, layers: &[LayerRecord], world: &AgentState) -> BTreeSet<Digest> {
+    pub(super) fn update_layers(
+        &mut self,
+        layers: &[UnpackedLayerMetadata],
+        world: &AgentState,
+    ) -> BTreeSet<Digest> {
         let sizes = layers
             .iter()
             .filter_map(|layer| Some((layer.diff_id.as_str().parse().ok()?, layer.bytes)));
@@ -72,8 +76,8 @@ impl ImageCollector {
         let expired_layers = self
             .unused_layers
             .expired(&world.layers, &needed_diffs, world.now_ms);
-        let mut garbage: BTreeSet<_> = expired_blobs.into_iter().map(ImageContent::Blob).collect();
-        garbage.extend(expired_layers.into_iter().map(ImageContent::Layer));
+        let mut garbage: BTreeSet<_> = expired_blobs.into_iter().map(StoredBlobOrLayer::Blob).collect();
+        garbage.extend(expired_layers.into_iter().map(StoredBlobOrLayer::Layer));
         // The free space is not known until the running removals have finished.
         if !world.in_flight.iter().any(is_layer_removal) {
             garbage.extend(self.choose_evictions(world, blobs, actions)?);
@@ -81,8 +85,8 @@ impl ImageCollector {
         for content in garbage {
             tracing::info!(?content, "deleting an image blob or layer that no task uses");
             match content {
-                ImageContent::Blob(blob) => blobs.remove(blob)?,
-                ImageContent::Layer(diff) => actions.push(AgentAction::RemoveLayer(diff)),
+                StoredBlobOrLayer::Blob(blob) => blobs.remove(blob)?,
+                StoredBlobOrLayer::Layer(diff) => actions.push(AgentAction::RemoveLayer(diff)),
             }
         }
         if actions.iter().chain(&world.in_flight).any(is_layer_removal) {
@@ -98,7 +102,7 @@ impl ImageCollector {
         world: &AgentState,
         blobs: &BlobStore,
         actions: &[AgentAction],
-    ) -> io::Result<Vec<ImageContent>> {
+    ) -> io::Result<Vec<StoredBlobOrLayer>> {
         let pressure = DiskPressure {
             disk: blobs.disk_space()?,
             incoming_bytes: actions
@@ -110,17 +114,17 @@ impl ImageCollector {
         };
         let unused_blobs = blobs.list()?.into_iter().filter_map(|(blob, bytes)| {
             let since_ms = self.unused_blobs.unused_since(blob)?;
-            Some(UnusedImageContent {
+            Some(UnusedBlobOrLayer {
                 since_ms,
-                content: ImageContent::Blob(blob),
+                content: StoredBlobOrLayer::Blob(blob),
                 bytes,
             })
         });
         let unused_layers = self.layer_sizes.iter().filter_map(|(&diff, &bytes)| {
             let since_ms = self.unused_layers.unused_since(diff)?;
-            Some(UnusedImageContent {
+            Some(UnusedBlobOrLayer {
                 since_ms,
-                content: ImageContent::Layer(diff),
+                content: StoredBlobOrLayer::Layer(diff),
                 bytes,
             })
         });
@@ -189,7 +193,7 @@ mod tests {
             let directory = tempfile::tempdir().expect("directory");
             let blobs = BlobStore::open(directory.path(), 100).expect("store");
             let database = sled::Config::new().temporary(true).open().expect("database");
-            let mut collector = ImageCollector::open(&database, 0);
+            let mut collector = ImageGarbageCollector::open(&database, 0);
             collector.layer_sizes.insert(diff, 10);
             collector.ran_out_of_space = true;
             let mut world = AgentState::default();

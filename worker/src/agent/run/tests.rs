@@ -2,8 +2,8 @@ use super::*;
 use crate::agent::assignments::tests::{complete, wire_image, wire_task};
 use bulkhead_launcher_client::testing::{FakeLauncher, connected};
 use bulkhead_launcher_protocol::message::{
-    DiffId, ExitCause, ExitRecord, LauncherError, LauncherErrorCode, LauncherReply, LayerRecord, Request,
-    SandboxProfile, TaskStatus,
+    DiffId, ExitCause, ExitRecord, LauncherError, LauncherErrorCode, LauncherReply, Request, SandboxProfile,
+    TaskStatus, UnpackedLayerMetadata,
 };
 use bulkhead_proto::Digest;
 use bulkhead_proto::port::HostPort;
@@ -26,7 +26,7 @@ impl BlobFetcher for FakeFetcher {
 
 /// Serves requests as an in-memory launcher. A stopped task exits immediately.
 async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
-    let mut layers: BTreeMap<DiffId, LayerRecord> = BTreeMap::new();
+    let mut layers: BTreeMap<DiffId, UnpackedLayerMetadata> = BTreeMap::new();
     let mut tasks: BTreeMap<LaunchId, TaskStatus> = BTreeMap::new();
     loop {
         let (envelope, _descriptors) = launcher.next().await;
@@ -45,7 +45,7 @@ async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
             )),
             Request::UnpackLayer(layer) => {
                 let diff_id = layer.diff_id;
-                let record = LayerRecord {
+                let record = UnpackedLayerMetadata {
                     diff_id: diff_id.clone(),
                     tree_digest: String::new(),
                     entries: 1,
@@ -121,7 +121,7 @@ fn update(sequence: u64, desired: wire::DesiredState) -> wire::Assignments {
 /// Waits for a report of the given state, acknowledging all earlier reports.
 async fn wait_for_report(
     outputs: &mut mpsc::Receiver<AgentOutput>,
-    inputs: &mpsc::Sender<AgentInput>,
+    inputs: &mpsc::Sender<AgentMessage>,
     wanted: wire::TaskState,
 ) -> wire::TaskStatus {
     loop {
@@ -131,7 +131,7 @@ async fn wait_for_report(
             Err(error) => panic!("expected a report, got {error}"),
         };
         inputs
-            .send(AgentInput::Acknowledged(batch.sequence))
+            .send(AgentMessage::Acknowledged(batch.sequence))
             .await
             .expect("the agent runs");
         let status = batch.reports[0].status.clone().expect("status");
@@ -147,7 +147,7 @@ fn no_ports() -> watch::Receiver<PortErrors> {
 
 async fn run_scenario(
     hostile: bool,
-    script: impl AsyncFnOnce(mpsc::Sender<AgentInput>, mpsc::Receiver<AgentOutput>),
+    script: impl AsyncFnOnce(mpsc::Sender<AgentMessage>, mpsc::Receiver<AgentOutput>),
 ) {
     run_scenario_with(no_ports(), hostile, script).await;
 }
@@ -155,7 +155,7 @@ async fn run_scenario(
 async fn run_scenario_with(
     port_errors: watch::Receiver<PortErrors>,
     hostile: bool,
-    script: impl AsyncFnOnce(mpsc::Sender<AgentInput>, mpsc::Receiver<AgentOutput>),
+    script: impl AsyncFnOnce(mpsc::Sender<AgentMessage>, mpsc::Receiver<AgentOutput>),
 ) {
     let directory = tempfile::tempdir().expect("directory");
     let (runtime, launcher, events, _driver) = connected();
@@ -165,7 +165,7 @@ async fn run_scenario_with(
         runtime,
         blobs,
         records,
-        WorkerTrust::open(directory.path(), None),
+        WorkerTrustStore::open(directory.path(), None),
         FakeFetcher,
         port_errors,
         || 100,
@@ -183,8 +183,8 @@ async fn run_scenario_with(
 async fn assigned_task_runs_and_shuts_down() {
     run_scenario(false, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
-        send(AgentInput::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
-        send(AgentInput::Assignments(Box::new(update(
+        send(AgentMessage::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
+        send(AgentMessage::Assignments(Box::new(update(
             1,
             wire::DesiredState::Running,
         ))))
@@ -192,7 +192,7 @@ async fn assigned_task_runs_and_shuts_down() {
         let running = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
         assert_eq!(running.pid, 7);
         assert_eq!(running.profile, serde_json::to_vec(&profile()).expect("JSON"));
-        send(AgentInput::Assignments(Box::new(update(
+        send(AgentMessage::Assignments(Box::new(update(
             2,
             wire::DesiredState::Shutdown,
         ))))
@@ -207,13 +207,13 @@ async fn assigned_task_runs_and_shuts_down() {
 async fn worker_resends_task_statuses_after_the_cluster_is_recovered_or_restored() {
     run_scenario(false, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
-        send(AgentInput::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
+        send(AgentMessage::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
         let running = update(1, wire::DesiredState::Running);
-        send(AgentInput::Assignments(Box::new(running.clone()))).await;
+        send(AgentMessage::Assignments(Box::new(running.clone()))).await;
         wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
         // The report was acknowledged, but the next epoch may start from an older state.
-        send(AgentInput::Welcome(EpochAndCommitIndex { epoch: 2, index: 1 })).await;
-        send(AgentInput::Assignments(Box::new(running))).await;
+        send(AgentMessage::Welcome(EpochAndCommitIndex { epoch: 2, index: 1 })).await;
+        send(AgentMessage::Assignments(Box::new(running))).await;
         wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
     })
     .await;
@@ -223,7 +223,7 @@ async fn worker_resends_task_statuses_after_the_cluster_is_recovered_or_restored
 async fn task_with_malicious_image_layer_is_rejected_with_a_reason() {
     run_scenario(true, async |inputs, mut outputs| {
         inputs
-            .send(AgentInput::Assignments(Box::new(update(
+            .send(AgentMessage::Assignments(Box::new(update(
                 1,
                 wire::DesiredState::Running,
             ))))
@@ -240,7 +240,7 @@ async fn worker_closes_its_session_with_a_manager_whose_state_is_outdated() {
     run_scenario(false, async |inputs, mut outputs| {
         for index in [9, 8] {
             inputs
-                .send(AgentInput::Welcome(EpochAndCommitIndex { epoch: 1, index }))
+                .send(AgentMessage::Welcome(EpochAndCommitIndex { epoch: 1, index }))
                 .await
                 .expect("the agent runs");
         }
@@ -264,7 +264,7 @@ async fn port_bind_error_is_reported_in_task_status() {
             ..Default::default()
         }];
         inputs
-            .send(AgentInput::Assignments(Box::new(update)))
+            .send(AgentMessage::Assignments(Box::new(update)))
             .await
             .expect("the agent runs");
         let mut status = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
@@ -300,7 +300,7 @@ async fn stored_task_statuses_are_reported_after_the_worker_restarts() {
         runtime,
         blobs,
         records,
-        WorkerTrust::open(directory.path(), None),
+        WorkerTrustStore::open(directory.path(), None),
         FakeFetcher,
         no_ports(),
         || 100,
@@ -328,7 +328,7 @@ async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
         runtime.clone(),
         blobs.clone(),
         records,
-        WorkerTrust::open(directory.path(), None),
+        WorkerTrustStore::open(directory.path(), None),
         FakeFetcher,
         no_ports(),
         now,
@@ -338,7 +338,7 @@ async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
     let (to_session, mut outputs) = mpsc::channel(16);
     let script = async {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
-        send(AgentInput::Assignments(Box::new(update(
+        send(AgentMessage::Assignments(Box::new(update(
             1,
             wire::DesiredState::Running,
         ))))
@@ -350,7 +350,7 @@ async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
             remove: vec![vec![1; 16]],
             ..Default::default()
         };
-        send(AgentInput::Assignments(Box::new(gone))).await;
+        send(AgentMessage::Assignments(Box::new(gone))).await;
         let here = async || {
             (
                 blobs.list().expect("list").len(),
@@ -361,7 +361,7 @@ async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
         let grace = i64::try_from(bulkhead_proto::limits::BLOB_GRACE.as_millis()).expect("small");
         while here().await != (0, 0) {
             clock.fetch_add(grace, std::sync::atomic::Ordering::Relaxed);
-            send(AgentInput::Acknowledged(0)).await; // wakes the agent
+            send(AgentMessage::Acknowledged(0)).await; // wakes the agent
         }
     };
     tokio::select! {

@@ -24,13 +24,13 @@ type AcceptedFiles = BTreeMap<String, Bytes>;
 /// The contents of the host's trust file, which no manager can change.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct HostPin {
+pub(super) struct HostTrustPin {
     /// The text of a TUF root.
     root: Option<String>,
     pub(super) minimum_level: Option<TrustLevel>,
 }
 
-impl HostPin {
+impl HostTrustPin {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         serde_json::from_str(text).map_err(|error| {
             format!("the host's trust file is invalid ({error}); replace it with the output of `bulkhead trust pin`")
@@ -40,7 +40,7 @@ impl HostPin {
 
 /// The worker's files with its accepted metadata and its admitted content.
 #[derive(Debug)]
-pub(super) struct TrustRecord {
+pub(super) struct PersistedTrustState {
     directory: PathBuf,
     host_root_digest: Vec<u8>,
     /// The metadata and the cluster epoch that are on disk.
@@ -48,9 +48,9 @@ pub(super) struct TrustRecord {
     admitted: Vec<String>,
 }
 
-impl TrustRecord {
+impl PersistedTrustState {
     /// Reads the record. Also returns the accepted files, which are empty if no root is pinned, and their cluster epoch.
-    pub(super) fn open(directory: &Path, host: &HostPin) -> Result<(Self, AcceptedFiles, u64), String> {
+    pub(super) fn open(directory: &Path, host: &HostTrustPin) -> Result<(Self, AcceptedFiles, u64), String> {
         let path = directory.join(METADATA_FILE);
         let unreadable = |why: String| {
             let path = path.display();

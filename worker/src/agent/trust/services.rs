@@ -7,7 +7,7 @@
 mod tests;
 
 use super::bindings::IdBindings;
-use super::{TrustDenial, WorkerTrust};
+use super::{TrustDenial, WorkerTrustStore};
 use crate::agent::{NodeAssignments, TaskAssignment};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::mount::{SLOT_PLACEHOLDER, may_use};
@@ -16,7 +16,7 @@ use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, wire};
 use bulkhead_trust::{ContentDigests, DefinitionError, ServiceDefinition, SignedContent, TrustLevel};
 use std::collections::BTreeSet;
 
-impl WorkerTrust {
+impl WorkerTrustStore {
     /// Checks that a task that is waiting to start equals a signed definition.
     pub(crate) fn check_definition(
         &self,

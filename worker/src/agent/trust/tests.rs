@@ -90,19 +90,19 @@ fn signed(key: u8, manifest: &[u8]) -> TestRepository {
     repository
 }
 
-fn allows(trust: &WorkerTrust, manifest: &[u8]) -> bool {
+fn allows(trust: &WorkerTrustStore, manifest: &[u8]) -> bool {
     trust.check(&image(manifest), NOW).is_ok()
 }
 
 #[test]
 fn worker_pins_the_first_tuf_root_and_rejects_a_different_one_after_a_restart() {
     let directory = tempdir().expect("a directory");
-    let trust = WorkerTrust::open(directory.path(), None);
+    let trust = WorkerTrustStore::open(directory.path(), None);
     assert_eq!(trust.level(), None);
     trust.update(signed(0, b"web").wire(), 1);
     assert!(allows(&trust, b"web"));
 
-    let restarted = WorkerTrust::open(directory.path(), None);
+    let restarted = WorkerTrustStore::open(directory.path(), None);
     assert_eq!(
         (restarted.level(), restarted.root_version()),
         (Some(TrustLevel::Pinned), 1)
@@ -122,9 +122,9 @@ fn revocation_cannot_be_rolled_back_by_a_restart_or_a_claimed_restore() {
     repository.set_policy(TrustLevel::Images, &[]);
     let older = repository.clone();
     repository.set_policy(TrustLevel::Images, &[b"web"]);
-    WorkerTrust::open(directory.path(), None).update(repository.wire(), 1);
+    WorkerTrustStore::open(directory.path(), None).update(repository.wire(), 1);
     for epoch in [1, 2] {
-        let trust = WorkerTrust::open(directory.path(), None);
+        let trust = WorkerTrustStore::open(directory.path(), None);
         trust.update(older.wire(), epoch);
         let result = trust.check(&image(b"web"), NOW);
         assert!(
@@ -141,7 +141,7 @@ fn revocation_cannot_be_rolled_back_by_a_restart_or_a_claimed_restore() {
 fn worker_accepts_a_new_tuf_root_after_a_restore_only_at_the_default_trust_level() {
     for (level, is_pinned_again) in [(TrustLevel::Pinned, true), (TrustLevel::Images, false)] {
         let directory = tempdir().expect("a directory");
-        let trust = WorkerTrust::open(directory.path(), None);
+        let trust = WorkerTrustStore::open(directory.path(), None);
         let mut repository = TestRepository::new(0);
         repository.set_policy(level, &[]);
         trust.update(repository.wire(), 1);
@@ -154,7 +154,7 @@ fn worker_accepts_a_new_tuf_root_after_a_restore_only_at_the_default_trust_level
 #[test]
 fn worker_accepts_an_older_snapshot_after_a_restore() {
     let directory = tempdir().expect("a directory");
-    let trust = WorkerTrust::open(directory.path(), None);
+    let trust = WorkerTrustStore::open(directory.path(), None);
     let mut backup = signed(0, b"web");
     backup.set_policy(TrustLevel::Images, &[]);
     let mut newer = backup.clone();
@@ -170,11 +170,11 @@ fn worker_restarts_an_already_verified_task_despite_expired_trust_metadata() {
     let directory = tempdir().expect("a directory");
     let mut repository = signed(0, b"web");
     repository.sign(b"new");
-    let trust = WorkerTrust::open(directory.path(), None);
+    let trust = WorkerTrustStore::open(directory.path(), None);
     trust.update(repository.wire(), 1);
     assert!(allows(&trust, b"web"));
 
-    let (restarted, much_later) = (WorkerTrust::open(directory.path(), None), NOW + 400 * DAY);
+    let (restarted, much_later) = (WorkerTrustStore::open(directory.path(), None), NOW + 400 * DAY);
     assert_eq!(restarted.check(&image(b"web"), much_later), Ok(()));
     let result = restarted.check(&image(b"new"), much_later);
     assert!(
@@ -187,7 +187,7 @@ fn worker_restarts_an_already_verified_task_despite_expired_trust_metadata() {
 fn worker_enforces_the_tuf_root_and_minimum_level_pinned_by_its_host() {
     let directory = tempdir().expect("a directory");
     let mut repository = signed(0, b"web");
-    let trust = WorkerTrust::open(directory.path(), Some(&repository.host_file("images")));
+    let trust = WorkerTrustStore::open(directory.path(), Some(&repository.host_file("images")));
     let check = || trust.check(&image(b"web"), NOW);
     assert_eq!(check(), Err(TrustDenial::NoMetadata));
     trust.update(signed(9, b"web").wire(), 1);
@@ -202,9 +202,9 @@ fn worker_enforces_the_tuf_root_and_minimum_level_pinned_by_its_host() {
 #[test]
 fn worker_starts_no_task_if_its_stored_trust_state_is_corrupt() {
     let (directory, repository) = (tempdir().expect("a directory"), signed(0, b"web"));
-    let invalid_host_file = WorkerTrust::open(directory.path(), Some("level = none"));
+    let invalid_host_file = WorkerTrustStore::open(directory.path(), Some("level = none"));
     std::fs::write(directory.path().join("trust"), b"").expect("written");
-    for trust in [invalid_host_file, WorkerTrust::open(directory.path(), None)] {
+    for trust in [invalid_host_file, WorkerTrustStore::open(directory.path(), None)] {
         trust.update(repository.wire(), 1);
         assert!(trust.level().is_some());
         assert!(matches!(

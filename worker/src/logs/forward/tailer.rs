@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// A reader that follows the logs of all tasks on this node, for forwarding to the log sink.
 #[derive(Debug, Default)]
 pub(super) struct LogTailer {
-    all: BTreeMap<TaskId, TailedLog>,
+    all: BTreeMap<TaskId, TailedTaskLog>,
     /// The start time of each task's latest run, which reveals that a task was restarted.
     runs: BTreeMap<TaskId, u64>,
     /// The task that was read last, for round-robin.
@@ -31,7 +31,7 @@ pub(super) struct LogTailer {
 }
 
 #[derive(Debug)]
-struct TailedLog {
+struct TailedTaskLog {
     source: Arc<LogSource>,
     reader: LogReader,
     /// Lines before this time have already been forwarded.
@@ -53,7 +53,7 @@ impl LogTailer {
             .iter()
             .filter(|source| !checkpoints.is_complete(source.task))
         {
-            let log = self.all.entry(source.task).or_insert_with(|| TailedLog {
+            let log = self.all.entry(source.task).or_insert_with(|| TailedTaskLog {
                 source: Arc::new(source.clone()),
                 reader: LogReader::default(),
                 since_ms: checkpoints.position(source.task),
@@ -136,7 +136,7 @@ impl LogTailer {
     }
 }
 
-impl TailedLog {
+impl TailedTaskLog {
     /// Reads one chunk of a task's log. Returns the lines in the chunk, and whether more are available.
     async fn read(&mut self, runtime: &LauncherClient) -> Result<(Vec<LogLine>, bool), LogError> {
         self.reader.ensure_open(runtime, self.source.task).await?;

@@ -17,7 +17,7 @@ use super::{inspect_header, parts};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control};
 use crate::commands::copy;
-use crate::commands::volume::{self, PauseArgs};
+use crate::commands::volume::{self, PauseTasksArgs};
 use crate::error::{CliError, Code, from_status};
 use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::new_file::{binary_stdout, create_private, discard, unwritable};
@@ -42,7 +42,7 @@ pub(crate) struct CreateBackupArgs {
     #[arg(long, conflicts_with = "volumes")]
     all_volumes: bool,
     #[command(flatten)]
-    pause: PauseArgs,
+    pause: PauseTasksArgs,
 }
 
 pub(super) async fn run(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {

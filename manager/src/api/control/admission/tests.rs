@@ -48,13 +48,13 @@ fn signed(image: Image, signer: &Ed25519Signer) -> Image {
 }
 
 /// A cluster with one service, `web`. The managers hold all keys, so that a test can edit any role.
-struct Fixture {
+struct AdmissionTestCluster {
     state: State,
     ring: KeyRing,
     now_ms: i64,
 }
 
-impl Fixture {
+impl AdmissionTestCluster {
     fn new() -> Self {
         let InitialCluster { state, ring, .. } = InitialCluster::new(START);
         Self {
@@ -65,7 +65,7 @@ impl Fixture {
     }
 
     fn edit(&mut self, edit: impl FnOnce(&mut RepositoryEditor<'_>, &RoleSigners) -> Result<(), TrustError>) {
-        let keys = ManagerKeys::open(&self.state, &self.ring).expect("the managers' key");
+        let keys = ManagerSigningKeys::open(&self.state, &self.ring).expect("the managers' key");
         let managers = RoleSigners::any_of([keys.newest().public_key().clone()]);
         let mut repository = trust::open(&self.state).expect("valid").expect("a repository");
         let step = keys.sign_edit(&self.state, &mut repository, self.now_ms, |editor| {
@@ -142,12 +142,18 @@ impl Fixture {
 /// Returns whether a worker would accept the image.
 fn is_listed(state: &State, image: &Image) -> bool {
     let mut repository = trust::open(state).expect("valid").expect("a repository");
-    check_image(&mut repository, &StoredMetadata(state), image, Freshness::Any).is_ok()
+    check_image(
+        &mut repository,
+        &StoredTufMetadata(state),
+        image,
+        MetadataFreshness::Any,
+    )
+    .is_ok()
 }
 
 #[test]
 fn image_is_pinned_at_first_use_and_a_moved_tag_is_reported_with_both_digests() {
-    let mut fixture = Fixture::new();
+    let mut fixture = AdmissionTestCluster::new();
     fixture.store(image(1, NAME));
     assert!(!is_listed(&fixture.state, &image(1, NAME)));
     let first = fixture.run(1).expect("pinned").remove(0);
@@ -165,7 +171,7 @@ fn image_is_pinned_at_first_use_and_a_moved_tag_is_reported_with_both_digests() 
 
 #[test]
 fn expired_trust_metadata_does_not_prevent_pinning_a_new_image() {
-    let mut fixture = Fixture::new();
+    let mut fixture = AdmissionTestCluster::new();
     fixture.store(image(1, NAME));
     fixture.now_ms += 3 * YEAR;
     assert_eq!(fixture.run(1).expect("pinned").len(), 1);
@@ -173,7 +179,7 @@ fn expired_trust_metadata_does_not_prevent_pinning_a_new_image() {
 
 #[test]
 fn stored_image_requires_a_signature_once_image_signing_is_enforced() {
-    let mut fixture = Fixture::new();
+    let mut fixture = AdmissionTestCluster::new();
     fixture.store(image(1, "web:1"));
     fixture.require_signatures(&[]);
     let status = fixture.run(1).expect_err("not signed");
@@ -188,7 +194,7 @@ fn stored_image_requires_a_signature_once_image_signing_is_enforced() {
 
 #[test]
 fn managers_sign_an_image_only_if_the_publisher_of_its_repository_has_signed_it() {
-    let mut fixture = Fixture::new();
+    let mut fixture = AdmissionTestCluster::new();
     fixture.require_signatures(&[]);
     fixture.store(signed(image(1, NAME), &Ed25519Signer::from_seed(&[8; 32])));
     assert_error(
@@ -214,7 +220,7 @@ fn managers_sign_an_image_only_if_the_publisher_of_its_repository_has_signed_it(
 
 #[test]
 fn expired_trust_metadata_blocks_new_images_but_not_scaling_or_rollback() {
-    let mut fixture = Fixture::new();
+    let mut fixture = AdmissionTestCluster::new();
     fixture.require_signatures(&[]);
     for id in 1..=3 {
         fixture.store(signed(image(id, NAME), &publisher()));
@@ -234,7 +240,7 @@ fn expired_trust_metadata_blocks_new_images_but_not_scaling_or_rollback() {
 
 #[test]
 fn revoked_image_is_denied_even_with_a_valid_publisher_signature() {
-    let mut fixture = Fixture::new();
+    let mut fixture = AdmissionTestCluster::new();
     fixture.store(signed(image(1, NAME), &publisher()));
     fixture
         .update(|spec| (spec.image_id, spec.replicas) = (vec![1; 16], 2))

@@ -50,13 +50,13 @@ pub(super) fn new_id() -> Vec<u8> {
 }
 
 /// A manager without control loops, so that only requests change its objects.
-pub(super) struct TwoStacks {
+pub(super) struct TwoStackTestCluster {
     pub(super) manager: TestManager,
     /// The commit index at which all objects of the fixture were in place.
     pub(super) ready_index: u64,
 }
 
-impl TwoStacks {
+impl TwoStackTestCluster {
     pub(super) async fn start() -> Self {
         let manager = TestManager::start().await;
         let worker = manager.add_node(Role::Worker, "worker-1").await.subject().node;
@@ -272,24 +272,24 @@ fn spec_with_shared_objects(stack: &str, name: &str, port: u32) -> ServiceSpec {
 
 /// A call of any method with one request message.
 #[derive(Clone)]
-pub(super) struct Call {
+pub(super) struct TestRpcRequest {
     pub(super) method: Method,
     message: Vec<u8>,
 }
 
-impl std::fmt::Debug for Call {
+impl std::fmt::Debug for TestRpcRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?}({})", self.method, self.message.escape_ascii())
     }
 }
 
 /// Everything that a manager has sent in response to a call.
-pub(super) struct Reply {
+pub(super) struct TestRpcResponse {
     messages: Vec<u8>,
     pub(super) error: Option<Status>,
 }
 
-impl Call {
+impl TestRpcRequest {
     pub(super) fn new(method: Method, request: &impl Message) -> Self {
         Self {
             method,
@@ -309,7 +309,7 @@ impl Call {
     }
 
     /// Sends the request and reads the response. A watch never ends, so its events are not read.
-    pub(super) async fn send(&self, channel: &Channel) -> Reply {
+    pub(super) async fn send(&self, channel: &Channel) -> TestRpcResponse {
         let (head, body) = self.start(channel).await.into_parts();
         let (mut status, mut messages) = (Status::from_header_map(&head.headers), Vec::new());
         if status.is_none() && self.method != Method::ControlWatch {
@@ -318,11 +318,11 @@ impl Call {
             messages = body.to_bytes().to_vec();
         }
         let error = status.filter(|status| status.code() != tonic::Code::Ok);
-        Reply { messages, error }
+        TestRpcResponse { messages, error }
     }
 }
 
-impl Reply {
+impl TestRpcResponse {
     /// Returns the error code, or `None` if the call has succeeded.
     pub(super) fn code(&self) -> Option<Code> {
         let error = self.error.as_ref()?;

@@ -15,7 +15,9 @@ use tonic::transport::Channel;
 
 use super::super::object::id_text;
 use super::super::tests::try_push_image;
-use super::fixture::{CANARY, Call, ID_COUNT, OTHER_STACK, OWN_STACK, PUBLIC_IMAGE, TwoStacks, object_id};
+use super::fixture::{
+    CANARY, ID_COUNT, OTHER_STACK, OWN_STACK, PUBLIC_IMAGE, TestRpcRequest, TwoStackTestCluster, object_id,
+};
 use super::requests;
 use crate::auth::ownership::owner_stack;
 
@@ -40,13 +42,13 @@ const IMAGE_NAMES: &[&str] = &[
 ];
 
 /// A generator of requests. Most of their arguments are valid, so that a hostile one is not hidden by an unrelated error.
-struct Attacker {
+struct HostileRequestGenerator {
     rng: StdRng,
     /// A request for an image whose blobs the attacker has pushed.
     image: wire::CreateImageRequest,
 }
 
-impl Attacker {
+impl HostileRequestGenerator {
     fn pick<T: Copy>(&mut self, options: &[T]) -> T {
         *options.choose(&mut self.rng).expect("there are options")
     }
@@ -169,9 +171,9 @@ impl Attacker {
         spec
     }
 
-    fn read(&mut self) -> Call {
+    fn read(&mut self) -> TestRpcRequest {
         match self.rng.random_range(0..10) {
-            0 | 1 => Call::new(
+            0 | 1 => TestRpcRequest::new(
                 Method::ControlListObjects,
                 &message!(ListRequest {
                     kind: self.kind(),
@@ -179,7 +181,7 @@ impl Attacker {
                     all: true
                 }),
             ),
-            2 => Call::new(
+            2 => TestRpcRequest::new(
                 Method::ControlListObjects,
                 &message!(ListRequest {
                     kind: Kind::Task,
@@ -187,32 +189,32 @@ impl Attacker {
                     node: self.pick(&["", "worker-1"])
                 }),
             ),
-            3 => Call::new(
+            3 => TestRpcRequest::new(
                 Method::ControlExplain,
                 &message!(ExplainRequest {
                     service: self.selector()
                 }),
             ),
-            4 => Call::new(
+            4 => TestRpcRequest::new(
                 Method::ControlExplain,
                 &message!(ExplainRequest {
                     task: self.selector()
                 }),
             ),
-            5 => Call::new(
+            5 => TestRpcRequest::new(
                 Method::ControlGetExposure,
                 &message!(GetExposureRequest {
                     secret: self.optional_selector(),
                     node: self.pick(&["", "worker-1"])
                 }),
             ),
-            6 => Call::new(
+            6 => TestRpcRequest::new(
                 Method::ControlGetTrafficStats,
                 &message!(GetTrafficStatsRequest {
                     service: self.optional_selector()
                 }),
             ),
-            7 => Call::new(
+            7 => TestRpcRequest::new(
                 Method::ControlLogs,
                 &message!(LogsRequest {
                     service: self.optional_selector(),
@@ -221,17 +223,17 @@ impl Attacker {
                 }),
             ),
             8 => requests::exec(self.selector(), self.optional_selector()),
-            _ => Call::new(
+            _ => TestRpcRequest::new(
                 self.pick(&[Method::ControlGetClusterStatus, Method::ControlGetCurrentUser]),
                 &(),
             ),
         }
     }
 
-    fn write(&mut self, state: &State) -> Call {
+    fn write(&mut self, state: &State) -> TestRpcRequest {
         let request_id = self.request_id();
         match self.rng.random_range(0..14) {
-            0 => Call::new(
+            0 => TestRpcRequest::new(
                 Method::ControlCreateSecret,
                 &message!(CreateSecretRequest {
                     request_id: request_id,
@@ -242,7 +244,7 @@ impl Attacker {
                     replace: self.flag()
                 }),
             ),
-            1 => Call::new(
+            1 => TestRpcRequest::new(
                 Method::ControlCreateConfig,
                 &message!(CreateConfigRequest {
                     request_id: request_id,
@@ -253,7 +255,7 @@ impl Attacker {
                     replace: self.flag()
                 }),
             ),
-            2 => Call::new(
+            2 => TestRpcRequest::new(
                 Method::ControlCreateVolume,
                 &message!(CreateVolumeRequest {
                     request_id: request_id,
@@ -263,7 +265,7 @@ impl Attacker {
                     replaces: self.optional_id()
                 }),
             ),
-            3 => Call::new(
+            3 => TestRpcRequest::new(
                 Method::ControlReplaceVolume,
                 &message!(ReplaceVolumeRequest {
                     request_id: request_id,
@@ -276,7 +278,7 @@ impl Attacker {
                     name: self.name(),
                     stack: self.stack()
                 });
-                Call::new(
+                TestRpcRequest::new(
                     Method::ControlCreateObject,
                     &message!(CreateRequest {
                         request_id: request_id,
@@ -284,7 +286,7 @@ impl Attacker {
                     }),
                 )
             }
-            5 | 6 => Call::new(
+            5 | 6 => TestRpcRequest::new(
                 Method::ControlRemoveObject,
                 &message!(RemoveRequest {
                     request_id: request_id,
@@ -293,7 +295,7 @@ impl Attacker {
                     force: self.flag()
                 }),
             ),
-            7 => Call::new(
+            7 => TestRpcRequest::new(
                 Method::ControlShareObject,
                 &message!(ShareObjectRequest {
                     request_id: request_id,
@@ -303,7 +305,7 @@ impl Attacker {
                     stack_rm: [self.stack()]
                 }),
             ),
-            8 => Call::new(
+            8 => TestRpcRequest::new(
                 Method::ControlCreateImage,
                 &wire::CreateImageRequest {
                     request_id,
@@ -314,7 +316,7 @@ impl Attacker {
                     ..self.image.clone()
                 },
             ),
-            9 => Call::new(
+            9 => TestRpcRequest::new(
                 Method::ControlRebalanceServices,
                 &message!(RebalanceServicesRequest {
                     request_id: request_id,
@@ -324,7 +326,7 @@ impl Attacker {
             ),
             10 => {
                 let name = self.name();
-                Call::new(
+                TestRpcRequest::new(
                     Method::ControlCreateService,
                     &message!(CreateServiceRequest {
                         request_id: request_id,
@@ -336,7 +338,7 @@ impl Attacker {
             11 => {
                 let name = self.name();
                 let version = state.named::<Service>(&name).map_or(0, Service::version);
-                Call::new(
+                TestRpcRequest::new(
                     Method::ControlUpdateService,
                     &message!(UpdateServiceRequest {
                         request_id: request_id,
@@ -350,7 +352,7 @@ impl Attacker {
         }
     }
 
-    fn deploy(&mut self, request_id: Vec<u8>) -> Call {
+    fn deploy(&mut self, request_id: Vec<u8>) -> TestRpcRequest {
         let name = self.name();
         let spec = self.spec(name);
         let mut request = message!(DeployStackRequest {
@@ -372,7 +374,7 @@ impl Attacker {
             2 => request.staged_image_ids.push(self.existing_id()),
             _ => {}
         }
-        Call::new(Method::ControlDeployStack, &request)
+        TestRpcRequest::new(Method::ControlDeployStack, &request)
     }
 }
 
@@ -389,7 +391,7 @@ fn foreign_objects(state: &State) -> BTreeMap<ObjectKey, Object> {
 }
 
 /// Replays all retained events as the attacker, and checks that none is about another stack.
-async fn check_events(cluster: &TwoStacks, channel: Channel) {
+async fn check_events(cluster: &TwoStackTestCluster, channel: Channel) {
     let request = WatchRequest {
         oldest: true,
         ..Default::default()
@@ -422,10 +424,10 @@ async fn check_events(cluster: &TwoStacks, channel: Channel) {
 }
 
 async fn attack(seed: u64) {
-    let cluster = TwoStacks::start().await;
+    let cluster = TwoStackTestCluster::start().await;
     let channel = cluster.deployer().await;
     let image = try_push_image(&mut ControlClient::new(channel.clone()), "app:1").await;
-    let mut attacker = Attacker {
+    let mut attacker = HostileRequestGenerator {
         rng: StdRng::seed_from_u64(seed),
         image: image.expect("a deployer may push blobs"),
     };

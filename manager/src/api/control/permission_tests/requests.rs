@@ -9,20 +9,20 @@ use tonic::transport::Channel;
 
 use super::super::object::id_text;
 use super::super::tests::try_push_image;
-use super::fixture::{Call, PUBLIC_IMAGE, TwoStacks, new_id};
+use super::fixture::{PUBLIC_IMAGE, TestRpcRequest, TwoStackTestCluster, new_id};
 
 /// Returns a call that only a missing permission can make fail with "denied" or "not found". Returns `None` for a method whose
 /// requests are not about one stack.
 pub(super) async fn about_stack(
-    cluster: &TwoStacks,
+    cluster: &TwoStackTestCluster,
     channel: &Channel,
     method: Method,
     stack: &str,
-) -> Option<Call> {
+) -> Option<TestRpcRequest> {
     let new_name = format!("{stack}_new-{:.12}", id_text(&new_id()));
     macro_rules! call {
         ($request:ident { $($field:ident: $value:expr),* }) => {
-            Call::new(method, &message!($request { $($field: $value),* }))
+            TestRpcRequest::new(method, &message!($request { $($field: $value),* }))
         };
     }
     let existing = format!("{stack}_db");
@@ -141,7 +141,7 @@ pub(super) async fn about_stack(
                 stack: stack.into(),
                 ..pushed.unwrap_or_default()
             };
-            Call::new(method, &request)
+            TestRpcRequest::new(method, &request)
         }
         Method::ControlPullImage => call!(PullImageRequest {
             request_id: new_id(),
@@ -161,7 +161,7 @@ pub(super) async fn about_stack(
 }
 
 /// Returns the call that runs a command in a task or on a volume.
-pub(super) fn exec(task: String, volume: String) -> Call {
+pub(super) fn exec(task: String, volume: String) -> TestRpcRequest {
     let command = Some(wire::ExecCommand {
         command: vec!["true".into()],
         ..Default::default()
@@ -171,5 +171,5 @@ pub(super) fn exec(task: String, volume: String) -> Call {
         command,
         volume,
     }));
-    Call::new(Method::ControlExec, &wire::ExecInput { message })
+    TestRpcRequest::new(Method::ControlExec, &wire::ExecInput { message })
 }

@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::super::change::{PlannedTransaction, rejected};
 use super::super::object::{StateObject, id_text};
-use super::super::services::SpecResolutionContext;
+use super::super::services::ServiceSpecResolutionContext;
 use super::super::{check, configs, images, networks, secrets};
 use super::{DeployContext, derived_id};
 use crate::auth::{ownership, visibility};
@@ -29,7 +29,7 @@ use crate::status_error::{about, internal};
 const MAX_STACK_OBJECTS: usize = 1_024;
 
 /// The planned changes to the objects of a stack other than its services.
-pub(super) struct PlannedObjects<'a> {
+pub(super) struct PlannedStackObjects<'a> {
     /// The caller's view of the state with these changes applied. The services are resolved against it.
     pub(super) state: State,
     pub(super) plan: PlannedTransaction,
@@ -44,8 +44,8 @@ pub(super) fn plan<'a>(
     state: &State,
     request: &'a DeployStackRequest,
     context: &DeployContext<'a>,
-    with: &SpecResolutionContext,
-) -> Result<PlannedObjects<'a>, Status> {
+    with: &ServiceSpecResolutionContext,
+) -> Result<PlannedStackObjects<'a>, Status> {
     let (networks, volumes) = (missing_networks(state, request), missing_volumes(state, request));
     let listed = request.secrets.len() + request.configs.len() + request.staged_image_ids.len();
     if listed + networks.len() + volumes.len() > MAX_STACK_OBJECTS {
@@ -54,7 +54,7 @@ pub(super) fn plan<'a>(
     }
     check_unique("secrets", &request.secrets)?;
     check_unique("configs", &request.configs)?;
-    let mut objects = PlannedObjects {
+    let mut objects = PlannedStackObjects {
         state: state.clone(),
         plan: PlannedTransaction::default(),
         changes: Vec::new(),
@@ -115,7 +115,7 @@ pub(super) fn plan<'a>(
     Ok(objects)
 }
 
-impl PlannedObjects<'_> {
+impl PlannedStackObjects<'_> {
     fn new_id(&self, noun: &str, name: &str) -> Vec<u8> {
         derived_id(&self.request.request_id, &format!("{noun} {name}")).to_vec()
     }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_identity::root_rotation::{self, RotationAction};
+use bulkhead_identity::root_rotation::{self, RootRotationAction};
 use bulkhead_identity::tls::{ALPN_ENROLL, ALPN_H2};
 use bulkhead_identity::x509::authority::CertificateAuthority;
 use bulkhead_identity::x509::bundle::RootCertificate;
@@ -37,14 +37,14 @@ const MANAGER: usize = 1;
 /// A node in the root CA rotation model: its actual progress, and the progress that it has reported. The
 /// reported progress never exceeds the actual progress and never decreases.
 #[derive(Clone, Copy, Debug)]
-struct RotationModelNode {
+struct RootRotationModelNode {
     trusts: u8,
     renewed: bool,
     reported: NodeRotationProgress,
     up: bool,
 }
 
-impl RotationModelNode {
+impl RootRotationModelNode {
     fn at(self) -> NodeRotationProgress {
         match (self.renewed, self.trusts) {
             (true, _) => NodeRotationProgress::Uses,
@@ -65,16 +65,16 @@ impl RotationModelNode {
 /// One state of the root CA rotation model. The model assumes that the rotation deadline has passed, because
 /// the leader can then take every step that it could take before the deadline.
 #[derive(Clone, Copy, Debug)]
-struct RotationModelState {
+struct RootRotationModelState {
     phase: u8,
     /// The managers' states. They are sorted, because managers are interchangeable in the model.
-    managers: [RotationModelNode; 3],
-    workers: [RotationModelNode; 2],
+    managers: [RootRotationModelNode; 3],
+    workers: [RootRotationModelNode; 2],
 }
 
-impl RotationModelState {
+impl RootRotationModelState {
     fn new() -> Self {
-        let one = RotationModelNode {
+        let one = RootRotationModelNode {
             trusts: OLD,
             renewed: false,
             reported: NodeRotationProgress::Old,
@@ -93,13 +93,13 @@ impl RotationModelState {
         nodes << 2 | u64::from(self.phase)
     }
 
-    fn nodes(&self) -> impl Iterator<Item = (usize, RotationModelNode)> {
+    fn nodes(&self) -> impl Iterator<Item = (usize, RootRotationModelNode)> {
         let all = self.managers.iter().chain(&self.workers);
         all.copied().enumerate()
     }
 
     /// Returns a copy of this model state with one node changed.
-    fn with(&self, at: usize, change: impl FnOnce(&mut RotationModelNode)) -> Self {
+    fn with(&self, at: usize, change: impl FnOnce(&mut RootRotationModelNode)) -> Self {
         let mut new = *self;
         match at.checked_sub(3) {
             None => change(&mut new.managers[at]),
@@ -115,19 +115,19 @@ impl RotationModelState {
     }
 
     fn is_final(&self) -> bool {
-        let done = |one: RotationModelNode| one.up && one.renewed && one.trusts == NEW;
+        let done = |one: RootRotationModelNode| one.up && one.renewed && one.trusts == NEW;
         self.phase == ENDED && self.nodes().all(|(_, one)| done(one))
     }
 }
 
 /// The results of the production rotation logic, precomputed for each credential state of the model.
-struct RotationTransitionTables {
+struct RootRotationTransitionTables {
     old: Vec<u8>,
     new: Vec<u8>,
     /// The cluster object in each phase.
     clusters: [Cluster; 3],
     /// The action that a worker or manager takes when it learns of a phase.
-    due: [[[Option<RotationAction>; 3]; CREDENTIAL_STATES]; 2],
+    due: [[[Option<RootRotationAction>; 3]; CREDENTIAL_STATES]; 2],
     /// Whether a worker or manager can connect to a manager, separately for enrollment connections and
     /// regular mTLS connections.
     connects: [[[[bool; 2]; CREDENTIAL_STATES]; CREDENTIAL_STATES]; 2],
@@ -135,14 +135,14 @@ struct RotationTransitionTables {
     steps: BTreeMap<(u8, [NodeRotationProgress; 5]), bool>,
 }
 
-impl RotationTransitionTables {
+impl RootRotationTransitionTables {
     fn new() -> Self {
         let cluster_id = ClusterId::from_bytes([9; 16]);
         let authority = || CertificateAuthority::generate(cluster_id, NOW).expect("a root");
         let (old, new) = (authority(), authority());
         let next_root = RootCertificate::from_der(new.root_der()).expect("a root");
         let cross = old.cross_sign(&next_root, NOW).expect("certified");
-        let roots = super::tests::OldAndNewRoots {
+        let roots = super::tests::OldAndNewRootCertificates {
             old: old.root_der().to_vec(),
             new: new.root_der().to_vec(),
         };
@@ -154,7 +154,7 @@ impl RotationTransitionTables {
         }];
         let step = |from: &Cluster| {
             let state = state(from.clone(), &through, &ids.1, &ids.0);
-            next_step(&state, from, SignerReadiness::Ready, NOW)
+            next_step(&state, from, NewRootSigningReadiness::Ready, NOW)
                 .expect("all nodes are done")
                 .0
         };
@@ -234,7 +234,7 @@ impl RotationTransitionTables {
     }
 
     /// Returns whether the leader can advance the root CA rotation.
-    fn step(&mut self, world: &RotationModelState) -> bool {
+    fn step(&mut self, world: &RootRotationModelState) -> bool {
         let mut reports = [NodeRotationProgress::Old; 5];
         for (at, one) in world.nodes() {
             reports[at] = one.reported;
@@ -244,7 +244,7 @@ impl RotationTransitionTables {
             return *known;
         }
         let here = |(at, at_most): (usize, NodeRotationProgress)| TestNode {
-            role: if RotationModelState::is_manager(at) {
+            role: if RootRotationModelState::is_manager(at) {
                 Role::Manager
             } else {
                 Role::Worker
@@ -255,7 +255,7 @@ impl RotationTransitionTables {
         let here: Vec<TestNode> = reports.into_iter().enumerate().map(here).collect();
         let cluster = &self.clusters[usize::from(world.phase)];
         let state = state(cluster.clone(), &here, &self.new, &self.old);
-        let next = next_step(&state, cluster, SignerReadiness::Ready, DEADLINE);
+        let next = next_step(&state, cluster, NewRootSigningReadiness::Ready, DEADLINE);
         let found = next.is_some_and(|(next, _)| next.rotation != cluster.rotation);
         self.steps.insert(key, found);
         found
@@ -263,19 +263,19 @@ impl RotationTransitionTables {
 
     fn can_connect(
         &self,
-        (caller, one): (usize, RotationModelNode),
-        manager: RotationModelNode,
+        (caller, one): (usize, RootRotationModelNode),
+        manager: RootRotationModelNode,
         ordinary: bool,
     ) -> bool {
-        let role = usize::from(RotationModelState::is_manager(caller));
+        let role = usize::from(RootRotationModelState::is_manager(caller));
         self.connects[role][one.credential_state()][manager.credential_state()][usize::from(ordinary)]
     }
 
     /// Returns all states that the rotation model can reach from this one in one step.
-    fn moves(&mut self, world: &RotationModelState) -> Vec<RotationModelState> {
+    fn moves(&mut self, world: &RootRotationModelState) -> Vec<RootRotationModelState> {
         let mut moves = Vec::new();
         for (at, one) in world.nodes() {
-            let is_manager = RotationModelState::is_manager(at);
+            let is_manager = RootRotationModelState::is_manager(at);
             if !one.up {
                 moves.push(world.with(at, |one| one.up = true));
                 continue;
@@ -284,7 +284,7 @@ impl RotationTransitionTables {
             // to check.
             let mut others = world
                 .nodes()
-                .filter(|(other, _)| RotationModelState::is_manager(*other) == is_manager);
+                .filter(|(other, _)| RootRotationModelState::is_manager(*other) == is_manager);
             if others.all(|(_, other)| other.up) {
                 moves.push(world.with(at, |one| one.up = false));
             }
@@ -294,17 +294,17 @@ impl RotationTransitionTables {
             // The node may learn of this phase or the previous one, because its manager may lag.
             for phase in world.phase.saturating_sub(1)..=world.phase {
                 match self.due[usize::from(is_manager)][one.credential_state()][usize::from(phase)] {
-                    Some(RotationAction::Trust) => {
+                    Some(RootRotationAction::Trust) => {
                         moves.push(world.with(at, |one| one.trusts = trusted(phase)))
                     }
                     // A certificate is only committed if the cluster is unchanged since signing, and
                     // certificates from a retired root cannot renew.
-                    Some(RotationAction::Renew) if phase == world.phase && phase != ENDED => {
+                    Some(RootRotationAction::Renew) if phase == world.phase && phase != ENDED => {
                         if self.reaches(world, at, one, true) {
                             moves.push(world.with(at, |one| one.renewed = true));
                         }
                     }
-                    Some(RotationAction::Renew) | None => {}
+                    Some(RootRotationAction::Renew) | None => {}
                 }
             }
             if world.phase == ENDED && !one.renewed && self.reaches(world, at, one, false) {
@@ -317,7 +317,7 @@ impl RotationTransitionTables {
         // A step planned earlier, or by a crashed leader, is only committed if the cluster is unchanged. It
         // is then this same step, because reported progress never goes back.
         if world.phase != ENDED && self.step(world) {
-            moves.push(RotationModelState {
+            moves.push(RootRotationModelState {
                 phase: world.phase + 1,
                 ..*world
             });
@@ -326,7 +326,13 @@ impl RotationTransitionTables {
     }
 
     /// Returns whether this node can connect to a running manager. A manager tries itself first.
-    fn reaches(&self, world: &RotationModelState, at: usize, one: RotationModelNode, ordinary: bool) -> bool {
+    fn reaches(
+        &self,
+        world: &RootRotationModelState,
+        at: usize,
+        one: RootRotationModelNode,
+        ordinary: bool,
+    ) -> bool {
         let mut managers = world.managers.iter().enumerate();
         managers.any(|(other, manager)| {
             let own = other == at && ordinary;
@@ -334,14 +340,14 @@ impl RotationTransitionTables {
         })
     }
 
-    fn check(&self, world: &RotationModelState) {
+    fn check(&self, world: &RootRotationModelState) {
         for (at, one) in world.nodes() {
             for (other, manager) in world.managers.iter().copied().enumerate() {
                 if at == other {
                     continue;
                 }
                 let who = || format!("{one:?} and {manager:?} in {world:#?}");
-                if RotationModelState::is_manager(at) {
+                if RootRotationModelState::is_manager(at) {
                     // Managers must always connect to each other, whatever they missed; otherwise quorum
                     // would be lost.
                     assert!(self.can_connect((at, one), manager, false), "Raft: {}", who());
@@ -359,7 +365,7 @@ impl RotationTransitionTables {
                         who()
                     );
                 }
-                let current = |one: RotationModelNode| {
+                let current = |one: RootRotationModelNode| {
                     let known = one.renewed || world.phase != ENDED;
                     one.trusts == trusted(world.phase) && known
                 };
@@ -408,8 +414,8 @@ fn handshake_succeeds(caller: &Credentials, manager: &Credentials, ordinary: boo
 
 #[test]
 fn root_ca_rotation_finishes_and_keeps_nodes_connected_in_any_order_of_events() {
-    let mut tables = RotationTransitionTables::new();
-    let first = RotationModelState::new();
+    let mut tables = RootRotationTransitionTables::new();
+    let first = RootRotationModelState::new();
     let mut numbers = BTreeMap::from([(first.packed(), 0_u32)]);
     let mut worlds = vec![first];
     let mut before: Vec<Vec<u32>> = vec![Vec::new()];

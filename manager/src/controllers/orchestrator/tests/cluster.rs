@@ -11,7 +11,7 @@ use prost::Message as _;
 
 use super::super::{outage, plan, revision, task};
 use crate::controllers::leader::{WorkQueue, pack};
-use crate::controllers::orchestrator::SlotsToReconcile;
+use crate::controllers::orchestrator::ReplicaSlotsToReconcile;
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::AtomicChangeSet;
 use crate::queries::spec_of;
@@ -131,7 +131,8 @@ impl TestCluster {
     pub(super) fn plan(&self) -> Vec<AtomicChangeSet> {
         let cache = SchedulerCache::of(self.state.clone());
         let services = self.state.services();
-        let plans = services.map(|service| plan(&cache, service, &mut SlotsToReconcile::all(), self.now_ms));
+        let plans =
+            services.map(|service| plan(&cache, service, &mut ReplicaSlotsToReconcile::all(), self.now_ms));
         plans.flat_map(|plan| plan.steps).collect()
     }
 

@@ -22,7 +22,7 @@ pub struct UnpackLayerRequest {
 /// The metadata of an unpacked layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct LayerRecord {
+pub struct UnpackedLayerMetadata {
     /// The id of the layer; see [`UnpackLayerRequest::diff_id`].
     pub diff_id: DiffId,
     /// The BLAKE3 digest (hex) of the unpacked tree: names, types, modes, owners, contents.

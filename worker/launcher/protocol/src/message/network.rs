@@ -31,7 +31,7 @@ pub struct TaskNetworkConfig {
 /// The settings of a task's `/etc/hosts` and `/etc/resolv.conf` that do not depend on the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ResolverSettings {
+pub struct DnsResolverSettings {
     /// The fully qualified name of the task, if it has a domain name.
     pub qualified_name: Option<String>,
     /// Additional DNS names that resolve to the task's own address.

@@ -1,6 +1,6 @@
 //! The spec of a task: its command, sandbox, mounts, limits and secrets.
 
-use super::{DiffId, ResolverSettings, TaskId, TaskNetworkConfig, VolumeId};
+use super::{DiffId, DnsResolverSettings, TaskId, TaskNetworkConfig, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The settings with which the launcher starts a task's container.
@@ -73,7 +73,7 @@ pub struct ProcessOptions {
     /// Supplementary groups in addition to those of the user, as ids or as names in the image.
     pub groups: Vec<String>,
     /// Additions to `/etc/hosts` and `/etc/resolv.conf`.
-    pub resolver: ResolverSettings,
+    pub resolver: DnsResolverSettings,
     /// The size of `/dev/shm` in bytes, or 0 for the default of 64 MiB.
     pub shm_bytes: u64,
     /// Whether the task may also write to the system's binary and library directories, such as `/usr/bin`, if

@@ -3,7 +3,9 @@
 //! The proxy keeps its connections well below the limit. If it fails to, the kernel kills only the proxy, and the
 //! launcher starts a new one.
 
-use super::{Cgroup, CgroupHierarchy, CgroupSet, CgroupVersion, SharedResource, create_cgroup, delegate};
+use super::{
+    Cgroup, CgroupHierarchy, CgroupSet, CgroupVersion, SharedCgroupResource, create_cgroup, delegate,
+};
 use std::{fs, io};
 
 impl CgroupSet {
@@ -14,7 +16,7 @@ impl CgroupSet {
         name: &str,
         memory_bytes: u64,
     ) -> io::Result<CgroupSet> {
-        let memory = SharedResource::Memory.controller().to_owned();
+        let memory = SharedCgroupResource::Memory.controller().to_owned();
         let Some(hierarchy) = hierarchies.iter().find(|one| one.controllers.contains(&memory)) else {
             tracing::warn!(
                 "the proxy has no memory limit, because the launcher cannot use the memory cgroup controller"
@@ -26,7 +28,7 @@ impl CgroupSet {
             CgroupVersion::V2 => delegate(hierarchy)?.join(name),
         };
         create_cgroup(&directory, &hierarchy.controllers)?;
-        let file = directory.join(SharedResource::Memory.limit_file(hierarchy.version));
+        let file = directory.join(SharedCgroupResource::Memory.limit_file(hierarchy.version));
         match fs::write(file, memory_bytes.to_string()) {
             // cgroup v1 rejects a memory limit below the current use.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {

@@ -1,48 +1,49 @@
 //! Limits and measures the resources that the tasks of a node share, and that one task could use up.
 
 use super::{CgroupSet, CgroupVersion, counter};
-use crate::allocatable::Capacity;
+use crate::allocatable::MemoryAndPidCapacity;
 use std::{fs, io};
 
 /// A resource that all tasks of a node share, and that is freed only when a process exits: memory or pids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SharedResource {
+pub(crate) enum SharedCgroupResource {
     Memory,
     Pids,
 }
 
-impl SharedResource {
-    pub(crate) const ALL: [SharedResource; 2] = [SharedResource::Memory, SharedResource::Pids];
+impl SharedCgroupResource {
+    pub(crate) const ALL: [SharedCgroupResource; 2] =
+        [SharedCgroupResource::Memory, SharedCgroupResource::Pids];
 
     pub(crate) fn controller(self) -> &'static str {
         match self {
-            SharedResource::Memory => "memory",
-            SharedResource::Pids => "pids",
+            SharedCgroupResource::Memory => "memory",
+            SharedCgroupResource::Pids => "pids",
         }
     }
 
     /// Returns the name of the cgroup file that holds the limit.
     pub(crate) fn limit_file(self, version: CgroupVersion) -> &'static str {
         match (self, version) {
-            (SharedResource::Memory, CgroupVersion::V1) => "memory.limit_in_bytes",
-            (SharedResource::Memory, CgroupVersion::V2) => "memory.max",
-            (SharedResource::Pids, CgroupVersion::V1 | CgroupVersion::V2) => "pids.max",
+            (SharedCgroupResource::Memory, CgroupVersion::V1) => "memory.limit_in_bytes",
+            (SharedCgroupResource::Memory, CgroupVersion::V2) => "memory.max",
+            (SharedCgroupResource::Pids, CgroupVersion::V1 | CgroupVersion::V2) => "pids.max",
         }
     }
 
     /// Returns the amount of this resource (memory or pids) in `capacity`.
-    pub(crate) fn of(self, capacity: Capacity) -> u64 {
+    pub(crate) fn of(self, capacity: MemoryAndPidCapacity) -> u64 {
         match self {
-            SharedResource::Memory => capacity.memory_bytes,
-            SharedResource::Pids => capacity.pids,
+            SharedCgroupResource::Memory => capacity.memory_bytes,
+            SharedCgroupResource::Pids => capacity.pids,
         }
     }
 }
 
 impl CgroupSet {
     /// Limits the memory and the pids that all child cgroups may use together.
-    pub(crate) fn limit_total(&self, limit: Capacity) -> io::Result<()> {
-        for resource in SharedResource::ALL {
+    pub(crate) fn limit_total(&self, limit: MemoryAndPidCapacity) -> io::Result<()> {
+        for resource in SharedCgroupResource::ALL {
             let Some(group) = self.find_by_controller(resource.controller()) else {
                 continue;
             };
@@ -62,19 +63,21 @@ impl CgroupSet {
 
     /// Returns the current use of a resource, which is 0 if the host has no controller for it. Memory excludes the
     /// page cache, which the kernel can reclaim, and includes tmpfs, shared memory and kernel memory.
-    pub(crate) fn usage(&self, resource: SharedResource) -> io::Result<u64> {
+    pub(crate) fn usage(&self, resource: SharedCgroupResource) -> io::Result<u64> {
         let Some(group) = self.find_by_controller(resource.controller()) else {
             return Ok(0);
         };
         let read = |file: &str| fs::read_to_string(group.directory.join(file));
         let number = |file: &str| read(file)?.trim().parse::<u64>().map_err(io::Error::other);
         let (total_file, cache_counters) = match (resource, group.version) {
-            (SharedResource::Pids, CgroupVersion::V1 | CgroupVersion::V2) => return number("pids.current"),
-            (SharedResource::Memory, CgroupVersion::V1) => (
+            (SharedCgroupResource::Pids, CgroupVersion::V1 | CgroupVersion::V2) => {
+                return number("pids.current");
+            }
+            (SharedCgroupResource::Memory, CgroupVersion::V1) => (
                 "memory.usage_in_bytes",
                 ["total_active_file ", "total_inactive_file "],
             ),
-            (SharedResource::Memory, CgroupVersion::V2) => {
+            (SharedCgroupResource::Memory, CgroupVersion::V2) => {
                 ("memory.current", ["active_file ", "inactive_file "])
             }
         };

@@ -1,6 +1,6 @@
 //! Bind mounts of host directories and files, and host devices, for a task.
 
-use super::host_ids::HostOwner;
+use super::host_ids::HostPathOwner;
 use super::*;
 
 /// The limits on a directory of host devices that a task requests, as (number of devices, directory depth).
@@ -129,7 +129,7 @@ fn open_bind_mount(
 ) -> Result<PendingMount, LauncherError> {
     let (opened, current_owner, mode) = resolve_host_path(allowlist, requested)?;
     let allowed_path = &find_allowlist_entry(allowlist, requested)?.path;
-    let owner = HostOwner::of(allowed_path, current_owner);
+    let owner = HostPathOwner::of(allowed_path, current_owner);
     let mut access = NOSUID_NODEV;
     if requested.read_only {
         access |= MOUNT_ATTR_RDONLY;

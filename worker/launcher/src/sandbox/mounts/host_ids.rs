@@ -21,9 +21,9 @@ const OWNER_ATTRIBUTE: &str = "trusted.bulkhead.owner";
 
 /// The host uid and gid that own an allowlisted path, apart from changes that tasks have made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct HostOwner(pub(super) [u32; 2]);
+pub(super) struct HostPathOwner(pub(super) [u32; 2]);
 
-impl HostOwner {
+impl HostPathOwner {
     /// Returns the owner of the allowlisted `path`, which currently belongs to the uid and gid `current`.
     pub(super) fn of(path: &str, current: [u32; 2]) -> Self {
         let recorded = Self::recorded(path).map_or(current, |owner| owner.0);
@@ -135,7 +135,7 @@ mod tests {
             ([0, 42], None),
             ([range + 999, NOBODY], None),
         ] {
-            for map in HostOwner(owner).id_maps(0) {
+            for map in HostPathOwner(owner).id_maps(0) {
                 assert_eq!(on_disk(&map, 0), Some(NOBODY));
                 for id in [1, 2, 42, 999, 1000, 1001, 65_533, NOBODY] {
                     let expected = if unchanged == Some(id) { id } else { range + id };

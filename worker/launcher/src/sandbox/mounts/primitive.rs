@@ -70,7 +70,7 @@ fn tmpfs_with(owner: u32, size: u64, extra: &[(&str, &str)], attributes: u64) ->
 pub(super) fn new_noswap_fs(owner: u32, size: u64) -> io::Result<OwnedFd> {
     unswapped_tmpfs(owner, size).or_else(|_| {
         // ramfs has no uid option, and a launcher in a container lacks CAP_CHOWN. Its root belongs to the user who creates it.
-        let _owner = FsIdGuard::become_id(owner);
+        let _owner = FilesystemUidGuard::become_id(owner);
         new_mount("ramfs", &[("mode", "0755")], DATA_ONLY)
     })
 }

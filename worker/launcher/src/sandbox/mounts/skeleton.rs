@@ -51,7 +51,7 @@ pub(super) fn enter_stage(base: u32) -> Result<(), LauncherError> {
     let stage = tmpfs(base, 8 << 20, "0755", NOSUID_NODEV).step("create the staging root")?;
     attach(&stage, "stage").step("enter the staging root")?;
     rustix::process::fchdir(&stage).step("enter the staging root")?;
-    let owner = FsIdGuard::become_id(base);
+    let owner = FilesystemUidGuard::become_id(base);
     for directory in ["proc", "b", "f", "l", "r", "s", "u", "v", "void"] {
         create_dirs(directory).step("create the staging root")?;
     }

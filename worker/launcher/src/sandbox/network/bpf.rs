@@ -80,7 +80,7 @@ const ADDRESS: BpfRegister = R8;
 
 /// A jump target in the BPF program.
 #[derive(PartialEq)]
-enum JumpLabel {
+enum BpfJumpLabel {
     NotMeshIpv6,
     ForeignIpv6,
     HaveAddress,
@@ -128,37 +128,41 @@ pub(super) fn assemble_program(
     emit_load_address(&mut asm);
 
     // Traffic from the task to itself passes. The DNS server has a loopback address too.
-    asm.label(JumpLabel::HaveAddress);
+    asm.label(BpfJumpLabel::HaveAddress);
     asm.jump_if_eq32(
         ADDRESS,
         Imm(network_word(dns_server.octets())),
-        JumpLabel::CheckDestination,
+        BpfJumpLabel::CheckDestination,
     );
-    asm.jump_if_eq32(ADDRESS, Imm(network_word(own_address.octets())), JumpLabel::Pass);
+    asm.jump_if_eq32(
+        ADDRESS,
+        Imm(network_word(own_address.octets())),
+        BpfJumpLabel::Pass,
+    );
     asm.mov32(R4, Reg(ADDRESS));
     asm.and32(R4, Imm(network_word([255, 0, 0, 0])));
-    asm.jump_if_eq32(R4, Imm(network_word([127, 0, 0, 0])), JumpLabel::Pass);
+    asm.jump_if_eq32(R4, Imm(network_word([127, 0, 0, 0])), BpfJumpLabel::Pass);
 
-    asm.label(JumpLabel::CheckDestination);
-    asm.jump_if_eq32(PROTOCOL, Imm(IPPROTO_TCP), JumpLabel::Allowed);
+    asm.label(BpfJumpLabel::CheckDestination);
+    asm.jump_if_eq32(PROTOCOL, Imm(IPPROTO_TCP), BpfJumpLabel::Allowed);
     for address in [DestinationMatchKind::Exact, DestinationMatchKind::Wildcard] {
         for port in [DestinationMatchKind::Exact, DestinationMatchKind::Wildcard] {
             emit_jump_if_allowed(&mut asm, policy_map, address, port);
         }
     }
 
-    asm.label(JumpLabel::Denied);
+    asm.label(BpfJumpLabel::Denied);
     emit_count_denied(&mut asm, policy_map);
-    asm.jump(JumpLabel::Drop);
+    asm.jump(BpfJumpLabel::Drop);
 
-    asm.label(JumpLabel::Allowed);
+    asm.label(BpfJumpLabel::Allowed);
     emit_assign_socket(&mut asm, socket_map);
 
-    asm.label(JumpLabel::Pass);
+    asm.label(BpfJumpLabel::Pass);
     asm.mov64(R0, Imm(SK_PASS));
     asm.exit();
 
-    asm.label(JumpLabel::Drop);
+    asm.label(BpfJumpLabel::Drop);
     asm.mov64(R0, Imm(SK_DROP));
     asm.exit();
     asm.finish()
@@ -166,10 +170,10 @@ pub(super) fn assemble_program(
 
 /// Emits code that sets [`ADDRESS`] and jumps to `HaveAddress`. For an IPv6 address outside the mesh, the code
 /// jumps to `Pass` if it is `::1`, and otherwise to `Denied`.
-fn emit_load_address(asm: &mut BpfAssembler<JumpLabel>) {
+fn emit_load_address(asm: &mut BpfAssembler<BpfJumpLabel>) {
     asm.load_u32(R2, CONTEXT, sk_lookup::FAMILY);
     asm.load_u32(ADDRESS, CONTEXT, sk_lookup::LOCAL_IP4);
-    asm.jump_if_eq32(R2, Imm(AF_INET), JumpLabel::HaveAddress);
+    asm.jump_if_eq32(R2, Imm(AF_INET), BpfJumpLabel::HaveAddress);
 
     // A mesh IPv6 address is a prefix of three words, followed by the IPv4 address.
     let [prefix_offsets @ .., last_offset] = sk_lookup::LOCAL_IP6;
@@ -177,28 +181,28 @@ fn emit_load_address(asm: &mut BpfAssembler<JumpLabel>) {
     asm.load_u32(ADDRESS, CONTEXT, last_offset);
     for (offset, word) in prefix_offsets.into_iter().zip(mesh_prefix.as_chunks().0) {
         asm.load_u32(R3, CONTEXT, offset);
-        asm.jump_if_ne32(R3, Imm(network_word(*word)), JumpLabel::NotMeshIpv6);
+        asm.jump_if_ne32(R3, Imm(network_word(*word)), BpfJumpLabel::NotMeshIpv6);
     }
-    asm.jump(JumpLabel::HaveAddress);
+    asm.jump(BpfJumpLabel::HaveAddress);
 
     // ::1 is three zero words, followed by 1.
-    asm.label(JumpLabel::NotMeshIpv6);
+    asm.label(BpfJumpLabel::NotMeshIpv6);
     for offset in prefix_offsets {
         asm.load_u32(R3, CONTEXT, offset);
-        asm.jump_if_ne32(R3, Imm(0), JumpLabel::ForeignIpv6);
+        asm.jump_if_ne32(R3, Imm(0), BpfJumpLabel::ForeignIpv6);
     }
-    asm.jump_if_eq32(ADDRESS, Imm(network_word([0, 0, 0, 1])), JumpLabel::Pass);
+    asm.jump_if_eq32(ADDRESS, Imm(network_word([0, 0, 0, 1])), BpfJumpLabel::Pass);
 
     // Any other IPv6 destination is counted as 0.0.0.0.
-    asm.label(JumpLabel::ForeignIpv6);
+    asm.label(BpfJumpLabel::ForeignIpv6);
     asm.mov64(ADDRESS, Imm(0));
-    asm.jump(JumpLabel::Denied);
+    asm.jump(BpfJumpLabel::Denied);
 }
 
 /// Emits BPF instructions that jump to `Allowed` if the traffic's destination is in the bitmap of allowed
 /// destinations. The instructions must compute the same bit position as [`build_bitmap`].
 fn emit_jump_if_allowed(
-    asm: &mut BpfAssembler<JumpLabel>,
+    asm: &mut BpfAssembler<BpfJumpLabel>,
     policy_map: BorrowedFd<'_>,
     address: DestinationMatchKind,
     port: DestinationMatchKind,
@@ -230,12 +234,12 @@ fn emit_jump_if_allowed(
     asm.and32(R3, Imm(u8::BITS - 1));
     asm.shift_right32(R1, Reg(R3));
     asm.and32(R1, Imm(1));
-    asm.jump_if_ne32(R1, Imm(0), JumpLabel::Allowed);
+    asm.jump_if_ne32(R1, Imm(0), BpfJumpLabel::Allowed);
 }
 
 /// Emits BPF instructions that increment the destination's counter in the table of denied traffic. The
 /// instructions must use the table layout that [`parse_denied_table`] expects.
-fn emit_count_denied(asm: &mut BpfAssembler<JumpLabel>, policy_map: BorrowedFd<'_>) {
+fn emit_count_denied(asm: &mut BpfAssembler<BpfJumpLabel>, policy_map: BorrowedFd<'_>) {
     let table = i16::try_from(DENIED_TABLE_OFFSET).expect("the bitmap is small");
     let (address_field, port_field, count_field) = (table, table + 4, table + 8);
 
@@ -259,14 +263,14 @@ fn emit_count_denied(asm: &mut BpfAssembler<JumpLabel>, policy_map: BorrowedFd<'
 
     // If the slot holds another destination, its count starts again.
     asm.load_u32(R2, R1, address_field);
-    asm.jump_if_ne32(R2, Reg(ADDRESS), JumpLabel::ResetCount);
+    asm.jump_if_ne32(R2, Reg(ADDRESS), BpfJumpLabel::ResetCount);
     asm.load_u32(R2, R1, port_field);
-    asm.jump_if_eq32(R2, Reg(R4), JumpLabel::IncrementCount);
-    asm.label(JumpLabel::ResetCount);
+    asm.jump_if_eq32(R2, Reg(R4), BpfJumpLabel::IncrementCount);
+    asm.label(BpfJumpLabel::ResetCount);
     asm.mov64(R2, Imm(0));
     asm.store_u64(R1, count_field, R2);
 
-    asm.label(JumpLabel::IncrementCount);
+    asm.label(BpfJumpLabel::IncrementCount);
     asm.store_u32(R1, address_field, ADDRESS);
     asm.store_u32(R1, port_field, R4);
     asm.mov64(R2, Imm(1));
@@ -275,7 +279,7 @@ fn emit_count_denied(asm: &mut BpfAssembler<JumpLabel>, policy_map: BorrowedFd<'
 
 /// Emits code that assigns the traffic to the proxy's socket for its protocol, or jumps to `Drop` if the map
 /// has no such socket.
-fn emit_assign_socket(asm: &mut BpfAssembler<JumpLabel>, socket_map: BorrowedFd<'_>) {
+fn emit_assign_socket(asm: &mut BpfAssembler<BpfJumpLabel>, socket_map: BorrowedFd<'_>) {
     /// The stack offset at which the BPF program stores a map key. The key must be in memory, because a map
     /// lookup takes a pointer to it.
     const KEY_OFFSET: i16 = -4;
@@ -284,9 +288,9 @@ fn emit_assign_socket(asm: &mut BpfAssembler<JumpLabel>, socket_map: BorrowedFd<
     const SOCKET: BpfRegister = R7;
 
     asm.mov64(R1, Imm(TCP_SOCKET_KEY));
-    asm.jump_if_eq32(PROTOCOL, Imm(IPPROTO_TCP), JumpLabel::HaveSocketKey);
+    asm.jump_if_eq32(PROTOCOL, Imm(IPPROTO_TCP), BpfJumpLabel::HaveSocketKey);
     asm.mov64(R1, Imm(UDP_SOCKET_KEY));
-    asm.label(JumpLabel::HaveSocketKey);
+    asm.label(BpfJumpLabel::HaveSocketKey);
     asm.store_u32(FramePointer, KEY_OFFSET, R1);
 
     // socket = bpf_map_lookup_elem(socket_map, &key)
@@ -294,7 +298,7 @@ fn emit_assign_socket(asm: &mut BpfAssembler<JumpLabel>, socket_map: BorrowedFd<
     asm.mov64(R2, Reg(FramePointer));
     asm.add64(R2, Imm(i32::from(KEY_OFFSET).cast_unsigned()));
     asm.call(BpfHelper::MapLookupElem);
-    asm.jump_if_eq64(R0, Imm(0), JumpLabel::Drop);
+    asm.jump_if_eq64(R0, Imm(0), BpfJumpLabel::Drop);
     asm.mov64(SOCKET, Reg(R0));
 
     // bpf_sk_assign(context, socket, no flags)

@@ -43,41 +43,41 @@ const MAX_OPEN_REQUESTS: usize = 4 * super::MAX_STREAMS as usize;
 
 /// The memory accounting of one client connection and its connection to the application.
 #[derive(Debug)]
-pub(super) struct ConnectionMeter {
+pub(super) struct ConnectionMemoryMeter {
     pub(super) permit: Arc<ConnectionPermit>,
     /// The data from the client and the data from the application.
-    directions: [DirectionMeter; 2],
+    directions: [DirectionMemoryMeter; 2],
     begun_requests: AtomicUsize,
     open_requests: AtomicUsize,
 }
 
 /// The side of the proxy that data comes from.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Side {
+pub(super) enum ProxySide {
     Client,
     Application,
 }
 
 #[derive(Debug)]
-struct DirectionMeter {
-    unread: Mutex<UnreadData>,
+struct DirectionMemoryMeter {
+    unread: Mutex<UnreadByteCount>,
     queue: Arc<Semaphore>,
 }
 
 /// An upper bound of the unread data. It includes framing, which no body returns, so it starts again from zero whenever
 /// all bodies have been read.
 #[derive(Debug)]
-struct UnreadData {
+struct UnreadByteCount {
     bytes: usize,
     /// The number of bodies that may have data to return.
     unread_bodies: usize,
     reservation: MemoryReservation,
 }
 
-impl ConnectionMeter {
+impl ConnectionMemoryMeter {
     pub(super) fn new(permit: Arc<ConnectionPermit>) -> Arc<Self> {
-        let direction = || DirectionMeter {
-            unread: Mutex::new(UnreadData {
+        let direction = || DirectionMemoryMeter {
+            unread: Mutex::new(UnreadByteCount {
                 bytes: 0,
                 unread_bodies: 0,
                 reservation: permit.reserve_buffer(0),
@@ -117,7 +117,7 @@ impl ConnectionMeter {
         self.open_requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn update_unread(&self, side: Side, update: impl FnOnce(&mut UnreadData)) {
+    fn update_unread(&self, side: ProxySide, update: impl FnOnce(&mut UnreadByteCount)) {
         let mut unread = lock(&self.directions[side as usize].unread);
         update(&mut unread);
         unread.bytes = unread.bytes.min(CONNECTION_WINDOW as usize);
@@ -131,7 +131,7 @@ impl ConnectionMeter {
 /// A request whose bodies are not complete yet.
 #[derive(Debug)]
 pub(super) struct OpenRequest {
-    meter: Arc<ConnectionMeter>,
+    meter: Arc<ConnectionMemoryMeter>,
     _state: MemoryReservation,
 }
 
@@ -145,7 +145,7 @@ impl Drop for OpenRequest {
 #[derive(Debug)]
 pub(super) struct MeteredBody<B> {
     body: B,
-    side: Side,
+    side: ProxySide,
     request: Arc<OpenRequest>,
     queue: PollSemaphore,
     /// Whether the body may have data to return.
@@ -154,7 +154,7 @@ pub(super) struct MeteredBody<B> {
 
 impl<B> MeteredBody<B> {
     /// Meters a body that comes from `side`.
-    pub(super) fn new(body: B, side: Side, request: Arc<OpenRequest>) -> Self {
+    pub(super) fn new(body: B, side: ProxySide, request: Arc<OpenRequest>) -> Self {
         let mut metered = Self {
             body,
             side,
@@ -222,7 +222,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MeteredBody<B> {
 
 /// The deadlines that a [`MeteredStream`] enforces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Deadlines {
+pub(super) enum StreamDeadlines {
     None,
     Write,
     /// The write deadline, and the read deadline for the head of each HTTP/1 request.
@@ -245,9 +245,9 @@ impl LazyTimer {
 #[derive(Debug)]
 pub(super) struct MeteredStream<S> {
     stream: S,
-    side: Side,
-    meter: Arc<ConnectionMeter>,
-    deadlines: Deadlines,
+    side: ProxySide,
+    meter: Arc<ConnectionMemoryMeter>,
+    deadlines: StreamDeadlines,
     /// The request head that the client sent last, identified by the number of requests before it.
     request_head: Option<(usize, LazyTimer)>,
     blocked_write: Option<(MemoryReservation, LazyTimer)>,
@@ -255,7 +255,12 @@ pub(super) struct MeteredStream<S> {
 
 impl<S> MeteredStream<S> {
     /// Meters the connection to `side`.
-    pub(super) fn new(stream: S, side: Side, meter: Arc<ConnectionMeter>, deadlines: Deadlines) -> Self {
+    pub(super) fn new(
+        stream: S,
+        side: ProxySide,
+        meter: Arc<ConnectionMemoryMeter>,
+        deadlines: StreamDeadlines,
+    ) -> Self {
         Self {
             stream,
             side,
@@ -275,8 +280,10 @@ impl<S> MeteredStream<S> {
         let begin = || (permit.reserve_buffer(BLOCKED_WRITE_BYTES), LazyTimer::default());
         let (_, timer) = self.blocked_write.get_or_insert_with(begin);
         match self.deadlines {
-            Deadlines::None => Poll::Pending,
-            Deadlines::Write | Deadlines::WriteAndRequestHead => timer.poll_timeout(cx, WRITE_TIMEOUT),
+            StreamDeadlines::None => Poll::Pending,
+            StreamDeadlines::Write | StreamDeadlines::WriteAndRequestHead => {
+                timer.poll_timeout(cx, WRITE_TIMEOUT)
+            }
         }
     }
 }
@@ -300,7 +307,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         let read = buffer.filled().len() - filled;
         this.meter.update_unread(this.side, |unread| unread.bytes += read);
         let is_between_requests = this.meter.open_requests.load(Ordering::Relaxed) == 0;
-        if this.deadlines == Deadlines::WriteAndRequestHead && is_between_requests {
+        if this.deadlines == StreamDeadlines::WriteAndRequestHead && is_between_requests {
             this.request_head.get_or_insert((begun, LazyTimer::default()));
         }
         Poll::Ready(Ok(()))

@@ -65,14 +65,14 @@ async fn certify(mesh: &ServiceMesh, task: u8) {
     assert!(mesh.identities.reconcile(wanted).await.expect("a response"));
 }
 
-struct TwoNodes {
+struct TwoNodeTestMesh {
     client: Arc<ServiceMesh>,
     server: Arc<ServiceMesh>,
     at: SocketAddr,
     epoch: watch::Sender<u32>,
 }
 
-impl TwoNodes {
+impl TwoNodeTestMesh {
     async fn start() -> Self {
         let epoch = watch::Sender::new(1);
         let server = start_node(SERVER, epoch.subscribe()).await;
@@ -128,7 +128,7 @@ async fn skip_time(duration: Duration) {
 
 #[tokio::test]
 async fn server_closes_the_tunnel_of_a_revoked_client_and_rejects_new_ones() {
-    let nodes = TwoNodes::start().await;
+    let nodes = TwoNodeTestMesh::start().await;
     let (sender, _) = nodes.open_unchecked().await.expect("a tunnel");
     assert!(is_open(&sender).await);
     set_valid_tasks(&nodes.server, &[SERVER]);
@@ -140,7 +140,7 @@ async fn server_closes_the_tunnel_of_a_revoked_client_and_rejects_new_ones() {
 
 #[tokio::test]
 async fn client_closes_the_tunnel_to_a_revoked_server_and_opens_no_new_one() {
-    let nodes = TwoNodes::start().await;
+    let nodes = TwoNodeTestMesh::start().await;
     let svid = nodes.svid();
     let connect = || Box::pin(tunnel::connect(&nodes.client, &svid, id(SERVER), nodes.at));
     let sender = connect().await.expect("a tunnel").requests;
@@ -153,7 +153,7 @@ async fn client_closes_the_tunnel_to_a_revoked_server_and_opens_no_new_one() {
 
 #[tokio::test]
 async fn server_closes_a_tunnel_when_the_certificate_of_its_client_expires() {
-    let nodes = TwoNodes::start().await;
+    let nodes = TwoNodeTestMesh::start().await;
     let (sender, _) = nodes.open_unchecked().await.expect("a tunnel");
     assert!(is_open(&sender).await);
     skip_time(VALIDITY + Duration::from_secs(1)).await;
@@ -162,7 +162,7 @@ async fn server_closes_a_tunnel_when_the_certificate_of_its_client_expires() {
 
 #[tokio::test]
 async fn tunnel_is_closed_after_a_ca_rotation_unless_its_certificates_are_renewed() {
-    let nodes = TwoNodes::start().await;
+    let nodes = TwoNodeTestMesh::start().await;
     let (abandoned, _) = nodes.open_unchecked().await.expect("a tunnel");
     let (renewed, tunnel) = nodes.open_unchecked().await.expect("a tunnel");
     assert!(is_open(&abandoned).await && is_open(&renewed).await);

@@ -68,9 +68,9 @@ fn assigned(task: wire::AssignedTask, config: &[u8]) -> NodeAssignments {
 }
 
 /// Returns a node on which the signed services `database` and `shell` have started.
-fn node(level: TrustLevel) -> (TempDir, WorkerTrust) {
+fn node(level: TrustLevel) -> (TempDir, WorkerTrustStore) {
     let directory = tempdir().expect("a directory");
-    let trust = WorkerTrust::open(directory.path(), None);
+    let trust = WorkerTrustStore::open(directory.path(), None);
     let mut repository = TestRepository::new(0);
     repository.set_policy(level, &[]);
     for task in [database(), shell()].map(parsed) {
@@ -88,7 +88,7 @@ fn node(level: TrustLevel) -> (TempDir, WorkerTrust) {
     (directory, trust)
 }
 
-fn admit(trust: &WorkerTrust, task: wire::AssignedTask, config: &[u8]) -> Result<(), TrustDenial> {
+fn admit(trust: &WorkerTrustStore, task: wire::AssignedTask, config: &[u8]) -> Result<(), TrustDenial> {
     trust.check_definition(&parsed(task.clone()), &assigned(task, config), NOW)
 }
 
@@ -165,7 +165,7 @@ fn exec_and_copy_into_a_task_require_a_definition_that_allows_them() {
 #[test]
 fn running_task_cannot_be_presented_with_another_signed_spec_even_after_a_restart() {
     let (directory, _) = node(TrustLevel::Services);
-    let trust = WorkerTrust::open(directory.path(), None);
+    let trust = WorkerTrustStore::open(directory.path(), None);
     let disguised = task(1, "shell", true);
     let denied = trust.check_exec(&exec(disguised.clone(), None), NOW);
     assert_eq!(denied, Err(TrustDenial::Altered));
