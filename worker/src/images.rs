@@ -4,6 +4,7 @@
 //! A blob appears under its digest only after its size and hash are verified and its data is synced, so every
 //! stored blob is complete. All functions block on disk I/O; the agent runs them outside its loop.
 
+mod documents;
 pub(crate) mod eviction;
 mod index;
 
@@ -16,6 +17,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+pub(crate) use documents::DocumentCache;
 pub(crate) use index::ImageIndex;
 
 /// Adds context to a disk error, with a hint if the disk is full.
@@ -40,6 +42,7 @@ fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
 pub struct BlobStore {
     blobs: PathBuf,
     ingest: PathBuf,
+    pub(crate) documents: DocumentCache,
     capacity: u64,
 }
 
@@ -50,6 +53,7 @@ impl BlobStore {
         let store = BlobStore {
             blobs: directory.join(layout::BLOB_DIRECTORY),
             ingest: directory.join("ingest"),
+            documents: DocumentCache(directory.join("documents")),
             capacity,
         };
         ignore_not_found(fs::remove_dir_all(&store.ingest))?;

@@ -586,7 +586,12 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             AgentAction::DropVolume(id) => {
                 send_request(runtime, Request::RemoveVolume { volume: volume(id) }).boxed()
             }
-            AgentAction::Derive(digest) => derive_image(self.fetch.clone(), digest).boxed(),
+            AgentAction::Derive(digest) => {
+                let assignments = &self.world.assignments;
+                let images = assignments.tasks().flat_map(|task| assignments.images_of(task));
+                blobs.documents.prune(images.filter_map(|image| image.digest));
+                derive_image(self.fetch.clone(), blobs.documents, digest).boxed()
+            }
             AgentAction::Fetch(layer) => fetch_blob(blobs, self.fetch.clone(), layer).boxed(),
             AgentAction::Unpack(layer) => unpack(runtime, blobs, layer).boxed(),
             AgentAction::Start(task) => match self.start_request(task) {

@@ -3,7 +3,7 @@
 use super::BlobFetcher;
 use crate::agent::assignment::{AssignedImageLayer, diff_id};
 use crate::agent::health::HealthCheckFailure;
-use crate::images::BlobStore;
+use crate::images::{BlobStore, DocumentCache};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::{
     LauncherErrorCode, Request, TaskId, TaskSignal, TaskSpec, UnpackLayerRequest,
@@ -68,17 +68,17 @@ impl From<InvalidImageError> for AgentActionError {
 /// Derives the layers and the config of the image `digest` for this host. Each document is verified by its digest.
 pub(super) async fn derive_image<F: BlobFetcher>(
     fetch: Arc<F>,
+    cache: DocumentCache,
     digest: Digest,
 ) -> Result<AgentActionOutcome, AgentActionError> {
-    let root = load_document(&*fetch, digest).await?;
+    let (fetch, cache) = (&*fetch, &cache);
+    let load = move |document: Digest| load_document(fetch, cache, digest, document);
+    let root = load(digest).await?;
     let manifest = match image::parse_index(&root)? {
         None => root,
         Some(index) => {
-            let fetch = &*fetch;
-            let found = image::find_manifest(&index, HOST_ARCHITECTURE, move |digest, _| {
-                load_document(fetch, digest)
-            })
-            .await?;
+            let found =
+                image::find_manifest(&index, HOST_ARCHITECTURE, move |document, _| load(document)).await?;
             let missing =
                 || InvalidImageError::Unsupported(format!("it has no manifest for {HOST_ARCHITECTURE}"));
             found.ok_or_else(missing)?
@@ -86,19 +86,32 @@ pub(super) async fn derive_image<F: BlobFetcher>(
     };
     let manifest_digest = Digest::of(&manifest);
     let (config, _) = image::parse(manifest_digest, &manifest)?;
-    let config = load_document(&*fetch, config).await?;
+    let config = load(config).await?;
     let derived = image::describe(manifest_digest, &manifest, &config)?;
     Ok(AgentActionOutcome::Derived(Box::new(derived)))
 }
 
-async fn load_document<F: BlobFetcher>(fetch: &F, digest: Digest) -> Result<Vec<u8>, AgentActionError> {
-    let content = fetch.fetch_document(digest).await?;
-    match Digest::of(&content) {
-        got if got == digest => Ok(content),
-        got => Err(AgentActionError::Transient(format!(
-            "digest mismatch for blob {digest}: the received content has the digest {got}"
-        ))),
+/// Returns the verified document `digest` of the image `image`, from the cache or else from a manager.
+async fn load_document<F: BlobFetcher>(
+    fetch: &F,
+    cache: &DocumentCache,
+    image: Digest,
+    digest: Digest,
+) -> Result<Vec<u8>, AgentActionError> {
+    if let Some(content) = cache.get(image, digest) {
+        return Ok(content);
     }
+    let content = fetch.fetch_document(digest).await?;
+    let got = Digest::of(&content);
+    if got != digest {
+        return Err(AgentActionError::Transient(format!(
+            "digest mismatch for blob {digest}: the received content has the digest {got}"
+        )));
+    }
+    if let Err(error) = cache.put(image, &content) {
+        tracing::warn!(%digest, %error, "could not store a document of an image");
+    }
+    Ok(content)
 }
 
 /// Asks a task to stop. `log_text` is appended to the task's log first, because the log closes when the task exits.
