@@ -102,7 +102,7 @@ pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> Att
 /// Gives a service the highest priority, with which it would preempt the tasks of every other stack.
 pub(super) async fn raise_priority(fixture: &mut AttackFixture) -> AttackResult {
     fixture.cluster.pack_probe("probe:1").await?;
-    let user = new_user("climber", RoleBinding::new(UserRole::Deployer, "climb"))?;
+    let user = new_user("preemptor", RoleBinding::new(UserRole::Deployer, "climb"))?;
     let user = fixture.cluster.admin()?.add_user(fixture.address(), user).await?;
     let mut control = user.control(fixture.address())?;
     let mut deploy = async |priority| {
