@@ -1,7 +1,7 @@
 //! Stack ownership: which stack an object belongs to, who may change it, and which services may use it.
 //!
-//! [`check_changes`] checks every transaction of every user before it is committed, whichever request planned it.
-//! [`withheld_object`] lets the scheduler stop the tasks of a service whose stack has lost an owner's consent.
+//! `check_changes` checks every transaction of every user before it is committed, whichever request planned it.
+//! `withheld_object` lets the scheduler stop the tasks of a service whose stack has lost an owner's consent.
 
 mod changes;
 mod consent;
