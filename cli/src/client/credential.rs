@@ -156,7 +156,7 @@ impl ClientCredential {
         if let Some(warning) = status.caller.as_ref().and_then(|user| expiry_warning(user, now)) {
             self.warn(warning);
         }
-        // Only this connection can vouch for the successor of a compromised root CA, which has no cross-certificate.
+        // Only this connection can authenticate the successor of a compromised root CA, which has no cross-certificate.
         let current = self.identity.current();
         if current.bundle.ders() != status.roots
             && let Ok(bundle) = TrustBundle::from_ders(status.roots.clone())

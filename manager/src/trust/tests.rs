@@ -1,4 +1,4 @@
-//! Tests of the repository's upkeep and of submitted changes, with a manual clock.
+//! Tests of repository maintenance and of submitted changes, with a manual clock.
 
 mod maintenance;
 mod submission;

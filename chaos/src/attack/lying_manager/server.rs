@@ -43,7 +43,7 @@ pub(super) struct SessionScript {
     pub(super) blobs: BTreeMap<Vec<u8>, Bytes>,
 }
 
-/// What the worker has sent.
+/// The messages that the worker has sent.
 #[derive(Default)]
 struct WorkerReports {
     /// The latest status of each task, by its id.

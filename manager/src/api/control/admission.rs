@@ -32,7 +32,7 @@ use crate::trust::{self, ManagerSigningKeys, StoredTufMetadata, trust_error_stat
 pub(super) struct ImageAdmissionDecision {
     /// The new metadata, which must be committed with the transaction. It is empty if all images are already signed.
     pub(super) signing: AtomicChangeSet,
-    /// What the response tells the user.
+    /// The details that the response reports to the user.
     pub(super) admitted: Vec<AdmittedImage>,
     /// The services that may not run their images, by name.
     pub(super) denials: Vec<(String, Status)>,
