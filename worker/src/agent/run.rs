@@ -5,15 +5,15 @@
 
 mod image_gc;
 mod operations;
+mod publish;
 
 use super::admission::{ManagerSwitchPolicy, denied_tasks};
 use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
-use super::names::own_names;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
-use super::start::{expand_template, has_network, task_spec};
+use super::start::{expand_template, task_spec};
 use super::trust::{TrustDenial, WorkerTrustStore};
 use super::{AssignedImageLayer, TaskAssignment};
 use crate::agent::records::TaskRecords;
@@ -23,13 +23,12 @@ use crate::logs::forward::LogSource;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::{
-    DISK_FULL, LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState, TaskStatus,
+    DISK_FULL, LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskStatus,
 };
 use bulkhead_platform::error::error_chain;
-use bulkhead_platform::sync::send_if_changed;
 use bulkhead_proto::wire::session_up::Message as Up;
-use bulkhead_proto::wire::{Applied, DesiredState, VolumesRemoved};
-use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, limits, wire};
+use bulkhead_proto::wire::{Applied, VolumesRemoved};
+use bulkhead_proto::{Digest, TaskId, VolumeId, limits, wire};
 use bulkhead_proxy::PortErrors;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -399,104 +398,6 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.record_status(task, status)
     }
 
-    fn publish_summary(&self) {
-        let known = AgentStateSummary {
-            seen: self.world.assignments.seen,
-            tasks: self.world.observed.keys().copied().collect(),
-            host_shutting_down: self.world.host_shutting_down,
-            trust_root_version: self.trust.root_version(),
-        };
-        send_if_changed(&self.summary, known);
-    }
-
-    /// Publishes the proxy's configuration. A task may open connections as soon as it starts, and receive
-    /// them once other nodes learn that it is running.
-    fn publish_proxy_config(&self) {
-        let Some(published) = self
-            .published_ports
-            .as_ref()
-            .filter(|_| self.world.assignments.has_full_set)
-        else {
-            return; // the proxy keeps its previous configuration
-        };
-        let services = &self.world.assignments.services;
-        let secrets = &self.world.assignments.secrets;
-        let certificate = |&(secret, port): &(SecretId, u32)| wire::PortCertificate {
-            port,
-            pem: secrets.get(secret).map(<[u8]>::to_vec).unwrap_or_default(), // if empty, the proxy keeps its current certificate
-        };
-        let local_task = |assignment: &TaskAssignment| wire::ProxyTask {
-            certificates: assignment.tls_secrets.iter().map(certificate).collect(),
-            task_id: assignment.task.to_wire(),
-            service: assignment.service_name.clone(),
-            spec: Some(assignment.proxy_spec()),
-            own_names: own_names(assignment, services),
-            ready: self.world.state_of(assignment.task) == State::Running,
-            stopping: assignment.desired >= DesiredState::Shutdown,
-        };
-        let running = self.launched_assignments(|state| *state == TaskState::Running);
-        let tasks: Vec<_> = running
-            .filter(|assignment| {
-                has_network(assignment, services) && !self.altered.contains(&assignment.task)
-            })
-            .map(local_task)
-            .collect();
-        let restartable = self.world.assignments.tasks().filter(|assignment| {
-            assignment.desired == DesiredState::Running && has_network(assignment, services)
-        });
-        let restartable_task_ids: Vec<_> = restartable.map(|assignment| assignment.task.to_wire()).collect();
-        let upstream_services = &self.world.assignments.wire_services;
-        // The lists are long in a large cluster and rarely change, so copy them only after a change.
-        let is_unchanged = self.proxy_config.borrow().as_deref().is_some_and(|current| {
-            current.tasks == tasks
-                && current.restartable_task_ids == restartable_task_ids
-                && current.upstreams.as_ref() == Some(upstream_services)
-                && current.published.as_ref() == Some(published)
-        });
-        if !is_unchanged {
-            self.proxy_config.send_replace(Some(Arc::new(wire::ProxyConfig {
-                tasks,
-                upstreams: Some(upstream_services.clone()),
-                published: Some(published.clone()),
-                restartable_task_ids,
-            })));
-        }
-    }
-
-    /// Returns the assignments of the launched tasks whose state matches the predicate.
-    fn launched_assignments(
-        &self,
-        predicate: fn(&TaskState) -> bool,
-    ) -> impl Iterator<Item = &TaskAssignment> {
-        let matching = self
-            .world
-            .launched
-            .iter()
-            .filter(move |status| predicate(&status.state));
-        matching.filter_map(|status| self.world.assignments.task_by_launcher_id(&status.task))
-    }
-
-    fn publish_log_sources(&self) {
-        if self.log_sources.is_closed() || !self.world.assignments.has_full_set {
-            return;
-        }
-        let started = self
-            .world
-            .launched
-            .iter()
-            .filter(|status| status.state != TaskState::Starting);
-        let sources = started.filter_map(|status| {
-            let assignment = self.world.assignments.task_by_launcher_id(&status.task)?;
-            Some(LogSource {
-                task: assignment.task,
-                service: assignment.service_name.clone(),
-                slot: assignment.slot,
-                started_at_ms: status.started_at_ms,
-            })
-        });
-        send_if_changed(&self.log_sources, Arc::new(sources.collect()));
-    }
-
     /// Removes the in-flight stop and kill actions of tasks that have exited, and deletes the records of
     /// tasks that are no longer assigned. A stop or kill action counts as in flight until the task exits, so
     /// that its signal is sent only once.
@@ -547,14 +448,6 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.reporter.enqueue(task, status.clone());
         self.world.observed.insert(task, status);
         Ok(())
-    }
-
-    /// Returns whether the task is in the proxy's configuration, and so may have just received a connection.
-    fn receives_traffic(&self, id: &LaunchId) -> bool {
-        let proxy_config = self.proxy_config.borrow();
-        let mut tasks = proxy_config.iter().flat_map(|config| &config.tasks);
-        let task = id.as_str().parse::<TaskId>();
-        task.is_ok_and(|task| tasks.any(|local_task| local_task.task_id == task.as_bytes()))
     }
 
     /// Runs one of the agent's planned actions in the background. Before starting a task, records the start

@@ -3,7 +3,7 @@ use crate::agent::assignments::tests::{complete, wire_image, wire_task};
 use bulkhead_launcher_client::testing::{FakeLauncher, connected};
 use bulkhead_launcher_protocol::message::{
     DiffId, ExitCause, ExitRecord, LauncherError, LauncherErrorCode, LauncherReply, Request, SandboxProfile,
-    TaskStatus, UnpackedLayerMetadata,
+    TaskState, TaskStatus, UnpackedLayerMetadata,
 };
 use bulkhead_proto::Digest;
 use bulkhead_proto::port::HostPort;

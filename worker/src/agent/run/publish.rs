@@ -1,0 +1,122 @@
+//! Publishes the agent's state to the other components of the worker: the session, the proxy and the log
+//! forwarder.
+
+use super::{AgentStateSummary, BlobFetcher, WorkerAgent};
+use crate::agent::TaskAssignment;
+use crate::agent::names::own_names;
+use crate::agent::start::has_network;
+use crate::agent::task_state::State;
+use crate::logs::forward::LogSource;
+use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState};
+use bulkhead_platform::sync::send_if_changed;
+use bulkhead_proto::wire::DesiredState;
+use bulkhead_proto::{SecretId, TaskId, wire};
+use std::sync::Arc;
+
+impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
+    pub(super) fn publish_summary(&self) {
+        let known = AgentStateSummary {
+            seen: self.world.assignments.seen,
+            tasks: self.world.observed.keys().copied().collect(),
+            host_shutting_down: self.world.host_shutting_down,
+            trust_root_version: self.trust.root_version(),
+        };
+        send_if_changed(&self.summary, known);
+    }
+
+    /// Publishes the proxy's configuration. A task may open connections as soon as it starts, and receive
+    /// them once other nodes learn that it is running.
+    pub(super) fn publish_proxy_config(&self) {
+        let Some(published) = self
+            .published_ports
+            .as_ref()
+            .filter(|_| self.world.assignments.has_full_set)
+        else {
+            return; // the proxy keeps its previous configuration
+        };
+        let services = &self.world.assignments.services;
+        let secrets = &self.world.assignments.secrets;
+        let certificate = |&(secret, port): &(SecretId, u32)| wire::PortCertificate {
+            port,
+            pem: secrets.get(secret).map(<[u8]>::to_vec).unwrap_or_default(), // if empty, the proxy keeps its current certificate
+        };
+        let local_task = |assignment: &TaskAssignment| wire::ProxyTask {
+            certificates: assignment.tls_secrets.iter().map(certificate).collect(),
+            task_id: assignment.task.to_wire(),
+            service: assignment.service_name.clone(),
+            spec: Some(assignment.proxy_spec()),
+            own_names: own_names(assignment, services),
+            ready: self.world.state_of(assignment.task) == State::Running,
+            stopping: assignment.desired >= DesiredState::Shutdown,
+        };
+        let running = self.launched_assignments(|state| *state == TaskState::Running);
+        let tasks: Vec<_> = running
+            .filter(|assignment| {
+                has_network(assignment, services) && !self.altered.contains(&assignment.task)
+            })
+            .map(local_task)
+            .collect();
+        let restartable = self.world.assignments.tasks().filter(|assignment| {
+            assignment.desired == DesiredState::Running && has_network(assignment, services)
+        });
+        let restartable_task_ids: Vec<_> = restartable.map(|assignment| assignment.task.to_wire()).collect();
+        let upstream_services = &self.world.assignments.wire_services;
+        // The lists are long in a large cluster and rarely change, so copy them only after a change.
+        let is_unchanged = self.proxy_config.borrow().as_deref().is_some_and(|current| {
+            current.tasks == tasks
+                && current.restartable_task_ids == restartable_task_ids
+                && current.upstreams.as_ref() == Some(upstream_services)
+                && current.published.as_ref() == Some(published)
+        });
+        if !is_unchanged {
+            self.proxy_config.send_replace(Some(Arc::new(wire::ProxyConfig {
+                tasks,
+                upstreams: Some(upstream_services.clone()),
+                published: Some(published.clone()),
+                restartable_task_ids,
+            })));
+        }
+    }
+
+    /// Returns the assignments of the launched tasks whose state matches the predicate.
+    fn launched_assignments(
+        &self,
+        predicate: fn(&TaskState) -> bool,
+    ) -> impl Iterator<Item = &TaskAssignment> {
+        let matching = self
+            .world
+            .launched
+            .iter()
+            .filter(move |status| predicate(&status.state));
+        matching.filter_map(|status| self.world.assignments.task_by_launcher_id(&status.task))
+    }
+
+    pub(super) fn publish_log_sources(&self) {
+        if self.log_sources.is_closed() || !self.world.assignments.has_full_set {
+            return;
+        }
+        let started = self
+            .world
+            .launched
+            .iter()
+            .filter(|status| status.state != TaskState::Starting);
+        let sources = started.filter_map(|status| {
+            let assignment = self.world.assignments.task_by_launcher_id(&status.task)?;
+            Some(LogSource {
+                task: assignment.task,
+                service: assignment.service_name.clone(),
+                slot: assignment.slot,
+                started_at_ms: status.started_at_ms,
+            })
+        });
+        send_if_changed(&self.log_sources, Arc::new(sources.collect()));
+    }
+
+    /// Returns whether the task is in the proxy's configuration, and so may have just received a connection.
+    pub(super) fn receives_traffic(&self, id: &LaunchId) -> bool {
+        let proxy_config = self.proxy_config.borrow();
+        let mut tasks = proxy_config.iter().flat_map(|config| &config.tasks);
+        let task = id.as_str().parse::<TaskId>();
+        task.is_ok_and(|task| tasks.any(|local_task| local_task.task_id == task.as_bytes()))
+    }
+}
