@@ -13,7 +13,7 @@ cd "$repository"
 # The CPU is emulated, so --quick selects the tests that depend most on the kernel version and on cgroup v2.
 QUICK_TESTS=(
     "kernel"
-    "allocatable kernel_limits fills_a_tmpfs"
+    "allocatable shared_cgroup_limits fills_a_tmpfs"
     "sandbox task_starts_with_exactly dangerous_system_calls secrets_are_read_only memory_and_pids task_connects_only"
     "exec exec_stops_on_disconnect"
     "volumes new_volume_is_initialized"
