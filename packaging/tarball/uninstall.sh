@@ -37,6 +37,7 @@ if [ "$*" = --purge ]; then
         # A mount point or a symbolic link stays, empty.
         rmdir "$directory" 2>/dev/null || true
     done
+    rmdir /var/log/bulkhead-manager 2>/dev/null || true
     # A later user with the same ID must not inherit the backups or the forwarded audit log.
     [ ! -d /var/log/bulkhead-manager ] || chown -R root:root /var/log/bulkhead-manager
     [ ! -d /var/lib/bulkhead-backups ] || chown -R root:root /var/lib/bulkhead-backups
