@@ -6,7 +6,8 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
-PHASES=(boot install form deploy restart upgrade backup address reboot power_cut remove_node purge bad_input ssh tarball dev_up)
+PHASES=(boot install form deploy restart upgrade backup address proxy_memory signing reboot power_cut remove_node purge bad_input ssh
+    tarball dev_up)
 GUESTS=(server1 server2 server3)
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 
@@ -253,6 +254,8 @@ END
     expect_visits_above "$count"
     [ "$(cat "$state/wait.log")" = $((count + 1)) ] || fail "the volume does not have the content of the backup"
     pass "the restored volume has the content of the backup"
+    # A purge keeps backups, and later phases expect it to leave nothing.
+    on -n server1 'systemctl disable --now bulkhead-backup.timer && rm -r /var/lib/bulkhead-backups /var/lib/systemd/timers/*bulkhead*'
 }
 
 # Changes the advertise address of a guest, and waits until the cluster lists it: change_address GUEST ADDRESS
@@ -268,6 +271,61 @@ phase_address() {
     without_disruption change_address server3 "$address"
     without_disruption change_address server3 "$(guest_address server3)"
     on -n server3 ip address delete "$address/24" dev "$device"
+}
+
+phase_proxy_memory() {
+    local before count
+    before=$(task_process_ids)
+    count=$(visit server1)
+    on server2 bash --norc -euo pipefail <<'END'
+proxy=$(pgrep -x bulkhead-proxy)
+cgroup=/sys/fs/cgroup$(cut -d : -f 3 "/proc/$proxy/cgroup")
+limit=$(cat "$cgroup/memory.max")
+[ "$(cat "$cgroup/cgroup.procs")" = "$proxy" ]
+[ "$limit" = $((384 << 20)) ]
+echo 4096 >"$cgroup/memory.max"
+echo "$limit" >"$cgroup/memory.max"
+grep '^oom_kill [1-9]' "$cgroup/memory.events"
+END
+    expect_visits_above "$count"
+    [ "$(task_process_ids)" = "$before" ] || fail "tasks restarted when the proxy ran out of memory"
+    pass "the kernel kills only the proxy at its memory limit, and the launcher starts a new one"
+}
+
+init_trust() { on -n server1 "BULKHEAD_PASSPHRASE='correct horse battery staple' bulkhead trust init --yes"; }
+
+# Makes a guest require signed services and write the audit log to a file: harden GUEST
+harden() {
+    on -n server1 bulkhead trust pin | on "$1" 'cat >/etc/bulkhead/trust'
+    on "$1" 'cat >>/etc/bulkhead/bulkhead.conf && systemctl restart bulkhead-worker bulkhead-manager' <<'END'
+BULKHEAD_MANAGER_OPTIONS="--send-audit file:/var/log/bulkhead-manager/audit.jsonl"
+END
+    wait_for "all nodes are ready" nodes_are_ready 3
+}
+
+# The cluster stays at the trust level `services` during the reboot, the power cut and the removal of a node.
+phase_signing() {
+    local credential key
+    without_disruption init_trust
+    without_disruption harden server2
+    expect_error server1 allow-exec "bulkhead exec web sh -c true"
+
+    credential=$(on -n server1 'bulkhead user create ci --role deployer --stack shop | bulkhead login --export -')
+    credential=$(on server1 'BULKHEAD_CREDENTIAL=$(cat) bulkhead context export' <<<"$credential")
+    key=$(on -n server1 "BULKHEAD_PASSPHRASE='correct horse battery staple' bulkhead trust signer add --stack shop --generate --yes")
+    on admin@server3 bash --norc -euo pipefail <<END
+export BULKHEAD_CREDENTIAL=$credential BULKHEAD_SIGNING_KEY=$key
+bulkhead image pack /bin/busybox --stack shop -t site:1 </dev/null
+echo 'services: {site: {image: "site:1", command: [sleep, 1d], deploy: {placement: {constraints: [node.hostname==server2]}}}}' >compose.yml
+bulkhead stack deploy shop </dev/null
+! bulkhead service logs db </dev/null || exit 1
+bulkhead stack rm --yes shop </dev/null
+END
+    pass "a pipeline signs and deploys its own stack, and cannot read the logs of other services"
+    wait_for "the audit log is forwarded" on server2 grep shop_site /var/log/bulkhead-manager/audit.jsonl
+    on -n server2 "sed -i /send-audit/d /etc/bulkhead/bulkhead.conf && systemctl restart bulkhead-manager && rm /var/log/bulkhead-manager/*"
+    wait_for "all nodes are ready" nodes_are_ready 3
+    pass "the packaged manager forwards the audit log to a file"
 }
 
 phase_reboot() {
