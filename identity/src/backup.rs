@@ -39,7 +39,7 @@ const LENGTH_BYTES: usize = 4;
 const ENCAPSULATED_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 32;
-/// Size of a chunk's prefix: the last-chunk flag and the length.
+/// Size of the prefix of a backup chunk, which holds the last-chunk flag and the length.
 const FRAME_BYTES: usize = 1 + LENGTH_BYTES;
 
 /// An error from setting up the encryption of a new backup.
@@ -68,7 +68,7 @@ pub enum BackupError {
     /// The backup is encrypted to a different key.
     #[error("the backup is encrypted to recovery key {wanted}, but the given key is {got}")]
     Key {
-        /// Fingerprint of the key in the header.
+        /// Fingerprint of the recovery key that the backup's header names.
         wanted: String,
         /// Fingerprint of the recovery key that the caller provided.
         got: String,
@@ -171,7 +171,7 @@ struct BackupFileHeader {
     bytes: usize,
 }
 
-/// Parses the preamble at the start of `bytes`. Returns `None` if more bytes are needed.
+/// Parses the unencrypted header at the start of a backup file. Returns `None` if more bytes are needed.
 fn parse_preamble(bytes: &[u8]) -> Result<Option<BackupFileHeader>, BackupError> {
     let seen = bytes.len().min(MAGIC.len());
     if bytes[..seen] != MAGIC[..seen] {

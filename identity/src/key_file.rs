@@ -43,7 +43,7 @@ const HEADER_BYTES: usize = MAGIC.len() + 32;
 /// The contents of a key file. The certificate determines the cluster, node and role.
 #[derive(Debug, Clone)] // each key redacts itself
 pub struct KeyFile {
-    /// Key, certificate and root CAs.
+    /// The node's private key, certificate and trusted root CAs.
     pub credentials: Arc<Credentials>,
     /// The node's name in the cluster.
     pub name: String,
@@ -291,8 +291,8 @@ impl KeyFile {
     }
 }
 
-/// Concatenates the parts of a key file. `concat` allocates only once, so no stray copy of the private keys
-/// stays in memory.
+/// Concatenates the parts of a key file. This allocates only once, so no stray copy of the private keys stays
+/// in memory.
 fn assemble(generation: u32, record: &[u8], secrets: &[u8]) -> Zeroizing<Vec<u8>> {
     let length = u32::try_from(record.len()).unwrap_or(u32::MAX).to_le_bytes();
     let rest = Zeroizing::new([&generation.to_le_bytes(), &length, record, secrets].concat());

@@ -17,9 +17,9 @@ pub struct AnnouncedRootCertificates<'a> {
 /// A node's next step in a root CA rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RootRotationAction {
-    /// Update the trust bundle and keep the certificate.
+    /// The node must update its trusted root CAs, and keeps its certificate.
     Trust,
-    /// Request a certificate from the signing root CA.
+    /// The node must request a new certificate from the root CA that now signs certificates.
     Renew,
 }
 

@@ -24,7 +24,7 @@ const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// The result of a login or a renewal.
 #[derive(Debug)]
 pub struct UserLogin {
-    /// Key, certificate and root CAs.
+    /// The user's private key, certificate and trusted root CAs.
     pub credentials: Credentials,
     /// The user's name.
     pub name: String,
@@ -33,7 +33,8 @@ pub struct UserLogin {
 }
 
 impl UserLogin {
-    /// Validates the response of a manager that was authenticated with the root CAs `trusted`.
+    /// Validates a manager's response to a login or a certificate renewal. `trusted` holds the root CAs with
+    /// which the manager was authenticated.
     fn from_response(
         key: &PrivateKey,
         trusted: &TrustBundle,

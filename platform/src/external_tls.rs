@@ -26,7 +26,7 @@ const ALPN: &[u8] = b"http/1.1";
 /// A URL of the form `https://host:port/path`, without user, query or fragment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Url {
-    /// The address, as `host:port`.
+    /// The server's address, as `host:port`.
     address: String,
     path: String,
 }
@@ -74,12 +74,12 @@ impl FromStr for Url {
 }
 
 impl Url {
-    /// The address, as `host:port`.
+    /// Returns the server's address, as `host:port`.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// The path; it begins with `/`.
+    /// Returns the URL's path, which begins with `/`.
     pub fn path(&self) -> &str {
         &self.path
     }

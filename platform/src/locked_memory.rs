@@ -188,7 +188,7 @@ impl LockedRegion {
         })
     }
 
-    /// Allocates the first run of free slots that is long enough.
+    /// Allocates the first sequence of free slots in this memory region that is long enough.
     fn allocate(&mut self, slots: usize) -> Option<NonNull<u8>> {
         let first = self.used.windows(slots).position(|run| !run.contains(&true))?;
         self.used[first..first + slots].fill(true);
@@ -196,7 +196,8 @@ impl LockedRegion {
         Some(unsafe { self.start.add(first * SLOT_BYTES) })
     }
 
-    /// Returns the index of the slot at `at`, if it is in this region.
+    /// Returns the index of the fixed-size allocation slot at the address `at`, if the address is in this
+    /// memory region.
     fn slot(&self, at: NonNull<u8>) -> Option<usize> {
         let distance = at.addr().get().checked_sub(self.start.addr().get())?;
         (distance < REGION_BYTES).then_some(distance / SLOT_BYTES)

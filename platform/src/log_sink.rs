@@ -51,7 +51,7 @@ pub enum LogDeliveryError {
     Request(#[source] hyper::Error),
     #[error("the log sink responded with {0}")]
     Status(StatusCode),
-    /// The sink will probably reject the same entries again.
+    /// The log sink rejected the entries with an HTTP status that a retry is unlikely to change.
     #[error("the log sink rejected the entries with {0}")]
     Rejected(StatusCode),
     #[error("could not write to the log sink")]
@@ -72,7 +72,7 @@ pub struct LogSinkClient {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum LogSinkKind {
-    /// A file in JSON Lines format.
+    /// A log sink that is a file in JSON Lines format.
     File,
     /// A syslog server (RFC 5424), over TLS (RFC 5425) unless the sink is on this host.
     Syslog,

@@ -87,7 +87,7 @@ impl<W: fmt::Write> fmt::Write for SanitizingWriter<'_, W> {
     }
 }
 
-/// The line count of one call site in the current window.
+/// The number of lines that one logging statement has written in the current rate limit window.
 #[derive(Debug, Default)]
 struct LogCallSiteCounter {
     since: Duration,
@@ -139,7 +139,7 @@ impl LogRateLimiter {
         }
     }
 
-    /// Counts a line from `call_site` and returns whether to write it.
+    /// Counts a log line from `call_site` against its rate limit, and returns whether to write the line.
     fn count(&self, call_site: &'static str, now: Duration, get_message: impl FnOnce() -> String) -> bool {
         let mut kinds = self.kinds();
         let kind = kinds.entry(call_site).or_insert_with(|| LogCallSiteCounter {

@@ -90,9 +90,10 @@ impl TokenBucket {
 pub struct KeyedRateLimiter<K> {
     rate: RateLimit,
     max_keys: usize,
-    /// The buckets that are not full. `None` is the key of the overflow bucket.
+    /// The token buckets that are not full. The key `None` holds the bucket that all further clients share
+    /// once the limit on keys is reached.
     buckets: BTreeMap<Option<K>, TokenBucket>,
-    /// The time at which the full buckets were last removed.
+    /// The time at which the full token buckets were last removed from memory.
     swept_at: Duration,
 }
 

@@ -34,7 +34,7 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_PENDING_GREETINGS: usize = 64;
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: i32 = 128;
-/// The daemons that have a local socket.
+/// The kinds of daemons that listen on a local Unix socket.
 const DAEMONS: [DaemonKind; 2] = [DaemonKind::Manager, DaemonKind::Worker];
 
 /// Returns the daemon that a socket belongs to. The file name must end with `manager.sock` or `worker.sock`.
@@ -323,7 +323,8 @@ mod tests {
         );
     }
 
-    /// Any user can create a socket with any name in a directory like `/tmp`.
+    /// Checks that a socket's name is not trusted, because any user can create a socket with any name in a
+    /// directory like `/tmp`.
     #[tokio::test]
     async fn client_rejects_socket_of_other_user() {
         if !rustix::process::geteuid().is_root() {

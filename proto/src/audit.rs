@@ -234,7 +234,8 @@ mod tests {
         assert_eq!(AuditChainHead::from_wire(&head.to_wire()), Some(head));
     }
 
-    /// The hash encoding must never change, because an audit log hash saved years ago must still verify.
+    /// Checks that the encoding of audit record hashes never changes, because a hash saved years ago must
+    /// still verify.
     #[test]
     fn audit_record_hash_matches_known_value() {
         let (_, head) = log(1);

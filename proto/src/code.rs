@@ -114,7 +114,7 @@ codes! {
     CorruptBlob = "BH-E0022", Failed, "content does not match its descriptor";
     /// An image that this cluster cannot run.
     UnsupportedImage = "BH-E0023", Failed, "image not supported";
-    /// The layout has several images and none was selected.
+    /// The OCI layout has several images and none was selected.
     AmbiguousImage = "BH-E0024", NotFound, "ambiguous image";
     /// The image of a stack's service cannot be built.
     BuildFailed = "BH-E0029", Failed, "build failed";
@@ -211,7 +211,7 @@ codes! {
     UserExpired = "BH-E0200", Denied, "user expired";
     /// The login token is unknown, used or expired.
     LoginTokenRejected = "BH-E0201", Denied, "login token rejected";
-    /// The request would issue access that lasts longer than the caller's own.
+    /// The request would create a user or token whose access lasts longer than the caller's own access.
     OutlivesIssuer = "BH-E0202", Denied, "access would outlive its issuer";
     /// The file is not a backup, or has an unsupported version.
     NotBackup = "BH-E0110", Failed, "not a backup";
@@ -239,15 +239,15 @@ codes! {
     NotExecuted = "BH-E0107", Failed, "command not executed";
     /// The daemon is running but not ready.
     NotReady = "BH-E0104", Failed, "not ready";
-    /// A local cluster with this directory or subnet is already running.
+    /// A local development cluster with this directory or subnet is already running.
     DevRunning = "BH-E0120", Conflict, "a local cluster is already running";
-    /// No local cluster is running.
+    /// No local development cluster is running.
     DevAbsent = "BH-E0121", NotFound, "no local cluster";
-    /// The local cluster needs host privileges that are not available.
+    /// The local development cluster needs host privileges that are not available.
     DevPrivilege = "BH-E0122", Denied, "insufficient privileges";
-    /// A process of the local cluster failed.
+    /// A process of the local development cluster failed.
     DevFailed = "BH-E0123", Failed, "the local cluster failed";
-    /// A check of `doctor` failed, or a systemd unit did not start.
+    /// A host check of `bulkhead doctor` failed, or a systemd unit did not start.
     HostCheckFailed = "BH-E0124", Failed, "host check failed";
     /// `ssh`, or the command that it ran on a server, failed.
     RemoteFailed = "BH-E0125", Failed, "remote command failed";
@@ -265,21 +265,22 @@ codes! {
     BadCredential = "BH-E0211", Denied, "invalid credential";
     /// The passphrase of a key file is missing, invalid or wrong.
     Passphrase = "BH-E0212", Denied, "missing or wrong passphrase";
-    /// The trust metadata from a manager does not verify against the CLI's pin.
+    /// The TUF metadata from a manager does not verify against the TUF root that the CLI has pinned.
     UnverifiedMetadata = "BH-E0310", Denied, "trust metadata does not verify";
-    /// This machine has no key that can sign the change.
+    /// This machine has no key that can sign the change to the TUF metadata.
     NoSigningKey = "BH-E0311", Denied, "no signing key";
-    /// A change to the trust metadata is pending until other key holders sign it.
+    /// A change to the TUF metadata is pending until other key holders sign it.
     SignaturesMissing = "BH-E0312", NotConverged, "waiting for more signatures";
     /// The audit log failed verification.
     AuditBroken = "BH-E0140", Failed, "audit log does not verify";
     /// The user has caused too many audit records; nothing was changed.
     AuditQuota = "BH-E0270", Denied, "audit quota exceeded";
-    /// A change to the trust metadata is malformed, has expired, or would leave a role that clients cannot verify.
+    /// A change to the TUF metadata is malformed, has expired, or would leave a role that clients cannot
+    /// verify.
     TrustChangeRejected = "BH-E0300", Failed, "trust change rejected";
-    /// The trust level requires a signature that an image or a service definition does not have.
+    /// The cluster's signing policy requires a signature that an image or a service definition does not have.
     NotSigned = "BH-E0330", Denied, "not signed";
-    /// An image or a service definition is revoked, or the metadata that lists it is stale or invalid.
+    /// An image or a service definition is revoked, or the TUF metadata that lists it is stale or invalid.
     TrustDenied = "BH-E0331", Denied, "denied by the trust policy";
     /// A bug in this binary or in the cluster.
     Internal = "BH-E0150", Failed, "internal error";

@@ -37,11 +37,11 @@ pub enum ConstraintOperator {
     Equal,
     /// `!=`: the node's attribute differs from the value.
     NotEqual,
-    /// `in`: one of several comma-separated values.
+    /// `in`: the node's attribute equals one of several comma-separated values.
     In,
-    /// `exists`, for labels only.
+    /// `exists`: the node has the label. This operator applies only to labels.
     Exists,
-    /// `>=`, for numbers.
+    /// `>=`: the node's attribute is a number that is at least the value.
     AtLeast,
     /// `<=`: the node's attribute is a number that is at most the value.
     AtMost,
@@ -191,7 +191,7 @@ impl PlacementConstraint {
         }
     }
 
-    /// Returns the node's values for the attribute.
+    /// Returns the node's values for the attribute that this placement constraint tests.
     fn values(&self, node: &wire::Node) -> Vec<String> {
         match &self.attribute {
             NodeAttribute::Id => {

@@ -3,8 +3,8 @@
 use crate::wire::{HealthCheck, Ulimit};
 
 impl HealthCheck {
-    /// Returns the check as Docker's `test` list, such as `["CMD", "/ok"]`. The list is empty for HTTP and TCP
-    /// checks, which Docker does not support.
+    /// Returns the health check as Docker's `test` list, such as `["CMD", "/ok"]`. The list is empty for HTTP
+    /// and TCP checks, which Docker does not support.
     pub fn docker_test(&self) -> Vec<String> {
         match (self.none, &self.command[..]) {
             (true, _) => vec!["NONE".to_owned()],

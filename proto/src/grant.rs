@@ -16,7 +16,7 @@ pub enum HostAccess<'a> {
 }
 
 impl<'a> HostAccess<'a> {
-    /// Returns the host resources for which `spec` needs a grant.
+    /// Returns the host resources that a service spec requests and that an administrator must grant.
     pub fn of(spec: &'a ServiceSpec) -> impl Iterator<Item = Self> + use<'a> {
         let network = spec.host_network.then_some(Self::Network);
         let mounts = spec.bind_mounts.iter().filter(|mount| !is_time_zone(mount));
@@ -51,7 +51,7 @@ pub fn is_valid_device_target(path: &str) -> bool {
     name.is_some_and(|name| !DEFAULT_DEV_ENTRIES.contains(&name))
 }
 
-/// Returns whether `grant` names the service or its stack.
+/// Returns whether a grant of host access applies to the service or to its stack.
 fn is_grantee(grant: &Grant, spec: &ServiceSpec) -> bool {
     if grant.stack.is_empty() {
         grant.service == spec.name
@@ -60,7 +60,7 @@ fn is_grantee(grant: &Grant, spec: &ServiceSpec) -> bool {
     }
 }
 
-/// Returns whether `grant` is for a host port that an egress rule of the service can use.
+/// Returns whether `grant` gives access to a host port that one of the service's egress rules can use.
 pub fn covers_egress(grant: &Grant, spec: &ServiceSpec) -> bool {
     let mut ports = spec.egress.iter().map(|rule| rule.port);
     grant.host_port != 0 && is_grantee(grant, spec) && ports.any(|port| port == 0 || port == grant.host_port)

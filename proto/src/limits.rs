@@ -59,15 +59,15 @@ pub const MAX_UPSTREAM_ENDPOINTS: usize = 256;
 pub const MAX_REPLICAS: u32 = 100_000;
 /// Maximum length of each of a service's lists of secrets, published ports, constraints and tmpfs paths.
 pub const MAX_SPEC_LIST_ENTRIES: usize = 64;
-/// Maximum number of permissions of a service.
+/// Maximum number of permissions in a service's access policy.
 pub const MAX_PERMISSIONS: usize = 256;
 /// Maximum number of distinct entries in a node's traffic statistics, and in a traffic report that is sent to
 /// a user.
 pub const MAX_TRAFFIC_ENTRIES_PER_NODE: usize = 2_048;
 pub const MAX_TRAFFIC_ENTRIES_PER_RESPONSE: usize = 8_000;
-/// Maximum length of the method and path of a traffic entry.
+/// Maximum length of the HTTP method and path in an entry of the traffic statistics.
 pub const MAX_TRAFFIC_REQUEST_CHARS: usize = 200;
-/// Maximum size of a permission's regular expression.
+/// Maximum size of a regular expression in a service's access policy.
 pub const MAX_RESOURCE_PATTERN_BYTES: usize = 512;
 /// Maximum number of volumes of a task, including those that its image declares. Each is a separate mount.
 pub const MAX_TASK_VOLUMES: usize = 32;
@@ -113,8 +113,8 @@ pub const MAX_CHANGES: usize = 4_096;
 /// Number of audit records that managers retain; the oldest are pruned first. About 8 MB on each manager and
 /// in each snapshot.
 pub const MAX_AUDIT_RECORDS: usize = 20_000;
-/// Number of audit records that a user who is not an admin may cause within [`AUDIT_QUOTA_WINDOW`]. It is a quarter of
-/// the log, so such a user needs days to push the records of others out of it.
+/// Number of audit records that a user who is not an admin may cause within [`AUDIT_QUOTA_WINDOW`]. The quota
+/// is a quarter of the audit log, so such a user needs days to evict the records of other users.
 pub const AUDIT_QUOTA: u32 = 5_000;
 /// The period over which [`AUDIT_QUOTA`] applies.
 pub const AUDIT_QUOTA_WINDOW: Duration = Duration::from_secs(24 * 3_600);
@@ -144,16 +144,16 @@ pub const MAX_USERS: usize = 4_096;
 pub const MAX_ROLE_BINDINGS: usize = 128;
 /// Maximum number of a user's credentials. Each unused login token counts as one.
 pub const MAX_USER_CREDENTIALS: usize = 16;
-/// Maximum number of users through which access can be passed on, starting from root on a manager.
+/// Maximum length of a chain of users in which each user was created by the previous one.
 pub const MAX_ISSUERS: usize = 32;
 /// Number of root CA rotations that a user may miss and still verify the managers. The cluster keeps a
-/// cross-certificate of about 500 bytes for each.
+/// cross-certificate of about 500 bytes for each rotation.
 pub const MAX_ROOT_HISTORY: usize = 128;
 /// Validity period of the root CA certificate.
 pub const ROOT_VALIDITY: Duration = Duration::from_secs(3_653 * 86_400);
 /// Certificates are backdated by this much, to tolerate slow clocks.
 pub const CERTIFICATE_BACKDATE: Duration = Duration::from_secs(60);
-/// Allowed range for the validity of node certificates.
+/// Allowed range for the validity period of node certificates.
 pub const CERTIFICATE_VALIDITY_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(5 * 60)..=Duration::from_secs(365 * 86_400);
 /// Period during which a node may still re-enroll after its certificate expired or its root CA was retired. The node
@@ -256,7 +256,7 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// has few file descriptors.
 pub const MAX_CONCURRENT_HANDSHAKES: usize = 256;
 /// Maximum number of connections to a manager from clients without a certificate or with an unregistered key.
-/// Each costs about 50 KiB. A lower limit makes it easier for an attacker to evict a joining node.
+/// Each connection costs about 50 KiB. A lower limit makes it easier for an attacker to evict a joining node.
 pub const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 512;
 /// Idle timeout of an unauthenticated connection to a manager. A client that is waiting for a response sends
 /// a ping every 2 s.
@@ -264,8 +264,8 @@ pub const UNAUTHENTICATED_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Lifetime of a connection without a client certificate, even if it is active: twice the time that a join
 /// may take.
 pub const UNAUTHENTICATED_CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
-/// Maximum number of connections to a manager from registered nodes and users: a few each for thousands
-/// of nodes.
+/// Maximum number of connections to a manager from registered nodes and users. It allows a few connections
+/// for each of thousands of nodes.
 pub const MAX_NODE_CONNECTIONS: usize = 16_384;
 
 /// Default interval between health checks once a task has passed one.
@@ -301,7 +301,7 @@ pub const TASK_HISTORY: usize = 5;
 pub const MAX_RETAINED_SLOTS: usize = 16;
 /// Time for which `service create` waits before it fails if no node meets the task's requirements.
 pub const UNPLACEABLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// An unreferenced blob is deleted after this time.
+/// Time after which an image blob that no image refers to is deleted.
 pub const BLOB_GRACE: Duration = Duration::from_secs(3_600);
 /// Default time after which the managers delete a pulled image that no service refers to.
 pub const PULLED_IMAGE_RETENTION: Duration = Duration::from_secs(7 * 86_400);
@@ -317,7 +317,7 @@ pub const TASK_LOG_BYTES: u64 = 16 << 20;
 pub const MAX_NETWORK_SERVICES: usize = 256;
 /// Maximum size of a log line. Longer lines are split.
 pub const MAX_LOG_LINE_BYTES: usize = 1 << 20;
-/// A manager with less free disk space than this rejects proposals.
+/// Minimum free disk space of a manager. A manager with less space rejects Raft proposals.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 /// Maximum size of one TUF metadata file.
@@ -326,5 +326,5 @@ pub const MAX_TRUST_METADATA_BYTES: usize = 512 * 1024;
 pub const MAX_TRUST_ROOT_VERSIONS: usize = 1024;
 /// Maximum number of keys of one TUF role.
 pub const MAX_TRUST_KEYS_PER_ROLE: usize = 64;
-/// Maximum number of TUF roles that the search for one path visits.
+/// Maximum number of delegated TUF roles that the search for one target visits.
 pub const MAX_TRUST_ROLES_PER_SEARCH: usize = 32;

@@ -31,7 +31,7 @@ pub enum CallerClass {
 }
 
 impl CallerClass {
-    /// Every class of callers.
+    /// Every class of RPC callers.
     pub const ALL: [CallerClass; 6] = [
         CallerClass::Anonymous,
         CallerClass::Worker,

@@ -1,5 +1,4 @@
-//! Mutants: bugs that can be enabled one at a time to test the tests. A test campaign that misses them proves
-//! nothing.
+//! Mutants: bugs that can be enabled one at a time to check that the tests detect them.
 //!
 //! They are compiled in only with the `mutants` feature, which is forbidden in release builds.
 

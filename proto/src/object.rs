@@ -110,11 +110,11 @@ fn strong_reference(kind: Kind, id: &[u8]) -> ObjectReference<'_> {
 pub trait StateObject: Clone + prost::Message + 'static {
     /// The type's object kind.
     const KIND: Kind;
-    /// The user-facing description of its kind.
+    /// The user-facing description of this type's object kind.
     const ABOUT: ObjectKindInfo;
     /// Downcasts `object` to this type.
     fn of_any(object: &Any) -> Option<&Self>;
-    /// The mutable version of [`StateObject::of`].
+    /// Downcasts `object` to a mutable reference of this type.
     fn of_mut(object: &mut Object) -> Option<&mut Self>;
     /// Converts the object for use in a Raft command. Clears the metadata, because only the state machine
     /// writes it.
@@ -133,7 +133,7 @@ pub trait StateObject: Clone + prost::Message + 'static {
         Self::of_any(object.object.as_ref()?)
     }
 
-    /// Returns the key, or `None` if the id has the wrong length.
+    /// Returns the object's key (kind and id), or `None` if the id has the wrong length.
     fn key(&self) -> Option<ObjectKey> {
         ObjectKey::parse(Self::KIND, self.id())
     }
@@ -146,7 +146,7 @@ pub trait StateObject: Clone + prost::Message + 'static {
         }
     }
 
-    /// Returns the commit index of the last change.
+    /// Returns the commit index of the object's last change.
     fn version(&self) -> u64 {
         self.meta().map_or(0, |meta| meta.version)
     }
@@ -170,7 +170,7 @@ impl<T: StateObject> IntoObject for T {
     }
 }
 
-/// Supports lists that mix several object kinds.
+/// Lets a command write an object of any kind, so that one list can hold several kinds.
 impl IntoObject for Any {
     fn into_object(self) -> Object {
         Object { object: Some(self) }
@@ -182,7 +182,7 @@ impl IntoObject for Any {
 pub struct ObjectKindInfo {
     /// The object kind that this table entry describes.
     pub kind: Kind,
-    /// The singular name of the kind.
+    /// The singular name of the object kind.
     pub noun: &'static str,
     /// The CLI subcommand that lists objects of this kind.
     pub list_command: &'static str,
@@ -190,7 +190,7 @@ pub struct ObjectKindInfo {
 
 macro_rules! objects {
     ($($kind:ident $noun:literal $listing:literal { name: $name:expr, refers: $refers:expr, hides: $hides:expr })*) => {
-        /// Every kind, in the order of [`Kind`].
+        /// The descriptions of all object kinds, in the order of [`Kind`].
         pub const KINDS: &[ObjectKindInfo] = &[$(wire::$kind::ABOUT),*];
 
         $(impl StateObject for wire::$kind {
@@ -226,7 +226,7 @@ macro_rules! objects {
                 match self { $(Any::$kind(_) => Kind::$kind,)* }
             }
 
-            /// Returns the key, or `None` if the id has the wrong length.
+            /// Returns the object's key (kind and id), or `None` if the id has the wrong length.
             pub fn key(&self) -> Option<ObjectKey> {
                 ObjectKey::parse(self.kind(), self.id())
             }
@@ -458,7 +458,8 @@ impl wire::Task {
 }
 
 impl wire::Node {
-    /// Returns whether the managers have stopped receiving the node's heartbeats: it is suspect or down.
+    /// Returns whether the managers have stopped receiving the node's heartbeats, so that the node is suspect
+    /// or down.
     pub fn is_silent(&self) -> bool {
         matches!(self.status(), wire::NodeStatus::Suspect | wire::NodeStatus::Down)
     }
@@ -554,7 +555,8 @@ fn hide_token_hashes(user: &mut wire::User) {
     }
 }
 
-/// Returns the images, secrets and configs of all retained specs, and the networks of the current spec.
+/// Returns the objects that a service refers to: the images, secrets and configs of all its retained specs,
+/// and the networks of its current spec.
 fn service_references(service: &wire::Service) -> Vec<ObjectReference<'_>> {
     let specs = service
         .versions

@@ -63,7 +63,7 @@ impl Permission {
         Self::ALL.into_iter().find(|permission| permission.name() == name)
     }
 
-    /// Returns the role with the fewest permissions that includes this one.
+    /// Returns the user role with the fewest permissions that includes this permission.
     pub const fn narrowest_role(self) -> UserRole {
         match self {
             Self::Read => UserRole::Viewer,
@@ -133,7 +133,8 @@ impl UserRole {
         }
     }
 
-    /// Returns whether a binding of this role may name a stack. The other roles always cover the whole cluster.
+    /// Returns whether this role can be granted for a single stack. All other roles apply to the whole
+    /// cluster.
     pub const fn binds_to_stacks(self) -> bool {
         match self {
             Self::Viewer | Self::Logs | Self::Exec | Self::Deployer => true,
@@ -157,15 +158,15 @@ impl RoleBinding {
         }
     }
 
-    /// Returns whether the binding grants `permission` somewhere. An invalid binding, such as `admin` for one stack,
-    /// grants nothing.
+    /// Returns whether the role binding grants `permission` in the cluster or in any stack. An invalid
+    /// binding, such as `admin` for one stack, grants nothing.
     fn grants(&self, permission: Permission) -> bool {
         let is_valid = self.stack.is_empty() || self.role().binds_to_stacks();
         is_valid && self.role().permissions().contains(&permission)
     }
 }
 
-/// Formats the binding as `deployer of shop` or `viewer of the cluster`.
+/// Formats the role binding as `deployer of shop` or `viewer of the cluster`.
 impl fmt::Display for RoleBinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.stack.as_str() {
@@ -175,7 +176,8 @@ impl fmt::Display for RoleBinding {
     }
 }
 
-/// The permissions of one user. The default value allows nothing, and is the access of every caller that is not a user.
+/// The permissions of one user. The default value allows nothing, and applies to every caller that is not a
+/// user.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UserAccess {
     name: String,
@@ -183,7 +185,7 @@ pub struct UserAccess {
 }
 
 impl UserAccess {
-    /// Creates the access of the user `name` from the user's role bindings.
+    /// Creates the permissions of the user `name` from the user's role bindings.
     pub fn new(name: &str, bindings: &[RoleBinding]) -> Self {
         Self {
             name: name.to_owned(),
@@ -191,7 +193,7 @@ impl UserAccess {
         }
     }
 
-    /// Creates the access of an administrator.
+    /// Creates the permissions of an administrator.
     pub fn admin(name: &str) -> Self {
         Self::new(name, &[RoleBinding::new(UserRole::Admin, "")])
     }
@@ -217,7 +219,8 @@ impl UserAccess {
         self.scopes(permission).next().is_some()
     }
 
-    /// Returns the stack of each binding that grants `permission`. It is empty for a cluster-wide binding.
+    /// Returns the stack name of each role binding that grants `permission`. The name is empty for a
+    /// cluster-wide binding.
     pub fn scopes(&self, permission: Permission) -> impl Iterator<Item = &str> {
         let granting = self
             .bindings
@@ -226,7 +229,7 @@ impl UserAccess {
         granting.map(|binding| binding.stack.as_str())
     }
 
-    /// Returns whether the user has every permission that `bindings` grant.
+    /// Returns whether the user has every permission that the role bindings in `bindings` grant.
     pub fn includes(&self, bindings: &[RoleBinding]) -> bool {
         bindings.iter().all(|binding| {
             let mut permissions = binding.role().permissions().iter();

@@ -6,7 +6,8 @@ use crate::wire;
 
 /// The operating system of every node.
 pub const OS: &str = "linux";
-/// The architectures for which Bulkhead is built. The cluster stores these entries of a multi-platform image.
+/// The CPU architectures for which Bulkhead is built. The cluster stores only these platforms of a
+/// multi-platform image.
 pub const ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
 
 const ALIASES: [(&str, &str); 5] = [
@@ -62,7 +63,8 @@ impl wire::Node {
 }
 
 impl wire::Image {
-    /// Returns the image of each platform. A single-platform image returns itself.
+    /// Returns the single-platform images that this image consists of. A single-platform image returns
+    /// itself.
     pub fn platform_images(&self) -> &[Self] {
         if self.manifests.is_empty() {
             std::slice::from_ref(self)

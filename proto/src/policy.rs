@@ -39,11 +39,13 @@ pub enum PortAccess {
     Any,
     /// Only HTTP is allowed, and each request is authorized.
     Requests,
-    /// The policy is in audit mode: all traffic is allowed, and the requests that it would deny are counted.
+    /// The access policy is in audit mode: all traffic is allowed, and the requests that the policy would
+    /// deny are counted.
     Audited,
 }
 
-/// A service's allowed clients and permissions.
+/// The rules for inbound traffic to a service: the client services that may connect, and the requests that
+/// they may send.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InboundPolicy {
     /// The ports of each allowed client. `None` stands for all ports.
@@ -56,7 +58,7 @@ pub struct InboundPolicy {
 struct HttpAccessRule {
     method: String,
     resource: String,
-    /// The port of an HTTP permission, as a [`port_resource`].
+    /// The port to which an HTTP permission applies, in the form `tcp/80` (see [`port_resource`]).
     port: Option<String>,
     allow: BTreeSet<String>,
     /// The compiled regular expression of a permission, or `None` if the expression is malformed, in which
@@ -125,7 +127,7 @@ impl InboundPolicy {
         }
     }
 
-    /// Returns the inbound policy of the service `upstream`, as far as it concerns the service `client`.
+    /// Returns the part of the inbound policy of the service `upstream` that applies to the service `client`.
     pub fn between(client: &ServiceSpec, upstream: &ServiceSpec) -> Self {
         let member = share_network(client, upstream).then_some(&*client.name);
         Self::new(&allowed_clients(upstream, member), upstream.policy.as_ref())
@@ -140,7 +142,7 @@ impl InboundPolicy {
                 .any(|permission| permission.allow.iter().any(|name| name != EXTERNAL_CLIENT))
     }
 
-    /// Returns the access of the service `caller` to a port, given as a [`port_resource`].
+    /// Returns the access that the service `caller` has to a port, such as `tcp/80`.
     pub fn access(&self, caller: &str, port: &str) -> PortAccess {
         match self.enforced_access(caller, port) {
             PortAccess::Denied if !self.is_listed(caller, None) => PortAccess::Denied,
@@ -155,7 +157,8 @@ impl InboundPolicy {
         self.access(EXTERNAL_CLIENT, port)
     }
 
-    /// Returns the access of a client to a port if the policy were not in audit mode.
+    /// Returns the access that a client would have to a port if the policy were enforced instead of only
+    /// audited.
     fn enforced_access(&self, caller: &str, port: &str) -> PortAccess {
         let is_listed_with_port = port_number(port).is_some_and(|port| self.is_listed(caller, Some(port)));
         let is_unrestricted = self.is_listed(caller, None) && !self.has_permissions_for(caller);
@@ -173,8 +176,9 @@ impl InboundPolicy {
         }
     }
 
-    /// Returns whether the allowed clients include `caller` with this port, or without a port if it is `None`.
-    /// External clients count as listed without a port.
+    /// Returns whether the list of allowed clients has an entry for `caller` with exactly this port, or an
+    /// entry without a port if the port is `None`. Clients outside the cluster count as listed without a
+    /// port.
     fn is_listed(&self, caller: &str, port: Option<u16>) -> bool {
         let is_listed = self
             .callers
@@ -183,7 +187,7 @@ impl InboundPolicy {
         is_listed || (caller == EXTERNAL_CLIENT && port.is_none())
     }
 
-    /// Returns the ports with which the allowed clients list `caller`, unless it may use all ports.
+    /// Returns the ports on which the service `caller` is an allowed client, unless it may use all ports.
     pub fn listed_ports(&self, caller: &str) -> Vec<u16> {
         if self.is_listed(caller, None) && !self.has_permissions_for(caller) {
             return Vec::new();
@@ -208,23 +212,23 @@ impl InboundPolicy {
         self.permissions_for(caller).next().is_some()
     }
 
-    /// Returns whether an allowed client could send this request to a [`port_resource`] if the policy were
-    /// not in audit mode.
+    /// Returns whether an allowed client could send this HTTP request to a port if the policy were enforced
+    /// instead of only audited.
     pub fn would_allow(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> bool {
         self.enforced_access(caller, port) == PortAccess::Any
             || self.find_permission(caller, port, method, resource).is_some()
     }
 
-    /// Returns the index of the permission that allows the request. Some servers ignore path parameters after
-    /// `;`, so the path must also be allowed without them.
+    /// Returns the index of the policy's permission that allows an HTTP request. Some servers ignore path
+    /// parameters after `;`, so the path must also be allowed without them.
     pub fn find_permission(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> Option<usize> {
         let plain = without_parameters(resource);
         let by = self.matching(caller, port, method, resource)?;
         (plain == resource || self.matching(caller, port, method, &plain).is_some()).then_some(by)
     }
 
-    /// Returns the resources of the client's `CONNECT` permissions: the ports on which all its traffic is
-    /// allowed.
+    /// Returns the ports, such as `tcp/5432`, on which the client's `CONNECT` permissions allow all of its
+    /// traffic.
     pub fn connect_resources(&self, caller: &str) -> Vec<&str> {
         let all = self.permissions.iter();
         let all = all.filter(|permission| permission.method == CONNECT && permission.allow.contains(caller));
@@ -243,7 +247,7 @@ pub fn port_resource(port: u16, udp: bool) -> String {
     format!("{}/{port}", if udp { "udp" } else { "tcp" })
 }
 
-/// Returns the number of the port that a [`port_resource`] names.
+/// Returns the port number in a resource name such as `tcp/80`.
 pub fn port_number(resource: &str) -> Option<u16> {
     resource.split_once('/')?.1.parse().ok()
 }
@@ -268,8 +272,8 @@ pub fn client_name(entry: &str) -> &str {
     entry.split_once(':').map_or(entry, |(name, _)| name)
 }
 
-/// Returns the allowed clients of a service, including the `members` of its networks. A member may use all ports,
-/// unless the service lists it with ports.
+/// Returns the client services that may connect to a service, including the `members` of its networks. A
+/// network member may use all ports, unless the service lists it with specific ports.
 pub fn allowed_clients<'a>(spec: &ServiceSpec, members: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let is_unlisted = |name: &&str| spec.allow_from.iter().all(|entry| client_name(entry) != *name);
     let members = members.into_iter().filter(is_unlisted).map(str::to_owned);
@@ -323,7 +327,7 @@ pub enum PermissionError {
     /// An HTTP permission has no port, or a number that is not a port.
     #[error("an HTTP permission needs a port from 1 to 65535")]
     MissingPort,
-    /// A `CONNECT` permission has a port in addition to its resource.
+    /// A `CONNECT` permission sets the `port` field, although its resource already names the port.
     #[error("a CONNECT permission names its port in the resource")]
     ExtraPort,
 }
@@ -351,7 +355,7 @@ impl PermissionError {
     }
 }
 
-/// Validates the method of a permission.
+/// Validates the HTTP method of a permission in an access policy.
 ///
 /// # Errors
 /// Fails with [`PermissionError::Method`].
@@ -368,7 +372,7 @@ pub fn check_method(method: &str) -> Result<(), PermissionError> {
     }
 }
 
-/// Validates the port of a permission, which is 0 if it has none.
+/// Validates the port of a permission in an access policy. The value 0 means no port.
 ///
 /// # Errors
 /// Fails unless the permission has either a port or the method `CONNECT`.
@@ -381,7 +385,7 @@ pub fn check_port(method: &str, port: u32) -> Result<(), PermissionError> {
     }
 }
 
-/// Validates the method and resource of a permission.
+/// Validates the method and the resource (path pattern or port) of a permission in an access policy.
 ///
 /// # Errors
 /// Returns the first problem found.
@@ -420,7 +424,7 @@ pub fn check(method: &str, resource: &str) -> Result<(), PermissionError> {
     }
 }
 
-/// Compiles an expression that is anchored to match whole resources.
+/// Compiles a regular expression, anchored so that it must match a whole request path.
 fn compile(resource: &str) -> Result<Regex, String> {
     let build = |text: &str| {
         RegexBuilder::new(text)
@@ -471,8 +475,8 @@ pub enum RequestPathError {
     Empty,
 }
 
-/// Returns the resource that a request path (without its query) names, percent-decoded once (RFC 3986,
-/// section 2.1).
+/// Returns the request path (without its query) in the form that permissions are matched against:
+/// percent-decoded once (RFC 3986, section 2.1).
 ///
 /// # Errors
 /// Fails if the upstream might interpret the path differently.
@@ -556,8 +560,8 @@ pub fn is_override_header(header: &str) -> bool {
     })
 }
 
-/// Returns the route template of a resource: each segment that looks like a number or an id is replaced by
-/// `*`.
+/// Returns the route template of a request path: each segment that looks like a number or an id is replaced
+/// by `*`.
 pub fn route_template(resource: &[u8]) -> String {
     let is_id = |name: &str| {
         let digits = name.bytes().filter(u8::is_ascii_digit).count();
@@ -569,7 +573,7 @@ pub fn route_template(resource: &[u8]) -> String {
     names.collect::<Vec<_>>().join("/")
 }
 
-/// Returns the regular expression that matches all resources of a route template.
+/// Returns the regular expression that matches all request paths of a route template.
 pub fn pattern(shape: &str) -> String {
     let names = shape.split('/').map(|name| match name {
         "*" => "[^/]+".to_owned(),

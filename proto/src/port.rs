@@ -31,7 +31,7 @@ impl HostPort {
         self.0
     }
 
-    /// Decodes the result of [`HostPort::number`].
+    /// Decodes a port and protocol from the integer that [`HostPort::number`] returns.
     pub const fn from_number(number: u32) -> Self {
         Self(number)
     }
@@ -55,7 +55,7 @@ impl PublishedPort {
         if self.udp { "udp" } else { "tcp" }
     }
 
-    /// Returns the mode's name in Docker and stack files.
+    /// Returns the name of the port's publish mode in Docker and stack files.
     pub fn docker_mode(&self) -> &'static str {
         match self.mode() {
             PublishMode::Unspecified => "ingress",

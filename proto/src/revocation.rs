@@ -19,7 +19,8 @@ pub struct ValidIdentities {
 }
 
 impl ValidIdentities {
-    /// Applies an update, which either replaces the list or changes it.
+    /// Applies an update that either replaces the list of valid tasks and workers, or adds and removes
+    /// entries.
     pub fn apply(&mut self, update: &IdentityUpdate) {
         let added = update.added.as_chunks::<16>().0.iter().copied();
         if update.complete {
@@ -33,7 +34,7 @@ impl ValidIdentities {
         self.index = update.index;
     }
 
-    /// Returns the whole list as an update.
+    /// Returns the whole list of valid tasks and workers as one update message.
     pub fn to_wire(&self) -> IdentityUpdate {
         IdentityUpdate {
             complete: true,
@@ -43,12 +44,12 @@ impl ValidIdentities {
         }
     }
 
-    /// Returns the commit index that the list describes.
+    /// Returns the commit index at which the list of valid tasks and workers was computed.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Returns whether the list names this task or worker.
+    /// Returns whether this task or worker is listed as valid.
     pub fn contains(&self, id: &IdentityId) -> bool {
         self.ids.contains(id)
     }

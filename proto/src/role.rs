@@ -64,7 +64,7 @@ impl Role {
     }
 }
 
-/// The same predicates for the protobuf enum. All of them are false for an unspecified role.
+/// Implements the role predicates for the protobuf enum. All of them are false for an unspecified role.
 impl wire::Role {
     /// Returns whether the role is set.
     pub fn is_specified(self) -> bool {

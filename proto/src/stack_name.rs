@@ -1,4 +1,4 @@
-//! How the names of objects refer to their stack.
+//! The rules by which the name of an object refers to its stack.
 //!
 //! A stack's name contains no `_`, so the prefix of a name such as `shop_db` identifies exactly one stack. An image
 //! of a stack is stored as `shop//web:1`. No image reference contains `//`, so a stack's image can never take the

@@ -51,7 +51,7 @@ impl TemplateValues<'_> {
 /// A parsed placeholder of a config template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TemplatePlaceholder<'a> {
-    /// An entry of [`NAMES`], without the leading dot and the braces.
+    /// One of the built-in placeholders in [`NAMES`], without the leading dot and the braces.
     Name(&'a str),
     /// An environment variable of the task.
     Variable(&'a str),

@@ -82,7 +82,7 @@ impl HeartbeatTimeouts {
         Duration::from_secs(3).min(node * 4 / 5)
     }
 
-    /// Returns the idle time after which a worker or a manager closes the session between them. It is shorter
+    /// Returns the idle time after which either side closes a worker's session with a manager. It is shorter
     /// than the node timeout, so that the worker can reconnect to another manager before it is marked down.
     pub fn session(node: Duration) -> Duration {
         node * 3 / 5

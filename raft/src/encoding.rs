@@ -111,7 +111,7 @@ pub(crate) fn to_entry(wire: LogEntry) -> Result<Entry, MalformedRaftMessageErro
     Ok(Entry { log_id, payload })
 }
 
-/// Encodes snapshot metadata. `vote` is that of the sending leader.
+/// Encodes snapshot metadata. `vote` is the Raft vote of the leader that sends the snapshot.
 pub(crate) fn from_head(vote: Option<&Vote>, meta: &SnapshotMeta) -> SnapshotHead {
     SnapshotHead {
         vote: vote.and_then(from_vote),
@@ -146,7 +146,7 @@ pub(crate) mod tests {
         Membership::new(configs, members.collect::<BTreeMap<_, _>>()).expect("every voter has a node")
     }
 
-    /// Returns one entry of each kind.
+    /// Returns one Raft log entry of each kind.
     pub(crate) fn entries() -> Vec<Entry> {
         let payloads = [
             EntryPayload::Blank,

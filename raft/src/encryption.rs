@@ -27,7 +27,8 @@ use bulkhead_platform::environment::Entropy;
 
 /// Size of the header of an encrypted on-disk frame, which precedes the content.
 pub(crate) const HEADER_BYTES: usize = POSITION_BYTES + 24;
-/// Size of the header's length and position fields, which precede the nonce.
+/// Size of the length and position fields in the header of an encrypted on-disk frame. They precede the
+/// nonce.
 const POSITION_BYTES: usize = 4 + 8 + 16;
 /// Size of a frame's authentication tag, which follows the content.
 pub(crate) const TAG_BYTES: usize = 16;
@@ -87,7 +88,7 @@ pub struct EncryptedFrame<'a> {
 /// An error from reading or decrypting a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The bytes are all zero, so no frame was written at this offset.
+    /// The bytes are all zero, so no encrypted block (frame) was written at this offset.
     #[error("no data was written at this offset of the file")]
     Blank,
     /// The data ends inside the frame.
@@ -185,7 +186,7 @@ impl DataKeys {
         true
     }
 
-    /// Drops the previous key. Call this once no data needs it.
+    /// Drops the Raft store's previous encryption key. Call this once no data on disk needs it.
     pub fn forget_previous(&self) {
         self.write().previous = None;
     }
@@ -198,7 +199,7 @@ impl DataKeys {
 /// Encrypts and decrypts the frames (units of on-disk data) of a Raft store, bound to the store's identity.
 #[derive(Clone, Debug)]
 pub struct FrameCipher {
-    /// This manager's data keys.
+    /// The keys that encrypt this manager's Raft store.
     pub keys: Arc<DataKeys>,
     /// The Raft store's random id.
     pub store: [u8; 16],

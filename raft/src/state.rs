@@ -45,7 +45,7 @@ pub struct State {
     /// An index of references between objects, as (target, source) pairs. All objects that refer to one
     /// target, such as the tasks of a node, are adjacent.
     references: OrdSet<(ObjectKey, ObjectKey)>,
-    /// Index from a public key to the node that owns it.
+    /// An index from a public key to the node that owns it.
     keys: OrdSet<(KeyId, ObjectKey)>,
     digest: StateDigest,
     /// The audit log. It is in an `Arc` because most transactions write no audit record.
@@ -53,7 +53,8 @@ pub struct State {
     /// The key of the cluster object, cached because every request needs it.
     cluster: Option<ObjectKey>,
     recent: RecentlyChangedKeys,
-    /// The filter that hides objects from the reader of this snapshot. The state of a replica has none.
+    /// The filter that hides the objects that a user may not see from this copy of the state. The replica's
+    /// own state has no filter.
     restriction: Option<Arc<StateViewFilter>>,
 }
 
@@ -93,7 +94,7 @@ impl<'a> ChangedObject<'a> {
 }
 
 impl State {
-    /// Returns the index of the last applied entry.
+    /// Returns the Raft log index of the last entry that was applied to this state.
     pub fn index(&self) -> u64 {
         self.index
     }

@@ -99,7 +99,7 @@ impl SnapshotStore {
         self.blocking.run(exclusive_work).await
     }
 
-    /// Rewrites the latest snapshot with the current data key.
+    /// Rewrites the latest Raft snapshot with the store's current encryption key.
     pub(crate) async fn reseal(self: &Arc<Self>) -> io::Result<()> {
         let rewrite = |keeper: &Self| match keeper.newest() {
             Some(newest) => keeper
@@ -234,7 +234,8 @@ impl StateMachine {
         Ok(applied)
     }
 
-    /// Publishes the current state together with the changes that `update_events` makes to the event ring.
+    /// Makes the current state visible to readers, and lets `update_events` update the buffer of watch events
+    /// at the same time.
     fn update_view(&self, update_events: impl FnOnce(&mut EventRingBuffer)) {
         let mut published = self.view.now();
         published.state = self.state.clone();
@@ -398,7 +399,7 @@ mod tests {
             .expect("a machine")
     }
 
-    /// Applies blank entries until a snapshot is due, and counts them.
+    /// Applies blank Raft log entries until a snapshot is due, and returns their number.
     async fn until_due(machine: &mut StateMachine, from: u64) -> u64 {
         for n in 0.. {
             if let Some(mut builder) = machine.try_create_snapshot_builder(false).await {

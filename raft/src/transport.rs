@@ -37,8 +37,8 @@ pub use service::{MemberAuthenticator, RaftService};
 /// Time without a response after which a stream of Raft appends is closed. It allows for several disk
 /// flushes. A longer timeout would only delay the detection of a dead peer.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The slowest transfer rate that extends [`APPEND_TIMEOUT`] for a large append. TCP reaches about twice this rate
-/// with a round-trip time of 300 ms and 1% packet loss.
+/// The slowest transfer rate that is assumed when [`APPEND_TIMEOUT`] is extended for a large append. TCP
+/// reaches about twice this rate with a round-trip time of 300 ms and 1% packet loss.
 const MIN_BYTES_PER_SECOND: u32 = 32 << 10;
 /// Time after which a snapshot transfer is aborted if the next chunk is not received or consumed.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -62,7 +62,7 @@ pub struct ApplyResponse(pub Outcome);
 /// The node id and address of a Raft member. The member must present that node's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftMemberInfo {
-    /// The manager node, as 16 id bytes.
+    /// The node id of the manager.
     pub node: bulkhead_proto::NodeId,
     /// The `host:port` on which the member listens.
     pub address: String,

@@ -71,7 +71,7 @@ pub struct JoinOptions {
 /// The result of a successful join.
 #[derive(Debug)]
 pub struct JoinOutcome {
-    /// Key, certificate and root CAs.
+    /// The node's private key, certificate and trusted root CAs.
     pub credentials: Credentials,
     /// The node name that the cluster assigned.
     pub name: String,

@@ -94,7 +94,7 @@ impl JoinToken {
         Self { hints, ..self }
     }
 
-    /// Returns the cluster, the role and the managers' addresses, if the token carries them.
+    /// Returns the cluster, the role and the managers' addresses, if the join token contains them.
     pub fn hints(&self) -> Option<&JoinTokenMetadata> {
         self.hints.as_ref()
     }

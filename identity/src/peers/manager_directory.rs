@@ -73,10 +73,10 @@ impl KnownManagersCache {
 
     /// Returns the managers to trust, given the last known list `managers`.
     ///
-    /// If too few respond and the node has had contact since its process started, it trusts any manager
-    /// certificate under its current roots: the old managers are gone, so the cluster must have been
-    /// recovered or restored. A root that was retired earlier does not help an impostor. A node that was
-    /// powered off cannot distinguish this case from an attack.
+    /// If too few managers respond, and the node has reached a manager since its process started, the cluster
+    /// must have been recovered or restored. The node then trusts any manager certificate from its current
+    /// root CAs. A root that was retired earlier does not help an impostor. A node that was powered off
+    /// cannot distinguish this case from an attack.
     ///
     /// # Errors
     /// Fails with [`DiscoveryError`].

@@ -26,7 +26,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
 /// Raft voters in any cluster.
 const MAX_MANAGERS: usize = 64;
 
-/// The number of known managers that must respond.
+/// The number of known managers that must respond when a node asks them for the current list of managers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ManagerDiscoveryQuorum {
     /// The querying node is a manager, and needs enough responses to form a majority together with itself.
@@ -187,7 +187,8 @@ impl ManagerListVoteTally<'_> {
     }
 }
 
-/// Returns whether both entries are the same Raft member. A manager that lost its store is a new member.
+/// Returns whether two entries in a list of managers describe the same Raft member. A manager that lost its
+/// Raft store is a new member.
 fn is_same(one: &ManagerAddress, other: &ManagerAddress) -> bool {
     (one.member_id, &one.node_id) == (other.member_id, &other.node_id)
 }

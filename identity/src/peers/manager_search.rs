@@ -31,7 +31,7 @@ pub enum ManagerSearchError {
     /// There are too many addresses, or one is malformed.
     #[error("expected at most {MAX_ADDRESSES} manager addresses, each of the form HOST:PORT")]
     InvalidAddresses,
-    /// No manager of this cluster responded. The text has the error for each address.
+    /// No manager of this cluster responded. The string holds the error for each address.
     #[error("no manager of this cluster responded: {0}")]
     Unreachable(String),
     /// A manager responded, but the cluster does not list this node.
@@ -130,7 +130,7 @@ pub async fn request_current_list(
     select_current_list(query_all(current, &addresses, &any_key, "").await)
 }
 
-/// An address, and the response of the manager there.
+/// An address, and the response of the manager at that address.
 type QueryResult = (String, Result<ManagerList, CertificateRenewalError>);
 
 fn select_current_list(results: Vec<QueryResult>) -> Result<Vec<ManagerAddress>, ManagerSearchError> {

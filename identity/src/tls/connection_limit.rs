@@ -69,7 +69,8 @@ pub(super) struct TlsConnectionLimiter {
     handshakes: ConnectionLimiter,
     unauthenticated: ConnectionLimiter,
     nodes: ConnectionLimiter,
-    /// The connections that can time out, and those of them that were closed since the last sweep.
+    /// The unauthenticated connections, which can time out. The list also holds those that were closed since
+    /// the last timeout check.
     timed: Vec<UnauthenticatedConnection>,
 }
 
@@ -140,7 +141,8 @@ fn address_client(address: IpAddr) -> Client {
     Client::default().replaceable().at(address)
 }
 
-/// Returns the client that a connection counts against, if its certificate has a registered key.
+/// Returns the identity under which the connection limiter counts a node's connection, or `None` if the
+/// certificate's key is not registered.
 fn node_client(certificate: Option<&Certificate>, listed: impl Fn(&Certificate) -> bool) -> Option<Client> {
     let node = certificate.filter(|presented| listed(presented))?.subject().node;
     Some(Client::new(&[Account::Node(node)]).replaceable())
@@ -177,7 +179,7 @@ mod tests {
         }
     }
 
-    /// Admits a connection and returns the stream's permit.
+    /// Admits a connection to the limiter and returns its permit.
     fn connect(
         limiter: &mut TlsConnectionLimiter,
         certificate: Option<Arc<Certificate>>,

@@ -1,5 +1,5 @@
-//! Ingress certificates, with which the proxy terminates TLS for external clients. They come from an
-//! user's secret, not from the cluster's CA.
+//! Ingress certificates, with which the proxy terminates TLS for external clients. They come from a user's
+//! secret, not from the cluster's CA.
 
 use bulkhead_platform::tls::ingress_server_builder;
 use rustls::ServerConfig;

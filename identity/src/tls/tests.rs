@@ -338,7 +338,8 @@ async fn joining_node_trusts_only_root_ca_that_matches_join_token() {
     assert!(server.recorder.secrets.lock().expect("secrets").is_empty());
 }
 
-/// The TLS library's default algorithms, and with them the cost of a handshake, change between versions.
+/// Checks that the TLS algorithms are fixed. The library's defaults, and with them the cost of a handshake,
+/// change between versions.
 #[test]
 fn tls_key_exchange_groups_and_cipher_suites_are_pinned() {
     use rustls::{CipherSuite, NamedGroup};
@@ -668,8 +669,8 @@ async fn previous_root_ca_is_accepted_only_between_managers() {
     );
 }
 
-/// Managers that were all offline for a long time must connect and elect a leader before any of them can
-/// renew.
+/// Checks that managers accept each other's expired certificates. Managers that were all offline for a long
+/// time must elect a leader before any of them can renew its certificate.
 #[tokio::test]
 async fn recently_expired_certificates_are_accepted_only_between_managers() {
     const DAY_MS: i64 = 24 * HOUR_MS;

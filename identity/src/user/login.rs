@@ -103,7 +103,8 @@ async fn login_at(
     })
 }
 
-/// Words the errors about the token's root CA for a login token. Another manager may still work.
+/// Converts a connection error to a login error. Errors about the root CA get a message that mentions the
+/// login token, and allow a retry at another manager.
 fn root_error(error: DialError) -> JoinError {
     match error {
         DialError::WrongRoot { address } => {

@@ -13,8 +13,8 @@ use crate::root_rotation::{AnnouncedRootCertificates, next_action};
 use crate::x509::root_history::verify_roots;
 use crate::{Credentials, CredentialsError, TrustBundle, tls};
 
-/// Returns whether a user should [`renew`] its certificate: half of its validity has passed, or a root rotation
-/// has changed the root CAs in `status`.
+/// Returns whether a user should [`renew`] its certificate. That is the case if half of its validity has
+/// passed, or if `status` shows that the cluster's root CAs have changed.
 pub fn needs_renewal(current: &Credentials, status: &ClusterStatus, now_ms: i64) -> bool {
     let announced = AnnouncedRootCertificates {
         roots: &status.roots,
@@ -58,8 +58,8 @@ pub async fn renew(current: &Credentials, address: &str) -> Result<UserLogin, Ce
         .map_err(|_| CertificateRenewalError::Timeout)?
 }
 
-/// Fetches the root history over an unverified connection, and returns the current root CAs that it links to
-/// `pinned`.
+/// Fetches the cluster's current root CAs over an unverified connection, and returns those that a chain of
+/// cross-certificates links to the root CAs in `pinned`.
 async fn fetch_current_roots(
     pinned: &TrustBundle,
     address: &str,

@@ -187,7 +187,7 @@ fn node_params(
     Ok(params)
 }
 
-/// Adds the subject and extensions of a CA with the path length `levels`.
+/// Adds the subject and extensions of a CA certificate, with the path length constraint `levels`.
 pub(crate) fn authority_params(
     mut params: CertificateParams,
     cluster: &str,

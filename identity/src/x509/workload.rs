@@ -27,7 +27,8 @@ use bulkhead_platform::tls::{finish_client, finish_server, provider};
 
 /// The ALPN protocol (RFC 7301) of connections between tasks, which use HTTP/2.
 const ALPN: &[u8] = b"bulkhead-call";
-/// Maximum number of workload CAs that are trusted at once: one per version (epoch) of the cluster's key ring.
+/// Maximum number of CAs for task certificates that are trusted at once. There is one CA for each version
+/// (epoch) of the cluster's encryption key.
 pub const MAX_ISSUERS: usize = 16;
 
 /// The SPIFFE identity of a client or server in the mesh.
@@ -76,7 +77,7 @@ pub enum WorkloadIdentityError {
     /// No issuer of this cluster signed the certificate, or it has expired.
     #[error("the certificate is not signed by an issuer of this cluster, or it has expired")]
     Untrusted,
-    /// The list of workload CAs is invalid.
+    /// The list of CAs for task certificates is invalid.
     #[error(
         "the list of CA certificates for tasks is empty, is too long, or has an entry that is not a \
          certificate"
@@ -231,7 +232,8 @@ impl TrustedWorkloadIssuers {
     }
 }
 
-/// Returns the TLS configuration with which `client` connects to exactly the task `upstream`.
+/// Returns the TLS configuration with which `client` connects to the task `upstream`, and accepts no other
+/// server.
 pub fn client_config(
     client: &SpiffeCredentials,
     issuers: &TrustedWorkloadIssuers,

@@ -2,9 +2,10 @@
 
 use serde_json::{Value, json};
 
-/// Something that can be forwarded to a log sink.
+/// A record that can be forwarded to a log sink, such as a task's log line or an audit record.
 pub trait LogEntry {
-    /// Returns the entry's line in a file. `node` is the name of the node that forwards it.
+    /// Returns the log entry as one line of a JSON Lines file. `node` is the name of the node that forwards
+    /// the entry.
     fn to_json(&self, node: &str) -> Value;
     /// Returns the entry as a message for syslog or OpenTelemetry.
     fn to_message(&self) -> LogMessage;
@@ -22,7 +23,7 @@ pub struct LogMessage {
     /// OpenTelemetry's `service.instance.id`, and syslog's PROCID. It is empty if there is none.
     pub instance: String,
     pub stream: LogStream,
-    /// The text, which may contain any byte.
+    /// The text of the log message, which may contain any byte.
     pub text: Vec<u8>,
 }
 

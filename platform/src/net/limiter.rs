@@ -43,33 +43,36 @@ impl Resources {
     }
 }
 
-/// A group of connections that shares resources fairly with the other groups at its level.
+/// A group of connections, such as those of one node or one IP address. The connection limiter shares
+/// resources fairly between such groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
     Node(NodeId),
     Task(TaskId),
     Port(HostPort),
-    /// A process on this host, by its pid.
+    /// The connections of one process on this host, identified by its pid.
     Process(i32),
-    /// A kind of traffic, such as tunnels.
+    /// The connections that carry one kind of traffic, such as tunnels.
     Traffic(&'static str),
-    /// An IPv6 /48 prefix.
+    /// The connections from one IPv6 /48 prefix.
     Site(Ipv6Addr),
-    /// An IPv4 address or an IPv6 /64 prefix.
+    /// The connections from one IPv4 address or one IPv6 /64 prefix.
     Address(IpAddr),
-    /// See [`Client::replaceable`].
+    /// The connections that a newer connection of the same client may replace. See [`Client::replaceable`].
     Replaceable,
-    /// See [`ConnectionPermit::establish`].
+    /// The connections that have already received a response. See [`ConnectionPermit::establish`].
     Established,
 }
 
-/// The accounts that a connection counts against, from the widest to the narrowest. Within one limiter, the accounts of
-/// one client must not be a prefix of another client's.
+/// A client of the connection limiter, identified by the nested groups (accounts) that its connections count
+/// against, from the widest to the narrowest. Within one limiter, one client's list must not be a prefix of
+/// another client's list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Client(Vec<Account>);
 
 impl Client {
-    /// Returns a client whose new connections are rejected while the budget is used up and it has the largest share.
+    /// Returns a client of the connection limiter. Its new connections are rejected while the limiter is full
+    /// and this client uses the largest share.
     pub fn new(accounts: &[Account]) -> Self {
         Self(accounts.to_vec())
     }
@@ -81,14 +84,14 @@ impl Client {
         self.with(Account::Replaceable)
     }
 
-    /// Adds a narrower account.
+    /// Adds a narrower group of connections (account) to the groups that identify this client.
     #[must_use]
     pub fn with(mut self, account: Account) -> Self {
         self.0.push(account);
         self
     }
 
-    /// Adds the accounts of a source address.
+    /// Identifies the client further by its source IP address and, for IPv6, by its network prefix.
     #[must_use]
     pub fn at(self, address: IpAddr) -> Self {
         match address.to_canonical() {
@@ -129,8 +132,8 @@ impl ConnectionLimiter {
         })))
     }
 
-    /// Admits a connection that uses `cost`, and closes other connections if that is necessary to make room. Returns
-    /// `None` if the new connection is rejected.
+    /// Admits a connection that uses the resources `cost`, and closes other connections if that is necessary
+    /// to make room. Returns `None` if the new connection is rejected.
     pub fn admit(&self, client: Client, cost: Resources) -> Option<Arc<ConnectionPermit>> {
         let signal = Arc::<ConnectionCloseSignal>::default();
         let usage = Usage {
@@ -147,21 +150,23 @@ impl ConnectionLimiter {
         lock(&self.0).ledger.used()
     }
 
-    /// Closes a connection of the client with the largest share. Returns `false` if there is no connection.
+    /// Closes a connection of the client that uses the largest share of the resources. Returns `false` if
+    /// there is no connection.
     pub fn evict_one(&self) -> bool {
         lock(&self.0).evict_one()
     }
 
-    /// Closes the connections that have delivered none of their buffered data since the previous call. Each client
-    /// keeps its oldest such connections, up to `allowance_bytes` of buffered data.
+    /// Closes stalled connections: those that have delivered none of their buffered data since the previous
+    /// call. Each client may keep its oldest stalled connections, up to `allowance_bytes` of buffered data.
     pub fn close_stalled(&self, allowance_bytes: usize) {
         let mut state = lock(&self.0);
         for id in state.ledger.stalled(allowance_bytes) {
-            state.close(id, "too much of the client's data is waiting for a reader");
+            state.close(id, "its client has too much buffered data that is not being read");
         }
     }
 
-    /// Changes the ledger, and then closes connections until the rest fits into the budget.
+    /// Applies `change` to the table of open connections, and then closes connections until the remaining
+    /// ones fit within the limits.
     fn change<R>(&self, change: impl FnOnce(&mut ConnectionLedger<Arc<ConnectionCloseSignal>>) -> R) -> R {
         let mut state = lock(&self.0);
         let result = change(&mut state.ledger);
@@ -177,7 +182,7 @@ impl LimiterState {
         };
         self.close(
             victim,
-            "the budget is used up, and the client has the largest share",
+            "its client uses the largest share of the connections or memory",
         );
         true
     }

@@ -66,7 +66,7 @@ pub enum SocketError {
         /// The kind of daemon that responded.
         answered: DaemonKind,
     },
-    /// The server sent an unknown greeting.
+    /// The server did not identify itself as the expected kind of daemon.
     #[error("the process on this socket does not identify itself as a {0}")]
     Unknown(DaemonKind),
     /// No process is listening, or the caller lacks permission.

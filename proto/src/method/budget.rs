@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-/// The limits for one caller, one method and one manager.
+/// The rate limit for the calls that one caller makes to one RPC method on one manager.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RpcRateLimit {
-    /// The number of calls that may start at once.
+    /// The number of RPCs that may start in one burst.
     pub burst: u32,
     /// The sustained number of calls per second.
     pub per_second: u32,
     /// The number of calls and streams that may be open at the same time.
     pub max_open: u32,
-    /// The factor by which the limits of an administrator are higher.
+    /// The factor by which an administrator's rate limits are higher than those of other users.
     pub admin_factor: u32,
 }
 
@@ -19,31 +19,35 @@ impl RpcRateLimit {
     /// The longest time for which a manager delays a call that exceeds the rate. It rejects a call that would wait longer.
     pub const MAX_DELAY: Duration = Duration::from_secs(1);
 
-    /// For lists and status requests, which clients poll while they wait.
+    /// The rate limit for lists and status requests, which clients poll while they wait.
     pub(super) const READ: Self = Self::new(2_000, 200, 256).for_admins(200);
-    /// For changes. The limits of an administrator are above what the Raft log sustains.
+    /// The rate limit for requests that change objects. An administrator's limit is above the rate that Raft
+    /// can sustain.
     pub(super) const WRITE: Self = Self::new(500, 100, 128).for_admins(200);
-    /// For requests that visit every node or every task.
+    /// The rate limit for requests that read every node or every task.
     pub(super) const SCAN: Self = Self::new(200, 20, 32).for_admins(20);
-    /// For the streams of users.
+    /// The rate limit for the streaming RPCs of users.
     pub(super) const STREAM: Self = Self::new(1_000, 50, 256).for_admins(20);
-    /// For requests that change the cluster, its nodes or its users. A script may send one for each node.
+    /// The rate limit for requests that change the cluster, its nodes or its users. A script may send one
+    /// request for each node.
     pub(super) const MANAGE: Self = Self::new(2_000, 200, 1_024);
-    /// For backups, each of which encrypts the whole state.
+    /// The rate limit for backups, each of which encrypts the whole cluster state.
     pub(super) const BACKUP: Self = Self::new(20, 1, 8);
-    /// For callers that are identified by their address. More than 1,000 workers may join through one NAT gateway.
+    /// The rate limit for joining nodes, which are identified by their IP address. More than 1,000 workers
+    /// may join through one NAT gateway.
     pub(super) const JOIN: Self = Self::new(4_096, 200, 2_048);
-    /// For the logins of users, who are also identified by their address.
+    /// The rate limit for the logins of users, who are identified by their IP address.
     pub(super) const LOGIN: Self = Self::new(500, 50, 256);
-    /// For calls that a node makes about itself, at most a few times per second.
+    /// The rate limit for calls that a node makes about itself, at most a few times per second.
     pub(super) const NODE: Self = Self::new(100, 10, 64);
-    /// For calls that a node makes for each task or blob.
+    /// The rate limit for calls that a node makes for each task or blob.
     pub(super) const BULK: Self = Self::new(4_096, 200, 4_096);
-    /// For the discovery API, which all tasks of a node share.
+    /// The rate limit for the service discovery API, which all tasks of a node share.
     pub(super) const DISCOVERY: Self = Self::new(1_000, 100, 256);
-    /// For the calls with which a manager replicates or relays the requests of all its clients.
+    /// The rate limit for the calls with which a manager replicates or relays the requests of all its
+    /// clients.
     pub(super) const REPLICATION: Self = Self::new(200_000, 100_000, 65_536);
-    /// For the health service, and for paths that are not a method.
+    /// The rate limit for the gRPC health service, and for requests to unknown methods.
     pub const OTHER: Self = Self::new(1_000, 100, 256);
 
     const fn new(burst: u32, per_second: u32, max_open: u32) -> Self {

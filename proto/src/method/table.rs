@@ -13,18 +13,20 @@ use crate::wire::Kind;
 /// The permission that a user needs for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequiredPermission {
-    /// Every caller that may call the method is allowed.
+    /// The request needs no permission. Every caller that may call the method is allowed.
     None,
     /// The user needs the permission in the stack that the request is about.
     InStack(Permission),
     /// The user needs the permission for the whole cluster.
     InCluster(Permission),
-    /// The user needs `read` in the stack that the request is about, or `metrics`.
+    /// The user needs either the `read` permission in the stack that the request is about, or the `metrics`
+    /// permission.
     ReadOrMetrics,
 }
 
 impl RequiredPermission {
-    /// Checks the part of the requirement that does not depend on the request's stack. The handler checks the stack.
+    /// Checks that a user has the required permission, as far as that is possible without knowing which stack
+    /// the request is about. The RPC handler checks the stack later.
     ///
     /// # Errors
     /// Returns a denial that names the missing permission.
@@ -74,7 +76,7 @@ pub(super) struct RpcAuthorizationRule {
     pub(super) budget: RpcRateLimit,
 }
 
-/// Returns the rule for a method of the control API.
+/// Returns the authorization rule for a method of the control API.
 const fn users(permission: RequiredPermission, budget: RpcRateLimit) -> RpcAuthorizationRule {
     RpcAuthorizationRule {
         permission,
@@ -82,7 +84,8 @@ const fn users(permission: RequiredPermission, budget: RpcRateLimit) -> RpcAutho
     }
 }
 
-/// Returns the rule for a method that these callers may call with a key that the cluster state lists.
+/// Returns the authorization rule for a method that requires the caller's key to be registered in the cluster
+/// state.
 const fn only(callers: &'static [CallerClass], budget: RpcRateLimit) -> RpcAuthorizationRule {
     RpcAuthorizationRule {
         callers,
@@ -92,7 +95,8 @@ const fn only(callers: &'static [CallerClass], budget: RpcRateLimit) -> RpcAutho
     }
 }
 
-/// Returns the rule for a method that needs no certificate, because its request carries the proof.
+/// Returns the authorization rule for a method that needs no client certificate, because the request itself
+/// authenticates the caller.
 const fn anyone(budget: RpcRateLimit) -> RpcAuthorizationRule {
     RpcAuthorizationRule {
         key_check: CallerKeyCheck::None,

@@ -1,7 +1,7 @@
 use super::*;
 
-/// Returns an example traffic policy, taken from the talk that inspired this project. Two permissions are
-/// added: one for a whole port, and one for clients outside the cluster.
+/// Returns an example access policy. It has HTTP permissions, a permission for a whole port, and a permission
+/// for clients outside the cluster.
 fn example_policy(callers: &[&str], audit: bool) -> InboundPolicy {
     let permission = |method: &str, resource: &str, allow: &[&str]| wire::Permission {
         method: method.into(),

@@ -70,7 +70,7 @@ struct SimInode {
     current: Vec<u8>,
     /// The writes that were not synced yet.
     pending: Vec<SimFileWrite>,
-    /// Shared by all handles to the open file.
+    /// A marker that all handles to the file share. It exists while the file is open.
     open: Weak<SimOpenFileGuard>,
 }
 
@@ -93,7 +93,8 @@ impl SimFileWrite {
         0..self.data.len()
     }
 
-    /// Returns whether both writes cover the same range within one sector.
+    /// Returns whether a later simulated write overwrites exactly the same range as this one, within one disk
+    /// sector.
     fn is_replaced_by(&self, next: &Self) -> bool {
         let within_sector = 1..=SECTOR_BYTES - self.offset % SECTOR_BYTES;
         (self.offset, self.whole()) == (next.offset, next.whole()) && within_sector.contains(&self.data.len())
@@ -172,7 +173,7 @@ impl SimFileSystem {
         }
     }
 
-    /// Simulates a power loss. The chooser decides which unsynced data survives. Open files and locks become
+    /// Simulates a power loss. A callback decides which unsynced data survives. Open files and locks become
     /// invalid.
     pub fn crash(&self, choose: CrashOutcomeChooser<'_>) {
         let mut disk = self.disk();
@@ -276,7 +277,7 @@ impl SimDisk {
         Ok(*names.get(&name(path)?).ok_or(io::ErrorKind::NotFound)?)
     }
 
-    /// Removes a file's name, adds one, or both.
+    /// Removes a file name from a simulated directory, adds one, or does both for a rename.
     fn change_name(&mut self, inode: usize, from: Option<&Path>, to: Option<&Path>) -> io::Result<()> {
         self.check_write(0)?;
         let directory = self.directory(parent(from.or(to).ok_or(io::ErrorKind::InvalidInput)?)?)?;

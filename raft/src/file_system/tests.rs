@@ -2,7 +2,7 @@ use std::path::PathBuf;
 
 use super::*;
 
-/// A chooser that enumerates every sequence of crash outcomes, depth first.
+/// A simulator that enumerates every possible sequence of disk crash outcomes, depth first.
 #[derive(Default)]
 pub(crate) struct ExhaustiveCrashSimulator {
     path: Vec<(usize, usize)>, // (chosen option, number of options)
@@ -20,7 +20,7 @@ impl ExhaustiveCrashSimulator {
         picked
     }
 
-    /// Moves to the next sequence of choices. Returns `false` if none is left.
+    /// Moves to the next sequence of crash outcomes. Returns `false` if none is left.
     pub(crate) fn advance(&mut self) -> bool {
         self.at = 0;
         while let Some((picked, of)) = self.path.pop() {
@@ -33,7 +33,8 @@ impl ExhaustiveCrashSimulator {
     }
 }
 
-/// Returns a pseudorandom chooser for a seed (SplitMix64: Steele, Lea, Flood 2014).
+/// Returns a callback that picks pseudorandom crash outcomes from a seed (SplitMix64: Steele, Lea, Flood
+/// 2014).
 pub(crate) fn seeded_chooser(seed: u64) -> impl FnMut(usize) -> usize {
     let mut state = seed;
     move |below| {

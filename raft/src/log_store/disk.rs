@@ -22,7 +22,7 @@ pub(super) struct OpenSegment {
     /// The sequence number of the segment's first frame, which also names its file.
     pub(super) name: u64,
     pub(super) file: Arc<dyn OpenFile>,
-    /// An exclusive upper bound on the indexes of all entries that the segment has ever held.
+    /// An exclusive upper bound on the indexes of all Raft log entries that this segment file has ever held.
     pub(super) end: u64,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct OpenSegment {
 pub(super) struct LogTail {
     /// The log segment files in use, oldest first. New records are appended to the last one.
     pub(super) segments: VecDeque<OpenSegment>,
-    /// Offset of the next frame in the last segment.
+    /// The offset in the last segment file at which the next encrypted frame is written.
     pub(super) offset: u64,
     /// The position of the next encrypted frame in the Raft log.
     pub(super) next: EncryptedFramePosition,

@@ -27,7 +27,8 @@ const SPARE: &str = "spare-";
 /// The alignment of writes to the Raft log. Aligned writes never touch a disk block that holds acknowledged
 /// data, and the kernel need not read a block before overwriting it.
 pub(super) const BLOCK_BYTES: usize = 4096;
-/// Size of each write that zeroes a segment; small enough not to delay a concurrent log write for long.
+/// Size of each write that fills a new log segment file with zeros. It is small enough not to delay a
+/// concurrent log write for long.
 const ZERO_BYTES: usize = 256 << 10;
 
 pub(super) fn segment_name(sequence: u64) -> String {

@@ -181,7 +181,7 @@ enum LogFrameRejectionReason {
     Missing,
 }
 
-/// The segment and offset at which reading stopped, and the reason.
+/// The log segment file and offset at which recovery stopped reading the Raft log, and the reason.
 type StopPoint = (u64, u64, LogFrameRejectionReason);
 
 /// Scans the Raft log's segments in order during recovery. The scanner works on bytes that were already read and does
@@ -190,9 +190,9 @@ struct LogScanner<'a> {
     store: &'a RaftStoreConfig,
     view: InMemoryLogView,
     tail: LogTail,
-    /// Segments that are not part of the log.
+    /// The segment files that are obsolete and no longer part of the Raft log.
     stale: Vec<u64>,
-    /// The offset and length of the last frame in the last segment.
+    /// The offset and length of the last encrypted frame in the Raft log's last segment file.
     last: (u64, usize),
     /// The log entries below this index are older than the first segment file that the scanner has read.
     before: u64,
@@ -218,7 +218,7 @@ impl<'a> LogScanner<'a> {
         }
     }
 
-    /// Reads one segment. Returns `false` if it is not part of the log.
+    /// Reads one segment file of the Raft log. Returns `false` if the file is not part of the log.
     fn read(&mut self, segment: u64, file: Box<dyn OpenFile>, bytes: &[u8]) -> bool {
         let started =
             EncryptedFrame::read(RaftStoreFileKind::Log, bytes).map_err(LogFrameRejectionReason::from);

@@ -159,8 +159,8 @@ async fn flushed_data_survives_power_loss() {
     assert_eq!(read_all(&mut store).await, expected);
 }
 
-/// A follower applies all committed entries when it starts. If it stored a commit index beyond the end of its
-/// log, every later start would fail.
+/// Checks that the log rejects a commit index beyond its end. A follower applies all committed entries when
+/// it starts, so such an index would make every later start fail.
 #[tokio::test]
 async fn commit_index_beyond_log_is_rejected() {
     let mut store = open(&SimFileSystem::new());

@@ -83,7 +83,7 @@ fn invalid_input<T>(why: String) -> io::Result<T> {
 }
 
 impl InMemoryLogView {
-    /// Creates the view of a log whose entries up to `last` are stored elsewhere.
+    /// Creates the in-memory view of a Raft log whose entries up to `last` are not cached.
     pub(super) fn following(last: Option<LogId>) -> Self {
         let mut view = Self::default();
         view.now.last = last;
@@ -188,7 +188,8 @@ impl InMemoryLogView {
         Ok(())
     }
 
-    /// Records that a frame is on disk, so that its entries can be read from there.
+    /// Records that an encrypted frame of log entries is on disk, so that those entries can be read from
+    /// there.
     pub(super) fn written(&mut self, frame: LogFrameLocation) {
         while self.frames.back().is_some_and(|before| before.first >= frame.cut) {
             self.frames.pop_back();

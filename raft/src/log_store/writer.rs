@@ -44,7 +44,7 @@ const MAX_QUEUED_JOBS: usize = 16;
 /// The in-memory view of the log, and the changes that have not been written to a frame yet.
 pub(super) struct LogWriteQueue {
     pub(super) view: InMemoryLogView,
-    /// The last entry that has been written to a frame and is still part of the log.
+    /// The last log entry that has been included in a disk write and has not been truncated since.
     written: Option<LogId>,
     /// Whether the log's state changed since the last write to disk.
     changed: bool,
@@ -110,7 +110,8 @@ impl LogWriteQueue {
         }
     }
 
-    /// Returns whether a flush is needed. Changes that no caller waits for are deferred to the next write.
+    /// Returns whether the Raft log needs a flush. Changes that no caller waits for are deferred to the next
+    /// write.
     fn has_work(&self) -> bool {
         let urgent = self.closing || is_injected(Bug::AcknowledgesBeforeFlush);
         self.failed.is_none() && (!self.waiting.is_empty() || (self.changed && urgent))
@@ -199,8 +200,8 @@ impl LogStore {
         flushed.await.map_err(closed)?
     }
 
-    /// Starts a new segment that is encrypted with the current data key, including its header, and returns
-    /// its number. Blocks for a few flushes.
+    /// Starts a new log segment file that is encrypted with the current key, and returns its number. Also
+    /// re-encrypts the store's header. Blocks for a few flushes.
     ///
     /// # Errors
     /// Fails if a write fails. The store then rejects all further writes.
@@ -224,8 +225,8 @@ impl LogStore {
         Ok(disk.tail.segments.front().map_or(0, |held| held.name))
     }
 
-    /// Removes every log file older than segment `first`, including spares, and returns whether there was
-    /// any. Call it only once [`LogStore::oldest_segment`] is at least `first`. Blocks.
+    /// Removes all used and unused log segment files that are older than segment `first`, and returns whether
+    /// there were any. Call this only once [`LogStore::oldest_segment`] is at least `first`. Blocks.
     ///
     /// # Errors
     /// Returns any I/O error.
@@ -331,7 +332,8 @@ impl SharedLogState {
         }
     }
 
-    /// Writes one frame and notifies its waiters. Returns `false` if there was nothing to write.
+    /// Writes one batch of Raft log changes to disk, and notifies the callers that wait for it. Returns
+    /// `false` if there was nothing to write.
     fn flush(&self) -> bool {
         let Some((record, mut waiting)) = lock(&self.queue).take() else {
             return false;

@@ -31,9 +31,10 @@ pub struct AuditLog {
     anchor: AuditChainHead,
     head: AuditChainHead,
     records: Vector<Arc<AuditRecord>>,
-    /// Time and sequence number of the newest retained access record for each (secret, node).
+    /// The time and sequence number of the newest retained audit record about each node's access to each
+    /// secret.
     accesses: OrdMap<(ObjectKey, ObjectKey), (i64, u64)>,
-    /// Sequence number of the newest retained record for each request and object.
+    /// The sequence number of the newest retained audit record for each pair of request id and object.
     requests: OrdMap<RequestKey, u64>,
 }
 
@@ -79,7 +80,8 @@ impl AuditLog {
         })
     }
 
-    /// Returns whether a retained record belongs to `request` and is about the object `key`.
+    /// Returns whether the audit log still holds a record that the request id `request` caused for the object
+    /// `key`.
     pub(super) fn has_request_of(&self, request: &[u8], key: ObjectKey) -> bool {
         request_id_to_u128(request).is_some_and(|request| self.requests.contains_key(&(request, Some(key))))
     }
@@ -94,8 +96,8 @@ impl AuditLog {
             .is_some_and(|(recorded, _)| (0..quiet).contains(&at.saturating_sub(*recorded)))
     }
 
-    /// Returns the number of retained records that `actor` has caused within the quota's window before `at`.
-    /// Denials do not count, because they have their own limit.
+    /// Returns the number of retained audit records that `actor` has caused within the quota period before
+    /// `at`. Records of denied requests do not count, because they have their own limit.
     pub(super) fn count_recent(&self, actor: &str, at: i64) -> usize {
         let window = bulkhead_platform::environment::millis(limits::AUDIT_QUOTA_WINDOW);
         let recent = self
@@ -113,7 +115,8 @@ impl AuditLog {
         self.retain(record);
     }
 
-    /// Adds an existing record after verifying that it continues the chain.
+    /// Adds an existing audit record, for example from a snapshot, after verifying that it continues the hash
+    /// chain.
     pub(super) fn restore(&mut self, record: AuditRecord) -> Result<(), AuditChainError> {
         self.head.verify_next(&record)?;
         self.retain(record);

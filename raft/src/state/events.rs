@@ -29,7 +29,8 @@ pub struct ObjectEvent {
 pub enum ObjectChange {
     /// The object was created or replaced.
     Put(ObjectKey, Arc<Object>),
-    /// The object was deleted. The event keeps its last version, which decides who may see the event.
+    /// The object was deleted. The event keeps the object's last version, which determines which users may
+    /// see the event.
     Deleted(ObjectKey, Arc<Object>),
 }
 
@@ -83,7 +84,7 @@ pub(super) struct RecentlyChangedKeys {
 const MAX_RECENT_CHANGES: usize = 2 * limits::MAX_CHANGES;
 
 impl RecentlyChangedKeys {
-    /// Creates an empty history for a state at `index`.
+    /// Creates an empty list of recently changed objects for a state at the Raft log index `index`.
     pub(super) fn after(index: u64) -> Self {
         Self {
             floor: index,

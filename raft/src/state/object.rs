@@ -34,7 +34,7 @@ pub(super) fn references(object: &Object) -> Vec<ObjectKey> {
         .collect()
 }
 
-/// Returns whether `object` has a required reference to `target`.
+/// Returns whether `object` has a reference to `target` that prevents `target` from being deleted.
 pub(super) fn needs(object: &Object, target: ObjectKey) -> bool {
     let of_target =
         |reference: &ObjectReference<'_>| reference.kind == target.kind() && reference.id == target.id();
@@ -115,7 +115,8 @@ impl State {
         self.users_from(target, &[])
     }
 
-    /// Like [`State::users`], but starts at `id`, or at the beginning if `id` is not valid.
+    /// Like [`State::users`], but starts at the object with this `id`, or at the first object if `id` is not
+    /// valid.
     pub fn users_from<T: StateObject>(&self, target: ObjectKey, id: &[u8]) -> impl Iterator<Item = &T> {
         let first = ObjectKey::parse(T::KIND, id).unwrap_or(ObjectKey::first(T::KIND));
         self.referrers_from(target, first)

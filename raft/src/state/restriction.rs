@@ -13,17 +13,18 @@ use bulkhead_proto::wire::object::Object as Any;
 
 use super::State;
 
-/// The rules for what one reader may see. Each method receives the unrestricted state.
+/// A filter that decides which objects of the cluster state one user may see. Each method receives the
+/// unfiltered state.
 pub trait ObjectFilter: Debug + Send + Sync {
-    /// Returns whether `object` exists for the reader.
+    /// Returns whether the user may see `object`.
     fn shows(&self, state: &State, object: &Any) -> bool;
-    /// Clears the fields of a visible object that the reader may not see.
+    /// Clears the fields of a visible object that the user may not see.
     fn redact(&self, state: &State, object: &mut Any);
-    /// Returns whether the reader may see the audit log.
+    /// Returns whether the user may see the audit log.
     fn shows_audit_log(&self) -> bool;
 }
 
-/// The filter of a restricted state, and the state that it applies to.
+/// The filter that hides objects from a user, and the unfiltered cluster state that it applies to.
 #[derive(Debug)]
 pub(super) struct StateViewFilter {
     unrestricted: State,
@@ -31,7 +32,7 @@ pub(super) struct StateViewFilter {
 }
 
 impl State {
-    /// Returns a snapshot whose lookups and listings omit the objects that `filter` hides.
+    /// Returns a copy of the cluster state whose lookups and listings omit the objects that `filter` hides.
     #[must_use]
     pub fn restricted(&self, filter: impl ObjectFilter + 'static) -> State {
         let mut restricted = self.clone();
@@ -45,8 +46,9 @@ impl State {
         restricted
     }
 
-    /// Returns the state with all objects. Use it for checks that must hold across the cluster, and name an object from it
-    /// to the reader only if the restricted state [contains](State::contains) that object.
+    /// Returns the cluster state with all objects, including those that are hidden from the user. Use it for
+    /// checks that must hold across the cluster. Mention one of its objects in a response only if the
+    /// filtered state [contains](State::contains) that object.
     pub fn unrestricted(&self) -> &State {
         let restriction = self.restriction.as_ref();
         restriction.map_or(self, |restriction| &restriction.unrestricted)
@@ -57,7 +59,8 @@ impl State {
         object.key().is_some_and(|key| self.get(key).is_some())
     }
 
-    /// Returns whether the filter of this state accepts `object`, which may be an old version or a deleted object.
+    /// Returns whether the user of this filtered state may see `object`, which may be an old version or a
+    /// deleted object.
     pub fn shows(&self, object: &Object) -> bool {
         self.restriction.as_ref().is_none_or(|restriction| {
             let shows = |object| restriction.filter.shows(&restriction.unrestricted, object);
@@ -65,7 +68,7 @@ impl State {
         })
     }
 
-    /// Clears the fields of `object` that the reader of this state may not see.
+    /// Clears the fields of `object` that the user of this filtered state may not see.
     pub fn redact(&self, object: &mut Any) {
         if let Some(restriction) = &self.restriction {
             restriction.filter.redact(&restriction.unrestricted, object);

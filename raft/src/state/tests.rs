@@ -126,8 +126,8 @@ fn state_of(state: &State, n: u8) -> TaskState {
     }
 }
 
-/// A manager that was paused can propose a request long after the client has retried that request on another
-/// manager.
+/// Checks that a late duplicate request is rejected. A manager that was paused can propose a request long
+/// after the client has retried it on another manager.
 #[test]
 fn late_duplicate_request_does_not_recreate_deleted_object() {
     let mut state = State::default();
@@ -519,8 +519,8 @@ proptest! {
         prop_assert_eq!(&restored.references, &one.references);
     }
 
-    /// The diff against every older state is correct, both from the recent changes and from a full
-    /// comparison.
+    /// Checks the diff against every older state, both when it is computed from the recent changes and from a
+    /// full comparison.
     #[test]
     fn diff_of_two_cluster_states_contains_exactly_the_changed_objects(
         log in prop::collection::vec((0..20u8, prop::collection::vec(any_step(), 0..4)), 0..20),

@@ -196,8 +196,8 @@ async fn raft_store_keeps_its_contents_through_quorum_recovery() {
     replica.shutdown().await;
 }
 
-/// An older version could store a Raft vote with the maximum term. No election is possible after that, so
-/// recovery must be able to reset the term.
+/// Checks that recovery can reset the Raft term. An older release could store a vote with the maximum term,
+/// after which no election is possible.
 #[tokio::test]
 async fn quorum_recovery_works_on_a_raft_store_that_reached_the_maximum_term() {
     let fs = SimFileSystem::new();

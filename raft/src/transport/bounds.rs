@@ -37,7 +37,8 @@ const BASE_TERM_LIMIT: u64 = 1 << 20;
 /// months at 100,000 commits per second.
 const BASE_INDEX_LIMIT: u64 = 1 << 40;
 const MAX_ENTRIES_PER_MS: u64 = 1_000;
-/// Maximum number of members for which a warning is logged, once each.
+/// Maximum number of Raft members for which a warning about invalid messages is logged. Each member is logged
+/// once.
 const MAX_LOGGED_MEMBERS: usize = 64;
 
 /// The reason why a Raft message was rejected.
@@ -139,7 +140,8 @@ impl TermAndIndexLimits {
         )
     }
 
-    /// Checks that a log id is plausible for an entry that existed in term `in_term`.
+    /// Checks that a Raft log id (term and index) is plausible for an entry that already existed in the term
+    /// `in_term`.
     fn check_log_id(&self, id: Option<&LogId>, in_term: u64) -> Result<(), InvalidMessageError> {
         let Some(id) = id else { return Ok(()) };
         self.check_term(id.committed_leader_id().term)?;
@@ -241,7 +243,7 @@ fn require(holds: bool, otherwise: InvalidMessageError) -> Result<(), InvalidMes
     holds.then_some(()).ok_or(otherwise)
 }
 
-/// The members for which a warning has already been logged. Clones share the set.
+/// The Raft members for which a warning about invalid messages has already been logged. Clones share the set.
 #[derive(Debug, Clone, Default)]
 pub(super) struct WarningDeduplicator(Arc<Mutex<BTreeSet<u64>>>);
 

@@ -39,7 +39,8 @@ pub(crate) struct FollowerViewOfLeader {
 }
 
 impl FollowerViewOfLeader {
-    /// Returns the view of a Raft replica, or `None` if the replica is not a voter that follows a leader.
+    /// Returns a Raft replica's current view of its leader, or `None` if the replica is not a voter that
+    /// follows a leader.
     pub(crate) async fn read(raft: &Raft) -> Option<Self> {
         let state = raft.with_raft_state(|state| {
             let membership = state.membership_state.effective().clone();

@@ -110,7 +110,8 @@ impl std::fmt::Debug for RaftClientFactory {
 }
 
 impl RaftClientFactory {
-    /// Creates a network that sends over `transport` as the member in `binding`.
+    /// Creates the factory for Raft clients that send over `transport`, and identify themselves as the member
+    /// `binding`.
     pub fn new(
         transport: impl RaftTransport,
         binding: MemberIdentity,
@@ -192,7 +193,7 @@ impl RaftPeerClient {
         calling.await.map_err(to_rpc_error)
     }
 
-    /// Makes a call that has a single response.
+    /// Makes a Raft RPC that has a single response, such as a vote request.
     async fn call_for_vote_message(&self, method: Method, requests: Requests) -> RpcResult<VoteMessage> {
         let mut responses = self.call(method, requests).await?;
         let response = responses.try_next().await.map_err(to_rpc_error)?;

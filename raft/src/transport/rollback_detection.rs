@@ -116,8 +116,8 @@ struct MemberLogPositionTable {
 struct LocalLogPosition {
     durable: DurableLogPosition,
     key: Option<RollbackDetectionKey>,
-    /// The highest vote and log entry that this member has flushed since startup. They are tracked separately
-    /// from the current log, because a follower's log may be truncated temporarily.
+    /// The highest vote and log entry that this member has flushed since startup. These values are tracked
+    /// separately from the current log, because a follower's log may be truncated temporarily.
     highest: Watermark,
 }
 

@@ -38,7 +38,7 @@ pub struct RaftService {
     raft: Raft,
     network: RaftClientFactory,
     peers: Arc<dyn MemberAuthenticator>,
-    /// Allows one snapshot transfer at a time, because it is decoded in memory.
+    /// A semaphore that allows only one snapshot transfer at a time, because a snapshot is decoded in memory.
     installing: Arc<Semaphore>,
 }
 
@@ -247,7 +247,7 @@ impl RaftService {
     }
 }
 
-/// Receives the next message of a call, or fails with the message `late` on timeout.
+/// Receives the next message of a Raft RPC. On a timeout, fails with the error message `late`.
 async fn next(messages: &mut Messages, late: &str) -> Result<Option<RaftMessage>, Status> {
     let message = timeout(CHUNK_TIMEOUT, messages.try_next()).await;
     message.map_err(|_| Status::deadline_exceeded(late))?

@@ -376,7 +376,8 @@ async fn every_raft_append_request_in_a_stream_is_authenticated() {
     manager.stop().await;
 }
 
-/// An implausible term or index would be persisted and prevent elections permanently.
+/// Checks that an implausible Raft term or index is never persisted, because it would prevent elections
+/// permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_message_with_an_implausibly_high_term_or_index_is_rejected_and_not_stored() {
     let manager = TestRaftMember::start(1, timing()).await;
@@ -427,7 +428,7 @@ async fn raft_message_with_an_implausibly_high_term_or_index_is_rejected_and_not
     manager.stop().await;
 }
 
-/// A leader may continue a stream after it has purged the next entries.
+/// Checks an append with a gap, which a leader can send if it purges log entries while it is streaming them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_append_with_non_contiguous_entries_is_rejected_and_the_replica_keeps_running() {
     let manager = TestRaftMember::start(1, timing()).await;

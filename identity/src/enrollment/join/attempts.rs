@@ -30,7 +30,7 @@ pub struct JoinAttemptStore {
 /// The key and request id with which a node tries to join.
 #[derive(Debug, Clone)]
 pub(super) struct JoinAttempt {
-    /// The digest of the join parameters.
+    /// The digest of the join parameters, used to recognize a repeated attempt.
     request_digest: [u8; 32],
     pub(super) key: PrivateKey,
     pub(super) request_id: RequestId,

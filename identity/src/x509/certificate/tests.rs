@@ -460,7 +460,7 @@ proptest! {
     }
 }
 
-/// Returns a root CA, a leaf and a CSR, generated once.
+/// Returns a root CA, a leaf certificate and a CSR, which are generated once for all tests.
 fn shared() -> &'static (Vec<u8>, Vec<u8>, Vec<u8>) {
     static SHARED: std::sync::LazyLock<(Vec<u8>, Vec<u8>, Vec<u8>)> = std::sync::LazyLock::new(|| {
         let authority = authority();

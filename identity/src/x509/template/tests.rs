@@ -32,7 +32,7 @@ fn named(name: &str) -> CertificateAuthority {
     CertificateAuthority::from_parts(&der, key.pkcs8()).expect("its own key")
 }
 
-/// Returns a modified copy of `requested`.
+/// Returns a modified copy of the certificate template `requested`.
 fn with(
     requested: &CertificateTemplate,
     change: impl FnOnce(&mut CertificateTemplate),

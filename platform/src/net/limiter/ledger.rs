@@ -34,7 +34,8 @@ impl Usage {
 struct Entry<T> {
     client: Client,
     usage: Usage,
-    /// Whether the connection had buffered data at the last call of [`ConnectionLedger::stalled`], and has delivered none since.
+    /// Whether the connection is stalled: it had buffered data at the last call of
+    /// [`ConnectionLedger::stalled`], and has delivered none since.
     is_stalled: bool,
     value: T,
 }
@@ -96,7 +97,8 @@ impl<T> ConnectionLedger<T> {
         self.root.apply(&entry.client.0, &change, self.capacity);
     }
 
-    /// Moves a connection from its client's replaceable connections to the established ones.
+    /// Marks a connection as established, so that it no longer counts among the connections that its client's
+    /// new ones replace first.
     pub(super) fn establish(&mut self, id: ConnectionId) {
         let Some(Entry { client, usage, .. }) = self.entries.get_mut(&id) else {
             return;
@@ -116,10 +118,11 @@ impl<T> ConnectionLedger<T> {
         used.descriptors > self.capacity.descriptors || used.bytes > self.capacity.bytes
     }
 
-    /// Returns the connection to close next. It belongs to the client with the largest share.
+    /// Returns the connection to close next. It belongs to the client that uses the largest share of the
+    /// resources.
     ///
     /// If memory is short, it is that client's connection with the most buffered data. Otherwise it is the
-    /// oldest of replaceable connections, or the newest of established ones.
+    /// client's oldest replaceable connection, or its newest established one.
     pub(super) fn select_victim(&self) -> Option<ConnectionId> {
         let (mut node, mut is_replaceable) = (&self.root, false);
         while let Some((_, _, account)) = node.ranking.last() {
@@ -133,8 +136,9 @@ impl<T> ConnectionLedger<T> {
         }
     }
 
-    /// Returns the connections that have delivered none of their buffered data since the previous call, except
-    /// the oldest ones of each client that together buffer at most `allowance_bytes`.
+    /// Returns the stalled connections: those that have delivered none of their buffered data since the
+    /// previous call. The result omits each client's oldest stalled connections, up to `allowance_bytes` of
+    /// buffered data.
     pub(super) fn stalled(&mut self, allowance_bytes: usize) -> Vec<ConnectionId> {
         let mut stalled_bytes = BTreeMap::<&Client, usize>::new();
         let mut excess = Vec::new();
@@ -149,7 +153,8 @@ impl<T> ConnectionLedger<T> {
     }
 }
 
-/// The change of one connection's usage. `None` means that the connection is not in the account.
+/// A change in the resources that one connection uses. `None` means that the connection was just added or is
+/// being removed.
 struct ConnectionUsageChange {
     id: ConnectionId,
     before: Option<Usage>,
@@ -162,11 +167,11 @@ impl ConnectionUsageChange {
     }
 }
 
-/// An account's position among its siblings. Of two accounts with equal shares, the older one ranks higher, so a new
-/// client can always get in.
+/// The sort key of a group of connections among its sibling groups, by share of the resources. If two groups
+/// have equal shares, the older group is evicted first, so that a new client can always connect.
 type Rank = (u128, Reverse<ConnectionId>, Account);
 
-/// An account, which has either child accounts or connections.
+/// A node in the tree of connection groups (accounts). It has either child groups or connections.
 #[derive(Debug, Default)]
 struct AccountTreeNode {
     used: Resources,
@@ -178,7 +183,8 @@ struct AccountTreeNode {
 }
 
 impl AccountTreeNode {
-    /// Applies a change to this account and to its descendants on `path`.
+    /// Applies a change in a connection's resource usage to this group of connections, and to its subgroups
+    /// on `path`.
     fn apply(&mut self, path: &[Account], change: &ConnectionUsageChange, capacity: Resources) {
         let (before, after) = (
             change.before.unwrap_or_default(),

@@ -61,7 +61,7 @@ pub fn is_per_connection_error(error: &io::Error) -> bool {
     )
 }
 
-/// A stream whose reads and writes fail once its permit is closed.
+/// A stream whose reads and writes fail once the connection limiter has closed the connection.
 #[derive(Debug)]
 pub struct RemotelyClosableStream {
     pub stream: Stream,
@@ -69,7 +69,7 @@ pub struct RemotelyClosableStream {
 }
 
 impl RemotelyClosableStream {
-    /// Returns the stream, or an error if the permit is closed.
+    /// Returns the stream, or an error if the connection limiter has closed the connection.
     fn open(&mut self, cx: &Context<'_>) -> io::Result<Pin<&mut Stream>> {
         match self.permit.poll_closed(cx) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),

@@ -11,8 +11,8 @@ use super::ledger::{ConnectionId, Usage};
 use super::{Client, ConnectionLimiter, Resources};
 use crate::sync::lock;
 
-/// The unit in which the limiter learns of reserved memory. Smaller changes usually take no lock. The limiter's
-/// budget must leave room for the remainder.
+/// The granularity with which a connection reports its reserved memory to the connection limiter. Smaller
+/// changes usually take no lock. The limiter's budget must leave room for the unreported remainder.
 const ACCOUNTING_UNIT_BYTES: usize = 64 << 10;
 
 /// The signal with which a limiter closes a connection. It wakes one async task.
@@ -68,7 +68,8 @@ impl ConnectionPermit {
         self.signal.closed.load(Ordering::Acquire)
     }
 
-    /// Runs `serving`, and drops it when the connection must be closed. Only one async task may do this at a time.
+    /// Runs the future `serving`, and cancels it when the limiter closes the connection. Only one async task
+    /// may call this at a time.
     pub fn run_until_closed<F: Future<Output = ()>>(self: Arc<Self>, serving: F) -> impl Future<Output = ()> {
         // An async function would store `serving` twice, which doubles the memory of an idle connection.
         let mut serving = Box::pin(serving);
@@ -97,8 +98,9 @@ impl ConnectionPermit {
         self.active.store(true, Ordering::Relaxed);
     }
 
-    /// Records that a replaceable connection has received a response. Established and replaceable connections have
-    /// equal shares, so a flood of silent connections cannot displace all established ones, however many addresses it uses.
+    /// Marks the connection as established, because it has received a response. The limiter gives established
+    /// connections the same share as new ones. A flood of idle connections therefore cannot evict all
+    /// established connections, however many addresses it uses.
     pub fn establish(&self) {
         if !self.established.load(Ordering::Relaxed) {
             self.established.store(true, Ordering::Relaxed);
@@ -122,12 +124,13 @@ impl ConnectionPermit {
         self.update(|usage| change(&mut usage.cost));
     }
 
-    /// Reserves memory for the state of a request, such as its headers.
+    /// Reserves memory from the connection limiter for the state of a request, such as its headers.
     pub fn reserve_state(self: &Arc<Self>, bytes: usize) -> MemoryReservation {
         MemoryReservation::new(self.clone(), MemoryPurpose::State, bytes)
     }
 
-    /// Reserves memory for data that waits for a reader. See [`ConnectionLimiter::close_stalled`].
+    /// Reserves memory from the connection limiter for buffered data that the receiver has not read yet. See
+    /// [`ConnectionLimiter::close_stalled`].
     pub fn reserve_buffer(self: &Arc<Self>, bytes: usize) -> MemoryReservation {
         MemoryReservation::new(self.clone(), MemoryPurpose::Buffer, bytes)
     }

@@ -25,13 +25,14 @@ enum LogOperation {
     },
     /// Truncates this many of the newest entries.
     Truncate(u64),
-    /// Purges all but this many of the newest entries. Not acknowledged on its own.
+    /// Purges all but this many of the newest log entries. The purge is durable only after the next write.
     Purge(u64),
-    /// Commits all but this many of the newest entries. Not acknowledged on its own.
+    /// Commits all but this many of the newest log entries. The commit index is durable only after the next
+    /// write.
     Commit(u64),
-    /// Rotates the data key and starts a segment with the new key.
+    /// Rotates the Raft store's encryption key, and starts a new log segment with the new key.
     Rekey,
-    /// Drops the previous data key, once the segments encrypted with it are gone.
+    /// Drops the Raft store's previous encryption key, once the log segments encrypted with it are gone.
     Forget,
     /// Closes and reopens the Raft store. Unacknowledged changes may be lost.
     Reopen,
@@ -60,7 +61,8 @@ impl RaftLogModel {
         self.entries.get(&index).map(|entry| entry.log_id)
     }
 
-    /// Returns the persisted part of the model. The term exists only in the test.
+    /// Returns the part of the Raft log's in-memory model that must also be on disk. The model's term exists
+    /// only in the test.
     fn on_disk(&self) -> Self {
         Self {
             term: 0,
@@ -74,7 +76,8 @@ struct LogStoreModelTest {
     fs: SimFileSystem,
     store: Option<LogStore>,
     model: RaftLogModel,
-    /// The allowed states, oldest first: the last acknowledged one, then those requested since.
+    /// The states that the log may have after a crash, oldest first: the last acknowledged state, then those
+    /// requested since.
     possible: Vec<RaftLogModel>,
     keys: KeyFileContents,
 }
@@ -85,7 +88,7 @@ struct LogStoreModelTest {
 struct KeyFileContents {
     present: u8,
     previous: Option<u8>,
-    /// The first segment that is not encrypted with the previous key.
+    /// The first log segment that is not encrypted with the previous key.
     first_rekeyed: u64,
     live: Arc<DataKeys>,
 }
@@ -100,7 +103,7 @@ impl KeyFileContents {
         }
     }
 
-    /// Loads the keys, as a starting process does.
+    /// Loads the Raft store's encryption keys from the simulated key file, as a starting process does.
     fn read(&mut self) -> FrameCipher {
         let previous = self.previous.map(|byte| [byte; 32]);
         self.live = Arc::new(DataKeys::new(&[self.present; 32], previous.as_ref()));
@@ -260,8 +263,8 @@ fn read_model(store: &mut LogStore) -> RaftLogModel {
     })
 }
 
-/// A short scenario that covers rotation, a recycled segment, a conflict, and frames of one and of many
-/// blocks.
+/// A short sequence of log operations for crash tests. It starts a new segment file, reuses an old one,
+/// truncates conflicting entries, and writes both small and large records.
 const SCENARIO: [LogOperation; 15] = [
     LogOperation::Vote(1),
     LogOperation::Append { count: 2, bytes: 100 },

@@ -99,8 +99,8 @@ fn raft_store_reverted_to_an_old_copy_is_detected_from_log_positions_reported_by
     }
 }
 
-/// If a member trusted forged reports of its own log position, one malicious manager could make all other
-/// managers discard their Raft stores as rolled back.
+/// Checks that a member ignores forged reports of its own log position. Otherwise one malicious manager could
+/// make all other managers discard their Raft stores as rolled back.
 #[test]
 fn detection_of_reverted_raft_stores_ignores_forged_log_positions() {
     let (victim, _) = member(2, 5, (5, 900));

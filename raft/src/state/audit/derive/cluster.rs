@@ -11,7 +11,8 @@ impl AuditRecordBuilder<'_> {
         self.add(Action::Create, key, "").key_id = fingerprint(&new.root_certificate);
     }
 
-    /// Records the changes to the cluster that have their own action, and removes them from `fields`.
+    /// Adds an audit record for each change to the cluster object that has a specific audit action, and
+    /// removes the recorded fields from `fields`.
     pub(super) fn audit_cluster(
         &mut self,
         key: ObjectKey,
@@ -54,7 +55,8 @@ impl AuditRecordBuilder<'_> {
         }
     }
 
-    /// Records a step of a root rotation. Returns the fields that the record explains.
+    /// Adds an audit record for a step of a root CA rotation. Returns the changed fields that the record
+    /// describes.
     fn audit_rotation(&mut self, key: ObjectKey, old: &Cluster, new: &Cluster) -> FieldNames {
         let unsealed = |rotation: &Option<Rotation>| {
             rotation.clone().map(|rotation| Rotation {

@@ -31,7 +31,8 @@ impl AuditRecordBuilder<'_> {
         Some(format!("replaces node {} ({id})", self.before.node(id)?.name))
     }
 
-    /// Records the changes to a node that have their own action, and removes them from `fields`.
+    /// Adds an audit record for each change to a node that has a specific audit action, and removes the
+    /// recorded fields from `fields`.
     pub(super) fn audit_node(&mut self, key: ObjectKey, old: &Node, new: &Node, fields: &mut ChangedFields) {
         let quarantined = old.quarantined_at == 0 && new.quarantined_at != 0;
         if quarantined {
@@ -83,8 +84,8 @@ impl AuditRecordBuilder<'_> {
         }
     }
 
-    /// Records the creation of a join token, or a change to its uses and pending joins. A use by a node that joins
-    /// is part of that node's record.
+    /// Adds an audit record for a new join token, or for a change to its remaining uses and pending joins. If
+    /// a node joined with the token, the node's audit record covers that use instead.
     pub(super) fn audit_join_token(&mut self, key: ObjectKey, old: Option<&JoinToken>, new: &JoinToken) {
         let admitted = |(old, node): (Option<&Node>, &Node)| old.is_none() && node.join_token_id == new.id;
         if old.is_some() && self.written_nodes().any(admitted) {

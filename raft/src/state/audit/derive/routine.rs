@@ -1,32 +1,35 @@
-//! The only changes that the audit log does not record: those that nodes make in great numbers as part of their
-//! routine. The same change is recorded if a user makes it.
+//! The only changes that the audit log omits: the frequent, routine changes that nodes make. The same change
+//! is recorded if a user makes it.
 
 use bulkhead_proto::wire::{Kind, object::Object as Any};
 
 use super::FieldNames;
 
-/// Returns whether the principal `actor` is a node. A node that re-enrolls is `return/ID`.
+/// Returns whether the actor of a transaction is a node. A node that is re-enrolling appears as `return/ID`.
 pub(super) fn is_node(actor: &str) -> bool {
     let class = actor.split_once('/').map(|(class, _)| class);
     matches!(class, Some("manager" | "standby" | "worker" | "return"))
 }
 
-/// Returns whether nodes routinely create, change and remove objects of this kind.
+/// Returns whether nodes routinely create, change and remove objects of this kind, so that the audit log
+/// omits those changes.
 pub(super) fn is_routine_kind(kind: Kind) -> bool {
     kind == Kind::Task
 }
 
-/// Returns whether nodes routinely create objects of this kind. Each replica of a service may get its own volume.
+/// Returns whether nodes routinely create objects of this kind, so that the audit log omits the creation. For
+/// example, each replica of a service may get its own volume.
 pub(super) fn is_routine_creation(kind: Kind) -> bool {
     kind == Kind::Volume
 }
 
-/// Returns whether the managers rewrite this trust file with every change of another, which has its own record.
+/// Returns whether the audit log omits changes to this TUF metadata file. The managers rewrite `snapshot` and
+/// `timestamp` whenever another file changes, and that other change has its own audit record.
 pub(super) fn is_routine_trust_file(name: &str) -> bool {
     matches!(name, "snapshot" | "timestamp")
 }
 
-/// Returns the fields of `object` that nodes routinely change.
+/// Returns the fields of `object` that nodes change routinely, and that the audit log therefore omits.
 pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
     let common: FieldNames = match object {
         // Heartbeats, and what a node reports about itself.

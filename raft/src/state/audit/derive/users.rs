@@ -1,4 +1,5 @@
-//! The audit records of users. Unlike other changes, they state values: who may do what, and until when.
+//! The audit records for changes to users. Unlike other records, they include the new values: the user's
+//! roles and its expiry time.
 
 use bulkhead_proto::wire::{AuditAction as Action, User};
 
@@ -6,8 +7,8 @@ use super::AuditRecordBuilder;
 use crate::state::ObjectKey;
 
 impl AuditRecordBuilder<'_> {
-    /// Adds a record for each role binding, credential and login token that `new` has gained or lost, and one
-    /// for a changed expiry. `old` is `None` for a new user.
+    /// Adds an audit record for each role binding, credential and login token that the user `new` has gained
+    /// or lost, and one for a changed expiry time. `old` is `None` for a new user.
     pub(super) fn audit_user(&mut self, key: ObjectKey, old: Option<&User>, new: &User) {
         match old {
             None => self.add(Action::Create, key, "").until = new.expires_at,

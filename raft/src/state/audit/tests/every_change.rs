@@ -9,7 +9,7 @@ use super::*;
 
 const USER: &str = "user/ci";
 
-/// Applies a transaction of [`USER`], and returns its rejection or its records.
+/// Applies a transaction on behalf of the test user, and returns its audit records or its rejection.
 fn apply_as_user(
     state: &mut State,
     at: i64,

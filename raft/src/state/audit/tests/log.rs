@@ -19,7 +19,7 @@ fn restored(state: &State) -> Result<State, crate::state::SnapshotError> {
     decoder.finish()
 }
 
-/// Number of audit notes in each transaction.
+/// Number of standalone audit events (notes) in each test transaction.
 const NOTES_PER_TRANSACTION: usize = 1_000;
 
 #[test]
@@ -122,7 +122,8 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Replicas reach the same head, whether they replayed the log or started from a snapshot.
+    /// Checks that replicas have the same audit log hash, whether they replayed the Raft log or started from
+    /// a snapshot.
     #[test]
     fn audit_log_is_identical_after_replay_and_snapshot_restore(
         log in prop::collection::vec((0..30u8, 0..3 * HOUR, prop::collection::vec(any_step(), 0..4)), 1..40),
