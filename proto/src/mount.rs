@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn path_is_normalized() {
+    fn mount_path_is_made_absolute_and_dot_segments_are_resolved() {
         for (path, expected) in [
             ("", ""),
             ("/", ""),

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn binding_to_a_stack_covers_neither_other_stacks_nor_the_cluster() {
+    fn role_granted_for_one_stack_does_not_apply_to_other_stacks_or_the_cluster() {
         let deployer = access(UserRole::Deployer, "shop");
         assert!(deployer.allows(Permission::Deploy, "shop"));
         for stack in ["", "sho", "shop2", "billing"] {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn denial_names_the_user_the_permission_and_the_command_that_grants_it() {
+    fn permission_denied_error_names_the_user_the_permission_and_the_command_that_grants_it() {
         let denied = access(UserRole::Viewer, "shop").require(Permission::Exec, "shop");
         let status = denied.expect_err("a viewer may not run commands");
         assert_eq!(status_error::code(&status), Some(Code::Denied));

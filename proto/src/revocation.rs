@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_missing_from_the_valid_list_is_revoked_unless_it_was_created_later() {
+    fn task_certificate_is_revoked_if_a_newer_list_of_valid_tasks_omits_the_task() {
         let mut list = ValidIdentities::default();
         list.apply(&IdentityUpdate {
             complete: true,

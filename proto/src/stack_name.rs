@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefix_of_a_name_ends_at_its_first_underscore() {
+    fn stack_prefix_of_an_object_name_ends_at_the_first_underscore() {
         for (name, stack) in [
             ("a_b_db", Some("a")),
             ("a-b_db", Some("a-b")),
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn share_command_quotes_shell_syntax_in_a_name() {
+    fn suggested_stack_share_command_quotes_names_with_shell_metacharacters() {
         let command = share_command(Kind::Secret, "a; reboot", "shop");
         assert_eq!(command, "bulkhead stack share secret 'a; reboot' --with shop");
     }

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn image_is_denied_unless_its_digest_is_listed_under_its_own_repository_and_stack() {
+    fn image_is_denied_unless_tuf_metadata_lists_its_digest_for_the_same_repository_and_stack() {
         let repository = repository();
         assert_eq!(
             check(&repository, &image("web:2", b"web"), MetadataFreshness::Any),

@@ -62,7 +62,7 @@ impl SignatureLayer {
     /// Returns the layers of a manifest that may hold signatures, newest first. Any other document has none.
     pub fn list(manifest: &[u8]) -> Vec<Self> {
         #[derive(Deserialize)]
-        struct Manifest {
+        struct SignatureManifest {
             layers: Vec<AnnotatedLayer>,
         }
         #[derive(Deserialize)]
@@ -88,7 +88,7 @@ impl SignatureLayer {
             })
         };
         let layers = serde_json::from_slice(manifest)
-            .map_or_else(|_| Vec::new(), |manifest: Manifest| manifest.layers);
+            .map_or_else(|_| Vec::new(), |manifest: SignatureManifest| manifest.layers);
         layers
             .into_iter()
             .rev()

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_spelling_of_a_docker_hub_image_has_the_same_path() {
+    fn every_spelling_of_a_docker_hub_image_has_the_same_tuf_target_path() {
         for name in [
             "nginx",
             "library/nginx",

@@ -129,7 +129,7 @@ fn tuf_change_is_published_only_with_enough_signatures() {
 }
 
 #[test]
-fn change_that_is_based_on_an_outdated_version_is_rejected() {
+fn tuf_change_that_is_based_on_an_outdated_metadata_version_is_rejected() {
     let mut repository = TestRepository::new();
     repository.now_ms += 10;
     let outdated = repository.prepare(&[0], add(b"a"));
@@ -165,7 +165,7 @@ fn large_tuf_role_is_split_into_hash_bins_that_survive_a_key_rotation() {
 }
 
 #[test]
-fn stack_role_can_sign_only_the_content_of_its_stack() {
+fn tuf_role_delegated_to_a_stack_can_sign_only_for_that_stack() {
     let mut repository = TestRepository::new();
     let shop = role::for_stack("shop");
     let paths = [
@@ -187,7 +187,7 @@ fn stack_role_can_sign_only_the_content_of_its_stack() {
 }
 
 #[test]
-fn repository_in_which_every_role_has_expired_can_be_renewed() {
+fn tuf_repository_can_be_renewed_after_all_of_its_metadata_has_expired() {
     let mut repository = TestRepository::new();
     repository.change(&[0], add(b"a")).expect("published");
     repository.now_ms += 1_000 * DAY;
@@ -202,7 +202,7 @@ fn repository_in_which_every_role_has_expired_can_be_renewed() {
 }
 
 #[test]
-fn renewing_the_timestamp_writes_one_small_file() {
+fn renewing_the_tuf_timestamp_writes_one_small_file() {
     let repository = TestRepository::new();
     let files = publish(
         &repository.client(),

@@ -19,7 +19,7 @@ use crate::daemon::config::WorkerConfig;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::node_description::describe_node;
 use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions};
-use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
+use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenFile};
 use bulkhead_launcher_client::{LauncherClient, LauncherConnection};
 use bulkhead_launcher_protocol::message::{LauncherEvent, Request, TaskSignal};
 use bulkhead_platform::backoff::BackoffPolicy;
@@ -333,7 +333,7 @@ impl ClusterJoiner<'_> {
         let config = &self.node.config;
         let mut backoff = JOIN_BACKOFF.start();
         let mut wait = backoff.next_delay();
-        let mut token_file = TokenFile::default();
+        let mut token_file = JoinTokenFile::default();
         loop {
             let request = match (self.attempts.pending(), &config.token_file) {
                 (Some(pending), _) => Some(pending),

@@ -137,7 +137,7 @@ fn path_outside_the_stack_directory_is_denied_unless_the_user_allows_it() {
 }
 
 #[test]
-fn default_file_that_links_out_of_the_stack_directory_is_denied() {
+fn default_compose_file_that_is_a_symlink_out_of_the_stack_directory_is_denied() {
     for name in ["app/.env", "app/compose.override.yaml"] {
         let home = TestHomeDirectory::new();
         home.link(name, "../outside/key");
@@ -195,7 +195,7 @@ fn stack_in_the_home_directory_cannot_read_hidden_files_or_credentials() {
 }
 
 #[test]
-fn upload_of_a_directory_that_contains_the_credentials_is_denied() {
+fn stack_cannot_upload_a_directory_that_contains_the_cli_credentials() {
     let home = TestHomeDirectory::new();
     home.write("app/own/bulkhead/key", PRIVATE);
     home.write(
@@ -225,7 +225,7 @@ fn fifo_is_rejected_without_waiting_for_a_writer() {
 }
 
 #[test]
-fn link_that_replaces_a_directory_after_the_check_is_not_followed() {
+fn symlink_that_replaces_a_directory_after_the_access_check_is_not_followed() {
     let home = TestHomeDirectory::new();
     let access = home.load("app", ("", ""), &[]).0.file_access;
     let checked = access
@@ -256,7 +256,7 @@ fn build_url_that_could_name_a_local_path_is_rejected() {
 }
 
 #[test]
-fn variable_with_the_credentials_of_the_cli_is_denied() {
+fn stack_file_cannot_read_the_environment_variable_that_holds_the_cli_credentials() {
     let home = TestHomeDirectory::new();
     for keys in [
         ("command: [$BULKHEAD_CREDENTIAL]", ""),

@@ -49,7 +49,7 @@ fn service(application: &ComposeApplication, name: &str) -> Value {
 }
 
 #[test]
-fn default_file_is_found_in_a_parent_directory_and_merged_with_its_override() {
+fn default_compose_file_is_found_in_a_parent_directory_and_merged_with_its_override_file() {
     let project = TestComposeProject::new(&[
         ("compose.yaml", "services: {web: {image: 'a:1', user: base}}"),
         ("docker-compose.yml", "services: {web: {image: 'old:1'}}"),

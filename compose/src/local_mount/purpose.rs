@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mounted_directory_is_classified_as_data_or_configuration_only_if_all_hints_agree() {
+    fn mounted_directory_is_classified_as_data_or_configuration_only_if_all_heuristics_agree() {
         for (source, entries, target, expected) in [
             ("data", "seed.txt", "/data", Some(Data)),
             ("pg", "PG_VERSION base", "/x", Some(Data)),

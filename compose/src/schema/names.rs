@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn network_of_a_single_service_stack_is_optional_for_scheduling() {
+    fn default_network_of_a_single_service_stack_is_marked_optional() {
         let stack = specs("  etcd: {image: 'a:1'}");
         let network = &stack.services[0].networks[0];
         assert_eq!((&*network.name, network.optional), ("shop_default", true));

@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-pub use self::file::TokenFile;
+pub use self::file::JoinTokenFile;
 pub use self::hints::JoinTokenMetadata;
 
 /// Size of a join token's secret: 128 random bits, which cannot be guessed even without rate limiting.

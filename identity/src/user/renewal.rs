@@ -83,7 +83,7 @@ mod tests {
     use crate::testing::{HOUR_MS, authority, credentials, now_ms};
 
     #[test]
-    fn user_certificate_is_renewed_after_half_of_its_validity_or_when_the_roots_change() {
+    fn user_certificate_is_renewed_after_half_of_its_validity_or_when_the_root_cas_change() {
         let current = credentials(&authority(), Role::User, 1);
         let mut status = ClusterStatus {
             roots: current.bundle.ders(),

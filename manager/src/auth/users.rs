@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_invalid_once_its_issuer_is_removed_expired_or_no_longer_an_admin() {
+    fn token_is_invalid_once_its_creator_is_removed_expired_or_no_longer_an_admin() {
         let state = state([user(1, UserRole::Admin), user(2, UserRole::Viewer)].map(create));
         let is_valid = |issuer, now_ms| is_issuer_still_admin(&state, &[vec![issuer; 16]], now_ms);
         assert!(is_valid(1, 999) && is_issuer_still_admin(&state, &[], i64::MAX));

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn records_that_were_dropped_before_they_were_forwarded_are_reported_as_a_gap() {
+    fn audit_records_evicted_before_they_were_forwarded_are_reported_as_a_gap() {
         let state = state_with(limits::MAX_AUDIT_RECORDS + 5, "a");
         let (entries, _) = next_batch(state.audit(), state_with(2, "a").audit().head(), true, 1);
         assert_eq!(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::enrollment::join::{self, JoinOptions, JoinOutcome};
-use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
+use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenFile};
 use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
@@ -39,7 +39,7 @@ pub(super) const PROGRESS_CAPACITY: usize = 32;
 /// resumes that join. Otherwise waits for the join token file to exist, and retries the join until it
 /// succeeds.
 pub(super) async fn join_unattended(daemon: Arc<ManagerDaemon>, join: Option<UnattendedJoinOptions>) {
-    let mut token_file = TokenFile::default();
+    let mut token_file = JoinTokenFile::default();
     loop {
         let request = match (daemon.attempts.pending(), &join) {
             (Some(pending), _) => Some(pending),

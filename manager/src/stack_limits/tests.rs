@@ -164,7 +164,7 @@ fn stack_above_its_limits_may_scale_down_but_not_grow() {
 }
 
 #[test]
-fn published_port_must_be_in_an_allowed_range() {
+fn published_port_must_be_in_a_range_that_the_stack_limits_allow() {
     let ranges = vec![PortRange {
         first: 8000,
         last: 8099,

@@ -52,7 +52,7 @@ mod tests {
     use crate::workers::endpoints::testing::{commit, service};
 
     #[test]
-    fn worker_learns_which_ports_the_clients_of_its_services_have_declared() {
+    fn worker_receives_the_upstream_ports_that_clients_of_its_services_declare() {
         let mut web = service(11, "web", &["db"], &[]);
         web.versions[0].spec.as_mut().expect("a spec").upstreams[0].port = 5432;
         let db = service(12, "db", &[], &["web", "backup", "idle"]);

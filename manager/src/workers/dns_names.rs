@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn alias_from_another_stack_cannot_capture_an_external_name_or_an_alias_of_a_third_stack() {
+    fn dns_alias_from_another_stack_cannot_shadow_an_external_name_or_a_third_stacks_alias() {
         let mut client = member("edge", "proxy", "", &[]);
         client.egress = vec![Egress {
             host: "*".into(),

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_or_quarantining_a_worker_revokes_the_worker_and_its_tasks_at_once() {
+    fn removing_or_quarantining_a_worker_immediately_revokes_its_own_and_its_tasks_certificates() {
         let id = NodeId::from_bytes([1; 16]);
         for is_quarantine in [false, true] {
             let (mut state, mut tracker) = fixture();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_task_is_revoked_after_its_grace_period_even_if_its_worker_reports_nothing() {
+    fn certificate_of_a_stopping_task_is_revoked_after_the_grace_period_without_a_worker_report() {
         let (mut state, mut tracker) = fixture();
         commit(&mut state, vec![replace(stopping(21, 1))]);
         let deadline = 1_000 + millis(limits::STOP_GRACE + STOP_MARGIN);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn short_lived_task_is_revoked_without_growing_the_revocation_state() {
+    fn certificate_of_a_short_lived_task_is_revoked_without_using_more_memory() {
         let (mut state, mut tracker) = fixture();
         commit(&mut state, vec![create(task(23, 11, 1, TaskState::Complete))]);
         let created_index = state.index();

@@ -20,7 +20,7 @@ use bulkhead_proto::port::HostPort;
 use bulkhead_proto::{NodeId, TaskId};
 
 use crate::sync::lock;
-use ledger::{ConnectionId, ConnectionLedger, Usage};
+use ledger::{ConnectionId, ConnectionLedger, ConnectionUsage};
 use permit::ConnectionCloseSignal;
 
 /// The length of the IPv6 prefix that one site may control (RFC 6177).
@@ -136,9 +136,9 @@ impl ConnectionLimiter {
     /// to make room. Returns `None` if the new connection is rejected.
     pub fn admit(&self, client: Client, cost: Resources) -> Option<Arc<ConnectionPermit>> {
         let signal = Arc::<ConnectionCloseSignal>::default();
-        let usage = Usage {
+        let usage = ConnectionUsage {
             cost,
-            ..Usage::default()
+            ..ConnectionUsage::default()
         };
         let id = self.change(|ledger| ledger.insert(client, usage, signal.clone()));
         let permit = ConnectionPermit::new(self.clone(), id, signal);

@@ -121,7 +121,7 @@ fn http_permission_without_a_port_is_invalid_and_allows_nothing() {
 }
 
 #[test]
-fn allowed_client_with_a_port_reaches_only_that_port() {
+fn client_service_allowed_on_one_port_cannot_connect_to_other_ports() {
     let policy = example_policy(&["app:5432", "web:6379", "web:80", "bad:0"], false);
     for (caller, port, access) in [
         ("app", "tcp/5432", PortAccess::Any),

@@ -50,7 +50,7 @@ fn policy(repositories: &str) -> TrustPolicy {
 }
 
 #[test]
-fn signature_in_either_format_verifies_only_with_its_key_digest_and_payload() {
+fn cosign_signature_verifies_only_with_the_matching_key_image_digest_and_payload() {
     let image = NAME.parse().expect("a reference");
     for signature in [simple_signing(), bundle()] {
         assert!(is_accepted(&signature, NAME), "{signature:?}");
@@ -68,7 +68,7 @@ fn signature_in_either_format_verifies_only_with_its_key_digest_and_payload() {
 }
 
 #[test]
-fn attestation_by_the_trusted_key_is_not_a_signature() {
+fn cosign_attestation_is_not_accepted_as_an_image_signature() {
     // The manifest's annotation even claims the predicate of a signature.
     let attestation = recorded(
         include_bytes!("attestation-manifest.json"),
@@ -91,7 +91,7 @@ fn cosign_signature_is_valid_for_its_repository_and_for_mirrors_of_it() {
 }
 
 #[test]
-fn malformed_or_oversized_signature_layers_are_skipped() {
+fn malformed_or_oversized_cosign_signature_layers_are_skipped() {
     let manifest = include_str!("bundle-manifest.json");
     for document in [
         "",
@@ -112,7 +112,7 @@ fn malformed_or_oversized_signature_layers_are_skipped() {
 }
 
 #[test]
-fn every_spelling_of_a_repository_meets_the_same_publisher_rule() {
+fn every_spelling_of_an_image_repository_matches_the_same_trusted_publisher() {
     for (repositories, name, expected) in [
         ("nginx", "docker.io/library/nginx:1", true),
         ("docker.io/library/nginx", "nginx", true),

@@ -59,7 +59,7 @@ fn changing_a_signed_service_field_is_rejected_and_the_error_names_the_field() {
 }
 
 #[test]
-fn scaling_restarting_and_rotating_a_secret_keep_the_definition_valid() {
+fn service_signature_stays_valid_after_scaling_restarting_or_rotating_a_secret() {
     let edits: [SpecEdit; 5] = [
         |spec| spec.replicas = 9,
         |spec| spec.force_update += 1,
@@ -73,7 +73,7 @@ fn scaling_restarting_and_rotating_a_secret_keep_the_definition_valid() {
 }
 
 #[test]
-fn signed_definition_is_rejected_if_uploaded_files_or_configs_differ() {
+fn signed_service_definition_is_rejected_if_uploaded_files_or_configs_differ() {
     let definition = ServiceDefinition::of_spec(&signed_spec()).expect("a valid definition");
     assert_eq!(definition.check_content(&content()), Ok(()));
     let other = Digest::of(b"other");
@@ -88,7 +88,7 @@ fn signed_definition_is_rejected_if_uploaded_files_or_configs_differ() {
 }
 
 #[test]
-fn signed_definition_with_an_unexpected_field_is_rejected() {
+fn signed_service_definition_with_an_unexpected_field_is_rejected() {
     let bytes = signed_spec().definition;
     let mut with_replicas = wire::ServiceDefinition::decode(&bytes[..]).expect("a definition");
     with_replicas.spec.as_mut().expect("a spec").replicas = 1;
@@ -107,7 +107,7 @@ fn signed_definition_with_an_unexpected_field_is_rejected() {
 }
 
 #[test]
-fn salt_changes_the_digest_of_a_definition() {
+fn different_salt_changes_the_digest_of_a_service_definition() {
     let paths = [[1; 16], [2; 16]].map(|salt| ServiceDefinition::new(&signed_spec(), content(), salt).path());
     assert_ne!(paths[0], paths[1]);
     assert!(paths[0].starts_with("stacks/shop/services/shop_web/@sha256:"));

@@ -130,7 +130,7 @@ fn tuf_metadata_is_accepted_only_if_signed_by_enough_keys_of_its_role() {
 }
 
 #[test]
-fn role_with_a_threshold_of_zero_is_rejected() {
+fn tuf_role_with_a_signature_threshold_of_zero_is_rejected() {
     let repository = signed_repository();
     let mut files = repository.files.clone();
     forge(&mut files, role::TARGETS, KEY_HOLDERS, |next| {
@@ -142,7 +142,7 @@ fn role_with_a_threshold_of_zero_is_rejected() {
 }
 
 #[test]
-fn repeated_signature_of_one_key_does_not_meet_a_threshold_of_two() {
+fn two_signatures_by_the_same_key_do_not_meet_a_signature_threshold_of_two() {
     let repository = signed_repository();
     let mut files = repository.files.clone();
     forge_evil_target(&mut files, &[1]);
@@ -151,7 +151,7 @@ fn repeated_signature_of_one_key_does_not_meet_a_threshold_of_two() {
 }
 
 #[test]
-fn key_that_is_listed_under_two_ids_does_not_meet_a_threshold_of_two() {
+fn tuf_key_listed_under_two_ids_counts_once_toward_the_signature_threshold() {
     let repository = signed_repository();
     let mut files = repository.files.clone();
     let (alias, alias_id) = (json!(signer(1).public_key()), "ab".repeat(32));
@@ -167,7 +167,7 @@ fn key_that_is_listed_under_two_ids_does_not_meet_a_threshold_of_two() {
 }
 
 #[test]
-fn root_that_the_current_root_keys_have_not_signed_is_rejected() {
+fn new_tuf_root_is_rejected_unless_the_current_root_keys_signed_it() {
     let repository = signed_repository();
     let mut files = repository.files.clone();
     let mut root = document(&files, "1.root"); // the managers hold all of its roles
@@ -181,7 +181,7 @@ fn root_that_the_current_root_keys_have_not_signed_is_rejected() {
 }
 
 #[test]
-fn oversized_file_of_any_role_is_rejected() {
+fn oversized_tuf_metadata_file_is_rejected_for_every_role() {
     let repository = signed_repository();
     let oversized = Bytes::from(vec![b' '; limits::MAX_TRUST_METADATA_BYTES + 1]);
     for name in [
@@ -239,7 +239,7 @@ fn endless_chain_of_tuf_root_versions_is_cut_off() {
 }
 
 #[test]
-fn cyclic_or_overlong_chain_of_delegations_ends_the_search() {
+fn tuf_target_search_terminates_if_delegations_are_cyclic_or_too_deep() {
     let repository = TestRepository::new();
     let search = |delegate_of: fn(&str) -> String, rollback_check| {
         let (mut files, mut name) = (repository.files.clone(), role::CLUSTER.to_owned());
@@ -263,7 +263,7 @@ fn cyclic_or_overlong_chain_of_delegations_ends_the_search() {
 }
 
 #[test]
-fn client_recovers_from_a_fast_forward_attack_after_key_rotation() {
+fn tuf_client_recovers_from_a_fast_forward_attack_after_key_rotation() {
     let mut repository = signed_repository();
     let mut client = up_to_date_client(&repository);
     let mut stolen = repository.files.clone();
@@ -304,7 +304,7 @@ fn client_recovers_from_a_fast_forward_attack_after_key_rotation() {
 }
 
 #[test]
-fn freeze_attack_is_detected_even_if_the_timestamp_is_renewed() {
+fn expired_tuf_metadata_is_detected_even_if_an_attacker_renews_the_timestamp() {
     let mut repository = signed_repository();
     let expired_role = |repository: &TestRepository| match repository.find(PATH) {
         Err(TrustError::Expired { role, .. }) => role,
@@ -318,7 +318,7 @@ fn freeze_attack_is_detected_even_if_the_timestamp_is_renewed() {
 }
 
 #[test]
-fn old_targets_metadata_combined_with_a_new_snapshot_is_rejected() {
+fn old_tuf_targets_metadata_combined_with_a_new_tuf_snapshot_is_rejected() {
     let mut repository = signed_repository();
     let old = repository.files.0[role::CLUSTER].clone();
     let mut client = repository.client();
@@ -346,7 +346,7 @@ fn client_accepts_valid_metadata_after_rejecting_a_malicious_mirror() {
 }
 
 #[test]
-fn older_version_of_any_role_is_rejected_also_after_a_restart() {
+fn rollback_to_older_tuf_metadata_is_rejected_even_after_a_restart() {
     let mut repository = signed_repository();
     let old = repository.files.clone();
     let changed = repository.change(KEY_HOLDERS, |editor| {
@@ -386,7 +386,7 @@ fn older_version_of_any_role_is_rejected_also_after_a_restart() {
 }
 
 #[test]
-fn key_of_a_stack_cannot_replace_the_accepted_file_of_another_role() {
+fn signing_key_of_a_stack_cannot_replace_the_tuf_metadata_of_another_role() {
     let mut repository = signed_repository();
     let shop = role::for_stack("shop");
     let delegated = repository.change(&[1, 2, 7], |editor| {

@@ -9,12 +9,12 @@ use zeroize::Zeroizing;
 
 /// A reader of a join token file that may not exist yet.
 #[derive(Debug, Default)]
-pub struct TokenFile {
+pub struct JoinTokenFile {
     /// The kind of the last logged read error, kept so that each poll does not log the same error again.
     logged: Option<io::ErrorKind>,
 }
 
-impl TokenFile {
+impl JoinTokenFile {
     /// Returns the token, or `None` if the file is missing, empty or unreadable. Logs an error if it is unreadable.
     pub fn poll(&mut self, path: &Path) -> Option<Zeroizing<String>> {
         match read(path) {
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn unreadable_join_token_file_is_reported_and_missing_file_is_not() {
         let directory = tempfile::tempdir().expect("a directory");
-        let mut file = TokenFile::default();
+        let mut file = JoinTokenFile::default();
         assert!(file.poll(&directory.path().join("missing")).is_none());
         assert_eq!(file.logged, None);
         assert!(file.poll(directory.path()).is_none());

@@ -83,7 +83,7 @@ mod tests {
     use prost::Message as _;
 
     #[test]
-    fn every_user_except_an_admin_has_an_audit_quota() {
+    fn audit_record_quota_applies_to_every_user_except_admins() {
         let deployer = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "")]);
         assert!(quota(&deployer).is_some());
         assert_eq!(quota(&UserAccess::admin("root")), None);

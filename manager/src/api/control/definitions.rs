@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_metadata_denies_a_new_definition_but_not_scaling_restarting_or_a_rollback() {
+    fn expired_tuf_metadata_blocks_service_changes_except_scaling_restarting_and_rollback() {
         let status = update(spec("next"), NOW + YEAR).expect_err("the metadata is stale");
         assert_error(&status, Code::TrustDenied, "stale since", "trust renew");
         let scaled_and_restarted = ServiceSpec {

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, new_id, request_id};
 use super::object::{StateObject, find_if_named};
-use super::users::Issuer;
+use super::users::IssuingUser;
 use super::{ControlService, check, cluster};
 use crate::auth::authz::Principal;
 use crate::ca;
@@ -28,7 +28,7 @@ pub(super) fn create(
     request: &CreateJoinTokenRequest,
     secret: &JoinTokenSecret,
     actor: &str,
-    issuer: &Issuer<'_>,
+    issuer: &IssuingUser<'_>,
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
     let id = new_id(&request.join_token_id)?;
@@ -151,7 +151,7 @@ impl ControlService {
         let client_request_id = request_id(&request.request_id)?;
         for attempt in 0..MAX_PLAN_ATTEMPTS {
             let (state, secret, now_ms) = (self.state(), self.new_token_secret()?, self.now());
-            let issuer = Issuer::of(&state, caller, now_ms)?;
+            let issuer = IssuingUser::of(&state, caller, now_ms)?;
             let plan = create(&state, &request, &secret, &caller.actor, &issuer, now_ms)?;
             // Replacing the secret of an existing token is a separate change, so it needs its own request id.
             let own = if attempt == 0 {
@@ -207,7 +207,8 @@ mod tests {
     #[test]
     fn new_join_token_gets_default_settings_and_only_the_hash_of_its_secret_is_stored() {
         let mut state = state([]);
-        let plan = create(&state, &request(), &secret(1), "", &Issuer::default(), 1_000).expect("planned");
+        let plan =
+            create(&state, &request(), &secret(1), "", &IssuingUser::default(), 1_000).expect("planned");
         apply_plan(&mut state, &request().request_id, plan);
         let join_token = state.by_id::<JoinToken>(&[1; 16]).expect("there");
         assert_eq!((join_token.expires_at, join_token.uses_left), (3_601_000, 1));
@@ -217,9 +218,11 @@ mod tests {
     #[test]
     fn retried_join_token_creation_replaces_secret_without_creating_second_token() {
         let mut state = state([]);
-        let first = create(&state, &request(), &secret(1), "", &Issuer::default(), 1_000).expect("planned");
+        let first =
+            create(&state, &request(), &secret(1), "", &IssuingUser::default(), 1_000).expect("planned");
         apply_plan(&mut state, &request().request_id, first);
-        let again = create(&state, &request(), &secret(2), "", &Issuer::default(), 2_000).expect("planned");
+        let again =
+            create(&state, &request(), &secret(2), "", &IssuingUser::default(), 2_000).expect("planned");
         apply_plan(&mut state, &[7; 16], again);
         assert_eq!(state.join_tokens().count(), 1);
         let join_token = state.by_id::<JoinToken>(&[1; 16]).expect("there");
@@ -233,7 +236,7 @@ mod tests {
             &request(),
             &secret(3),
             "user/x",
-            &Issuer::default(),
+            &IssuingUser::default(),
             3_000,
         )
         .expect("planned");
@@ -250,7 +253,8 @@ mod tests {
         let check = |edit: fn(&mut CreateJoinTokenRequest), code, message: &str| {
             let mut invalid = request();
             edit(&mut invalid);
-            let status = create(&state, &invalid, &secret(1), "", &Issuer::default(), 0).expect_err(message);
+            let status =
+                create(&state, &invalid, &secret(1), "", &IssuingUser::default(), 0).expect_err(message);
             assert_error(&status, code, message, "");
         };
         check(|request| request.role = 0, Code::BadField, "role");

@@ -330,7 +330,7 @@ fn error_for_the_id_of_another_stacks_object_does_not_name_the_object() {
 }
 
 #[test]
-fn object_id_chosen_by_another_stack_cannot_impersonate_a_missing_name() {
+fn secret_name_in_a_spec_does_not_match_the_id_prefix_of_another_stacks_secret() {
     let name = id_text(&SECRET)[..16].to_owned();
     let created = create_service(&mut cluster(), &admin(), |spec| {
         (spec.stack, spec.name) = (String::new(), "web".into());
@@ -392,7 +392,7 @@ fn volume_copy_and_encryption_key_belong_to_the_same_stack_as_the_volume() {
 }
 
 #[test]
-fn deployer_cannot_take_a_port_of_another_stack_or_learn_who_has_it() {
+fn deployer_cannot_publish_a_port_of_another_stack_or_learn_which_service_uses_it() {
     // An update has moved `billing_api` from port 443 to 444, but one of its tasks still publishes 443.
     let mut updating = cluster();
     let old = updating

@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::change::{PlannedTransaction, conflict_error};
 use super::object::{find_any, labelled, resolve_kind};
-use super::users::{Revocation, RevocationScope};
+use super::users::{RevocationScope, UserRevocation};
 use super::{nodes, registries, services, volumes};
 
 /// Plans the removal of an object. Some kinds of object have their own rules. Any other object can be removed
@@ -25,7 +25,7 @@ pub(super) fn remove(
         Any::Service(service) => Ok(services::remove(service)),
         Any::Volume(volume) => volumes::remove(state, volume, request.force),
         Any::Registry(registry) => Ok(registries::remove(state, registry)),
-        Any::User(user) => Ok(Revocation {
+        Any::User(user) => Ok(UserRevocation {
             user_id: &user.id,
             scope: RevocationScope::OwnTokens,
         }

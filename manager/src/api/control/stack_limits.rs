@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn second_of_two_concurrent_requests_that_exceed_the_limit_together_is_rejected() {
+    fn two_concurrent_requests_cannot_together_exceed_a_stack_limit() {
         let mut state = state([]);
         limit_to_three_replicas(&mut state);
         let [first, second] = [1, 2].map(|id| plan_service(&state, id).expect("each fits on its own"));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_limits_are_rejected() {
+    fn invalid_stack_limits_are_rejected() {
         let ranges = vec![PortRange { first: 90, last: 80 }];
         let reversed = StackLimits {
             ports: Some(PortRanges { ranges }),

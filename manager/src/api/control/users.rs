@@ -20,8 +20,8 @@ use bulkhead_proto::{Role, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-pub(super) use self::issuer::Issuer;
-pub(super) use self::revocation::{Revocation, RevocationScope};
+pub(super) use self::issuer::IssuingUser;
+pub(super) use self::revocation::{RevocationScope, UserRevocation};
 use super::ControlService;
 use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
 use super::join_tokens::token_text;
@@ -64,12 +64,12 @@ impl ControlService {
         &self,
         caller: &Principal,
         request: &[u8],
-        decide: impl Fn(&State, &Issuer<'_>, &JoinTokenSecret) -> Result<PlannedTransaction, Status>,
+        decide: impl Fn(&State, &IssuingUser<'_>, &JoinTokenSecret) -> Result<PlannedTransaction, Status>,
     ) -> Result<LoginTokenResponse, Status> {
         let mut request = request_id(request)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
             let (state, secret) = (self.state(), self.new_token_secret()?);
-            let plan = decide(&state, &Issuer::of(&state, caller, self.now())?, &secret)?;
+            let plan = decide(&state, &IssuingUser::of(&state, caller, self.now())?, &secret)?;
             let id = plan.id.clone();
             self.commit(caller, request, Kind::User, plan).await?;
             let state = self.state();
@@ -102,7 +102,7 @@ impl ControlService {
         let update = |state: &State| {
             plan::update(
                 state,
-                &Issuer::of(state, caller, self.now())?,
+                &IssuingUser::of(state, caller, self.now())?,
                 request,
                 self.now(),
             )
@@ -120,7 +120,7 @@ impl ControlService {
     ) -> Result<RemoveUserResponse, Status> {
         let state = self.state();
         let user = find::<User>(&state, &request.selector)?;
-        let revocation = Revocation {
+        let revocation = UserRevocation {
             user_id: &user.id,
             scope: if request.revoke_issued {
                 RevocationScope::Everything

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn task_events_stay_with_their_stack_when_a_service_id_is_reused() {
+    fn task_events_are_not_shown_to_another_stack_that_reuses_the_service_id() {
         let service = |stack: &str| testing::service(1, "web", 1, |spec| spec.stack = stack.into());
         let event = |index, object: Object, change: fn(ObjectKey, Arc<Object>) -> ObjectChange| {
             let key = object.object.as_ref().and_then(|object| object.key());

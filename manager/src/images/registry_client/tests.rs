@@ -106,7 +106,7 @@ async fn import(remote: RemoteRegistry) -> Result<(Digest, u64), RemoteRegistryE
 }
 
 #[tokio::test]
-async fn client_for_public_registries_does_not_connect_to_the_managers_host() {
+async fn registry_client_restricted_to_public_addresses_does_not_connect_to_localhost() {
     let (remote, _serving) = serve(|_, _| reply(200, &[], "")).await;
     let refused = RemoteRegistry::public(&remote.base_url.address).check().await;
     assert!(
@@ -116,7 +116,7 @@ async fn client_for_public_registries_does_not_connect_to_the_managers_host() {
 }
 
 #[tokio::test]
-async fn pull_by_a_deployer_does_not_reuse_a_cached_blob_of_another_stack() {
+async fn image_pull_by_a_deployer_does_not_reuse_a_cached_blob_of_another_stack() {
     // The attacker's registry has only the manifest.
     let (remote, _serving) = serve(|_, request| match request.uri().path().contains("/manifests/") {
         true => reply(200, &[], manifest()),
@@ -195,7 +195,7 @@ async fn signed_root(root: &[u8], files: Vec<(String, Vec<u8>)>, signer: &dyn Si
 }
 
 #[tokio::test]
-async fn pull_keeps_only_the_platforms_that_a_publisher_has_signed() {
+async fn image_pull_keeps_only_the_platforms_that_the_publisher_has_signed() {
     let signer = Ed25519Signer::from_seed(&[1; 32]);
     let [amd64, arm64] = ["amd64", "arm64"].map(|architecture| {
         SingleLayerImage::new(b"a layer", architecture, &serde_json::json!({}))

@@ -42,7 +42,7 @@ fn expiring_roles(cluster: &TestCluster, access: &UserAccess) -> Vec<String> {
 }
 
 #[test]
-fn new_tuf_repository_needs_no_maintenance_until_its_timestamp_is_due() {
+fn new_tuf_repository_needs_no_maintenance_until_its_timestamp_must_be_renewed() {
     let mut cluster = TestCluster::new();
     assert_eq!((cluster.is_signed(PATH), cluster.maintain()), (Ok(false), 0));
     let snapshot = file(&cluster.state, role::SNAPSHOT).cloned();
@@ -185,7 +185,7 @@ fn compromised_manager_tuf_key_is_reported_until_it_is_rotated() {
 }
 
 #[test]
-fn worker_with_newer_metadata_than_the_backup_accepts_the_restored_repository() {
+fn worker_with_newer_tuf_metadata_than_the_backup_accepts_the_restored_tuf_repository() {
     let mut cluster = TestCluster::new();
     cluster.sign_as_managers(add_path);
     let backup = cluster.state.clone();

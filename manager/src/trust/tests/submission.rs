@@ -21,7 +21,7 @@ fn add_shop_path(editor: &mut RepositoryEditor<'_>) -> Result<(), TrustError> {
 }
 
 #[test]
-fn change_is_pending_until_a_second_key_holder_signs_it() {
+fn tuf_change_is_pending_until_a_second_key_holder_signs_it() {
     let mut cluster = cluster_of_key_holders();
     let [first, second] = [1, 3].map(|number| cluster.request(&[number], add_path));
     for _retry in 0..2 {
@@ -41,7 +41,7 @@ fn change_is_pending_until_a_second_key_holder_signs_it() {
 }
 
 #[test]
-fn pending_trust_change_cannot_be_replaced_with_different_content() {
+fn pending_tuf_change_cannot_be_replaced_with_different_content() {
     let mut cluster = cluster_of_key_holders();
     let other =
         |editor: &mut RepositoryEditor<'_>| editor.add_target(role::CLUSTER, PATH, Target::of(b"other"));
@@ -56,7 +56,7 @@ fn pending_trust_change_cannot_be_replaced_with_different_content() {
 }
 
 #[test]
-fn pending_changes_are_limited_for_each_stack_and_expire() {
+fn pending_tuf_changes_are_limited_for_each_stack_and_expire() {
     let mut cluster = cluster_of_key_holders();
     let mut request = cluster.request(&[], add_shop_path);
     let results: Vec<_> = (1..=9)

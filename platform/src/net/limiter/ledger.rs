@@ -15,7 +15,7 @@ pub(super) type ConnectionId = u64;
 
 /// The resources that one connection uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Usage {
+pub(super) struct ConnectionUsage {
     /// The resources that the connection uses for its whole life.
     pub(super) cost: Resources,
     /// The memory for the connection's open requests.
@@ -24,16 +24,16 @@ pub(super) struct Usage {
     pub(super) buffered_bytes: usize,
 }
 
-impl Usage {
+impl ConnectionUsage {
     fn bytes(self) -> usize {
         self.cost.bytes + self.state_bytes + self.buffered_bytes
     }
 }
 
 #[derive(Debug)]
-struct Entry<T> {
+struct LedgerEntry<T> {
     client: Client,
-    usage: Usage,
+    usage: ConnectionUsage,
     /// Whether the connection is stalled: it had buffered data at the last call of
     /// [`ConnectionLedger::stalled`], and has delivered none since.
     is_stalled: bool,
@@ -45,7 +45,7 @@ struct Entry<T> {
 pub(super) struct ConnectionLedger<T> {
     capacity: Resources,
     root: AccountTreeNode,
-    entries: BTreeMap<ConnectionId, Entry<T>>,
+    entries: BTreeMap<ConnectionId, LedgerEntry<T>>,
     last_id: ConnectionId,
 }
 
@@ -64,11 +64,11 @@ impl<T> ConnectionLedger<T> {
     }
 
     /// Adds a connection, even if the capacity is then exceeded.
-    pub(super) fn insert(&mut self, client: Client, usage: Usage, value: T) -> ConnectionId {
+    pub(super) fn insert(&mut self, client: Client, usage: ConnectionUsage, value: T) -> ConnectionId {
         self.last_id += 1;
         let change = ConnectionUsageChange::new(self.last_id, None, Some(usage));
         self.root.apply(&client.0, &change, self.capacity);
-        let entry = Entry {
+        let entry = LedgerEntry {
             client,
             usage,
             is_stalled: false,
@@ -78,7 +78,7 @@ impl<T> ConnectionLedger<T> {
         self.last_id
     }
 
-    pub(super) fn remove(&mut self, id: ConnectionId) -> Option<(Client, Usage, T)> {
+    pub(super) fn remove(&mut self, id: ConnectionId) -> Option<(Client, ConnectionUsage, T)> {
         let entry = self.entries.remove(&id)?;
         let change = ConnectionUsageChange::new(id, Some(entry.usage), None);
         self.root.apply(&entry.client.0, &change, self.capacity);
@@ -86,7 +86,7 @@ impl<T> ConnectionLedger<T> {
     }
 
     /// Changes the usage of a connection, if it is still in the ledger.
-    pub(super) fn update(&mut self, id: ConnectionId, update: impl FnOnce(&mut Usage)) {
+    pub(super) fn update(&mut self, id: ConnectionId, update: impl FnOnce(&mut ConnectionUsage)) {
         let Some(entry) = self.entries.get_mut(&id) else {
             return;
         };
@@ -100,7 +100,7 @@ impl<T> ConnectionLedger<T> {
     /// Marks a connection as established, so that it no longer counts among the connections that its client's
     /// new ones replace first.
     pub(super) fn establish(&mut self, id: ConnectionId) {
-        let Some(Entry { client, usage, .. }) = self.entries.get_mut(&id) else {
+        let Some(LedgerEntry { client, usage, .. }) = self.entries.get_mut(&id) else {
             return;
         };
         let Some(level) = client.replaceable_level() else {
@@ -157,12 +157,12 @@ impl<T> ConnectionLedger<T> {
 /// being removed.
 struct ConnectionUsageChange {
     id: ConnectionId,
-    before: Option<Usage>,
-    after: Option<Usage>,
+    before: Option<ConnectionUsage>,
+    after: Option<ConnectionUsage>,
 }
 
 impl ConnectionUsageChange {
-    fn new(id: ConnectionId, before: Option<Usage>, after: Option<Usage>) -> Self {
+    fn new(id: ConnectionId, before: Option<ConnectionUsage>, after: Option<ConnectionUsage>) -> Self {
         Self { id, before, after }
     }
 }

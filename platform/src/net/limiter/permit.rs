@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 
-use super::ledger::{ConnectionId, Usage};
+use super::ledger::{ConnectionId, ConnectionUsage};
 use super::{Client, ConnectionLimiter, Resources};
 use crate::sync::lock;
 
@@ -135,7 +135,7 @@ impl ConnectionPermit {
         MemoryReservation::new(self.clone(), MemoryPurpose::Buffer, bytes)
     }
 
-    fn update(&self, update: impl FnOnce(&mut Usage)) {
+    fn update(&self, update: impl FnOnce(&mut ConnectionUsage)) {
         let (limiter, id) = &*lock(&self.registration);
         limiter.change(|ledger| ledger.update(*id, update));
     }

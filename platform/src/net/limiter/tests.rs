@@ -116,7 +116,7 @@ fn stalled_connections_are_closed_only_if_their_client_exceeds_its_memory_share(
 }
 
 #[test]
-fn connection_moved_to_another_limiter_counts_only_there() {
+fn connection_moved_to_another_limiter_no_longer_counts_against_the_first() {
     let (from, to) = (limiter(1, KIB), limiter(1, KIB));
     let permits = connect(&from, [task(1)]);
     permits[0].transfer(&to, task(1));

@@ -254,7 +254,7 @@ fn revoked_image_is_denied_even_with_a_valid_publisher_signature() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_first_uses_of_different_images_all_succeed() {
+async fn concurrent_requests_that_each_pin_a_new_image_all_succeed() {
     let manager = TestManager::start().await;
     let images: Vec<Image> = (1..=12).map(|id| image(id, &format!("web:{id}"))).collect();
     manager.commit(images.iter().cloned().map(create).collect()).await;

@@ -419,7 +419,7 @@ fn deployment_that_does_not_fit_in_one_transaction_is_rejected() {
 }
 
 #[test]
-fn dry_run_reports_each_violated_limit_with_its_rule() {
+fn stack_deploy_dry_run_reports_each_violated_stack_limit() {
     let limits = StackLimits {
         replicas: Some(1),
         ..Default::default()

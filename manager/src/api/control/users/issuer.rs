@@ -13,14 +13,14 @@ use crate::auth::users;
 /// An admin that creates or extends a user, a login token or a join token. An admin has every permission, so
 /// only the lifetime of what it issues needs further checks. The default is root on a manager.
 #[derive(Debug, Default)]
-pub(in crate::api::control) struct Issuer<'a> {
+pub(in crate::api::control) struct IssuingUser<'a> {
     /// The calling user, or `None` on the local socket.
     user: Option<&'a User>,
     /// The ids of the calling user and of all users from which it got its access.
     chain: Vec<Vec<u8>>,
 }
 
-impl<'a> Issuer<'a> {
+impl<'a> IssuingUser<'a> {
     /// Looks up the caller in `state`, which may be newer than the state that authorized the request.
     ///
     /// # Errors

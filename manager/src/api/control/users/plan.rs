@@ -13,14 +13,14 @@ use tonic::Status;
 use super::super::change::{PlannedTransaction, new_id};
 use super::super::check;
 use super::super::object::{StateObject as _, find};
-use super::Issuer;
+use super::IssuingUser;
 use crate::auth::users::{self, expiry};
 
 /// Plans the creation of a user with a first login token. A retry replaces that token, whose secret was lost with
 /// the first response.
 pub(super) fn create(
     state: &State,
-    issuer: &Issuer<'_>,
+    issuer: &IssuingUser<'_>,
     request: &CreateUserRequest,
     secret: &JoinTokenSecret,
     now_ms: i64,
@@ -63,7 +63,7 @@ pub(super) fn create(
 /// Plans a further login token for a user.
 pub(super) fn create_login_token(
     state: &State,
-    issuer: &Issuer<'_>,
+    issuer: &IssuingUser<'_>,
     request: &CreateLoginTokenRequest,
     secret: &JoinTokenSecret,
     now_ms: i64,
@@ -77,7 +77,7 @@ pub(super) fn create_login_token(
 /// that outlives the user may add to it.
 pub(super) fn update(
     state: &State,
-    issuer: &Issuer<'_>,
+    issuer: &IssuingUser<'_>,
     request: &UpdateUserRequest,
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
@@ -140,7 +140,7 @@ fn add_bindings(user: &mut User, bindings: &[RoleBinding]) -> Result<(), Status>
 }
 
 fn new_login_token(
-    issuer: &Issuer<'_>,
+    issuer: &IssuingUser<'_>,
     request_id: &[u8],
     ttl_ms: u64,
     secret: &JoinTokenSecret,
@@ -169,7 +169,7 @@ fn new_login_token(
 /// outlive it.
 fn add_login_token(
     user: &User,
-    issuer: &Issuer<'_>,
+    issuer: &IssuingUser<'_>,
     token: LoginToken,
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {

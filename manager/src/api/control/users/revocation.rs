@@ -24,12 +24,12 @@ pub(in crate::api::control) enum RevocationScope {
 
 /// The removal of a user, and of the access that it has issued.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::api::control) struct Revocation<'a> {
+pub(in crate::api::control) struct UserRevocation<'a> {
     pub(in crate::api::control) user_id: &'a [u8],
     pub(in crate::api::control) scope: RevocationScope,
 }
 
-impl Revocation<'_> {
+impl UserRevocation<'_> {
     /// Returns everything that the user has issued, and for each entry whether it is revoked.
     pub(super) fn list(self, state: &State) -> Vec<IssuedAccess> {
         let mut issued = Vec::new();

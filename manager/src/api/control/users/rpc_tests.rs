@@ -357,7 +357,7 @@ async fn cluster_status_reports_the_callers_expiry_and_shows_expiring_users_only
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn operator_record_from_an_earlier_version_grants_no_access() {
+async fn legacy_operator_node_from_an_older_release_gets_no_access() {
     const FORMER_OPERATOR_ROLE: i32 = 3;
     let manager = TestManager::start().await;
     let (key, public) = generate_key();

@@ -50,8 +50,8 @@ fn fixture() -> State {
     state(users.map(User::into_object))
 }
 
-fn issuer<'a>(state: &'a State, name: &str) -> Issuer<'a> {
-    Issuer::of_user(state.named(name).expect(name), &[]).expect("an admin")
+fn issuer<'a>(state: &'a State, name: &str) -> IssuingUser<'a> {
+    IssuingUser::of_user(state.named(name).expect(name), &[]).expect("an admin")
 }
 
 fn creation(ttl_ms: u64) -> CreateUserRequest {
@@ -78,7 +78,7 @@ fn error_code<T>(result: Result<T, Status>) -> Option<Code> {
 }
 
 #[test]
-fn new_user_expires_with_its_issuer_by_default_and_never_later() {
+fn new_user_expires_together_with_its_creator_by_default_and_never_later() {
     let mut state = fixture();
     let create = |ttl_ms| {
         plan::create(
@@ -109,7 +109,7 @@ fn new_user_expires_with_its_issuer_by_default_and_never_later() {
 fn retried_user_creation_replaces_the_first_login_token() {
     let mut state = fixture();
     for byte in [1, 2] {
-        let planned = plan::create(&state, &Issuer::default(), &creation(0), &secret(byte), NOW);
+        let planned = plan::create(&state, &IssuingUser::default(), &creation(0), &secret(byte), NOW);
         apply_plan(&mut state, &[byte; 16], planned.expect("allowed"));
     }
     let new = state.named::<User>("new").expect("created");
@@ -123,7 +123,7 @@ fn user_with_invalid_role_bindings_or_token_validity_is_rejected() {
     let check = |edit: fn(&mut CreateUserRequest), expected| {
         let mut request = creation(0);
         edit(&mut request);
-        let planned = plan::create(&state, &Issuer::default(), &request, &secret(1), NOW);
+        let planned = plan::create(&state, &IssuingUser::default(), &request, &secret(1), NOW);
         assert_eq!(error_code(planned), Some(expected), "{request:?}");
     };
     check(|request| request.bindings.clear(), Code::BadField);
@@ -146,7 +146,7 @@ fn user_with_invalid_role_bindings_or_token_validity_is_rejected() {
 }
 
 #[test]
-fn admin_with_an_expiry_can_extend_only_users_that_expire_earlier() {
+fn expiring_admin_cannot_grant_access_that_lasts_longer_than_its_own() {
     let state = fixture();
     let update = |name: &str, edit: fn(&mut UpdateUserRequest)| {
         let mut request = UpdateUserRequest {
@@ -212,7 +212,7 @@ fn admin_cannot_issue_a_login_token_for_a_user_that_expires_later() {
     };
     assert_eq!((create("brief"), create("visitor")), (None, None));
     assert_eq!(create("permanent"), Some(Code::OutlivesIssuer));
-    let viewer = Issuer::of_user(state.named("permanent").expect("exists"), &[]);
+    let viewer = IssuingUser::of_user(state.named("permanent").expect("exists"), &[]);
     assert_eq!(error_code(viewer), Some(Code::Denied));
 }
 
@@ -222,7 +222,7 @@ fn unused_login_tokens_count_toward_the_limit_on_credentials_until_they_expire()
     let create = |state: &State, n, now_ms| {
         plan::create_login_token(
             state,
-            &Issuer::default(),
+            &IssuingUser::default(),
             &token_request("permanent", n),
             &secret(n),
             now_ms,
@@ -276,12 +276,13 @@ fn admin_with_an_expiry_can_create_only_short_lived_worker_join_tokens() {
 }
 
 #[test]
-fn issuer_chain_lists_each_issuing_user_once() {
+fn chain_of_users_who_granted_access_lists_each_user_once() {
     let admin = User {
         issued_by: ids(&[3, 4]),
         ..user(1, "admin", UserRole::Admin, 0)
     };
-    let chain = |credential_issuers: &[u8]| Issuer::of_user(&admin, &ids(credential_issuers))?.issued_by();
+    let chain =
+        |credential_issuers: &[u8]| IssuingUser::of_user(&admin, &ids(credential_issuers))?.issued_by();
     assert_eq!(chain(&[2, 4]).expect("a short chain"), ids(&[1, 2, 4, 3]));
     let long: Vec<u8> = (10..).take(limits::MAX_ISSUERS).collect();
     assert_eq!(error_code(chain(&long)), Some(Code::OverLimit));
@@ -328,7 +329,7 @@ fn state_with_issued_access() -> State {
 }
 
 #[test]
-fn removing_a_user_lists_everything_it_issued_and_revokes_it_on_request() {
+fn removing_a_user_lists_the_users_and_tokens_it_created_and_can_revoke_them() {
     use IssuedKind as K;
     let kinds = [
         K::User,
@@ -352,7 +353,7 @@ fn removing_a_user_lists_everything_it_issued_and_revokes_it_on_request() {
         ),
     ] {
         let mut state = state_with_issued_access();
-        let revocation = Revocation {
+        let revocation = UserRevocation {
             user_id: &[1; 16],
             scope,
         };

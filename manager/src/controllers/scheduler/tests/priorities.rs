@@ -23,7 +23,7 @@ fn stopping(task: wire::Task) -> wire::Task {
 }
 
 #[test]
-fn preempted_task_does_not_name_a_service_of_another_stack() {
+fn status_of_a_preempted_task_does_not_reveal_a_service_of_another_stack() {
     let mut urgent = with_priority(9, 300, 5);
     urgent.versions[0].spec.as_mut().expect("a spec").stack = "billing".into();
     let mut cluster = ClusterFixture {

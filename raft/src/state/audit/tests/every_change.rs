@@ -88,7 +88,7 @@ fn new_object(kind: Kind) -> Object {
 }
 
 #[test]
-fn creation_and_removal_by_a_user_are_recorded_for_every_kind_of_object() {
+fn audit_log_records_creation_and_removal_by_a_user_for_every_kind_of_object() {
     for kind in KINDS
         .iter()
         .map(|info| info.kind)
@@ -106,7 +106,7 @@ fn creation_and_removal_by_a_user_are_recorded_for_every_kind_of_object() {
 }
 
 #[test]
-fn record_of_a_change_names_the_fields_but_not_their_values() {
+fn audit_record_names_the_changed_fields_but_not_their_values() {
     let mut state = initial_state();
     user_lines(
         &mut state,
@@ -147,7 +147,7 @@ fn task_change_is_audited_if_a_user_makes_it_but_not_if_a_manager_does() {
 }
 
 #[test]
-fn node_quarantine_record_does_not_hide_other_changes_to_the_same_node() {
+fn audit_record_of_a_node_quarantine_does_not_hide_other_changes_to_the_same_node() {
     let step = worker(|node| {
         node.keys.push(key(40));
         node.labels = vec![Label::default()];
@@ -160,7 +160,7 @@ fn node_quarantine_record_does_not_hide_other_changes_to_the_same_node() {
 }
 
 #[test]
-fn list_of_changed_fields_that_exceeds_one_record_continues_in_the_next() {
+fn long_list_of_changed_fields_is_split_across_several_audit_records() {
     let text = || vec!["a".to_owned()];
     let change = edited_service(|spec| {
         (spec.command, spec.arguments, spec.environment, spec.dns) = (text(), text(), text(), text());
@@ -205,7 +205,7 @@ fn request_is_rejected_while_the_user_exceeds_the_audit_record_quota() {
 }
 
 #[test]
-fn change_of_a_user_is_recorded_with_each_role_binding_and_credential() {
+fn audit_log_records_each_role_binding_and_credential_that_a_user_gains_or_loses() {
     use bulkhead_proto::wire::{RoleBinding, User, UserCredential, UserRole};
     let mut state = initial_state();
     let mut user = User {
