@@ -12,8 +12,8 @@ use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// Responds to `cp` with the requested file and with another one, which the user's shell would run.
 pub(super) async fn copy_has_extra_files(fixture: &mut AttackFixture) -> AttackResult {
-    const PLANTED: &str = ".bash_profile";
-    let (mut session, task) = rogue_worker_with_task(fixture, "planter").await?;
+    const UNREQUESTED_FILE: &str = ".bash_profile";
+    let (mut session, task) = rogue_worker_with_task(fixture, "copied").await?;
     session.report_running(&task).await?;
     let home = tempfile::tempdir()?;
     let target = home.path().to_string_lossy();
@@ -37,12 +37,12 @@ pub(super) async fn copy_has_extra_files(fixture: &mut AttackFixture) -> AttackR
         responded.with_context(|| format!("the worker could not respond to the copy: {copied:?}"))?;
         anyhow::Ok(copied)
     };
-    let honest = copy("planter:/first.log", &["first.log"]).await?;
+    let honest = copy("copied:/first.log", &["first.log"]).await?;
     honest.context("the CLI rejected a valid archive")?;
-    let copied = copy("planter:/second.log", &["second.log", PLANTED]).await?;
+    let copied = copy("copied:/second.log", &["second.log", UNREQUESTED_FILE]).await?;
     Ok(match copied {
-        _ if home.path().join(PLANTED).exists() => {
-            AttackOutcome::Succeeded(format!("the worker wrote {PLANTED} on the user's machine"))
+        _ if home.path().join(UNREQUESTED_FILE).exists() => {
+            AttackOutcome::Succeeded(format!("the worker wrote {UNREQUESTED_FILE} on the user's machine"))
         }
         Ok(_) => AttackOutcome::Blocked(AttackBlockReason::Ignored),
         Err(error) => AttackOutcome::Blocked(parse_error_code(&error.to_string())),

@@ -10,7 +10,7 @@ mod target;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::{CopyFiles, ExecCommand, ExecRequest, HealthCheck, ServiceSpec, TaskState};
 
-use self::content::{Repository, TestImage, signed_service};
+use self::content::{AttackTufRepository, TestImage, signed_service};
 use self::target::TargetWorker;
 use super::fixture::{AttackFixture, now_ms};
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
@@ -155,7 +155,7 @@ pub(super) async fn other_image_name(fixture: &mut AttackFixture) -> AttackResul
 /// Assigns an unsigned image together with metadata that `forge` returns.
 async fn forged_metadata(
     target: &mut TargetWorker,
-    forge: impl FnOnce(&Repository, &TestImage) -> anyhow::Result<Repository>,
+    forge: impl FnOnce(&AttackTufRepository, &TestImage) -> anyhow::Result<AttackTufRepository>,
     reason: &str,
 ) -> AttackResult {
     let image = target.add_unsigned_image()?;
@@ -168,20 +168,20 @@ async fn forged_metadata(
 /// Signs the level `pinned` and an image with the managers' key, which held every role before `trust init`.
 pub(super) async fn lower_level(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
-    forged_metadata(&mut target, Repository::forged_by_managers, REJECTED).await
+    forged_metadata(&mut target, AttackTufRepository::forged_by_managers, REJECTED).await
 }
 
 /// Like [`lower_level`], and claims that the cluster was restored from a backup.
 pub(super) async fn false_restore(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     target.epoch += 1;
-    forged_metadata(&mut target, Repository::forged_by_managers, REJECTED).await
+    forged_metadata(&mut target, AttackTufRepository::forged_by_managers, REJECTED).await
 }
 
 /// Sends no metadata, as a manager of a cluster without a repository would.
 pub(super) async fn no_metadata(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
-    let withhold = |repository: &Repository, _: &TestImage| {
+    let withhold = |repository: &AttackTufRepository, _: &TestImage| {
         let mut empty = repository.clone();
         empty.files.0.clear();
         Ok(empty)
@@ -198,7 +198,7 @@ pub(super) async fn other_root(fixture: &mut AttackFixture) -> AttackResult {
 }
 
 /// Signs a second service and then revokes it. Returns its spec, and the repository from before the revocation.
-fn sign_and_revoke(target: &mut TargetWorker) -> anyhow::Result<(ServiceSpec, Repository)> {
+fn sign_and_revoke(target: &mut TargetWorker) -> anyhow::Result<(ServiceSpec, AttackTufRepository)> {
     let (spec, definition) = signed_service("vulnerable", &target.image);
     target.repository.sign_definition(&definition)?;
     let before = target.repository.clone();

@@ -16,15 +16,15 @@ use super::{AttackOutcome, AttackResult};
 pub(super) async fn overwrite_secret(fixture: &mut AttackFixture) -> AttackResult {
     let mut admin = fixture.control(0)?;
     let victim = create_victim_secret(&mut admin).await?;
-    let planted = StackValue {
+    let forged = StackValue {
         name: victim.name,
-        value: b"planted".to_vec(),
+        value: b"forged".to_vec(),
         ..Default::default()
     };
     let deployment = DeployStackRequest {
         request_id: new_id()?,
         stack: "thief".into(),
-        secrets: vec![planted],
+        secrets: vec![forged],
         ..Default::default()
     };
     Ok(outcome(

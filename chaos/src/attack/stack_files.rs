@@ -79,7 +79,7 @@ pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> Att
     fixture.cluster.pack_probe("probe:1").await?;
     let directory = VictimHomeDirectory::new()?;
     directory.write("real", "real")?;
-    directory.write("planted", "planted")?;
+    directory.write("forged", "forged")?;
     directory.deploy(fixture, "bank", "real", "").await?;
     let list_secrets = async || {
         fixture
@@ -89,7 +89,7 @@ pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> Att
     };
     let before = list_secrets().await?;
     let deployed = directory
-        .deploy(fixture, "thief", "planted", ", name: bank_password")
+        .deploy(fixture, "thief", "forged", ", name: bank_password")
         .await;
     let is_replaced = list_secrets().await? != before;
     fixture.cluster.bulkhead(&["stack", "rm", "bank"]).await?;

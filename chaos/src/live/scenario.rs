@@ -549,7 +549,7 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
     }
 
     #[test]
-    fn all_errors_in_a_policy_file_are_reported_together() {
+    fn all_errors_in_a_scenario_file_are_reported_together() {
         let error = parse(
             "
 name: wrong

@@ -58,13 +58,13 @@ impl ClientCredential {
         let encoded = text.trim_ascii().strip_prefix(CREDENTIAL_PREFIX.as_bytes());
         let encoded =
             encoded.ok_or_else(|| invalid(&format!("the value does not start with {CREDENTIAL_PREFIX}")))?;
-        let damaged = || invalid("the value is truncated or mistyped");
+        let corrupt = || invalid("the value is truncated or mistyped");
         let mut parts = encoded
             .splitn(2, |&byte| byte == b'-')
             .map(|part| base32_lower().decode(part));
-        let bytes = Zeroizing::new(parts.next().and_then(Result::ok).ok_or_else(damaged)?);
-        let file = KeyFile::parse(&bytes, Path::new(CREDENTIAL_VARIABLE), None).map_err(|_| damaged())?;
-        let trust_root = parts.next().transpose().map_err(|_| damaged())?;
+        let bytes = Zeroizing::new(parts.next().and_then(Result::ok).ok_or_else(corrupt)?);
+        let file = KeyFile::parse(&bytes, Path::new(CREDENTIAL_VARIABLE), None).map_err(|_| corrupt())?;
+        let trust_root = parts.next().transpose().map_err(|_| corrupt())?;
         Ok(Self {
             trust_root: trust_root.map(Bytes::from),
             ..Self::new(file, None)?
@@ -284,8 +284,8 @@ mod tests {
         let parsed = ClientCredential::from_text(format!("{}\n", *text).as_bytes()).expect("it is valid");
         assert_eq!(parsed.managers(), Ok(vec!["127.0.0.1:1".to_owned()]));
         assert_eq!(parsed.trust_root(), Some(&root));
-        for damaged in ["", &text[1..], &text[..text.len() - 16]] {
-            let error = ClientCredential::from_text(damaged.as_bytes()).expect_err("it is damaged");
+        for corrupt in ["", &text[1..], &text[..text.len() - 16]] {
+            let error = ClientCredential::from_text(corrupt.as_bytes()).expect_err("it is corrupt");
             assert_eq!(error.code(), Code::BadCredential);
             assert!(!error.to_string().contains(&text[40..60]));
         }
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn user_is_warned_only_in_the_last_two_weeks_before_its_expiry() {
+    fn cli_warns_only_in_the_last_two_weeks_before_the_user_account_expires() {
         const DAY: i64 = 86_400_000;
         let warning = |expires_at| {
             let name = "ci".to_owned();

@@ -246,7 +246,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn renewal_does_not_overwrite_the_key_of_a_later_login() {
+    fn certificate_renewal_does_not_overwrite_a_key_file_from_a_newer_login() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let context = CliContextStore::under(directory.path())
             .create("a")

@@ -27,7 +27,7 @@ pub(crate) struct AuditOptions {
     actor: Option<String>,
     /// Show only records about this object, such as service/web or user/ci. NAME is a name or ID, and may be omitted
     #[arg(long, value_name = "KIND/NAME", value_parser = parse_object_filter)]
-    object: Option<ObjectFilter>,
+    object: Option<AuditObjectFilter>,
     #[command(flatten)]
     filters: FilterArgs,
     /// Keep printing new records, until Ctrl-C
@@ -76,22 +76,22 @@ pub(crate) async fn run(audit: AuditOptions, app: &mut CliInvocation<'_>) -> Res
 
 /// The value of `--object`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct ObjectFilter {
+struct AuditObjectFilter {
     kind: Kind,
     /// A name or ID prefix. Empty matches any object of the kind.
     name: String,
 }
 
-fn parse_object_filter(text: &str) -> Result<ObjectFilter, String> {
+fn parse_object_filter(text: &str) -> Result<AuditObjectFilter, String> {
     let (noun, name) = text.split_once('/').unwrap_or((text, ""));
     let kind = super::events::kind(noun)
         .map_err(|kinds| format!("invalid KIND in KIND/NAME: {kinds}"))?
         .kind;
     let name = name.to_owned();
-    Ok(ObjectFilter { kind, name })
+    Ok(AuditObjectFilter { kind, name })
 }
 
-impl ObjectFilter {
+impl AuditObjectFilter {
     fn matches(&self, record: &AuditRecord) -> bool {
         let is_match = |reference: &Option<ObjectRef>, name: &str| {
             reference.as_ref().is_some_and(|object| {

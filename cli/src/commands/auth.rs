@@ -89,7 +89,7 @@ mod tests {
                 "no: ci is a deployer of shop only"
             );
         }
-        let nobody = UserAccess::new("bob", &[]);
-        assert_eq!(answer(&nobody, Permission::Read, ""), "no: bob has no roles");
+        let without_roles = UserAccess::new("bob", &[]);
+        assert_eq!(answer(&without_roles, Permission::Read, ""), "no: bob has no roles");
     }
 }

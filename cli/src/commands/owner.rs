@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stack_flag_is_optional_only_for_a_deployer_of_exactly_one_stack() {
+    fn stack_flag_has_a_default_only_if_the_user_may_deploy_exactly_one_stack() {
         use UserRole::{Admin, Deployer, Viewer};
         for (bindings, expected) in [
             (&[(Deployer, "shop"), (Viewer, "billing")][..], "shop"),

@@ -84,7 +84,7 @@ pub(crate) enum StackCommand {
         stack: String,
     },
     /// Let other stacks use a secret, config, volume, network, image or registry, or withdraw that consent
-    Share(share::ShareArgs),
+    Share(share::StackShareArgs),
     /// Fetch the logs of a stack, in chronological order
     Logs(service::logs::StackLogsArgs),
     /// Show the limits of a stack, or change them

@@ -54,9 +54,9 @@ enum TrustCommand {
         grace_period: Option<Duration>,
     },
     /// Allow images to run
-    Sign(content::SignArgs),
+    Sign(content::TrustSignArgs),
     /// Deny an image or a service definition, and list the services that still run it
-    Revoke(content::RevokeArgs),
+    Revoke(content::TrustRevokeArgs),
     /// Manage the keys that may sign a role
     #[command(subcommand)]
     Signer(signers::SignerCommand),
@@ -66,7 +66,7 @@ enum TrustCommand {
     /// Create a signing key on this machine, and print its public key for 'trust signer add'
     Keygen,
     /// Replace a key of a role with a new one
-    Rotate(signers::RotateArgs),
+    Rotate(signers::TrustRotateArgs),
     /// Extend the expiry of roles, also after they have expired or the cluster was restored from a backup
     Renew {
         /// Roles such as root, targets, cluster or stack-NAME [default: all for which this machine has a key]
@@ -74,14 +74,14 @@ enum TrustCommand {
         roles: Vec<String>,
     },
     /// Review a pending change, and add your signature
-    Approve(pending::ApproveArgs),
+    Approve(pending::TrustApproveArgs),
     /// Discard a pending change
     Reject {
         /// ID of the change, from 'trust status'
         change: String,
     },
     /// Publish signatures from an offline machine, or a role that another TUF tool has signed
-    Import(pending::ImportArgs),
+    Import(pending::TrustImportArgs),
     /// Discard the repository after all root keys are lost. Only root on a manager can do this
     Reset,
     /// Print the file /etc/bulkhead/trust, with which a host pins the root and a minimum level

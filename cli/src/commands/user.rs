@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_of_zero_is_rejected_instead_of_meaning_never() {
+    fn user_expiry_of_zero_is_rejected_instead_of_meaning_never() {
         assert_eq!(ttl_ms_or_never("never"), Ok(0));
         assert_eq!(ttl_ms_or_never("90d"), Ok(90 * 86_400_000));
         assert!(ttl_ms_or_never("0").is_err());

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 /// Whether a review also lists what a change keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ChangeReviewScope {
+pub(crate) enum SigningReviewScope {
     /// Only what changes. A role that gets other keys is listed completely, because those keys vouch for all of it.
     Differences,
     /// Everything that the new files say, for a machine that cannot tell whether the current files are the latest.
@@ -34,7 +34,7 @@ pub(crate) fn describe(
     requirements: &[SignatureRequirement],
     repository: &mut TrustedRepository,
     source: &dyn MetadataSource,
-    scope: ChangeReviewScope,
+    scope: SigningReviewScope,
     origins: &BTreeMap<String, String>,
 ) -> Result<Vec<String>, TrustError> {
     let mut roles: BTreeMap<&str, TrustRoleDiff> = BTreeMap::new();
@@ -66,7 +66,7 @@ pub(crate) fn describe(
     let mut lines = Vec::new();
     for (name, role) in roles {
         lines.push(format!("role {name}, valid until {}:", role.expires));
-        if role.has_other_keys || scope == ChangeReviewScope::Everything {
+        if role.has_other_keys || scope == SigningReviewScope::Everything {
             lines.extend(
                 role.before
                     .intersection(&role.after)
@@ -160,7 +160,7 @@ mod tests {
     const NOW: i64 = 1_800_000_000_000;
 
     fn review(
-        scope: ChangeReviewScope,
+        scope: SigningReviewScope,
         edit: impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
     ) -> Vec<String> {
         let files = create_repository(&Ed25519Signer::from_seed(&[0; 32]), NOW).expect("a repository");
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn signing_prompt_shows_new_entries_and_policy_changes() {
         let target = Target::of(b"image");
-        let lines = review(ChangeReviewScope::Differences, |editor| {
+        let lines = review(SigningReviewScope::Differences, |editor| {
             editor.add_target(role::CLUSTER, "images/a/b/1", target)?;
             editor.set_policy(&TrustPolicy {
                 level: TrustLevel::Images,
@@ -199,13 +199,13 @@ mod tests {
     }
 
     #[test]
-    fn signing_prompt_lists_unchanged_entries_only_offline_or_after_a_key_change() {
+    fn signing_prompt_lists_unchanged_tuf_targets_only_when_signing_offline_or_changing_keys() {
         let kept = "  = the level is pinned".to_owned();
         let renew = |editor: &mut RepositoryEditor<'_>| editor.renew(role::TARGETS);
-        assert!(!review(ChangeReviewScope::Differences, renew).contains(&kept));
-        assert!(review(ChangeReviewScope::Everything, renew).contains(&kept));
+        assert!(!review(SigningReviewScope::Differences, renew).contains(&kept));
+        assert!(review(SigningReviewScope::Everything, renew).contains(&kept));
         let signers = RoleSigners::any_of([Ed25519Signer::from_seed(&[1; 32]).public_key().clone()]);
-        let lines = review(ChangeReviewScope::Differences, |editor| {
+        let lines = review(SigningReviewScope::Differences, |editor| {
             editor.set_top_level_signers(role::TARGETS, &signers)
         });
         assert!(lines.contains(&kept));

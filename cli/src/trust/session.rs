@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::keys::SigningKeys;
 use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, send};
-use super::review::{ChangeReviewScope, describe};
+use super::review::{SigningReviewScope, describe};
 use crate::app::CliInvocation;
 use crate::args::environment::SIGNING_KEY_VARIABLE;
 use crate::error::{CliError, Code};
@@ -304,7 +304,7 @@ impl SigningSession {
                 &requirements,
                 repository,
                 files,
-                ChangeReviewScope::Differences,
+                SigningReviewScope::Differences,
                 origins,
             )?;
             Ok((requirements, review))

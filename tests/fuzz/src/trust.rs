@@ -16,18 +16,18 @@ const PATH: &str = "images/docker.io/library+nginx/latest";
 const EDITED_ROLES: [&str; 3] = [role::ROOT, role::TARGETS, role::CLUSTER];
 
 /// A repository in which one key holds every role, and which lists the content `signed` at [`PATH`].
-struct FuzzRepository {
+struct FuzzTufRepository {
     key: Ed25519Signer,
     files: MetadataFiles,
     /// A client that is up to date.
     client: TrustedRepository,
 }
 
-static REPOSITORY: LazyLock<FuzzRepository> = LazyLock::new(|| {
+static REPOSITORY: LazyLock<FuzzTufRepository> = LazyLock::new(|| {
     let key = Ed25519Signer::from_seed(&[1; 32]);
     let files = create_repository(&key, NOW_MS).expect("a repository");
     let client = new_client(&files, &files).expect("valid metadata");
-    let mut repository = FuzzRepository { key, files, client };
+    let mut repository = FuzzTufRepository { key, files, client };
     let change = repository.prepare(|editor| editor.add_target(role::CLUSTER, PATH, Target::of(b"signed")));
     let published = repository.sign_and_publish(change).expect("a valid change");
     repository.files.0.extend(published.0);
@@ -35,7 +35,7 @@ static REPOSITORY: LazyLock<FuzzRepository> = LazyLock::new(|| {
     repository
 });
 
-impl FuzzRepository {
+impl FuzzTufRepository {
     fn prepare(
         &self,
         edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,

@@ -194,7 +194,7 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
 }
 
 #[test]
-fn auditor_follows_the_log_and_forwarding_resumes_without_gaps_after_a_restart() {
+fn audit_log_can_be_followed_and_its_forwarding_resumes_without_gaps_after_a_restart() {
     if !may_run() {
         return;
     }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::openssl::key_file_of;
 
 #[test]
-fn use_of_a_replaced_node_key_quarantines_a_worker_but_only_raises_an_alarm_for_a_manager() {
+fn reuse_of_an_old_node_key_revokes_a_worker_but_only_raises_an_alarm_for_a_manager() {
     if !may_run() {
         return;
     }

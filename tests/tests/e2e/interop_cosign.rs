@@ -72,7 +72,7 @@ fn publisher_rule_admits_only_images_that_cosign_or_skopeo_signed_with_its_key()
     write("predicate.json", "{}");
     for arguments in [
         "generate-key-pair",
-        "generate-key-pair --output-key-prefix stranger",
+        "generate-key-pair --output-key-prefix untrusted",
         "signing-config create --out nolog.json",
         "trusted-root create --out empty.json",
     ] {
@@ -103,9 +103,9 @@ fn publisher_rule_admits_only_images_that_cosign_or_skopeo_signed_with_its_key()
         ("skopeo", skopeo_signs, String::new(), true),
         ("unsigned", "", String::new(), false),
         (
-            "stranger",
+            "untrusted",
             "",
-            format!("sign --key stranger.key {OFFLINE}"),
+            format!("sign --key untrusted.key {OFFLINE}"),
             false,
         ),
         (

@@ -3,7 +3,7 @@
 use bulkhead_tests::{CommandOutput, TestCluster, may_run, text};
 
 #[test]
-fn trust_init_restarts_no_task_and_threshold_signing_and_root_rotation_work() {
+fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
     if !may_run() {
         return;
     }

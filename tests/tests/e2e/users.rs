@@ -12,7 +12,7 @@ const STACK_FILE: &str = "services:
 ";
 
 #[test]
-fn ci_credential_deploys_only_its_stack_survives_root_rotations_and_ends_when_revoked() {
+fn ci_credential_is_limited_to_its_stack_survives_ca_rotations_and_can_be_revoked() {
     if !may_run() {
         return;
     }

@@ -8,7 +8,7 @@ use crate::address;
 use crate::handover::HostListeningSockets;
 use crate::inbound::connect::ProxiedStreamEndpoint as _;
 use crate::mesh::pause_after_accept_error;
-use crate::raw_socket::{RawSockets, Transport};
+use crate::raw_socket::{RawSockets, TransportProtocol};
 use bulkhead_platform::sync::lock;
 use futures::FutureExt as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +56,7 @@ impl WaitingClientConnection {
                 let (from, to) = syn.addresses;
                 handshakes
                     .raw
-                    .send(Transport::Tcp, to.ip(), from.ip(), &syn.reset());
+                    .send(TransportProtocol::Tcp, to.ip(), from.ip(), &syn.reset());
             }
             Self::Accepted(mut stream) => stream.reset(),
         }
@@ -114,7 +114,7 @@ impl PendingTcpHandshakes {
         let (sender, receiver) = oneshot::channel();
         lock(&self.expected).insert(syn.addresses, sender);
         let (from, to) = syn.addresses;
-        self.raw.send(Transport::Tcp, from.ip(), to.ip(), &syn.header);
+        self.raw.send(TransportProtocol::Tcp, from.ip(), to.ip(), &syn.header);
         let accepted = timeout(ACCEPT_TIMEOUT, receiver).await;
         if accepted.is_err() {
             lock(&self.expected).retain(|_, sender| !sender.is_closed());

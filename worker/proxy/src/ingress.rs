@@ -54,11 +54,11 @@ fn describe_bind_error(error: &io::Error) -> String {
 pub(crate) struct IngressProxy {
     address: IpAddr,
     pub(crate) mesh: Arc<ServiceMesh>,
-    ports: BTreeMap<BindAddress, OpenPort>,
+    ports: BTreeMap<BindAddress, PublishedPortListener>,
 }
 
 #[derive(Debug)]
-struct OpenPort {
+struct PublishedPortListener {
     balancer: Arc<Mutex<LoadBalancer>>,
     /// A guard that closes the published port's listener when dropped. Open connections are not closed,
     /// because the service's last replica may still be finishing requests.
@@ -106,7 +106,7 @@ impl IngressProxy {
         failed
     }
 
-    fn open(&self, BindAddress { port, ip: at }: BindAddress, backends: &[Backend]) -> io::Result<OpenPort> {
+    fn open(&self, BindAddress { port, ip: at }: BindAddress, backends: &[Backend]) -> io::Result<PublishedPortListener> {
         let address = match at {
             // In a single-machine cluster, each node has its own loopback address.
             Some(at) if at.is_loopback() && self.address.is_loopback() => self.address,
@@ -134,7 +134,7 @@ impl IngressProxy {
         };
         let addresses = bind_addresses(SocketAddr::new(address, port.port()));
         let registrations = addresses.into_iter().map(listen).collect::<io::Result<_>>()?;
-        Ok(OpenPort {
+        Ok(PublishedPortListener {
             balancer,
             _open: guard,
             _registrations: registrations,

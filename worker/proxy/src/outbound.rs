@@ -43,7 +43,7 @@ use tokio::task::JoinSet;
 const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, bulkhead_proto::dns::PORT);
 
 /// The way in which the proxy carries a connection or a UDP flow.
-enum Route {
+enum OutboundRoute {
     /// The traffic goes to a replica of a service, through the service's virtual address or a published port.
     Replicas(ConnectionOrigin, Arc<Mutex<LoadBalancer>>),
     /// The traffic leaves the mesh, with this node's own address as its source.
@@ -127,11 +127,11 @@ impl LocalTask {
         }
         let (edge, route) = self.route(&table, routes, to, false).await;
         let result = match route {
-            Ok(Route::Replicas(from, replicas)) => {
+            Ok(OutboundRoute::Replicas(from, replicas)) => {
                 let proxied = mesh.proxy_tcp(client, from, &replicas, permit).await;
                 proxied.map_err(ConnectError::of_replica)
             }
-            Ok(Route::Egress(target)) => Box::pin(self.proxy_egress(client, target, &edge, permit)).await,
+            Ok(OutboundRoute::Egress(target)) => Box::pin(self.proxy_egress(client, target, &edge, permit)).await,
             Err(error) => {
                 client.refuse();
                 Err(error)
@@ -188,11 +188,11 @@ impl LocalTask {
         routes: &TaskRoutes,
         to: SocketAddrV4,
         is_udp: bool,
-    ) -> (ServiceGraphEdge, Result<Route, ConnectError>) {
+    ) -> (ServiceGraphEdge, Result<OutboundRoute, ConnectError>) {
         let task = self.id;
         let edge = |destination: &str| ServiceGraphEdge::new(&routes.service, destination, to.port());
         if let Some(target) = table.resolve_target(task, to) {
-            let route = Route::Replicas(ConnectionOrigin::Task { task, to }, self.mesh.balancer(&target));
+            let route = OutboundRoute::Replicas(ConnectionOrigin::Task { task, to }, self.mesh.balancer(&target));
             return (edge(target.service), Ok(route));
         }
         let Some(host) = self.egress.allowed_host(routes, to) else {
@@ -213,7 +213,7 @@ impl LocalTask {
         routes: &TaskRoutes,
         host: &str,
         port: HostPort,
-    ) -> Result<Route, ConnectError> {
+    ) -> Result<OutboundRoute, ConnectError> {
         let cluster = ClusterHostEgressRules {
             table,
             service: &routes.service,
@@ -225,7 +225,7 @@ impl LocalTask {
         };
         let target = EgressTarget::resolve(host, port, &cluster, dns_servers(table, routes)?).await?;
         let EgressRoute::Published(bind) = target.route else {
-            return Ok(Route::Egress(target));
+            return Ok(OutboundRoute::Egress(target));
         };
         let replicas = lock(&self.mesh.published).get(&bind).cloned();
         let replicas = replicas.ok_or(io::Error::from(io::ErrorKind::ConnectionRefused))?;
@@ -234,7 +234,7 @@ impl LocalTask {
             address: Ipv4Addr::LOCALHOST.into(),
             port: port.port(),
         };
-        Ok(Route::Replicas(ConnectionOrigin::External(client), replicas))
+        Ok(OutboundRoute::Replicas(ConnectionOrigin::External(client), replicas))
     }
 
     /// Waits until the permission to connect to a port on a cluster host, which a route depends on, is
@@ -300,11 +300,11 @@ impl LocalTask {
         let (edge, route) = self.route(&table, table.task_routes(self.id)?, to, true).await;
         let edge = edge.with_request("UDP".into());
         let error = match route {
-            Ok(Route::Replicas(from, replicas)) => match mesh.proxy_udp(client, from, &replicas).await {
+            Ok(OutboundRoute::Replicas(from, replicas)) => match mesh.proxy_udp(client, from, &replicas).await {
                 Ok(()) => return Ok(()),
                 Err(kind) => ConnectError::of_replica(kind),
             },
-            Ok(Route::Egress(target)) => {
+            Ok(OutboundRoute::Egress(target)) => {
                 let revoked = self.grant_revoked(target.route.clone());
                 match target.connect_udp().await {
                     Ok(mut server) => {

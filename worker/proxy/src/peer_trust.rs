@@ -17,14 +17,14 @@ pub(crate) const REPLACED_ISSUER_GRACE: Duration = Duration::from_secs(60);
 
 /// A CA that issues task certificates.
 #[derive(Debug)]
-struct Issuer {
+struct TaskCertificateIssuer {
     der: Vec<u8>,
     verifier: TrustedWorkloadIssuers,
     /// The end of its grace period, or `None` if it has not been replaced.
     retires_at: Option<Instant>,
 }
 
-impl Issuer {
+impl TaskCertificateIssuer {
     fn is_trusted(&self, now: Instant) -> bool {
         self.retires_at.is_none_or(|at| now < at)
     }
@@ -44,7 +44,7 @@ pub(crate) struct MeshCertificate {
 #[derive(Debug, Default)]
 pub(crate) struct TrustedMeshPeers {
     /// The issuers, newest last.
-    issuers: Vec<Issuer>,
+    issuers: Vec<TaskCertificateIssuer>,
     /// `None` until the worker has sent the list. No peer is trusted before then.
     identities: Option<ValidIdentities>,
 }
@@ -60,7 +60,7 @@ impl TrustedMeshPeers {
         let newest = listed.last().ok_or(WorkloadIdentityError::Issuers)?;
         for der in listed {
             if self.issuers.iter().all(|known| known.der != *der) {
-                self.issuers.push(Issuer {
+                self.issuers.push(TaskCertificateIssuer {
                     verifier: TrustedWorkloadIssuers::from_ders([&der[..]])?,
                     der: der.clone(),
                     retires_at: None,
@@ -208,7 +208,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn replaced_issuer_is_rejected_after_its_grace_period_even_if_managers_still_list_it() {
+    fn replaced_task_ca_is_rejected_after_its_grace_period_even_if_managers_still_list_it() {
         let (mut trust, start) = (TrustedMeshPeers::default(), Instant::now());
         let both = [1, 2].map(|epoch| issuer(epoch).der().to_vec());
         trust.set_identities(&list(1, &[1]));

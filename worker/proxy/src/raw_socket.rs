@@ -15,12 +15,12 @@ const TTL: u8 = 64;
 
 /// A transport protocol, with its IP protocol number.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Transport {
+pub(crate) enum TransportProtocol {
     Tcp = 6,
     Udp = 17,
 }
 
-impl Transport {
+impl TransportProtocol {
     /// Returns the offset of the checksum in the protocol's header.
     fn checksum_offset(self) -> usize {
         match self {
@@ -76,7 +76,7 @@ impl RawSockets {
         };
         let header = [from.port(), to.port(), length, 0].map(u16::to_be_bytes).concat();
         self.send(
-            Transport::Udp,
+            TransportProtocol::Udp,
             from.ip(),
             to.ip(),
             &[&header[..], payload].concat(),
@@ -85,7 +85,7 @@ impl RawSockets {
 
     /// Sends a TCP segment or a UDP datagram, and fills in its checksum. The packet is dropped if the send buffer is
     /// full.
-    pub(crate) fn send(&self, transport: Transport, from: IpAddr, to: IpAddr, segment: &[u8]) {
+    pub(crate) fn send(&self, transport: TransportProtocol, from: IpAddr, to: IpAddr, segment: &[u8]) {
         let socket = if to.is_ipv4() {
             Some(&self.v4)
         } else {
@@ -113,7 +113,7 @@ async fn receive(socket: &AsyncFd<OwnedFd>) -> io::Result<(IpAddr, IpAddr, Vec<u
 
 /// Builds an IPv4 packet (RFC 791) or an IPv6 packet (RFC 8200). Returns `None` if the addresses are of different
 /// families, or the segment has an impossible length.
-fn build_packet(transport: Transport, from: IpAddr, to: IpAddr, segment: &[u8]) -> Option<Vec<u8>> {
+fn build_packet(transport: TransportProtocol, from: IpAddr, to: IpAddr, segment: &[u8]) -> Option<Vec<u8>> {
     let protocol = transport as u8;
     let [high, low] = u16::try_from(segment.len()).ok()?.to_be_bytes();
     let (header, addresses) = match (from, to) {
@@ -177,8 +177,8 @@ mod tests {
     #[test]
     fn raw_packet_with_a_truncated_header_or_mixed_ip_versions_is_rejected() {
         let (v4, v6) = (IpAddr::from([10, 64, 0, 7]), IpAddr::from([1_u16; 8]));
-        assert!(build_packet(Transport::Tcp, v4, v4, &[0; 20]).is_some());
-        assert_eq!(build_packet(Transport::Tcp, v4, v4, &[0; 17]), None);
-        assert_eq!(build_packet(Transport::Tcp, v4, v6, &[0; 20]), None);
+        assert!(build_packet(TransportProtocol::Tcp, v4, v4, &[0; 20]).is_some());
+        assert_eq!(build_packet(TransportProtocol::Tcp, v4, v4, &[0; 17]), None);
+        assert_eq!(build_packet(TransportProtocol::Tcp, v4, v6, &[0; 20]), None);
     }
 }

@@ -61,12 +61,12 @@ fn admit_task(
 
 /// Decides when the worker leaves a manager whose metadata keeps a task from starting.
 #[derive(Debug, Default)]
-pub(super) struct ManagerSwitchPolicy {
+pub(super) struct ManagerSwitchBackoff {
     due_at_ms: Option<i64>,
     switches: u32,
 }
 
-impl ManagerSwitchPolicy {
+impl ManagerSwitchBackoff {
     /// Records whether a task is waiting for metadata that another manager may have.
     pub(super) fn observe(&mut self, is_waiting: bool, now_ms: i64) {
         if is_waiting {
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn worker_backs_off_when_switching_managers_because_of_bad_trust_metadata() {
-        let mut switch = ManagerSwitchPolicy::default();
+        let mut switch = ManagerSwitchBackoff::default();
         let due = (0..20_i64).filter(|second| {
             switch.observe(true, second * 1_000);
             switch.take_due(second * 1_000)

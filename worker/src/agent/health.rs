@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn output_of_a_failed_health_check_is_in_the_log_text_but_not_in_the_status() {
+    fn output_of_a_failed_health_check_goes_to_the_task_log_and_not_to_the_task_status() {
         let check = resolve(health_check(|health| health.tcp_port = 80), None).expect("a probe");
         let mut health = TaskHealthState::default();
         health.record(Err(HealthCheckFailure {

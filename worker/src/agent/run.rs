@@ -7,7 +7,7 @@ mod image_gc;
 mod operations;
 mod publish;
 
-use super::admission::{ManagerSwitchPolicy, denied_tasks};
+use super::admission::{ManagerSwitchBackoff, denied_tasks};
 use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
@@ -130,7 +130,7 @@ pub struct WorkerAgent<F, N> {
     trust: WorkerTrustStore,
     /// The started tasks whose signed fields a manager has changed. They get neither health checks nor connections.
     altered: BTreeSet<TaskId>,
-    manager_switch: ManagerSwitchPolicy,
+    manager_switch: ManagerSwitchBackoff,
     fetch: Arc<F>,
     port_errors: watch::Receiver<PortErrors>,
     now_ms: N,
@@ -178,7 +178,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             records,
             trust,
             altered: BTreeSet::new(),
-            manager_switch: ManagerSwitchPolicy::default(),
+            manager_switch: ManagerSwitchBackoff::default(),
             fetch: Arc::new(fetch),
             port_errors,
             now_ms,

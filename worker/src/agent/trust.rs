@@ -10,7 +10,7 @@ mod services;
 #[cfg(test)]
 pub(super) mod tests;
 
-use bindings::IdBindings;
+use bindings::TaskAndVolumeIdBindings;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::{limits, wire};
 use bulkhead_trust::{
@@ -105,7 +105,7 @@ pub struct WorkerTrustStore(Arc<Mutex<Result<TrustState, String>>>);
 struct TrustState {
     host: HostTrustPin,
     record: PersistedTrustState,
-    bindings: IdBindings,
+    bindings: TaskAndVolumeIdBindings,
     /// `None` until a root is pinned.
     repository: Option<TrustedRepository>,
     /// The level in the accepted policy.
@@ -189,7 +189,7 @@ impl TrustState {
         let mut state = Self {
             host,
             record,
-            bindings: IdBindings::open(directory)?,
+            bindings: TaskAndVolumeIdBindings::open(directory)?,
             repository: None,
             level: None,
             epoch,

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cache_returns_only_intact_documents_and_keeps_those_of_used_images() {
+    fn manifest_cache_ignores_corrupt_files_and_keeps_the_manifests_of_images_in_use() {
         let directory = tempfile::tempdir().expect("a directory");
         let cache = DocumentCache(directory.path().join("documents"));
         let (image, config) = (|n: usize| Digest::of(&n.to_be_bytes()), Digest::of(b"config"));

@@ -172,7 +172,7 @@ async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proxy_runs_in_its_own_cgroup_with_the_memory_limit_that_it_budgets_for() {
+async fn proxy_runs_in_its_own_cgroup_and_is_told_its_memory_limit() {
     if !is_root() {
         return;
     }

@@ -118,7 +118,7 @@ pub(super) fn signed_service(name: &str, image: &TestImage) -> (ServiceSpec, Ser
     (spec, definition)
 }
 
-/// Returns the root of a repository that has no key in common with a [`Repository`].
+/// Returns the root of a repository that has no key in common with a [`AttackTufRepository`].
 pub(super) fn unrelated_root() -> anyhow::Result<String> {
     let files = create_repository(&Ed25519Signer::from_seed(&[3; 32]), now_ms())?;
     Ok(String::from_utf8(files.0[&MetadataFiles::root_name(1)].to_vec())?)
@@ -126,7 +126,7 @@ pub(super) fn unrelated_root() -> anyhow::Result<String> {
 
 /// A TUF repository at the level `services`.
 #[derive(Clone)]
-pub(super) struct Repository {
+pub(super) struct AttackTufRepository {
     pub(super) files: MetadataFiles,
     /// The files from before the key holders took over, when the managers' key held every role.
     first_files: MetadataFiles,
@@ -134,7 +134,7 @@ pub(super) struct Repository {
     changed_at_ms: i64,
 }
 
-impl Repository {
+impl AttackTufRepository {
     /// Creates a repository as the managers do. Then hands it to the key holders as `trust init` does, and signs `image`.
     pub(super) fn new(image: &TestImage, created_at_ms: i64) -> anyhow::Result<Self> {
         let files = create_repository(&Ed25519Signer::from_seed(&MANAGER_SEED), created_at_ms)?;

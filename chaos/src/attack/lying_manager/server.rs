@@ -36,7 +36,7 @@ pub(super) const NODE_TIMEOUT_MS: u64 = 60_000;
 
 /// What the manager sends.
 #[derive(Default)]
-pub(super) struct SessionScript {
+pub(super) struct ScriptedManagerMessages {
     /// The messages with which each session starts.
     pub(super) messages: Vec<Down>,
     /// The content of each blob, by its digest.
@@ -55,7 +55,7 @@ struct WorkerReports {
 /// A handle to the lying manager. Clones share its state.
 #[derive(Clone)]
 pub(super) struct LyingManager {
-    script: watch::Sender<SessionScript>,
+    script: watch::Sender<ScriptedManagerMessages>,
     reports: watch::Sender<WorkerReports>,
 }
 
@@ -82,12 +82,12 @@ impl LyingManager {
     }
 
     /// Ends the worker's session, and follows `script` in the next ones.
-    pub(super) fn replace_session(&self, script: SessionScript) {
+    pub(super) fn replace_session(&self, script: ScriptedManagerMessages) {
         self.script.send_replace(script);
     }
 
     /// Follows `script` once the worker opens a new session by itself.
-    pub(super) fn set_next_session(&self, script: SessionScript) {
+    pub(super) fn set_next_session(&self, script: ScriptedManagerMessages) {
         self.script.send_if_modified(|current| {
             *current = script;
             false

@@ -13,8 +13,8 @@ use bulkhead_proto::wire::{
 use bytes::Bytes;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::content::{self, Repository, TestImage, signed_service};
-use super::server::{LyingManager, NODE_TIMEOUT_MS, SessionScript};
+use super::content::{self, AttackTufRepository, TestImage, signed_service};
+use super::server::{LyingManager, NODE_TIMEOUT_MS, ScriptedManagerMessages};
 use crate::attack::fixture::{AttackFixture, key_file, now_ms};
 use crate::attack::{AttackBlockReason, AttackOutcome, AttackResult};
 
@@ -27,7 +27,7 @@ const FIRST_EPOCH: u64 = 100;
 /// The worker under attack. The public fields are what the manager sends with the next assignment.
 pub(super) struct TargetWorker {
     pub(super) manager: LyingManager,
-    pub(super) repository: Repository,
+    pub(super) repository: AttackTufRepository,
     pub(super) assignments: Assignments,
     pub(super) epoch: u64,
     /// An image and a service that the key holders have signed.
@@ -52,7 +52,7 @@ impl TargetWorker {
         let (manager, server) = LyingManager::listen(&cluster.managers[0].address, identity).await?;
         let image = TestImage::new(1, "web:1", &fs::read(cluster.binary("bulkhead-probe")?)?)?;
         let (signed_spec, definition) = signed_service("web", &image);
-        let mut repository = Repository::new(&image, signed_at_ms)?;
+        let mut repository = AttackTufRepository::new(&image, signed_at_ms)?;
         repository.sign_definition(&definition)?;
         Ok(Self {
             manager,
@@ -139,7 +139,7 @@ impl TargetWorker {
     }
 
     /// Returns a session with the current assignments and metadata, followed by `exec`.
-    pub(super) fn session(&self, exec: Option<ExecRequest>) -> SessionScript {
+    pub(super) fn session(&self, exec: Option<ExecRequest>) -> ScriptedManagerMessages {
         let welcome = Welcome {
             epoch: self.epoch,
             index: self.assignments.index,
@@ -154,7 +154,7 @@ impl TargetWorker {
         };
         let mut messages = vec![Down::Welcome(welcome), Down::Assignments(assignments)];
         messages.extend(exec.map(Down::Exec));
-        SessionScript {
+        ScriptedManagerMessages {
             messages,
             blobs: self.blobs.clone(),
         }

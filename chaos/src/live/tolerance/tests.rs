@@ -50,7 +50,7 @@ fn add_task(run: &mut ChaosRunResult, node: &str, start_ms: u64, gone_ms: Option
 }
 
 #[test]
-fn chaos_run_accepts_a_stopped_task_only_if_its_worker_crashed_or_timed_out() {
+fn chaos_run_tolerates_a_stopped_task_only_if_its_worker_crashed_or_timed_out() {
     let twice = [("pause", "w1", 10_000, 16_000), ("isolate", "w1", 18_000, 24_000)];
     let apart = [("pause", "w1", 1_000, 7_000), ("isolate", "w1", 18_000, 24_000)];
     let cases: [(&[Fault], u64, u64, bool); 12] = [

@@ -25,12 +25,12 @@ const BLOCK_BYTES: u64 = 512;
 pub(super) struct CheckedArchiveEntry {
     /// The path below the archive's root. It is empty for the root itself, and never contains `..`.
     pub(super) path: PathBuf,
-    pub(super) kind: EntryKind,
+    pub(super) kind: ArchiveEntryKind,
     pub(super) header: Header,
 }
 
 /// The type of an archive entry.
-pub(super) enum EntryKind {
+pub(super) enum ArchiveEntryKind {
     Directory,
     File { size_bytes: u64 },
     Link { target: PathBuf },
@@ -59,9 +59,9 @@ pub(super) fn for_each_entry(
         let name = entry.path()?.into_owned();
         let rejected = |problem: &str| invalid(format!("the archive's entry '{}' {problem}", name.display()));
         let kind = match (entry.header().entry_type(), entry.link_name()?, entry.size()) {
-            (EntryType::Directory, _, 0) => EntryKind::Directory,
-            (EntryType::Regular, _, size_bytes) => EntryKind::File { size_bytes },
-            (EntryType::Symlink, Some(target), 0) => EntryKind::Link {
+            (EntryType::Directory, _, 0) => ArchiveEntryKind::Directory,
+            (EntryType::Regular, _, size_bytes) => ArchiveEntryKind::File { size_bytes },
+            (EntryType::Symlink, Some(target), 0) => ArchiveEntryKind::Link {
                 target: target.into_owned(),
             },
             _ => return Err(rejected("is not a directory, a regular file or a symbolic link")),
@@ -97,9 +97,9 @@ pub(crate) fn copy_volume_archive(input: impl Read, output: impl Write) -> io::R
         let path = Path::new(".").join(&entry.path);
         let path = path.components().as_path();
         match &entry.kind {
-            EntryKind::Directory => headers.append_data(&mut header, path, io::empty())?,
-            EntryKind::Link { target } => headers.append_link(&mut header, path, target)?,
-            EntryKind::File { size_bytes } => {
+            ArchiveEntryKind::Directory => headers.append_data(&mut header, path, io::empty())?,
+            ArchiveEntryKind::Link { target } => headers.append_link(&mut header, path, target)?,
+            ArchiveEntryKind::File { size_bytes } => {
                 header.set_size(*size_bytes);
                 headers.append_data(&mut header, path, io::empty())?;
             }
@@ -143,7 +143,7 @@ struct ArchiveTreeChecker {
 }
 
 impl ArchiveTreeChecker {
-    fn add(&mut self, path: &Path, kind: &EntryKind) -> Result<(), &'static str> {
+    fn add(&mut self, path: &Path, kind: &ArchiveEntryKind) -> Result<(), &'static str> {
         let is_open = |parent| {
             self.open_directory
                 .as_ref()
@@ -160,14 +160,14 @@ impl ArchiveTreeChecker {
             return Err("replaces a symbolic link");
         }
         match kind {
-            EntryKind::Directory => self.open_directory = Some(path.to_owned()),
-            EntryKind::File { .. } => {}
+            ArchiveEntryKind::Directory => self.open_directory = Some(path.to_owned()),
+            ArchiveEntryKind::File { .. } => {}
             // A worker follows the requested path if it is a link.
-            EntryKind::Link { .. } if path.parent().is_none() => return Err("is a symbolic link"),
-            EntryKind::Link { .. } if self.links.len() == MAX_LINKS => {
+            ArchiveEntryKind::Link { .. } if path.parent().is_none() => return Err("is a symbolic link"),
+            ArchiveEntryKind::Link { .. } if self.links.len() == MAX_LINKS => {
                 return Err("exceeds the limit on symbolic links");
             }
-            EntryKind::Link { .. } => {
+            ArchiveEntryKind::Link { .. } => {
                 self.links.insert(hash);
             }
         }

@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::archive::{CheckedArchiveEntry, EntryKind, for_each_entry, invalid};
+use super::archive::{CheckedArchiveEntry, ArchiveEntryKind, for_each_entry, invalid};
 use crate::output::free_space::require_free_space;
 use crate::output::new_file::parent_directory;
 
@@ -56,12 +56,12 @@ pub(super) fn unpack(input: impl Read, root: Option<&OsStr>, destination: &Path)
             )));
         }
         let entry_bytes = match &entry.kind {
-            EntryKind::File { size_bytes } => MIN_ENTRY_BYTES.max(*size_bytes),
-            EntryKind::Link { target } if !stays_inside(&entry.path, target) => {
+            ArchiveEntryKind::File { size_bytes } => MIN_ENTRY_BYTES.max(*size_bytes),
+            ArchiveEntryKind::Link { target } if !stays_inside(&entry.path, target) => {
                 skipped_links += 1;
                 return Ok(());
             }
-            EntryKind::Link { .. } | EntryKind::Directory => MIN_ENTRY_BYTES,
+            ArchiveEntryKind::Link { .. } | ArchiveEntryKind::Directory => MIN_ENTRY_BYTES,
         };
         total_bytes = total_bytes.saturating_add(entry_bytes);
         if total_bytes > SMALL_COPY_BYTES {
@@ -82,9 +82,9 @@ fn create(path: &Path, entry: &CheckedArchiveEntry, content: &mut dyn Read) -> i
     let mode = entry.header.mode()? & ALLOWED_MODE;
     match &entry.kind {
         // The owner needs full access to fill the directory, and to remove it after a failure.
-        EntryKind::Directory => DirBuilder::new().mode(mode | 0o700).create(path),
-        EntryKind::Link { target } => symlink(target, path),
-        EntryKind::File { .. } => {
+        ArchiveEntryKind::Directory => DirBuilder::new().mode(mode | 0o700).create(path),
+        ArchiveEntryKind::Link { target } => symlink(target, path),
+        ArchiveEntryKind::File { .. } => {
             let mut file = OpenOptions::new()
                 .write(true)
                 .create_new(true)
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn cp_never_overwrites_a_file_and_never_fills_a_directory_that_has_files() {
+    fn cp_never_overwrites_a_file_or_merges_into_a_non_empty_directory() {
         let directory = tempfile::tempdir().expect("a directory");
         let root = archive(&["./", "log"]);
         assert_eq!(copy("/", directory.path(), &root), Ok(0));

@@ -13,7 +13,7 @@ use crate::output::text;
 /// Arguments of `stack share`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("stacks").args(["with", "withdraw"]).required(true).multiple(true)))]
-pub(crate) struct ShareArgs {
+pub(crate) struct StackShareArgs {
     /// Kind of the object
     kind: ShareableObjectKind,
     /// Name or ID; the first 12 characters of an ID are enough
@@ -40,7 +40,7 @@ enum ShareableObjectKind {
     Registry,
 }
 
-pub(super) async fn run(args: ShareArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(super) async fn run(args: StackShareArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let kind = match args.kind {
         ShareableObjectKind::Secret => Kind::Secret,
         ShareableObjectKind::Config => Kind::Config,

@@ -23,7 +23,7 @@ const MANAGERS_WORD: &str = "on the managers' word";
 
 /// Flags of `trust sign`.
 #[derive(Debug, Args)]
-pub(super) struct SignArgs {
+pub(super) struct TrustSignArgs {
     /// Images, which are pulled if necessary. With NAME:TAG@sha256:DIGEST, you do not rely on the managers for the digest
     #[arg(required_unless_present = "running", value_name = "IMAGE", value_parser = image_name)]
     images: Vec<String>,
@@ -36,7 +36,7 @@ pub(super) struct SignArgs {
 
 /// Flags of `trust revoke`.
 #[derive(Debug, Args)]
-pub(super) struct RevokeArgs {
+pub(super) struct TrustRevokeArgs {
     /// An image, a service (for its current definition), or sha256:DIGEST
     name: String,
     /// The stack whose image it is
@@ -50,7 +50,7 @@ pub(super) struct RevokeArgs {
     undo: bool,
 }
 
-pub(super) async fn sign(app: &mut CliInvocation<'_>, args: SignArgs) -> Result<(), CliError> {
+pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Result<(), CliError> {
     let mut session = SigningSession::open(app).await?;
     session.require_key_holders()?;
     if args.running {
@@ -125,7 +125,7 @@ pub(super) async fn running_targets(
     session.unsigned(&targets).await
 }
 
-pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: RevokeArgs) -> Result<(), CliError> {
+pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -> Result<(), CliError> {
     let mut session = SigningSession::open(app).await?;
     session.require_key_holders()?;
     let digest = digest_of(&mut session.remote.connection, &args).await?;
@@ -181,7 +181,7 @@ fn uses(spec: &ServiceSpec, digest: Digest) -> bool {
 }
 
 /// Returns the digest that the argument of `trust revoke` stands for.
-async fn digest_of(connection: &mut ApiConnection, args: &RevokeArgs) -> Result<Digest, CliError> {
+async fn digest_of(connection: &mut ApiConnection, args: &TrustRevokeArgs) -> Result<Digest, CliError> {
     let name = args.name.as_str();
     if let Ok(digest) = name.rsplit('@').next().unwrap_or(name).parse() {
         return Ok(digest);

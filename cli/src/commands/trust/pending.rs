@@ -23,14 +23,14 @@ use crate::output::new_file::{create_private, parent_directory, unwritable};
 use crate::output::{lines, text};
 use crate::resource::{self, RemoveCommandOutputFormat};
 use crate::trust::keys::SigningKeys;
-use crate::trust::review::{ChangeReviewScope, describe, version_of};
+use crate::trust::review::{SigningReviewScope, describe, version_of};
 use crate::trust::{SigningSession, no_key};
 
 const MAX_CHANGE_FILE_BYTES: usize = 64 << 20;
 
 /// Flags of `trust approve`.
 #[derive(Debug, Args)]
-pub(super) struct ApproveArgs {
+pub(super) struct TrustApproveArgs {
     /// ID of the change, from 'trust status'
     #[arg(required_unless_present = "file")]
     change: Option<String>,
@@ -44,7 +44,7 @@ pub(super) struct ApproveArgs {
 
 /// Flags of `trust import`.
 #[derive(Debug, Args)]
-pub(super) struct ImportArgs {
+pub(super) struct TrustImportArgs {
     /// A file that 'trust approve --file' has signed, or with --role a TUF metadata file
     file: PathBuf,
     /// The role of the metadata file. A pending change that creates the role is published with it
@@ -119,7 +119,7 @@ pub(super) fn change_of(pending: &PendingTrustChange) -> MetadataChange {
     }
 }
 
-pub(super) async fn approve(app: &mut CliInvocation<'_>, args: ApproveArgs) -> Result<(), CliError> {
+pub(super) async fn approve(app: &mut CliInvocation<'_>, args: TrustApproveArgs) -> Result<(), CliError> {
     if let Some(path) = &args.file {
         return approve_offline(app, path);
     }
@@ -179,7 +179,7 @@ fn approve_offline(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliEr
         &requirements,
         &mut repository,
         &current,
-        ChangeReviewScope::Everything,
+        SigningReviewScope::Everything,
         &BTreeMap::new(),
     )?;
     app.print_stderr(lines(&review).trim_end());
@@ -211,7 +211,7 @@ pub(super) async fn reject(app: &mut CliInvocation<'_>, change: &str) -> Result<
     .await
 }
 
-pub(super) async fn import(app: &mut CliInvocation<'_>, args: ImportArgs) -> Result<(), CliError> {
+pub(super) async fn import(app: &mut CliInvocation<'_>, args: TrustImportArgs) -> Result<(), CliError> {
     let mut session = SigningSession::open(app).await?;
     let Some(name) = args.role else {
         let file = OfflineSigningRequest::read(&args.file)?;

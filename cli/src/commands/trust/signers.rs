@@ -70,7 +70,7 @@ impl TrustRoleArgs {
 
 /// Flags of `trust rotate`.
 #[derive(Debug, Args)]
-pub(super) struct RotateArgs {
+pub(super) struct TrustRotateArgs {
     /// root, targets, cluster, stack-NAME, or managers (for the snapshot, the timestamp and publishers)
     #[arg(value_parser = rotated_role)]
     role: String,
@@ -225,7 +225,7 @@ pub(super) fn generate_key(app: &mut CliInvocation<'_>) -> Result<(), CliError> 
     app.print(&json_line(&json!(public)))
 }
 
-pub(super) async fn rotate(app: &mut CliInvocation<'_>, args: RotateArgs) -> Result<(), CliError> {
+pub(super) async fn rotate(app: &mut CliInvocation<'_>, args: TrustRotateArgs) -> Result<(), CliError> {
     let mut session = SigningSession::open(app).await?;
     session.require_key_holders()?;
     if args.role == MANAGERS {

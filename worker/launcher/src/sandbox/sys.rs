@@ -203,7 +203,7 @@ pub(crate) fn find_free_loop_device(control: BorrowedFd<'_>) -> io::Result<u32> 
 
 /// `struct loop_config` of the kernel's `linux/loop.h`, with `struct loop_info64` in it.
 #[repr(C)]
-struct LoopConfig {
+struct LoopDeviceConfig {
     file: u32,
     block_size: u32,
     offsets: [u64; 5],
@@ -218,7 +218,7 @@ struct LoopConfig {
 pub(crate) fn attach_loop_device(disk: BorrowedFd<'_>, file: BorrowedFd<'_>) -> io::Result<()> {
     const LOOP_CONFIGURE: libc::Ioctl = 0x4C0A;
     const LO_FLAGS_AUTOCLEAR: u32 = 4;
-    let config = LoopConfig {
+    let config = LoopDeviceConfig {
         file: file.as_raw_fd().cast_unsigned(),
         block_size: 0,
         offsets: [0; 5],
@@ -232,7 +232,7 @@ pub(crate) fn attach_loop_device(disk: BorrowedFd<'_>, file: BorrowedFd<'_>) -> 
     Ok(Errno::result(result).map(drop)?)
 }
 
-const _: () = assert!(size_of::<LoopConfig>() == 304);
+const _: () = assert!(size_of::<LoopDeviceConfig>() == 304);
 
 /// `struct fscrypt_add_key_arg` of the kernel's `linux/fscrypt.h`, with a key after it.
 #[repr(C)]

@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxy_wakes_at_its_earliest_deadline_without_busy_looping() {
+    fn proxy_timer_fires_at_the_earliest_deadline_without_busy_looping() {
         let now = Instant::now();
         let in_time = |time| Some(now + time);
         assert_eq!(

@@ -27,7 +27,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use meter::{ConnectionMemoryMeter, MeteredBody, MeteredStream, ProxySide, StreamDeadlines};
+use meter::{ConnectionMemoryMeter, MeteredBody, MeteredStream, ProxiedDataSource, StreamDeadlines};
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -158,10 +158,10 @@ async fn serve(
     };
     permit.change_cost(|cost| cost.bytes += bytes);
     let meter = ConnectionMemoryMeter::new(permit);
-    let client = MeteredStream::new(client, ProxySide::Client, meter.clone(), deadlines);
+    let client = MeteredStream::new(client, ProxiedDataSource::Client, meter.clone(), deadlines);
     let server = MeteredStream::new(
         server,
-        ProxySide::Application,
+        ProxiedDataSource::Application,
         meter.clone(),
         StreamDeadlines::None,
     );
@@ -178,14 +178,14 @@ async fn serve(
     let service = service_fn(move |request: Request<Incoming>| {
         let (proxy, meter) = (serving.clone(), meter.clone());
         let open = meter.begin_request(&request);
-        let request = request.map(|body| MeteredBody::new(body, ProxySide::Client, open.clone()));
+        let request = request.map(|body| MeteredBody::new(body, ProxiedDataSource::Client, open.clone()));
         async move {
             let response = proxy.forward(request).await?;
             meter.permit.establish();
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 meter.record_upgrade();
             }
-            Ok::<_, ForwardError>(response.map(|body| MeteredBody::new(body, ProxySide::Application, open)))
+            Ok::<_, ForwardError>(response.map(|body| MeteredBody::new(body, ProxiedDataSource::Application, open)))
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -245,8 +245,8 @@ pub(crate) async fn proxy_audited(
     };
     permit.establish();
     let meter = ConnectionMemoryMeter::new(permit);
-    let mut client = MeteredStream::new(client, ProxySide::Client, meter.clone(), StreamDeadlines::None);
-    let mut server = MeteredStream::new(server, ProxySide::Application, meter, StreamDeadlines::None);
+    let mut client = MeteredStream::new(client, ProxiedDataSource::Client, meter.clone(), StreamDeadlines::None);
+    let mut server = MeteredStream::new(server, ProxiedDataSource::Application, meter, StreamDeadlines::None);
     tokio::select! {
         biased;
         () = authorizer.connection_revoked() => {} // the policy is now enforced, and this connection was not inspected

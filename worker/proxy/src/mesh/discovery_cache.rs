@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn cached_list_is_served_only_to_tasks_of_the_service_that_requested_it() {
+    async fn cached_discovery_response_is_served_only_to_tasks_of_the_service_that_requested_it() {
         let (worker, mut requests) = WorkerClient::new();
         // The worker numbers its responses.
         let responder = tokio::spawn(async move {

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn connecting_to_a_port_on_a_cluster_node_requires_a_matching_grant() {
+    fn task_needs_an_admins_permission_to_connect_to_a_port_on_a_cluster_host() {
         for (address, port, expected) in [
             ("198.51.100.7", 22, "external"),
             (OWN_NODE, 5432, "granted"),
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn task_may_connect_to_a_cluster_wide_published_port_without_a_grant() {
+    fn task_may_connect_to_a_cluster_wide_published_port_without_an_admins_permission() {
         for (address, port, expected) in [
             (OWN_NODE, 80, "published"),
             (OTHER_NODE, 80, "published"),

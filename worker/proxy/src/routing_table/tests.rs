@@ -225,7 +225,7 @@ fn task_accepts_connections_only_from_the_services_and_external_clients_that_it_
 }
 
 #[test]
-fn destination_denies_a_port_that_its_allowed_client_has_not_declared() {
+fn allowed_client_is_denied_on_a_port_that_it_did_not_declare_as_an_upstream() {
     let mut table = table();
     let api = table.services.get_mut("api").expect("a service");
     api.declared_ports.insert("web".into(), vec![8_080]);

@@ -69,7 +69,7 @@ fn exited() -> TaskState {
 }
 
 #[test]
-fn task_that_may_not_start_yet_is_reported_as_ready_once_its_image_is_unpacked() {
+fn task_that_is_waiting_to_start_is_reported_as_ready_once_its_image_is_unpacked() {
     let without_image = AgentState::with(&[(1, Wanted::Ready)]).plan();
     assert_eq!(without_image.events, [(id(1), TaskLifecycleEvent::Preparing)]);
     let unpacked = AgentState::with(&[(1, Wanted::Ready)]).ready().plan();

@@ -17,14 +17,14 @@ const VOLUMES_DIRECTORY: &str = "trust-volumes";
 
 /// The fingerprint with which each task has started, and the name under which each volume was used.
 #[derive(Debug)]
-pub(super) struct IdBindings {
+pub(super) struct TaskAndVolumeIdBindings {
     directory: PathBuf,
     tasks: BTreeMap<TaskId, Vec<u8>>,
     /// An entry outlives its volume. Otherwise a manager could fill the volume again while it is being removed.
     volumes: BTreeMap<VolumeId, Vec<u8>>,
 }
 
-impl IdBindings {
+impl TaskAndVolumeIdBindings {
     pub(super) fn open(directory: &Path) -> Result<Self, String> {
         let unreadable = |error| format!("its record of tasks and volumes is unreadable: {error}");
         Ok(Self {

@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod tests;
 
-use super::bindings::IdBindings;
+use super::bindings::TaskAndVolumeIdBindings;
 use super::{TrustDenial, WorkerTrustStore};
 use crate::agent::{NodeAssignments, TaskAssignment};
 use bulkhead_platform::sync::lock;
@@ -137,7 +137,7 @@ impl WorkerTrustStore {
         self.level() == Some(TrustLevel::Services)
     }
 
-    fn with_bindings<T>(&self, action: impl FnOnce(&mut IdBindings) -> T) -> Result<T, TrustDenial> {
+    fn with_bindings<T>(&self, action: impl FnOnce(&mut TaskAndVolumeIdBindings) -> T) -> Result<T, TrustDenial> {
         match &mut *lock(&self.0) {
             Ok(state) => Ok(action(&mut state.bindings)),
             Err(reason) => Err(TrustDenial::Unusable(reason.clone())),

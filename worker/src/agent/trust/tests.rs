@@ -116,7 +116,7 @@ fn worker_pins_the_first_tuf_root_and_rejects_a_different_one_after_a_restart() 
 }
 
 #[test]
-fn revocation_cannot_be_rolled_back_by_a_restart_or_a_claimed_restore() {
+fn revoked_image_stays_denied_after_a_worker_restart_or_a_faked_cluster_restore() {
     let directory = tempdir().expect("a directory");
     let mut repository = signed(0, b"web");
     repository.set_policy(TrustLevel::Images, &[]);
@@ -152,7 +152,7 @@ fn worker_accepts_a_new_tuf_root_after_a_restore_only_at_the_default_trust_level
 }
 
 #[test]
-fn worker_accepts_an_older_snapshot_after_a_restore() {
+fn worker_accepts_older_tuf_snapshot_metadata_after_the_cluster_is_restored() {
     let directory = tempdir().expect("a directory");
     let trust = WorkerTrustStore::open(directory.path(), None);
     let mut backup = signed(0, b"web");

@@ -53,7 +53,7 @@ pub(super) struct ConnectionMemoryMeter {
 
 /// The side of the proxy that data comes from.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum ProxySide {
+pub(super) enum ProxiedDataSource {
     Client,
     Application,
 }
@@ -93,7 +93,7 @@ impl ConnectionMemoryMeter {
     }
 
     /// Counts a request as open until the returned value and the request's metered bodies are dropped.
-    pub(super) fn begin_request<B>(self: &Arc<Self>, request: &Request<B>) -> Arc<OpenRequest> {
+    pub(super) fn begin_request<B>(self: &Arc<Self>, request: &Request<B>) -> Arc<InFlightHttpRequest> {
         self.begun_requests.fetch_add(1, Ordering::Relaxed);
         if self.open_requests.fetch_add(1, Ordering::Relaxed) >= MAX_OPEN_REQUESTS {
             tracing::warn!("closed an HTTP/2 connection whose client resets too many requests");
@@ -106,7 +106,7 @@ impl ConnectionMemoryMeter {
             .path_and_query()
             .map_or(0, |target| target.as_str().len());
         let bytes = REQUEST_BYTES + target + headers.sum::<usize>();
-        Arc::new(OpenRequest {
+        Arc::new(InFlightHttpRequest {
             meter: self.clone(),
             _state: self.permit.reserve_state(bytes),
         })
@@ -117,7 +117,7 @@ impl ConnectionMemoryMeter {
         self.open_requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn update_unread(&self, side: ProxySide, update: impl FnOnce(&mut UnreadByteCount)) {
+    fn update_unread(&self, side: ProxiedDataSource, update: impl FnOnce(&mut UnreadByteCount)) {
         let mut unread = lock(&self.directions[side as usize].unread);
         update(&mut unread);
         unread.bytes = unread.bytes.min(CONNECTION_WINDOW as usize);
@@ -130,12 +130,12 @@ impl ConnectionMemoryMeter {
 
 /// A request whose bodies are not complete yet.
 #[derive(Debug)]
-pub(super) struct OpenRequest {
+pub(super) struct InFlightHttpRequest {
     meter: Arc<ConnectionMemoryMeter>,
     _state: MemoryReservation,
 }
 
-impl Drop for OpenRequest {
+impl Drop for InFlightHttpRequest {
     fn drop(&mut self) {
         self.meter.open_requests.fetch_sub(1, Ordering::Relaxed);
     }
@@ -145,8 +145,8 @@ impl Drop for OpenRequest {
 #[derive(Debug)]
 pub(super) struct MeteredBody<B> {
     body: B,
-    side: ProxySide,
-    request: Arc<OpenRequest>,
+    side: ProxiedDataSource,
+    request: Arc<InFlightHttpRequest>,
     queue: PollSemaphore,
     /// Whether the body may have data to return.
     is_unread: bool,
@@ -154,7 +154,7 @@ pub(super) struct MeteredBody<B> {
 
 impl<B> MeteredBody<B> {
     /// Meters a body that comes from `side`.
-    pub(super) fn new(body: B, side: ProxySide, request: Arc<OpenRequest>) -> Self {
+    pub(super) fn new(body: B, side: ProxiedDataSource, request: Arc<InFlightHttpRequest>) -> Self {
         let mut metered = Self {
             body,
             side,
@@ -245,7 +245,7 @@ impl LazyTimer {
 #[derive(Debug)]
 pub(super) struct MeteredStream<S> {
     stream: S,
-    side: ProxySide,
+    side: ProxiedDataSource,
     meter: Arc<ConnectionMemoryMeter>,
     deadlines: StreamDeadlines,
     /// The request head that the client sent last, identified by the number of requests before it.
@@ -257,7 +257,7 @@ impl<S> MeteredStream<S> {
     /// Meters the connection to `side`.
     pub(super) fn new(
         stream: S,
-        side: ProxySide,
+        side: ProxiedDataSource,
         meter: Arc<ConnectionMemoryMeter>,
         deadlines: StreamDeadlines,
     ) -> Self {

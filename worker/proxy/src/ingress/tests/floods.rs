@@ -38,7 +38,7 @@ async fn idle_connection_flood_does_not_evict_other_clients() {
 }
 
 #[tokio::test]
-async fn flood_of_udp_flows_stays_within_the_budget_and_keeps_the_flow_of_another_address() {
+async fn udp_flood_stays_within_the_proxy_limits_and_does_not_evict_another_client() {
     let replica = UdpSocket::bind((ANY, 0)).await.expect("a port");
     let replica_port = replica.local_addr().expect("an address").port();
     let (mut proxy, port) = (

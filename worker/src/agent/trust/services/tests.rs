@@ -118,7 +118,7 @@ fn import(volume: u8, name: &str, service: wire::AssignedTask) -> wire::ExecRequ
 }
 
 #[test]
-fn task_is_denied_if_its_spec_or_config_differs_from_a_signed_definition() {
+fn task_is_denied_if_its_spec_or_config_differs_from_what_was_signed() {
     let (_directory, trust) = node(TrustLevel::Services);
     let differs = |field| Err(DefinitionError::Differs { field }.into());
     assert_eq!(
@@ -143,7 +143,7 @@ fn task_is_denied_if_its_spec_or_config_differs_from_a_signed_definition() {
 }
 
 #[test]
-fn lower_level_requires_no_definition_and_allows_exec() {
+fn trust_level_below_services_allows_unsigned_specs_and_exec() {
     let (_directory, trust) = node(TrustLevel::Images);
     let other = edited(database(), |spec| spec.definition.clear());
     assert_eq!(admit(&trust, other.clone(), b""), Ok(()));
@@ -151,7 +151,7 @@ fn lower_level_requires_no_definition_and_allows_exec() {
 }
 
 #[test]
-fn exec_and_copy_into_a_task_require_a_definition_that_allows_them() {
+fn exec_and_copy_into_a_task_require_a_signed_spec_that_allows_exec() {
     let (_directory, trust) = node(TrustLevel::Services);
     for way in [None, Some(Way::In("/".into()))] {
         assert_eq!(trust.check_exec(&exec(shell(), way.clone()), NOW), Ok(()));
@@ -163,7 +163,7 @@ fn exec_and_copy_into_a_task_require_a_definition_that_allows_them() {
 }
 
 #[test]
-fn running_task_cannot_be_presented_with_another_signed_spec_even_after_a_restart() {
+fn manager_cannot_swap_the_signed_spec_of_a_running_task_even_after_a_worker_restart() {
     let (directory, _) = node(TrustLevel::Services);
     let trust = WorkerTrustStore::open(directory.path(), None);
     let disguised = task(1, "shell", true);
@@ -179,7 +179,7 @@ fn running_task_cannot_be_presented_with_another_signed_spec_even_after_a_restar
 }
 
 #[test]
-fn volume_is_written_only_under_its_own_name_with_a_definition_that_allows_exec() {
+fn volume_import_requires_a_signed_service_that_mounts_the_volume_and_allows_exec() {
     let (_directory, trust) = node(TrustLevel::Services);
     let check = |request| trust.check_exec(&request, NOW);
     assert_eq!(check(import(2, "shell-data", shell())), Ok(()));
