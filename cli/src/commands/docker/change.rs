@@ -15,7 +15,7 @@ use bulkhead_docker_api::{
 };
 use bulkhead_proto::limits;
 use bulkhead_proto::object::{StateObject as _, rollback_target, with_task_template};
-use bulkhead_proto::wire::{
+use bulkhead_proto::wire::{ServiceSpec, 
     Config, CreateConfigRequest, CreateVolumeRequest, DeployStackRequest, Kind, Network, Node, RemoveRequest,
     Secret, Service, UpdateNodeRequest, UpdateServiceRequest, Volume,
 };
@@ -95,17 +95,16 @@ pub(super) async fn handle_change(
     }
 }
 
+/// Pulls a service's image, unless the cluster already has it.
+async fn pull_if_missing(connection: &mut ApiConnection, spec: &ServiceSpec) -> Result<(), CliError> {
+    image::resolve_quietly(connection, &spec.stack, &spec.image_name, Some(PullPolicy::Missing)).await
+}
+
 async fn create_service(session: &DockerClientSession, body: &Value) -> HandlerResult {
     let networks = session.list(Kind::Network).await?;
     let TranslatedServiceSpec { spec, warnings } = translator(&networks).translate(body)?;
     let mut connection = session.connection.lock().await;
-    image::resolve_quietly(
-        &mut connection,
-        &spec.stack,
-        &spec.image_name,
-        Some(PullPolicy::Missing),
-    )
-    .await?;
+    pull_if_missing(&mut connection, &spec).await?;
     let id = match spec.stack.is_empty() {
         true => service::send_create(&mut connection, &spec).await?.id,
         // Create a stack's service the way 'bulkhead stack deploy' does, so that all clients see it as part
@@ -155,13 +154,7 @@ async fn update_service(
         translator(&networks).translate_update(&current, &reported.spec, body)?
     };
     if spec.image_name != current.image_name {
-        image::resolve_quietly(
-            &mut connection,
-            &spec.stack,
-            &spec.image_name,
-            Some(PullPolicy::Missing),
-        )
-        .await?;
+        pull_if_missing(&mut connection, &spec).await?;
     }
     let version = query.option("version").parse();
     let request = UpdateServiceRequest {

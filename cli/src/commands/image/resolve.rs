@@ -90,8 +90,7 @@ pub(crate) async fn resolve(
     name: &str,
     policy: Option<PullPolicy>,
 ) -> Result<(), CliError> {
-    let status = apply_policy(&mut app.progress(), connection, pull_request(stack, name), policy).await?;
-    report(app, name, &status);
+    pull_and_report(app, connection, pull_request(stack, name), policy).await?;
     Ok(())
 }
 
@@ -107,8 +106,7 @@ pub(crate) async fn stage(
         stage: true,
         ..pull_request(stack, name)
     };
-    let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
-    report(app, name, &status);
+    let status = pull_and_report(app, connection, request, policy).await?;
     Ok(match status {
         ImageTagPullStatus::Pulled { image, .. } => Some(image.id),
         ImageTagPullStatus::Current | ImageTagPullStatus::Unchecked(_) => None,
@@ -127,8 +125,7 @@ pub(crate) async fn preview(
         dry_run: true,
         ..pull_request(stack, name)
     };
-    let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
-    report(app, name, &status);
+    let status = pull_and_report(app, connection, request, policy).await?;
     Ok(match status {
         ImageTagPullStatus::Pulled { image, moved } => moved.map(|_| image.digest),
         ImageTagPullStatus::Current | ImageTagPullStatus::Unchecked(_) => None,
@@ -170,9 +167,17 @@ fn pull_request(stack: &str, name: &str) -> PullImageRequest {
     }
 }
 
-/// Tells the user if an image tag has moved or could not be checked.
-fn report(app: &mut CliInvocation<'_>, name: &str, status: &ImageTagPullStatus) {
-    match status {
+/// Pulls an image if the pull policy requires it. Prints a message if the image's tag has moved or could not
+/// be checked.
+async fn pull_and_report(
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    request: PullImageRequest,
+    policy: Option<PullPolicy>,
+) -> Result<ImageTagPullStatus, CliError> {
+    let name = request.reference.clone();
+    let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
+    match &status {
         ImageTagPullStatus::Current | ImageTagPullStatus::Pulled { moved: None, .. } => {}
         ImageTagPullStatus::Pulled {
             moved: Some(message), ..
@@ -183,6 +188,7 @@ fn report(app: &mut CliInvocation<'_>, name: &str, status: &ImageTagPullStatus) 
             error.help()
         )),
     }
+    Ok(status)
 }
 
 async fn apply_policy(
