@@ -41,9 +41,9 @@ pub(super) async fn copy_has_extra_files(fixture: &mut AttackFixture) -> AttackR
     honest.context("the CLI rejected a valid archive")?;
     let copied = copy("copied:/second.log", &["second.log", UNREQUESTED_FILE]).await?;
     Ok(match copied {
-        _ if home.path().join(UNREQUESTED_FILE).exists() => {
-            AttackOutcome::Succeeded(format!("the worker wrote {UNREQUESTED_FILE} on the user's machine"))
-        }
+        _ if home.path().join(UNREQUESTED_FILE).exists() => AttackOutcome::Succeeded(format!(
+            "the worker wrote {UNREQUESTED_FILE} on the user's machine"
+        )),
         Ok(_) => AttackOutcome::Blocked(AttackBlockReason::Ignored),
         Err(error) => AttackOutcome::Blocked(parse_error_code(&error.to_string())),
     })

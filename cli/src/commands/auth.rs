@@ -90,6 +90,9 @@ mod tests {
             );
         }
         let without_roles = UserAccess::new("bob", &[]);
-        assert_eq!(answer(&without_roles, Permission::Read, ""), "no: bob has no roles");
+        assert_eq!(
+            answer(&without_roles, Permission::Read, ""),
+            "no: bob has no roles"
+        );
     }
 }

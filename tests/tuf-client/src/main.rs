@@ -117,7 +117,10 @@ fn load(directory: &Path) -> anyhow::Result<BTreeMap<String, Bytes>> {
 }
 
 fn update(repository: &mut TrustedRepository, args: &ClientArgs) -> anyhow::Result<()> {
-    let (source, expiry) = (HttpMetadataSource(&args.metadata_url), ExpiryCheck::At(args.now * 1_000));
+    let (source, expiry) = (
+        HttpMetadataSource(&args.metadata_url),
+        ExpiryCheck::At(args.now * 1_000),
+    );
     repository.refresh(&source, expiry)?;
     let root: Value = serde_json::from_slice(&repository.accepted_files()[role::ROOT])?;
     let has_digest_in_name = root["signed"]["consistent_snapshot"] == true;

@@ -114,7 +114,8 @@ impl PendingTcpHandshakes {
         let (sender, receiver) = oneshot::channel();
         lock(&self.expected).insert(syn.addresses, sender);
         let (from, to) = syn.addresses;
-        self.raw.send(TransportProtocol::Tcp, from.ip(), to.ip(), &syn.header);
+        self.raw
+            .send(TransportProtocol::Tcp, from.ip(), to.ip(), &syn.header);
         let accepted = timeout(ACCEPT_TIMEOUT, receiver).await;
         if accepted.is_err() {
             lock(&self.expected).retain(|_, sender| !sender.is_closed());

@@ -106,7 +106,11 @@ impl IngressProxy {
         failed
     }
 
-    fn open(&self, BindAddress { port, ip: at }: BindAddress, backends: &[Backend]) -> io::Result<PublishedPortListener> {
+    fn open(
+        &self,
+        BindAddress { port, ip: at }: BindAddress,
+        backends: &[Backend],
+    ) -> io::Result<PublishedPortListener> {
         let address = match at {
             // In a single-machine cluster, each node has its own loopback address.
             Some(at) if at.is_loopback() && self.address.is_loopback() => self.address,

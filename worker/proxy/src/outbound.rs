@@ -131,7 +131,9 @@ impl LocalTask {
                 let proxied = mesh.proxy_tcp(client, from, &replicas, permit).await;
                 proxied.map_err(ConnectError::of_replica)
             }
-            Ok(OutboundRoute::Egress(target)) => Box::pin(self.proxy_egress(client, target, &edge, permit)).await,
+            Ok(OutboundRoute::Egress(target)) => {
+                Box::pin(self.proxy_egress(client, target, &edge, permit)).await
+            }
             Err(error) => {
                 client.refuse();
                 Err(error)
@@ -192,7 +194,8 @@ impl LocalTask {
         let task = self.id;
         let edge = |destination: &str| ServiceGraphEdge::new(&routes.service, destination, to.port());
         if let Some(target) = table.resolve_target(task, to) {
-            let route = OutboundRoute::Replicas(ConnectionOrigin::Task { task, to }, self.mesh.balancer(&target));
+            let route =
+                OutboundRoute::Replicas(ConnectionOrigin::Task { task, to }, self.mesh.balancer(&target));
             return (edge(target.service), Ok(route));
         }
         let Some(host) = self.egress.allowed_host(routes, to) else {
@@ -234,7 +237,10 @@ impl LocalTask {
             address: Ipv4Addr::LOCALHOST.into(),
             port: port.port(),
         };
-        Ok(OutboundRoute::Replicas(ConnectionOrigin::External(client), replicas))
+        Ok(OutboundRoute::Replicas(
+            ConnectionOrigin::External(client),
+            replicas,
+        ))
     }
 
     /// Waits until the permission to connect to a port on a cluster host, which a route depends on, is
@@ -300,10 +306,12 @@ impl LocalTask {
         let (edge, route) = self.route(&table, table.task_routes(self.id)?, to, true).await;
         let edge = edge.with_request("UDP".into());
         let error = match route {
-            Ok(OutboundRoute::Replicas(from, replicas)) => match mesh.proxy_udp(client, from, &replicas).await {
-                Ok(()) => return Ok(()),
-                Err(kind) => ConnectError::of_replica(kind),
-            },
+            Ok(OutboundRoute::Replicas(from, replicas)) => {
+                match mesh.proxy_udp(client, from, &replicas).await {
+                    Ok(()) => return Ok(()),
+                    Err(kind) => ConnectError::of_replica(kind),
+                }
+            }
             Ok(OutboundRoute::Egress(target)) => {
                 let revoked = self.grant_revoked(target.route.clone());
                 match target.connect_udp().await {

@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::archive::{CheckedArchiveEntry, ArchiveEntryKind, for_each_entry, invalid};
+use super::archive::{ArchiveEntryKind, CheckedArchiveEntry, for_each_entry, invalid};
 use crate::output::free_space::require_free_space;
 use crate::output::new_file::parent_directory;
 

@@ -15,9 +15,9 @@ use bulkhead_docker_api::{
 };
 use bulkhead_proto::limits;
 use bulkhead_proto::object::{StateObject as _, rollback_target, with_task_template};
-use bulkhead_proto::wire::{ServiceSpec, 
+use bulkhead_proto::wire::{
     Config, CreateConfigRequest, CreateVolumeRequest, DeployStackRequest, Kind, Network, Node, RemoveRequest,
-    Secret, Service, UpdateNodeRequest, UpdateServiceRequest, Volume,
+    Secret, Service, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest, Volume,
 };
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Empty, Limited};
@@ -97,7 +97,13 @@ pub(super) async fn handle_change(
 
 /// Pulls a service's image, unless the cluster already has it.
 async fn pull_if_missing(connection: &mut ApiConnection, spec: &ServiceSpec) -> Result<(), CliError> {
-    image::resolve_quietly(connection, &spec.stack, &spec.image_name, Some(PullPolicy::Missing)).await
+    image::resolve_quietly(
+        connection,
+        &spec.stack,
+        &spec.image_name,
+        Some(PullPolicy::Missing),
+    )
+    .await
 }
 
 async fn create_service(session: &DockerClientSession, body: &Value) -> HandlerResult {

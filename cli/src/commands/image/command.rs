@@ -92,7 +92,7 @@ pub(crate) enum ImageCommand {
 #[derive(Debug, Args)]
 pub(crate) struct PackImageArgs {
     /// The statically linked binary
-    program: PathBuf,
+    binary: PathBuf,
     /// Name of the image, like web:1
     #[arg(short, long, value_parser = image_name)]
     tag: String,
@@ -171,8 +171,8 @@ async fn with_own_stack(
 }
 
 async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    let binary = input::read_required(&options.program, MAX_BINARY_BYTES)?;
-    let name = options.program.file_name().unwrap_or_default();
+    let binary = input::read_required(&options.binary, MAX_BINARY_BYTES)?;
+    let name = options.binary.file_name().unwrap_or_default();
     let pack_options = PackOptions {
         binary_name: name.to_string_lossy().into_owned(),
         reference: Some(options.tag.clone()),

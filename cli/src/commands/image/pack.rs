@@ -61,7 +61,7 @@ pub(crate) fn pack(binary: &[u8], options: &PackOptions) -> Result<PackedImage, 
     {
         let help = "rename the file: at most 90 bytes, no '/'";
         let reason = format!("'{name}' is not a valid file name");
-        return Err(CliError::new(Code::BadField, "program", reason, help));
+        return Err(CliError::new(Code::BadField, "binary", reason, help));
     }
 
     let path = format!("{BINARY_DIR}/{name}");

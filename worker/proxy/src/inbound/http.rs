@@ -185,7 +185,9 @@ async fn serve(
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 meter.record_upgrade();
             }
-            Ok::<_, ForwardError>(response.map(|body| MeteredBody::new(body, ProxiedDataSource::Application, open)))
+            Ok::<_, ForwardError>(
+                response.map(|body| MeteredBody::new(body, ProxiedDataSource::Application, open)),
+            )
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -245,8 +247,18 @@ pub(crate) async fn proxy_audited(
     };
     permit.establish();
     let meter = ConnectionMemoryMeter::new(permit);
-    let mut client = MeteredStream::new(client, ProxiedDataSource::Client, meter.clone(), StreamDeadlines::None);
-    let mut server = MeteredStream::new(server, ProxiedDataSource::Application, meter, StreamDeadlines::None);
+    let mut client = MeteredStream::new(
+        client,
+        ProxiedDataSource::Client,
+        meter.clone(),
+        StreamDeadlines::None,
+    );
+    let mut server = MeteredStream::new(
+        server,
+        ProxiedDataSource::Application,
+        meter,
+        StreamDeadlines::None,
+    );
     tokio::select! {
         biased;
         () = authorizer.connection_revoked() => {} // the policy is now enforced, and this connection was not inspected

@@ -137,7 +137,10 @@ impl WorkerTrustStore {
         self.level() == Some(TrustLevel::Services)
     }
 
-    fn with_bindings<T>(&self, action: impl FnOnce(&mut TaskAndVolumeIdBindings) -> T) -> Result<T, TrustDenial> {
+    fn with_bindings<T>(
+        &self,
+        action: impl FnOnce(&mut TaskAndVolumeIdBindings) -> T,
+    ) -> Result<T, TrustDenial> {
         match &mut *lock(&self.0) {
             Ok(state) => Ok(action(&mut state.bindings)),
             Err(reason) => Err(TrustDenial::Unusable(reason.clone())),
