@@ -11,8 +11,9 @@ use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{
-    AssignedTask, BlobChunk, EndOfInput, ExecEnd, ExecInput, ExecOutput, FetchBlobRequest, ManagerHeartbeat,
-    SessionDown, SessionUp, StatusAck, TaskState, TaskStatus, exec_input, exec_output,
+    AssignedTask, BlobChunk, EndOfInput, ExecEnd, ExecInput, ExecOutput, FetchBlobRequest,
+    GetManagersResponse, GetRootResponse, ManagerHeartbeat, SessionDown, SessionUp, StatusAck, TaskState,
+    TaskStatus, exec_input, exec_output,
 };
 use bulkhead_proto::{Method, limits};
 use bytes::Bytes;
@@ -166,6 +167,10 @@ impl LyingManager {
                     .server_streaming(service, request)
                     .await
             }
+            // A worker that has restarted opens no session until its known managers respond to these two requests. An
+            // empty list does not make it distrust the only manager.
+            Some(Method::EnrollmentGetRoot) => empty_response::<GetRootResponse>(request).await,
+            Some(Method::EnrollmentGetManagers) => empty_response::<GetManagersResponse>(request).await,
             _ => Status::unimplemented("not a real manager").into_http(),
         })
     }
@@ -239,4 +244,14 @@ impl LyingManager {
             .collect();
         Ok(Response::new(stream::iter(chunks).map(Ok).boxed()))
     }
+}
+
+/// Responds to a unary request with a message in which no field is set.
+async fn empty_response<T: prost::Message + Default + 'static>(
+    request: http::Request<Body>,
+) -> http::Response<Body> {
+    let service = service_fn(|_: Request<()>| ready(Ok::<_, Status>(Response::new(T::default()))));
+    Grpc::new(ProstCodec::<T, ()>::default())
+        .unary(service, request)
+        .await
 }
