@@ -2,7 +2,7 @@
 //!
 //! A definition has every field of a service's spec, unless the field is listed as free. It refers to the image, the
 //! uploaded files and the configs by their digests. It has the file names of secrets and the names of volumes, but not
-//! their contents. A task starts only if its spec equals the definition in every field that is not free.
+//! their contents. A worker builds a task from the definition, and takes only the free fields from the manager's spec.
 
 #[cfg(test)]
 mod tests;
@@ -123,11 +123,34 @@ impl ServiceDefinition {
             return Err(DefinitionError::Differs { field: "files_id" });
         }
         let mut actual = signed_fields(spec);
-        // The limits of a stack may select the stricter sandbox for a service that names none.
-        if self.spec.sandbox() == Sandbox::Unspecified && actual.sandbox() == Sandbox::Restricted {
+        if self.is_tightened_by(spec) {
             actual.sandbox = self.spec.sandbox;
         }
         first_difference(&self.spec, &actual).map_or(Ok(()), |field| Err(DefinitionError::Differs { field }))
+    }
+
+    /// Returns the spec that has the signed fields of this definition, and only the free fields of `unsigned`.
+    pub fn build_spec(&self, unsigned: &ServiceSpec) -> ServiceSpec {
+        let mut spec = with_free_fields(&self.spec, unsigned);
+        for (secret, unsigned) in spec.secrets.iter_mut().zip(&unsigned.secrets) {
+            secret.secret_id.clone_from(&unsigned.secret_id);
+            secret.source.clone_from(&unsigned.source);
+        }
+        for (config, unsigned) in spec.configs.iter_mut().zip(&unsigned.configs) {
+            config.config_id.clone_from(&unsigned.config_id);
+        }
+        if self.content.files.is_none() {
+            spec.files_id.clear();
+        }
+        if self.is_tightened_by(unsigned) {
+            spec.set_sandbox(Sandbox::Restricted);
+        }
+        spec
+    }
+
+    /// Returns whether `spec` has the stricter sandbox, and the definition names none. The limits of a stack cause that.
+    fn is_tightened_by(&self, spec: &ServiceSpec) -> bool {
+        self.spec.sandbox() == Sandbox::Unspecified && spec.sandbox() == Sandbox::Restricted
     }
 
     /// Checks that the files and configs of a service have the digests that the definition lists.
@@ -173,9 +196,10 @@ impl ServiceDefinition {
 /// Divides the fields of `ServiceSpec`. The pattern names every field, so a new one does not compile until it is listed.
 macro_rules! fields {
     (signed: [$($signed:ident),* $(,)?], free: [$($free:ident),* $(,)?] $(,)?) => {
-        fn without_free_fields(spec: &ServiceSpec) -> ServiceSpec {
-            let ServiceSpec { $($signed,)* $($free: _,)* } = spec.clone();
-            ServiceSpec { $($signed,)* $($free: Default::default(),)* }
+        fn with_free_fields(signed: &ServiceSpec, free: &ServiceSpec) -> ServiceSpec {
+            let ServiceSpec { $($signed,)* $($free: _,)* } = signed.clone();
+            let ServiceSpec { $($free,)* .. } = free.clone();
+            ServiceSpec { $($signed,)* $($free,)* }
         }
 
         fn first_difference(left: &ServiceSpec, right: &ServiceSpec) -> Option<&'static str> {
@@ -206,7 +230,7 @@ fields! {
 
 /// Returns the part of `spec` that a definition contains.
 fn signed_fields(spec: &ServiceSpec) -> ServiceSpec {
-    let mut signed = without_free_fields(spec);
+    let mut signed = with_free_fields(spec, &ServiceSpec::default());
     if is_injected(Bug::SkipsSignedField) {
         signed.environment.clear();
     }

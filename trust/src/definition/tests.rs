@@ -34,9 +34,9 @@ fn check(edit: SpecEdit) -> Result<(), DefinitionError> {
     ServiceDefinition::of_spec(&spec).map(drop)
 }
 
-#[test]
-fn changing_a_signed_service_field_is_rejected_and_the_error_names_the_field() {
-    let edits: [(&str, SpecEdit); 13] = [
+/// Returns changes to signed fields, each with the name of its field.
+fn signed_field_edits() -> [(&'static str, SpecEdit); 13] {
+    [
         ("name", |spec| spec.name = "shop_db".into()),
         ("image_digest", |spec| spec.image_digest = vec![3; 32]),
         ("command", |spec| spec.command.push("sh".into())),
@@ -52,15 +52,36 @@ fn changing_a_signed_service_field_is_rejected_and_the_error_names_the_field() {
         ("bind_mounts", |spec| spec.bind_mounts.push(BindMount::default())),
         ("sandbox", |spec| spec.set_sandbox(Sandbox::Baseline)),
         ("allow_exec", |spec| spec.allow_exec = true),
-    ];
-    for (field, edit) in edits {
+    ]
+}
+
+#[test]
+fn changing_a_signed_service_field_is_rejected_and_the_error_names_the_field() {
+    for (field, edit) in signed_field_edits() {
         assert_eq!(check(edit), Err(DefinitionError::Differs { field }));
     }
 }
 
 #[test]
+fn spec_that_is_built_from_a_definition_ignores_changes_to_signed_fields() {
+    let definition = ServiceDefinition::of_spec(&signed_spec()).expect("a valid definition");
+    // The id of the files is free, so only their digest can show that they are missing.
+    for (field, edit) in signed_field_edits()
+        .into_iter()
+        .filter(|(field, _)| *field != "files_id")
+    {
+        let mut unsigned = signed_spec();
+        edit(&mut unsigned);
+        assert_eq!(definition.build_spec(&unsigned), signed_spec(), "{field}");
+    }
+    let without_files = ServiceDefinition::new(&signed_spec(), ContentDigests::default(), [7; 16]);
+    assert!(without_files.build_spec(&signed_spec()).files_id.is_empty());
+}
+
+#[test]
 fn service_signature_stays_valid_after_scaling_restarting_or_rotating_a_secret() {
-    let edits: [SpecEdit; 5] = [
+    let edits: [SpecEdit; 6] = [
+        |spec| spec.configs[0].config_id = vec![9; 16],
         |spec| spec.replicas = 9,
         |spec| spec.force_update += 1,
         |spec| spec.restart = Some(RestartPolicy::default()),
@@ -68,7 +89,10 @@ fn service_signature_stays_valid_after_scaling_restarting_or_rotating_a_secret()
         |spec| spec.set_sandbox(Sandbox::Restricted),
     ];
     for edit in edits {
-        assert_eq!(check(edit), Ok(()));
+        let mut spec = signed_spec();
+        edit(&mut spec);
+        let definition = ServiceDefinition::of_spec(&spec).expect("no signed field has changed");
+        assert_eq!(definition.build_spec(&spec), spec);
     }
 }
 

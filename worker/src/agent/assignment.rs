@@ -7,6 +7,7 @@ use bulkhead_launcher_protocol::message::{
 use bulkhead_proto::ids::ParseIdError;
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, ImageId, NodeId, SecretId, ServiceId, TaskId, VolumeId, limits, wire};
+use bulkhead_trust::ServiceDefinition;
 
 /// A task that is assigned to this node.
 #[derive(Debug, Clone, PartialEq)]
@@ -42,7 +43,8 @@ pub struct TaskAssignment {
     pub tls_secrets: Vec<(SecretId, u32)>,
     /// The volume for each named volume mount in the service spec, in the same order.
     pub volumes: Vec<AssignedTaskVolume>,
-    /// The rest of the user's spec, which is read once to build the launcher's task spec.
+    /// The rest of the user's spec, which is read once to build the launcher's task spec. If it matches the definition
+    /// that it carries, its signed fields were decoded from that definition.
     pub spec: wire::ServiceSpec,
 }
 
@@ -309,6 +311,12 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
         } = assigned;
         let task = task.ok_or_else(|| malformed("no task"))?;
         let spec = spec.ok_or_else(|| malformed("no spec"))?;
+        // A spec that differs from its definition stays as it is, and is denied at the level `services`. One that passes
+        // the comparison is replaced, so that a bug in the comparison cannot let an unsigned value through.
+        let spec = match ServiceDefinition::of_spec(&spec) {
+            Ok(definition) => definition.build_spec(&spec),
+            Err(_) => spec,
+        };
         let lists = [
             spec.secrets.len(),
             spec.configs.len(),

@@ -84,10 +84,11 @@ impl WorkerTrustStore {
         let task = request.task.clone().and_then(|task| task.try_into().ok());
         let task: TaskAssignment = task.ok_or(TrustDenial::Altered)?;
         self.check_unaltered(&task)?;
-        if !task.spec.allow_exec {
+        let definition = definition_of(&task)?;
+        if !definition.spec().allow_exec {
             return Err(TrustDenial::ExecNotAllowed);
         }
-        self.check(&SignedContent::of_definition(&definition_of(&task)?), now_ms)
+        self.check(&SignedContent::of_definition(&definition), now_ms)
     }
 
     /// Allows a write to a volume only if a command in a task could make the same write.
@@ -148,7 +149,7 @@ impl WorkerTrustStore {
     }
 }
 
-/// Returns the definition that a task's spec carries and equals.
+/// Returns the definition from which a task's spec was built.
 fn definition_of(task: &TaskAssignment) -> Result<ServiceDefinition, DefinitionError> {
     let definition = ServiceDefinition::of_spec(&task.spec)?;
     // This name selects the task's identity in the mesh.
