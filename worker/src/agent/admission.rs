@@ -45,14 +45,11 @@ fn admit_task(
     now_ms: i64,
 ) -> Result<(), TrustDenial> {
     // The plan rejects a task whose image is missing.
-    let (Some(_), Some(image)) = (trust.level(), assignments.image(task.image)) else {
+    let Some(image) = assignments.image(task.image) else {
         return Ok(());
     };
     let content = SignedContent::of_image(&image.identity())?;
     if task.spec.image_digest != content.digest.as_bytes() {
-        return Err(TrustDenial::OtherImage);
-    }
-    if assignments.images_of(task).any(|image| image.digest.is_none()) {
         return Err(TrustDenial::OtherImage);
     }
     trust.check(&content, now_ms)?;
@@ -120,6 +117,22 @@ mod tests {
         assert!(denied_tasks(&world(b"web", b"web"), &trust).is_empty());
         assert_eq!(denied_tasks(&world(b"bad", b"bad"), &trust).len(), 1);
         assert_eq!(denied_tasks(&world(b"web", b"bad"), &trust).len(), 1);
+    }
+
+    #[test]
+    fn worker_that_has_received_no_trust_root_starts_no_task_and_no_command() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        let world = world(b"web", b"web");
+        let denials = Vec::from_iter(denied_tasks(&world, &trust).into_values());
+        assert_eq!(denials, [TrustDenial::NoMetadata]);
+        let exec = trust.check_exec(&wire::ExecRequest::default(), NOW);
+        assert_eq!(exec, Err(TrustDenial::NoMetadata));
+        let altered = trust.altered_tasks(&world.assignments, |_| true);
+        assert!(
+            altered.is_empty(),
+            "a task of an earlier release keeps its traffic"
+        );
     }
 
     #[test]

@@ -204,7 +204,7 @@ pub struct AssignedImage {
     /// The stack that owns the image, or an empty string.
     pub stack: String,
     /// The digest of the image's index, or of its manifest if it has no index. This is the digest that is signed.
-    pub digest: Option<Digest>,
+    pub digest: Digest,
     /// Whether the worker has derived the layers and the config from the documents that `digest` names.
     pub is_derived: bool,
     /// The layers, base first.
@@ -220,9 +220,7 @@ impl AssignedImage {
             id: self.id.to_wire(),
             name: self.name.clone(),
             stack: self.stack.clone(),
-            manifest_digest: self
-                .digest
-                .map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
+            manifest_digest: self.digest.as_bytes().to_vec(),
             ..Default::default()
         }
     }
@@ -422,7 +420,7 @@ impl TryFrom<wire::Image> for AssignedImage {
         }
         Ok(AssignedImage {
             id: id(&image.id)?,
-            digest: digest(&image.manifest_digest).ok(),
+            digest: digest(&image.manifest_digest)?,
             is_derived: false,
             name: image.name,
             stack: image.stack,

@@ -223,7 +223,7 @@ impl NodeAssignments {
     /// Replaces the managers' description of each image whose content has been derived.
     fn use_derived_content(&mut self) {
         for image in self.images.values_mut().filter(|image| !image.is_derived) {
-            let content = image.digest.and_then(|digest| self.derived.get(&digest));
+            let content = self.derived.get(&image.digest);
             // The parser of the documents applies the same limits, so the conversion does not fail.
             if let Some(Ok(derived)) = content.map(|content| image.with_content(content)) {
                 *image = derived;
@@ -246,7 +246,7 @@ impl NodeAssignments {
         let images: BTreeSet<_> = images.flatten().collect();
         self.images.retain(|id, _| images.contains(id));
         if self.derived.len() > MAX_DERIVED_IMAGES {
-            let used: BTreeSet<_> = self.images.values().filter_map(|image| image.digest).collect();
+            let used: BTreeSet<_> = self.images.values().map(|image| image.digest).collect();
             self.derived.retain(|digest, _| used.contains(digest));
         }
         let live = self
@@ -337,6 +337,7 @@ pub(crate) mod tests {
         wire::Image {
             id: vec![7; 16],
             name: "web:1".into(),
+            manifest_digest: Digest::of(b"web").as_bytes().to_vec(),
             layers: vec![wire::ImageLayer {
                 digest: vec![1; 32],
                 size: 10,
@@ -504,7 +505,8 @@ pub(crate) mod tests {
 
     #[test]
     fn malformed_assignment_update_is_rejected() {
-        let cases: [fn(&mut wire::Assignments); 5] = [
+        let cases: [fn(&mut wire::Assignments); 6] = [
+            |update| update.images[0].manifest_digest.clear(),
             |update| update.put[0].task.as_mut().expect("task").desired = 77,
             |update| update.put[0].task.as_mut().expect("task").id = vec![1; 15],
             |update| {

@@ -64,8 +64,6 @@ pub struct AgentState {
     pub host_shutting_down: bool,
     /// Whether the worker cannot reach any manager, and therefore restarts terminated tasks itself.
     pub managers_unreachable: bool,
-    /// Whether the worker enforces the cluster's trust metadata, so that every image needs a digest.
-    pub enforces_trust: bool,
     /// The tasks that the trust metadata does not allow to start. They wait until it does.
     pub denied: BTreeSet<TaskId>,
     /// Unix time in milliseconds.
@@ -296,8 +294,8 @@ fn derive_images(agent_state: &AgentState, assignment: &TaskAssignment, plan: &m
         .images_of(assignment)
         .filter(|image| !image.is_derived)
     {
-        plan.actions.extend(image.digest.map(AgentAction::Derive));
-        ready &= image.digest.is_none() && !agent_state.enforces_trust;
+        plan.actions.push(AgentAction::Derive(image.digest));
+        ready = false;
     }
     ready
 }

@@ -361,7 +361,6 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     /// Decides which tasks the trust metadata does not allow to start, and reports the reasons in their statuses.
     fn admit_tasks(&mut self) -> io::Result<()> {
         let denied = denied_tasks(&self.world, &self.trust);
-        self.world.enforces_trust = self.trust.level().is_some();
         self.world.denied = denied.keys().copied().collect();
         let may_lack_metadata = denied.values().any(|denial| denial.may_be_outdated());
         self.manager_switch.observe(may_lack_metadata, self.world.now_ms);
@@ -482,7 +481,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             AgentAction::Derive(digest) => {
                 let assignments = &self.world.assignments;
                 let images = assignments.tasks().flat_map(|task| assignments.images_of(task));
-                blobs.documents.prune(images.filter_map(|image| image.digest));
+                blobs.documents.prune(images.map(|image| image.digest));
                 derive_image(self.fetch.clone(), blobs.documents, digest).boxed()
             }
             AgentAction::Fetch(layer) => fetch_blob(blobs, self.fetch.clone(), layer).boxed(),
@@ -608,7 +607,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 .assignments
                 .images_of(assignment)
                 .any(|image| match action {
-                    AgentAction::Derive(digest) => image.digest == Some(*digest),
+                    AgentAction::Derive(digest) => image.digest == *digest,
                     AgentAction::Fetch(layer) | AgentAction::Unpack(layer) => image.layers.contains(layer),
                     _ => false,
                 })

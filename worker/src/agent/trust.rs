@@ -1,8 +1,9 @@
 //! The worker's copy of the cluster's TUF metadata, which decides what may start on this node.
 //!
-//! The worker pins the root in the host's trust file, or else the first root that a manager sends. From then on it
-//! follows only signed changes. It stores the metadata before it starts anything on its word, so that it also detects a
-//! rollback after a restart. Metadata that fails verification changes nothing, and never stops a running task.
+//! The worker pins the root in the host's trust file, or else the first root that a manager sends. Until then it starts
+//! nothing. From then on it follows only signed changes. It stores the metadata before it starts anything on its word, so
+//! that it also detects a rollback after a restart. Metadata that fails verification changes nothing, and never stops a
+//! running task.
 
 mod bindings;
 mod record;
@@ -43,7 +44,7 @@ pub(crate) enum TrustDenial {
     ExecNotAllowed,
     #[error("the trust level is 'services', and no signed service that writes to this volume allows exec")]
     VolumeWriteNotAllowed,
-    #[error("this host pins its trust metadata, and no manager has sent any")]
+    #[error("no manager has sent the trust metadata")]
     NoMetadata,
     #[error("the manager's trust metadata was rejected: {0}")]
     Rejected(TrustError),
@@ -61,7 +62,10 @@ impl TrustDenial {
             Self::LevelTooLow { minimum, .. } => {
                 format!("denied: {self}; run `bulkhead trust level {minimum}`")
             }
-            Self::NoMetadata | Self::Rejected(_) => {
+            Self::NoMetadata => {
+                format!("denied: {self}; upgrade the managers first, and check `bulkhead trust status`")
+            }
+            Self::Rejected(_) => {
                 format!(
                     "denied: {self}; compare `bulkhead trust pin` with the host's trust file, and run `bulkhead trust status`"
                 )
@@ -131,9 +135,10 @@ impl WorkerTrustStore {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Returns the trust level that this node enforces. Returns `None` only if the host has no trust file and the
-    /// cluster has never sent a root. If the level is not known, this is the highest one.
-    pub(crate) fn level(&self) -> Option<TrustLevel> {
+    /// Returns the trust level that this node enforces. Returns `None` if the host has no trust file and the cluster has
+    /// never sent a root. The node then starts nothing, but leaves alone the tasks that an earlier release has started.
+    /// In any other case in which the level is not known, this is the highest one.
+    fn level(&self) -> Option<TrustLevel> {
         match &*lock(&self.0) {
             Ok(state) if state.repository.is_none() && state.host == HostTrustPin::default() => None,
             Ok(state) => state

@@ -1,5 +1,12 @@
 //! The image and the task that the tests run, and the steps that start them.
 
+use bulkhead_oci::HOST_ARCHITECTURE;
+use bulkhead_oci::layout::SingleLayerImage;
+use bulkhead_trust::{
+    Ed25519Signer, ExpiryCheck, RepositoryEditor, RollbackCheck, SignedContent, Target, TrustedRepository,
+    create_repository, publish, role,
+};
+
 use super::*;
 
 pub(crate) const SECRET: &[u8] = b"correct horse battery staple";
@@ -21,22 +28,44 @@ fn layer() -> Vec<u8> {
 
 pub(crate) fn image(manager: &FakeManager) -> wire::Image {
     let tar = layer();
-    let digest = manager.add_blob(&tar).as_bytes().to_vec();
+    let image = SingleLayerImage::new(
+        &tar,
+        HOST_ARCHITECTURE,
+        &serde_json::json!({ "Entrypoint": ["/probe"] }),
+    );
+    let (manifest, config) = (image.manifest.as_bytes(), image.config.as_bytes());
+    manager.add_blob(&tar);
+    manager.add_blob(config);
     wire::Image {
         id: vec![7; 16],
         name: "web:1".into(),
-        layers: vec![wire::ImageLayer {
-            digest: digest.clone(),
-            size: tar.len() as u64,
-            media_type: bulkhead_oci::media_type::LAYER.into(),
-            diff_id: digest,
-        }],
-        config: Some(wire::ImageConfig {
-            entrypoint: vec!["/probe".into()],
-            ..Default::default()
-        }),
-        ..Default::default()
+        ..bulkhead_oci::image::describe(manager.add_blob(manifest), manifest, config).unwrap()
     }
+}
+
+/// Returns the files of a repository at the level `pinned` that lists `image`.
+fn trust_files(image: &wire::Image) -> Vec<wire::TrustMetadataFile> {
+    let (key, now_ms) = (Ed25519Signer::from_seed(&[1; 32]), support::now_ms());
+    let mut files = create_repository(&key, now_ms).unwrap();
+    let mut repository =
+        TrustedRepository::from_root(files.0["1.root"].clone(), RollbackCheck::EveryRole).unwrap();
+    repository.refresh(&files, ExpiryCheck::Skip).unwrap();
+    let SignedContent { path, digest, .. } = SignedContent::of_image(image).unwrap();
+    let size = image.manifest_size;
+    let mut editor = RepositoryEditor::new(&mut repository, &files);
+    editor
+        .add_target(role::CLUSTER, &path, Target { digest, size })
+        .unwrap();
+    let mut change = editor.finish(now_ms);
+    let requirements = change.requirements(&mut repository, &files).unwrap();
+    change.sign(&requirements, &key).unwrap();
+    let published = publish(&repository, &files, &change, &key, now_ms).unwrap();
+    files.0.extend(published.0);
+    let file = |(name, content): (String, bytes::Bytes)| wire::TrustMetadataFile {
+        name,
+        content: content.into(),
+    };
+    files.0.into_iter().map(file).collect()
 }
 
 pub(crate) fn assignments(image: &wire::Image, port: u16, desired: wire::DesiredState) -> wire::Assignments {
@@ -50,6 +79,7 @@ pub(crate) fn assignments(image: &wire::Image, port: u16, desired: wire::Desired
     };
     let spec = wire::ServiceSpec {
         image_id: image.id.clone(),
+        image_digest: image.manifest_digest.clone(),
         sandbox: wire::Sandbox::Restricted.into(),
         arguments: vec!["serve".into(), "--port".into(), "80".into()],
         secrets: vec![wire::SecretReference {
@@ -80,6 +110,7 @@ pub(crate) fn assignments(image: &wire::Image, port: u16, desired: wire::Desired
             value: SECRET.to_vec(),
         }],
         images: vec![image.clone()],
+        trust_files: trust_files(image),
         ..Default::default()
     }
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::agent::assignments::tests::{complete, wire_task};
+use crate::agent::assignments::tests::{complete, wire_image, wire_task};
 use bulkhead_launcher_protocol::message::{ExitCause, ExitRecord};
 use bulkhead_proto::wire::DesiredState as Wanted;
 use proptest::prelude::*;
@@ -15,13 +15,18 @@ impl AgentState {
             .assignments
             .apply(complete(1, tasks))
             .expect("assignments");
-        agent_state
+        agent_state.derived()
+    }
+
+    fn derived(mut self) -> AgentState {
+        self.assignments.set_derived(Digest::of(b"web"), wire_image());
+        self
     }
 
     fn ready(mut self) -> AgentState {
         self.blobs.insert(Digest::from_bytes([1; 32]));
         self.layers.insert(Digest::from_bytes([2; 32]));
-        self
+        self.derived()
     }
 
     fn with_observed(mut self, n: u8, state: State) -> AgentState {

@@ -1,15 +1,26 @@
 use super::*;
-use crate::agent::assignments::tests::{complete, wire_image, wire_task};
+use crate::agent::assignments::tests::{complete, wire_task};
+use crate::agent::trust::tests::TestRepository;
 use bulkhead_launcher_client::testing::{FakeLauncher, connected};
 use bulkhead_launcher_protocol::message::{
     DiffId, ExitCause, ExitRecord, LauncherError, LauncherErrorCode, LauncherReply, Request, SandboxProfile,
     TaskState, TaskStatus, UnpackedLayerMetadata,
 };
+use bulkhead_oci::HOST_ARCHITECTURE;
+use bulkhead_oci::layout::SingleLayerImage;
 use bulkhead_proto::Digest;
 use bulkhead_proto::port::HostPort;
 use std::collections::BTreeMap;
 
 const BLOB: &[u8] = b"ten bytes!";
+
+fn image() -> SingleLayerImage<'static> {
+    SingleLayerImage::new(
+        BLOB,
+        HOST_ARCHITECTURE,
+        &serde_json::json!({ "Entrypoint": ["/web"] }),
+    )
+}
 
 struct FakeFetcher;
 
@@ -19,8 +30,12 @@ impl BlobFetcher for FakeFetcher {
         Ok(ingest)
     }
 
-    async fn fetch_document(&self, _digest: Digest) -> io::Result<Vec<u8>> {
-        Err(io::ErrorKind::NotFound.into())
+    async fn fetch_document(&self, digest: Digest) -> io::Result<Vec<u8>> {
+        let documents = [image().manifest, image().config].map(String::into_bytes);
+        let found = documents
+            .into_iter()
+            .find(|document| Digest::of(document) == digest);
+        found.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
@@ -107,13 +122,16 @@ fn profile() -> SandboxProfile {
 }
 
 fn update(sequence: u64, desired: wire::DesiredState) -> wire::Assignments {
-    let mut image = wire_image();
-    image.layers[0].digest = Digest::of(BLOB).as_bytes().to_vec();
-    let all = complete(sequence, vec![wire_task(1, desired)]);
+    let manifest = image().manifest.into_bytes();
+    let mut repository = TestRepository::new(0);
+    repository.sign(&manifest);
+    let mut all = complete(sequence, vec![wire_task(1, desired)]);
+    all.images[0].manifest_digest = Digest::of(&manifest).as_bytes().to_vec();
+    all.put[0].spec.as_mut().expect("a spec").image_digest = all.images[0].manifest_digest.clone();
     wire::Assignments {
         sequence,
         complete: sequence == 1,
-        images: vec![image],
+        trust_files: repository.wire(),
         ..all
     }
 }

@@ -65,8 +65,7 @@ impl WorkerTrustStore {
         }
         let has_other_image = |task: &TaskAssignment| {
             let digest = assignments.image(task.image).map(|image| image.digest);
-            digest
-                .is_some_and(|digest| digest.is_none_or(|digest| task.spec.image_digest != digest.as_bytes()))
+            digest.is_some_and(|digest| task.spec.image_digest != digest.as_bytes())
         };
         let altered = started.filter(|task| self.check_unaltered(task).is_err() || has_other_image(task));
         altered.map(|task| task.task).collect()
@@ -75,7 +74,10 @@ impl WorkerTrustStore {
     /// Checks that a signed definition allows a command or a copy. Copying files out runs nothing, and is always allowed.
     pub(crate) fn check_exec(&self, request: &wire::ExecRequest, now_ms: i64) -> Result<(), TrustDenial> {
         let copy = request.command.as_ref().and_then(|command| command.copy.as_ref());
-        if copy.is_some_and(|copy| matches!(copy.way, Some(Way::Out(_)))) || !self.requires_definitions() {
+        if copy.is_some_and(|copy| matches!(copy.way, Some(Way::Out(_)))) {
+            return Ok(());
+        }
+        if self.level().ok_or(TrustDenial::NoMetadata)? < TrustLevel::Services {
             return Ok(());
         }
         if !request.volume_id.is_empty() {
@@ -162,7 +164,7 @@ fn definition_of(task: &TaskAssignment) -> Result<ServiceDefinition, DefinitionE
 /// Returns the digests of a task's uploaded files and configs, or `None` if one of them has not arrived.
 fn content_of(task: &TaskAssignment, assignments: &NodeAssignments) -> Option<ContentDigests> {
     let files = match task.files {
-        Some(image) => assignments.image(image)?.digest,
+        Some(image) => Some(assignments.image(image)?.digest),
         None => None,
     };
     let digest = |config: &wire::ConfigReference| {

@@ -56,7 +56,6 @@ fn parsed(task: wire::AssignedTask) -> TaskAssignment {
 
 fn assigned(task: wire::AssignedTask, config: &[u8]) -> NodeAssignments {
     let mut update = complete(1, vec![task]);
-    update.images[0].manifest_digest = Digest::of(b"web").as_bytes().to_vec();
     update.secrets.push(wire::AssignedSecret {
         id: vec![6; 16],
         name: "settings".into(),
