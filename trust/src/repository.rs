@@ -47,6 +47,9 @@ pub enum RollbackCheck {
     /// Also each targets file. Only new keys for a role reset its version, so the holders of the snapshot key cannot.
     /// The name of each delegated role must show its delegator (see [`role`]).
     EveryRole,
+    /// Like `EveryRole`, but if the snapshot lists an older version of a delegated role, a search uses the accepted file
+    /// instead of failing. That happens after a restore from a backup, until key holders sign the role again.
+    KeepNewerRole,
 }
 
 /// The version, expiry and signatures of a verified role.
@@ -217,7 +220,7 @@ impl TrustedRepository {
         now: Timestamp,
     ) -> Result<(), TrustError> {
         // Versions are remembered by name, so a role that borrowed the name of another could reset that role's version.
-        if self.rollback_check == RollbackCheck::EveryRole && role::delegator_of(role) != delegator {
+        if self.rollback_check != RollbackCheck::Snapshot && role::delegator_of(role) != delegator {
             return Err(TrustError::malformed(
                 delegator,
                 format!("it may not delegate to {role}"),
@@ -253,7 +256,9 @@ impl TrustedRepository {
             return Ok(());
         }
         let file = self.read_required(source, role, Some(version))?;
-        if let (RollbackCheck::EveryRole, Some(previous)) = (self.rollback_check, &previous) {
+        if let (RollbackCheck::EveryRole | RollbackCheck::KeepNewerRole, Some(previous)) =
+            (self.rollback_check, &previous)
+        {
             check_role_version(role, previous, &file, &keys, &role_keys)?;
         }
         self.verify_role(role, delegator, &file, now)?;

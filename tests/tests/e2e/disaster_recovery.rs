@@ -311,7 +311,7 @@ fn backup_is_inspected_offline(cluster: &TestCluster) {
         .assert_error(8, "BH-E0112");
 }
 
-fn restore(cluster: &TestCluster, backup: &str, key: &str) -> String {
+pub(crate) fn restore(cluster: &TestCluster, backup: &str, key: &str) -> String {
     format!(
         "--context restored --socket {} cluster restore {backup} --recovery-key {key} --listen {}:7443 --name manager-1",
         cluster.socket("manager-1").display(),
@@ -370,7 +370,7 @@ fn another_manager_joins(cluster: &TestCluster) {
 }
 
 /// Empties a directory. The directory itself stays, because it is owned by the daemon's user.
-fn empty_dir(directory: &Path) {
+pub(crate) fn empty_dir(directory: &Path) {
     for entry in fs::read_dir(directory)
         .expect("list the data directory")
         .flatten()

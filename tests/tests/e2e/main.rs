@@ -48,6 +48,7 @@ mod removed_manager;
 mod roles;
 mod rootless;
 mod secret_exposure;
+mod signed_services;
 mod stack_build;
 mod stack_chaos;
 mod stacks;

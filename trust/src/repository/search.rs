@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::limits;
 
-use super::{ExpiryCheck, TrustedRepository, tuf_error};
+use super::{ExpiryCheck, RollbackCheck, TrustedRepository, check_keys, tuf_error};
 use crate::{MetadataSource, Target, TrustError, role};
 
 /// The entry that a verified role has for a path.
@@ -90,11 +90,12 @@ impl TrustedRepository {
                     "delegations for one path",
                 ));
             }
-            self.load_role(&step.role, &step.delegator, source, expiry.time())?;
-            let targets = self
-                .verified
-                .targets_role(&step.role)
-                .ok_or_else(|| TrustError::missing(&step.role))?;
+            let newer = match self.load_role(&step.role, &step.delegator, source, expiry.time()) {
+                Ok(()) => None,
+                Err(error) => Some(self.newer_accepted_role(&step, expiry).ok_or(error)?),
+            };
+            let targets = newer.as_ref().or_else(|| self.verified.targets_role(&step.role));
+            let targets = targets.ok_or_else(|| TrustError::missing(&step.role))?;
             let expiry = step
                 .expiry
                 .min((targets.expires.as_millisecond(), step.role.clone()));
@@ -126,6 +127,25 @@ impl TrustedRepository {
             visited.push(step.role);
         }
         Ok(None)
+    }
+
+    /// Returns the accepted file of a role if it is newer than the one in the snapshot, and is still valid.
+    fn newer_accepted_role(
+        &self,
+        step: &DelegationSearchStep,
+        expiry: ExpiryCheck,
+    ) -> Option<sigstore_tuf::Targets> {
+        let name = step.role.as_str();
+        if self.rollback_check != RollbackCheck::KeepNewerRole || role::delegator_of(name) != step.delegator {
+            return None;
+        }
+        let file =
+            sigstore_tuf::Metadata::<sigstore_tuf::Targets>::from_slice(self.accepted.get(name)?).ok()?;
+        let (keys, role_keys) = self.role_keys(name, &step.delegator).ok()?;
+        check_keys(name, &keys, &role_keys).ok()?;
+        file.verify_threshold(&keys, &role_keys, name).ok()?;
+        let targets = file.into_signed();
+        (targets.version > self.listed_version(name)? && targets.expires >= expiry.time()).then_some(targets)
     }
 
     /// Returns the earliest expiry among the root, the timestamp and the snapshot, and the role that it belongs to.

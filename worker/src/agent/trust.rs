@@ -67,7 +67,8 @@ impl TrustDenial {
             }
             Self::Rejected(_) => {
                 format!(
-                    "denied: {self}; compare `bulkhead trust pin` with the host's trust file, and run `bulkhead trust status`"
+                    "denied: {self}; run `bulkhead trust renew` if the cluster was restored from a backup, and otherwise \
+                     compare `bulkhead trust pin` with the host's trust file"
                 )
             }
             Self::Definition(_) => {
@@ -203,7 +204,7 @@ impl TrustState {
             allowed: BTreeSet::new(),
         };
         if !files.is_empty() {
-            let opened = TrustedRepository::from_accepted_files(files, RollbackCheck::EveryRole);
+            let opened = TrustedRepository::from_accepted_files(files, RollbackCheck::KeepNewerRole);
             let repository = opened.map_err(|error| format!("its pinned trust root is invalid: {error}"))?;
             // A root from the host's trust file has no other metadata yet.
             let mut refreshed = repository.clone();
@@ -264,7 +265,8 @@ impl TrustState {
             Some(repository) if !managers_hold_all_keys => {
                 // Reloading also drops the verified copies of the timestamp and the snapshot.
                 let files = repository.accepted_files().clone();
-                let mut reloaded = TrustedRepository::from_accepted_files(files, RollbackCheck::EveryRole)?;
+                let mut reloaded =
+                    TrustedRepository::from_accepted_files(files, RollbackCheck::KeepNewerRole)?;
                 reloaded.forget_snapshot();
                 Ok(reloaded)
             }
@@ -279,7 +281,7 @@ impl TrustState {
                 let (_, root) = newest.ok_or(TrustError::Missing {
                     role: role::ROOT.to_owned(),
                 })?;
-                TrustedRepository::from_root(root.clone(), RollbackCheck::EveryRole)
+                TrustedRepository::from_root(root.clone(), RollbackCheck::KeepNewerRole)
             }
         }
     }

@@ -166,6 +166,61 @@ fn worker_accepts_older_tuf_snapshot_metadata_after_the_cluster_is_restored() {
 }
 
 #[test]
+fn worker_uses_its_own_newer_role_after_a_restore_and_never_the_older_one() {
+    let directory = tempdir().expect("a directory");
+    let mut backup = signed(0, b"web");
+    backup.sign(b"removed");
+    backup.set_policy(TrustLevel::Images, &[]);
+    let mut newer = backup.clone();
+    newer.change(|editor| {
+        editor
+            .remove_target(role::CLUSTER, &image(b"removed").path)
+            .map(drop)
+    });
+    newer.sign(b"later");
+    let trust = WorkerTrustStore::open(directory.path(), None);
+    trust.update(newer.wire(), 1);
+    assert!(allows(&trust, b"later"));
+
+    let restarted = WorkerTrustStore::open(directory.path(), None);
+    restarted.update(backup.wire(), 2);
+    let result = restarted.check(&image(b"web"), NOW + 400 * DAY);
+    assert!(
+        matches!(result, Err(TrustDenial::Admission(AdmissionDenial::Stale { .. }))),
+        "{result:?}"
+    );
+    assert!(allows(&restarted, b"web"), "a failover to this node works");
+    assert!(!allows(&restarted, b"removed"));
+}
+
+#[test]
+fn worker_discards_endless_trust_metadata_and_keeps_what_it_has_accepted() {
+    let directory = tempdir().expect("a directory");
+    let trust = WorkerTrustStore::open(directory.path(), None);
+    trust.update(signed(0, b"web").wire(), 1);
+    assert!(allows(&trust, b"web"));
+    for name in ["first", "second"] {
+        let content = vec![0; MAX_OFFERED_BYTES / 2];
+        trust.update(
+            vec![wire::TrustMetadataFile {
+                name: name.into(),
+                content,
+            }],
+            1,
+        );
+    }
+    let result = trust.check(&image(b"other"), NOW);
+    assert!(
+        matches!(
+            result,
+            Err(TrustDenial::Rejected(TrustError::LimitExceeded { .. }))
+        ),
+        "{result:?}"
+    );
+    assert!(allows(&trust, b"web"));
+}
+
+#[test]
 fn worker_restarts_an_already_verified_task_despite_expired_trust_metadata() {
     let directory = tempdir().expect("a directory");
     let mut repository = signed(0, b"web");
