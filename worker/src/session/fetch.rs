@@ -5,7 +5,9 @@ use crate::agent::{AssignedImageLayer, BlobFetcher};
 use crate::images::BlobWriter;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{Digest, limits, wire};
+use futures::{Stream, StreamExt as _};
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -94,20 +96,49 @@ impl BlobFetcher for ManagerBlobFetcher {
     }
 
     async fn fetch_document(&self, digest: Digest) -> io::Result<Vec<u8>> {
-        let mut chunks = self.request(digest, 0).await?;
-        let download = async {
-            let mut content = Vec::new();
-            while let Some(chunk) = chunks.message().await.map_err(io::Error::other)? {
-                content.extend(chunk.data);
-                if content.len() > limits::MAX_MANIFEST_BYTES {
-                    return Err(io::Error::other(format!(
-                        "the manager sent too many bytes for {digest}"
-                    )));
-                }
+        read_document(digest, self.request(digest, 0).await?).await
+    }
+}
+
+/// Reads an index, a manifest or a config, up to a size limit and a deadline.
+async fn read_document(
+    digest: Digest,
+    chunks: impl Stream<Item = Result<wire::BlobChunk, tonic::Status>>,
+) -> io::Result<Vec<u8>> {
+    let download = async {
+        let (mut chunks, mut content) = (pin!(chunks), Vec::new());
+        while let Some(chunk) = chunks.next().await {
+            content.extend(chunk.map_err(io::Error::other)?.data);
+            if content.len() > limits::MAX_MANIFEST_BYTES {
+                return Err(io::Error::other(format!(
+                    "the manager sent too many bytes for {digest}"
+                )));
             }
-            io::Result::Ok(content)
-        };
-        // The deadline covers the whole document, so a manager cannot hold it back by sending slowly.
-        timeout(READ_TIMEOUT, download).await?
+        }
+        io::Result::Ok(content)
+    };
+    // The deadline covers the whole document, so a manager cannot hold it back by sending slowly.
+    timeout(READ_TIMEOUT, download).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn endless_or_slow_download_of_a_manifest_is_cut_off() {
+        for (bytes_per_second, expected) in [
+            (1, io::ErrorKind::TimedOut),
+            (limits::MAX_MANIFEST_BYTES, io::ErrorKind::Other),
+        ] {
+            let chunks = futures::stream::repeat(bytes_per_second).then(|size| async move {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                Ok(wire::BlobChunk {
+                    data: vec![b' '; size].into(),
+                })
+            });
+            let result = read_document(Digest::of(b"manifest"), chunks).await;
+            assert_eq!(result.map_err(|error| error.kind()), Err(expected));
+        }
     }
 }

@@ -315,6 +315,45 @@ async fn pulling_a_multi_platform_image_stores_every_supported_platform() {
 }
 
 #[tokio::test]
+async fn pull_reads_a_tag_once_even_if_the_registry_moves_it_after_each_request() {
+    let images =
+        [b"first", b"other"].map(|layer| SingleLayerImage::new(layer, "amd64", &serde_json::json!({})));
+    let first = Digest::of(images[0].manifest.as_bytes());
+    let contents = images.map(|image| {
+        [
+            image.manifest.into_bytes(),
+            image.config.into_bytes(),
+            image.layer.to_vec(),
+        ]
+    });
+    let tag_requests = Arc::new(Mutex::new(0_usize));
+    let (remote, serving) = serve(move |_, request| {
+        let path = request.uri().path();
+        if path.ends_with("/manifests/1") {
+            let mut count = lock(&tag_requests);
+            let manifest = contents[(*count).min(1)][0].clone();
+            *count += 1;
+            return reply(
+                200,
+                &[("docker-content-digest", &Digest::of(&manifest).to_string())],
+                manifest,
+            );
+        }
+        let is_requested = |content: &&Vec<u8>| path.ends_with(&Digest::of(content).to_string());
+        match contents.iter().flatten().find(is_requested) {
+            Some(content) => reply(200, &[], content.clone()),
+            None => reply(404, &[], ""),
+        }
+    })
+    .await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let image = pull(&transfer(remote, &directory)).await.expect("pulled");
+    assert_eq!(image.manifest_digest, first.as_bytes());
+    assert_eq!(image.layers[0].digest, Digest::of(b"first").as_bytes());
+    serving.abort();
+}
+
+#[tokio::test]
 async fn pull_of_an_unchanged_tag_downloads_nothing() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (remote, serving, downloads) = serve_index(&ARCHITECTURES, &ARCHITECTURES).await;
