@@ -127,7 +127,7 @@ test-interop: setup
 	if [ -n "$$missing" ]; then \
 		if [ "$$(id -u)" = 0 ]; then $$install; else echo "run: sudo $$install" >&2; exit 1; fi; \
 	fi
-	@command -v cosign >/dev/null || { echo "install cosign 3, for example with: micromamba install -c conda-forge cosign" >&2; exit 1; }
+	@{ command -v cosign && command -v crane; } >/dev/null || { echo "install cosign 3 and crane, for example with: micromamba install -c conda-forge cosign crane" >&2; exit 1; }
 	cargo build --locked --workspace --bins
 	cargo test --locked --workspace --test e2e -- --nocapture interop_image:: interop_registry:: stack_build::
 	unshare --net sh -c 'ip link set lo up && cargo test --offline --locked --workspace --test e2e -- --nocapture --ignored interop_cosign::'

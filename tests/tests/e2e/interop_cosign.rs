@@ -7,12 +7,13 @@ use std::fs;
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, installed, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, installed, may_run, text};
 
 use crate::interop_image::{build, run};
 use crate::interop_registry::KillOnDrop;
+use crate::signed_services::until_running_on;
 
-const REQUIRED_TOOLS: [&str; 5] = ["umoci", "busybox", "skopeo", "docker-registry", "cosign"];
+const REQUIRED_TOOLS: [&str; 6] = ["umoci", "busybox", "skopeo", "docker-registry", "cosign", "crane"];
 const OFFLINE: &str = "--signing-config nolog.json --trusted-root empty.json";
 const SIMPLE_SIGNING: &str = "--new-bundle-format=false --use-signing-config=false --tlog-upload=false";
 
@@ -57,7 +58,7 @@ fn publisher_rule_admits_only_images_that_cosign_or_skopeo_signed_with_its_key()
     if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
         return;
     }
-    let cluster = TestCluster::up(1, 1);
+    let cluster = TestCluster::up(1, 2);
     let address = format!("{}.200:5000", cluster.network());
     let registry = start_registry(&cluster, &address);
     build(cluster.directory(), &cluster.directory().join("layout"));
@@ -134,12 +135,28 @@ fn publisher_rule_admits_only_images_that_cosign_or_skopeo_signed_with_its_key()
             created.assert_error(8, "BH-E0330").assert_contains("oras cp -r");
         }
     }
+    // crane copies an image without its signatures.
+    let mirrored = format!("{address}/acme/mirror:1");
+    tool(
+        &cluster,
+        &format!("crane copy --insecure {address}/acme/bundle:1 {mirrored}"),
+    );
+    cluster
+        .run(&format!("service create -d --name mirror {mirrored}"))
+        .assert_error(8, "BH-E0330")
+        .assert_contains("oras cp -r");
     assert_eq!(cluster.list("service ls").len(), 3);
 
-    // The signatures are stored with the images, so a restart needs no registry.
+    // The signatures are stored with the images, so a failover needs no registry.
     drop(registry);
-    cluster.ok("service restart -d bundle");
+    let lost = text(&cluster.until_running("bundle", 1)[0], "node");
+    let other = if lost == "worker-1" {
+        "worker-2"
+    } else {
+        "worker-1"
+    };
+    cluster.ok(&format!("dev kill {lost}"));
     for name in ["bundle", "simple", "skopeo"] {
-        cluster.until_running(name, 1);
+        until_running_on(&cluster, name, other);
     }
 }

@@ -12,7 +12,7 @@ fn sign(cluster: &TestCluster, line: &str) {
     CommandOutput::run(command.env("BULKHEAD_PASSPHRASE", "correct horse"), b"").success();
 }
 
-fn until_running_on(cluster: &TestCluster, service: &str, node: &str) {
+pub(crate) fn until_running_on(cluster: &TestCluster, service: &str, node: &str) {
     eventually(&format!("{service} runs only on {node}"), || {
         let tasks = cluster.running(service);
         let has_moved = !tasks.is_empty() && tasks.iter().all(|task| text(task, "node") == node);
