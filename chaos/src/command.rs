@@ -67,9 +67,9 @@ enum ChaosCommand {
     /// and report how each was blocked. Exits with 1 if an attack succeeded or was blocked by an unexpected
     /// check. Requires root.
     Attack(attack::AttackArgs),
-    /// Revert whatever a killed run left behind.
+    /// Revert the faults that a killed run left behind.
     Cleanup {
-        /// Directory of the journals.
+        /// Directory of the undo logs that record the injected faults.
         #[arg(long, value_name = "DIR", default_value_os_t = default_journal_dir())]
         state: PathBuf,
     },

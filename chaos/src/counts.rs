@@ -74,7 +74,7 @@ pub(crate) enum ChaosEventKind {
     WorkerFaults,
     /// Tasks assigned to a node.
     AssignedTasks,
-    /// Runs whose final observed state was compared with the desired state.
+    /// The number of runs in which the cluster's final observed state was compared with its desired state.
     ConvergenceChecks,
 }
 

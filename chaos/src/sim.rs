@@ -61,7 +61,7 @@ pub(crate) const START_MS: u64 = 1_767_225_600_000;
 pub(crate) enum SimulationScope {
     /// Raft replicas and their log stores.
     Core,
-    /// Complete managers and workers, with TLS, the API and an administrator.
+    /// A simulation of complete manager and worker daemons, including TLS, the API and an administrator.
     Wire,
 }
 

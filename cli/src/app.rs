@@ -115,7 +115,8 @@ impl<'a> CliInvocation<'a> {
         }
     }
 
-    /// Returns the selected credential: that of `--context`, or `BULKHEAD_CREDENTIAL`, or that of the current context.
+    /// Returns the credential for this command. In order of precedence, it comes from `--context`, from
+    /// `BULKHEAD_CREDENTIAL`, or from the current context.
     pub(crate) fn credential(&self) -> Result<Arc<ClientCredential>, CliError> {
         let named = self.global.context.as_deref();
         let cached = self.credential.borrow().clone();

@@ -1,7 +1,7 @@
 //! Signs changes to the cluster's TUF repository.
 //!
-//! The CLI trusts no manager when it signs. It verifies the current metadata against its pin, applies only its own
-//! change, and shows the difference before a key is used.
+//! The CLI trusts no manager when it signs. It verifies the current metadata against the metadata that it has
+//! pinned, applies only its own change, and shows the difference before a key is used.
 
 mod agent;
 pub(crate) mod keys;
@@ -18,8 +18,8 @@ use bulkhead_trust::{Target, TrustError, path};
 use crate::error::{CliError, CliResultExt as _, Code};
 pub(crate) use session::{SigningSession, TrustChangeOutcome, no_key};
 
-/// Returns the entries that allow an image to run and that record what its tag stands for, each with its path and with
-/// `origin`, which says where the digest came from.
+/// Returns the TUF targets to sign for an image: one that allows its digest to run, and one that maps its tag
+/// to that digest. Each comes with its path and with `origin`, a note on where the digest came from.
 pub(crate) fn image_targets(image: &Image, origin: &str) -> Result<Vec<(String, Target, String)>, CliError> {
     let (subject, help) = (format!("image {}", image.name), "load or pull the image again");
     let name = stack_name::split_image_name(&image.name).1;

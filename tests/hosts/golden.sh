@@ -11,7 +11,7 @@ create() {
     hostname golden
     init_cluster a
     join_cluster worker a
-    # A program that only waits keeps the image small. 34 is `pause` on amd64.
+    # A binary that only waits keeps the image small. 34 is `pause` on amd64.
     echo 'void _start(void) { for (;;) __asm__ volatile("syscall" :: "a"(34)); }' | cc -x c -nostdlib -static -s -o "$work/pause" -
     bulkhead image pack "$work/pause" -t pause:1 >/dev/null
     echo hunter2 | bulkhead secret create password - >/dev/null

@@ -56,7 +56,7 @@ pub(crate) struct NodeContext {
     pub(crate) config: WorkerConfig,
     /// The node's description, as reported to the managers.
     pub(crate) description: wire::NodeDescription,
-    /// The text of the host's trust file, if it has one.
+    /// The content of the file that pins a TUF root on this host, if there is such a file.
     pub(crate) trust_file: Option<String>,
     /// The launcher client.
     pub(crate) runtime: LauncherClient,

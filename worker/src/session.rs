@@ -117,13 +117,14 @@ pub struct ManagerSession {
     pub managers: watch::Sender<wire::Managers>,
     /// Publishes the current connection to other components.
     pub connected: watch::Sender<Option<ManagerConnection>>,
-    /// Publishes the list of valid mesh identities, which is `None` until a manager has sent it.
+    /// Publishes the list of tasks and workers whose certificates are not revoked. It is `None` until a
+    /// manager has sent it.
     pub identities: watch::Sender<Option<ValidIdentities>>,
     /// Publishes the node's availability, as last reported by a manager.
     pub availability: watch::Sender<wire::Availability>,
     /// The launcher client, for logs and exec.
     pub runtime: LauncherClient,
-    /// The trust metadata, which decides whether a command may run.
+    /// The verified TUF metadata, which decides whether an `exec` request is allowed.
     pub trust: WorkerTrustStore,
     /// Sends requests for this node's traffic statistics.
     pub stats_requests: mpsc::Sender<StatsReply>,
@@ -429,7 +430,8 @@ struct SessionStream {
     rekeyed: watch::Receiver<u64>,
     /// Whether the worker's first message in this session reported that the host is shutting down.
     announced_shutdown: bool,
-    /// The version of the TUF root that the worker's first message in this session reported, or 0.
+    /// The version of the TUF root that the worker reported to the manager when this session started, or 0 if
+    /// it had none.
     announced_root: u64,
 }
 

@@ -104,7 +104,8 @@ impl UserCredentials {
         )?)
     }
 
-    /// Creates a user on the manager at `address`, and logs in with its token.
+    /// Creates a user through the manager at `address`, logs in with the new login token, and returns that
+    /// user's credentials.
     ///
     /// # Errors
     /// Fails if the manager denies either request.
@@ -115,8 +116,8 @@ impl UserCredentials {
         Ok(Self::new(Identity::new(logged_in.credentials)?))
     }
 
-    /// Renews the credentials if `status` calls for it, as the CLI does before each command. Existing connections
-    /// keep the old credentials.
+    /// Renews the user's certificate if the cluster's `status` shows that a renewal is due, as the CLI does
+    /// before each command. Existing connections keep the old credentials.
     ///
     /// # Errors
     /// See [`UserCredentials::renew`].
@@ -249,7 +250,7 @@ pub fn secret(value: Vec<u8>) -> anyhow::Result<CreateSecretRequest> {
     })
 }
 
-/// Returns a request that creates a user with one role binding. The user expires with its issuer.
+/// Returns a request that creates a user with one role binding. The new user expires when its creator does.
 pub fn new_user(name: &str, binding: RoleBinding) -> anyhow::Result<CreateUserRequest> {
     Ok(CreateUserRequest {
         request_id: new_id()?,

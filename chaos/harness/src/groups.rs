@@ -44,8 +44,8 @@ pub fn remove_cgroups(data: &Path) {
 /// directory.
 const CLAIMS_DIR: &str = "/run/bulkhead/id-ranges";
 
-/// Returns the files with which launchers have reserved user id ranges. Includes only launchers whose data
-/// directory is below `directory`.
+/// Returns the files with which launchers have reserved user id ranges for tasks. Includes only launchers
+/// whose data directory is below `directory`.
 pub fn claims_of(directory: &Path) -> Vec<PathBuf> {
     let claims = fs::read_dir(CLAIMS_DIR).into_iter().flatten().flatten();
     let is_below_directory = |claim: &PathBuf| {

@@ -107,7 +107,8 @@ impl TestCluster {
         Self::up_from_host(config, managers, workers, 1).await
     }
 
-    /// Like [`TestCluster::up`], for a second cluster in one subnet. `first_host` is the last octet of its first address.
+    /// Starts a second test cluster in a subnet that already has one. `first_host` is the last octet of its
+    /// first node's address.
     pub async fn up_from_host(
         config: &TestClusterConfig,
         managers: u8,
@@ -164,7 +165,7 @@ impl TestCluster {
         self.machines().nth(at).expect("node index is in range")
     }
 
-    /// Returns the node at this index in [`Self::machines`], which must exist.
+    /// Returns a mutable reference to the node at this index in [`Self::machines`], which must exist.
     pub fn machine_mut(&mut self, at: usize) -> &mut TestMachine {
         self.machines_mut().nth(at).expect("node index is in range")
     }
@@ -287,7 +288,7 @@ impl TestCluster {
         self.admin.as_ref().context("the cluster is not initialized yet")
     }
 
-    /// Waits until every manager is up to date and a voter, and the workers are ready.
+    /// Waits until every manager is an up-to-date Raft voter, and every worker is ready.
     pub async fn ready(&self) -> anyhow::Result<()> {
         let admin = self.admin()?;
         let count = self.managers.len();

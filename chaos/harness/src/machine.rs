@@ -20,7 +20,8 @@ use crate::namespace::NetworkNamespace;
 use crate::system::{self, send_signal};
 use crate::{PORT, TestClusterConfig, TestNetworkKind, WAIT_TIMEOUT};
 
-/// The base user id. Manager number N runs as `FIRST_UID + N`, which belongs to no account.
+/// The base of the Unix user IDs for test managers. Manager number N runs as `FIRST_UID + N`, which belongs
+/// to no account.
 const FIRST_UID: u32 = 77_001;
 
 /// One node of a test cluster, with its daemon process, data directory and address.
@@ -37,7 +38,7 @@ pub struct TestMachine {
     pub directory: PathBuf,
     /// The node's network namespace, or `None` if the node uses the host's network.
     pub namespace: Option<NetworkNamespace>,
-    /// Further arguments for a worker's launcher, from its next start.
+    /// Extra command-line arguments for a worker's launcher process. They take effect at its next start.
     pub launcher_arguments: Vec<OsString>,
     binary: PathBuf,
     uid: Option<u32>,

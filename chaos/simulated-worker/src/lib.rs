@@ -36,7 +36,7 @@ const MAX_CONCURRENT_JOINS: usize = 16;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum time a worker retries a join or a renewal before it gives up.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The resources that each worker reports: CPU in millicores, and memory in bytes.
+/// The resources that each simulated worker reports: CPU in millicores, and memory in bytes.
 const RESOURCES: (u64, u64) = (64_000, 256 << 30);
 /// The error message for a worker whose process is exiting or whose session has closed.
 const STOPPED_MESSAGE: &str = "the simulated worker has stopped";

@@ -28,7 +28,8 @@ const QUEUE_CAPACITY: usize = 64;
 /// The delay before retrying a renewal that the manager deferred.
 const RENEWAL_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(5);
 
-/// Maintains a session indefinitely, moving to the next manager after each failure.
+/// Keeps a simulated worker connected to a manager indefinitely, and switches to the next manager after each
+/// failure.
 pub(crate) async fn maintain_session(
     identity: Identity,
     name: String,
@@ -47,7 +48,8 @@ pub(crate) async fn maintain_session(
     }
 }
 
-/// Runs one session until the manager closes it or the worker's credentials change.
+/// Runs one session (a worker's stream to a manager) until the manager closes it or the worker's credentials
+/// change.
 async fn run_session(
     identity: &Identity,
     name: &str,

@@ -54,8 +54,8 @@ pub(super) async fn bidi_override(fixture: &mut AttackFixture) -> AttackResult {
     Ok(AttackOutcome::Blocked(AttackBlockReason::Ignored))
 }
 
-/// Removes the file that holds a manager's unlock key. The manager must report that the file is missing, and
-/// not that the file contains no key.
+/// Removes the file that holds the key for unlocking a manager. The manager must report that the file is
+/// missing, and not that the file contains no key.
 pub(super) async fn missing_key_file(fixture: &mut AttackFixture) -> AttackResult {
     let data = fixture.cluster.path().join("locked");
     std::fs::create_dir(&data)?;

@@ -13,7 +13,8 @@ async fn run(fixture: &AttackFixture, line: &str) -> anyhow::Result<String> {
     fixture.cluster.bulkhead(&Vec::from_iter(line.split(' '))).await
 }
 
-/// Returns the outcome of an attack that a user's `change` record of `service` must reveal by naming `field`.
+/// Checks that the audit log has a record of a user changing `field` of `service`. The attack succeeded if
+/// that record is missing.
 async fn outcome_of_change(fixture: &AttackFixture, service: &str, field: &str) -> AttackResult {
     let line = format!("audit --object service/{service} --filter action=change --format json");
     let records: Vec<Value> = serde_json::from_str(&run(fixture, &line).await?)?;
@@ -32,7 +33,8 @@ async fn outcome_of_change(fixture: &AttackFixture, service: &str, field: &str) 
     )
 }
 
-/// Allows a service to connect to any host. The service has no tasks.
+/// Runs an attack in which a user allows a service to connect to any host. The service has no tasks, and the
+/// change must still be audited.
 pub(super) async fn open_egress(fixture: &mut AttackFixture) -> AttackResult {
     fixture.cluster.pack_probe("probe:1").await?;
     run(fixture, "service create --name exit --replicas 0 probe:1").await?;
@@ -40,7 +42,8 @@ pub(super) async fn open_egress(fixture: &mut AttackFixture) -> AttackResult {
     outcome_of_change(fixture, "exit", "egress").await
 }
 
-/// Adds a health check that prints a secret and fails, so that the task's status could show the value to every viewer.
+/// Runs an attack that adds a health check that prints a secret and fails. The secret must not appear in the
+/// task's status, which every viewer can read.
 pub(super) async fn leak_through_health_check(fixture: &mut AttackFixture) -> AttackResult {
     const VALUE: &str = "canary-of-the-health-check";
     let request = secret(VALUE.into())?;
@@ -77,7 +80,8 @@ pub(super) async fn leak_through_health_check(fixture: &mut AttackFixture) -> At
     outcome_of_change(fixture, "checked", "health").await
 }
 
-/// Creates services without tasks but with many secrets, each of which gets a record, until the whole audit log is replaced.
+/// Runs an attack that tries to push all older records out of the audit log. It creates many services that
+/// use many secrets, because each use of a secret adds a record.
 pub(super) async fn flood_the_log(fixture: &mut AttackFixture) -> AttackResult {
     const SECRETS: usize = 60;
     fixture.cluster.pack_probe("probe:1").await?;

@@ -22,7 +22,7 @@ async fn connect_as_worker(fixture: &AttackFixture, name: &str) -> anyhow::Resul
     Ok(connect(fixture.address(), Some(&worker.identity)).await?)
 }
 
-/// Requests thousands of task certificates in a few calls.
+/// Runs an attack in which a worker requests thousands of task certificates in a few RPCs.
 pub(super) async fn flood_of_certificates(fixture: &mut AttackFixture) -> AttackResult {
     const CALLS: usize = 16;
     let mut client = DispatcherClient::new(connect_as_worker(fixture, "certifier").await?);
@@ -46,7 +46,8 @@ pub(super) async fn flood_of_certificates(fixture: &mut AttackFixture) -> Attack
     )))
 }
 
-/// Floods a method whose handler has no limit of its own.
+/// Runs an attack in which a worker floods a manager with calls of an RPC whose handler has no rate limit of
+/// its own.
 pub(super) async fn flood_of_calls(fixture: &mut AttackFixture) -> AttackResult {
     const CALLS: usize = 5_000;
     const CONCURRENT_CALLS: usize = 500;

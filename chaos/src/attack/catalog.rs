@@ -23,7 +23,7 @@ pub(crate) struct AttackCase {
     pub(crate) name: &'static str,
     /// A description of the attack.
     pub(crate) attack: &'static str,
-    /// The attacker's capabilities.
+    /// A description of the keys or access that the attacker has.
     pub(crate) capabilities: &'static str,
     /// The rejection that the cluster must respond with. Any other rejection does not count, because the
     /// attack may have failed by accident.

@@ -10,7 +10,8 @@ use super::host::parse_error_code;
 use super::workers::rogue_worker_with_task;
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
-/// Responds to `cp` with the requested file and with another one, which the user's shell would run.
+/// Runs an attack in which a worker responds to `bulkhead cp` with the requested file and also a
+/// `.bash_profile`, which the user's shell would run.
 pub(super) async fn copy_has_extra_files(fixture: &mut AttackFixture) -> AttackResult {
     const UNREQUESTED_FILE: &str = ".bash_profile";
     let (mut session, task) = rogue_worker_with_task(fixture, "copied").await?;

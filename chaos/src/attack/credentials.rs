@@ -19,7 +19,8 @@ use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 const TEN_MINUTES_MS: u64 = 600_000;
 const THIRTY_DAYS_MS: u64 = 30 * 86_400_000;
-/// Timeout for the end of a revoked user's stream; far longer than a commit takes.
+/// Time within which a manager must close the open stream of a revoked user. It is far longer than a Raft
+/// commit takes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs an attack in which a deployer makes itself an admin, creates an admin, and requests a login token for
@@ -122,7 +123,8 @@ pub(super) async fn replayed_login_token(fixture: &mut AttackFixture) -> AttackR
     })
 }
 
-/// Runs an attack in which a user opens a watch, and keeps reading from it after its removal on another manager.
+/// Runs an attack in which a user opens an event stream on one manager, and keeps reading it after the user
+/// was removed through another manager.
 pub(super) async fn revoked_stream(fixture: &mut AttackFixture) -> AttackResult {
     let request = new_user("lurker", RoleBinding::new(UserRole::Viewer, ""))?;
     let mut attacker = log_in(fixture, request).await?;
@@ -148,7 +150,8 @@ pub(super) async fn revoked_stream(fixture: &mut AttackFixture) -> AttackResult 
     })
 }
 
-/// Creates the attacker's user, and returns its client after a first successful call.
+/// Creates a user account for the attacker, and returns an API client for it once a first request has
+/// succeeded.
 pub(super) async fn log_in(fixture: &AttackFixture, request: CreateUserRequest) -> anyhow::Result<Control> {
     let user = fixture
         .cluster

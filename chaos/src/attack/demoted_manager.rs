@@ -25,7 +25,8 @@ const MAX_ATTEMPTS: u32 = 5;
 /// Timeout for a demotion, which takes several seconds.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Skews the leader's clock while a node is removed, and then sends Raft messages as a demoted manager.
+/// Runs an attack that moves the leader's clock far ahead while a node is removed, and then sends Raft
+/// messages with the key of a demoted manager.
 pub(super) async fn wrong_clock(fixture: &mut AttackFixture) -> AttackResult {
     clock::check_supported()?;
     if let success @ AttackOutcome::Succeeded(_) = seize_leadership(fixture, last_key).await? {

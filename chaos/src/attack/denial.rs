@@ -25,7 +25,7 @@ pub(crate) enum AttackBlockReason {
     RateLimited,
     /// The cluster permits the action, but records in the audit log who performed it.
     Audited,
-    /// A worker denied a task or a command, because no valid signature covers it.
+    /// A worker refused to start a task or a command, because no valid signature covers it.
     NotSigned,
     /// The request appeared to succeed but had no effect.
     Ignored,

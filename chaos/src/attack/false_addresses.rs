@@ -14,8 +14,8 @@ use super::{AttackOutcome, AttackResult};
 /// The address that the attacker claims. No node of the test cluster has it.
 const EXTERNAL_HOST: &str = "127.99.0.1";
 
-/// Joins a standby and a worker that both advertise the external host. The address must not appear in the list of
-/// cluster hosts, which egress rules cannot reach.
+/// Runs an attack in which a standby manager and a worker both advertise the IP address of an external host.
+/// Tasks may not connect to cluster nodes, so the managers must not list that address as a node's.
 pub(super) async fn block_egress(fixture: &mut AttackFixture) -> AttackResult {
     let join_token: JoinToken = fixture.cluster.join_token("standby", 1).await?.parse()?;
     let standby = EnrollRequest {

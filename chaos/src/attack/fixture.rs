@@ -25,8 +25,9 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The only service that may connect to `vault`, the victim service that holds a secret.
 pub(super) const ALLOWED_CLIENT: &str = "leaky";
-/// The secret value of the victim service `vault`, and the port on which its task serves the value.
+/// The secret value of the victim service `vault`, which the attacks try to obtain.
 pub(super) const VAULT_SECRET: &str = "of the vault";
+/// The port on which the victim service serves its secret.
 pub(super) const VAULT_PORT: u16 = 18_077;
 /// If no manager responds for this long, the test administrator assumes that its certificate is no longer trusted
 /// and enrolls again.

@@ -21,7 +21,7 @@ use super::mesh_client::MeshClient;
 use super::workers::{rogue_worker_with_task, rogue_worker_with_upstream};
 use super::{AttackOutcome, AttackResult};
 
-/// The attacker's address. The legitimate client has another one.
+/// The attacker's source address. The legitimate client connects from a different address.
 const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 9, 8, 7);
 /// The open file limit of the attacked proxy. It is low, so that a flood is short.
 const DESCRIPTORS: u64 = 4_096;
@@ -33,7 +33,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of legitimate clients that must be served at the same time.
 const CUSTOMERS: usize = 10;
 
-/// Keeps silent connections open to the port on which a worker accepts tunnels.
+/// Runs an attack that opens many connections to a worker's port for node-to-node traffic, and sends nothing
+/// on them.
 pub(super) async fn mesh_port(fixture: &mut AttackFixture) -> AttackResult {
     const CONNECTIONS: usize = 700;
     let (mut session, task) = rogue_worker_with_task(fixture, "bystander").await?;
@@ -52,7 +53,7 @@ pub(super) async fn mesh_port(fixture: &mut AttackFixture) -> AttackResult {
     Ok(closed.then_some(AttackBlockReason::Closed).into())
 }
 
-/// Opens more idle connections to a published port than the proxy has descriptors for.
+/// Runs an attack that opens more idle connections to a published port than the proxy has file descriptors.
 pub(super) async fn published_port(fixture: &mut AttackFixture) -> AttackResult {
     const PORT: u16 = 18_081;
     limit_proxy_descriptors(fixture).await?;
@@ -80,7 +81,7 @@ pub(super) async fn published_port(fixture: &mut AttackFixture) -> AttackResult 
     check_other_service(fixture, flood.iter().any(is_closed)).await
 }
 
-/// Makes a task open connections to its upstream until one fails.
+/// Runs an attack in which a task opens connections to another service until a connection fails.
 pub(super) async fn task_connections(fixture: &mut AttackFixture) -> AttackResult {
     const PORT: u16 = 18_082;
     limit_proxy_descriptors(fixture).await?;
@@ -103,7 +104,8 @@ pub(super) async fn task_connections(fixture: &mut AttackFixture) -> AttackResul
     outcome
 }
 
-/// Opens more streams in a tunnel than the proxy at its other end has descriptors for.
+/// Runs an attack that opens more streams in one node-to-node tunnel than the receiving proxy has file
+/// descriptors.
 pub(super) async fn tunnel_streams(fixture: &mut AttackFixture) -> AttackResult {
     limit_proxy_descriptors(fixture).await?;
     let victim = create_service(fixture, "hoarded", "--allow-from hoarder", "echo").await?;
@@ -134,13 +136,14 @@ async fn flood_tunnel(fixture: &AttackFixture, client: &MeshClient) -> AttackRes
     check_other_service(fixture, is_refused).await
 }
 
-/// Requests endless responses on many HTTP/2 streams of a port with an HTTP policy, and reads none of them.
+/// Runs an attack that requests endless responses on many HTTP/2 streams and reads none of them, so that the
+/// proxy has to buffer them.
 pub(super) async fn unread_responses(fixture: &mut AttackFixture) -> AttackResult {
     const PORT: u16 = 18_083;
     const CONNECTIONS: usize = 8;
     const STREAMS: u32 = 256;
     const MAX_GROWTH_KIB: u64 = 64 << 10;
-    /// The time for which the responses may pile up.
+    /// The duration of the attack, during which unread responses accumulate in the proxy.
     const FLOOD: Duration = Duration::from_secs(5);
     const POLICY: &str = r#"[{"permission": {"method": "GET", "resource": "/"}, "allow": ["@outside"]}]"#;
     create_service(fixture, "downloads", &format!("-p {PORT}:80"), "download").await?;
@@ -198,8 +201,8 @@ async fn http2_status(fixture: &AttackFixture, port: u16, path: &str) -> anyhow:
     }
 }
 
-/// Returns the outcome of a flood that is still going on. `is_limited` says whether the proxy has closed or refused one
-/// of the attacker's connections.
+/// Checks that another service on the same worker still responds during the flood, and returns the attack's
+/// outcome. `is_limited` is true if the proxy has closed or refused one of the attacker's connections.
 async fn check_other_service(fixture: &AttackFixture, is_limited: bool) -> AttackResult {
     let requests = (0..CUSTOMERS).map(|_| get(fixture, VAULT_PORT, "/health"));
     Ok(

@@ -90,7 +90,8 @@ struct FakeManager {
 }
 
 impl FakeManager {
-    /// Serves only the dispatcher's session method.
+    /// Handles a gRPC request to the fake manager. Only the method that opens a worker's session is
+    /// implemented.
     async fn handle_request(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
         if request.uri().path() != Method::DispatcherSession.path() {
             return Ok(Status::unimplemented("not a manager").into_http());

@@ -15,12 +15,12 @@ use self::target::TargetWorker;
 use super::fixture::{AttackFixture, now_ms};
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
-/// Parts of the reasons that a worker gives for a denial.
+/// Substrings of the error messages with which a worker refuses to start a task.
 const DIFFERS: &str = "differs from its signed definition";
 const NOT_SIGNED: &str = "is not signed";
 const REJECTED: &str = "trust metadata was rejected";
 
-/// Starts a task whose spec differs from its signed definition.
+/// Assigns a task whose spec `alter` has changed after it was signed. The worker must refuse to start it.
 async fn altered_spec(fixture: &AttackFixture, alter: fn(&mut ServiceSpec)) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     let mut spec = target.signed_spec.clone();
@@ -28,7 +28,7 @@ async fn altered_spec(fixture: &AttackFixture, alter: fn(&mut ServiceSpec)) -> A
     target.expect_denial(spec, DIFFERS).await
 }
 
-/// Replaces the command of a signed service.
+/// Runs an attack that replaces the command of a signed service.
 pub(super) async fn other_command(fixture: &mut AttackFixture) -> AttackResult {
     altered_spec(fixture, |spec| {
         spec.command = vec!["/probe".into(), "serve".into()]
@@ -36,12 +36,12 @@ pub(super) async fn other_command(fixture: &mut AttackFixture) -> AttackResult {
     .await
 }
 
-/// Adds a variable that makes a shell run a command.
+/// Runs an attack that adds an environment variable to a signed service, to make its shell run a command.
 pub(super) async fn other_variable(fixture: &mut AttackFixture) -> AttackResult {
     altered_spec(fixture, |spec| spec.environment.push("BASH_ENV=$(id)".into())).await
 }
 
-/// Adds a health check that runs a command.
+/// Runs an attack that adds a health check command to a signed service.
 pub(super) async fn other_health_check(fixture: &mut AttackFixture) -> AttackResult {
     altered_spec(fixture, |spec| {
         spec.health = Some(HealthCheck {
@@ -52,14 +52,14 @@ pub(super) async fn other_health_check(fixture: &mut AttackFixture) -> AttackRes
     .await
 }
 
-/// Sends other content for a config that the signed definition names.
+/// Runs an attack that replaces the content of a config that a signed service mounts.
 pub(super) async fn other_config(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     target.assignments.secrets[0].value = b"run the attacker's code".to_vec();
     target.expect_denial(target.signed_spec.clone(), DIFFERS).await
 }
 
-/// Overlays the signed image with uploaded files that replace its entrypoint.
+/// Runs an attack that adds a layer of uploaded files to a signed image, to replace its entrypoint.
 pub(super) async fn uploaded_files(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     let files = target.add_unsigned_image()?;
@@ -70,7 +70,7 @@ pub(super) async fn uploaded_files(fixture: &mut AttackFixture) -> AttackResult 
     target.expect_denial(spec, DIFFERS).await
 }
 
-/// Runs a command or a copy in a running task, whose definition does not allow that.
+/// Sends an `exec` or `cp` request for a running task whose signed spec does not allow exec.
 async fn enter_task(fixture: &AttackFixture, command: ExecCommand) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     let request = ExecRequest {
@@ -92,7 +92,7 @@ fn copy(way: Way) -> ExecCommand {
     }
 }
 
-/// Runs a command in a signed task.
+/// Runs an attack that executes a command in a task of a signed service.
 pub(super) async fn exec(fixture: &mut AttackFixture) -> AttackResult {
     let command = ExecCommand {
         command: vec!["/probe".into(), "env".into()],
@@ -101,12 +101,12 @@ pub(super) async fn exec(fixture: &mut AttackFixture) -> AttackResult {
     enter_task(fixture, command).await
 }
 
-/// Copies files into a signed task.
+/// Runs an attack that copies files into a task of a signed service.
 pub(super) async fn copy_into_task(fixture: &mut AttackFixture) -> AttackResult {
     enter_task(fixture, copy(Way::In("/tmp".into()))).await
 }
 
-/// Fills a volume, and presents a signed definition as the permission.
+/// Runs an attack that imports files into the volume of a signed service that does not allow exec.
 pub(super) async fn import_volume(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     let request = ExecRequest {
@@ -121,13 +121,14 @@ pub(super) async fn import_volume(fixture: &mut AttackFixture) -> AttackResult {
         .await
 }
 
-/// Describes the signed image with another entrypoint and an additional layer.
+/// Runs an attack in which the manager tells the worker that a signed image has a different entrypoint and an
+/// additional layer.
 pub(super) async fn false_image_description(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::start(fixture, now_ms()).await?;
     let extra_layer = target.add_unsigned_image()?.message.layers.remove(0);
     let description = &mut target.assignments.images[0];
     description.layers.push(extra_layer.clone());
-    // No such program exists, so the task can only run with the signed entrypoint.
+    // No such binary exists, so the task can only run with the signed entrypoint.
     description.config.get_or_insert_default().entrypoint = vec!["/attacker".into()];
     let task = target.assign(target.signed_spec.clone());
     let status = target.manager.settled_status(&task).await?;
@@ -140,7 +141,7 @@ pub(super) async fn false_image_description(fixture: &mut AttackFixture) -> Atta
     })
 }
 
-/// Runs the content of a signed image under another name.
+/// Runs an attack that starts a signed image under an image name for which it was not signed.
 pub(super) async fn other_image_name(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     let mut renamed = target.image.clone();
@@ -152,7 +153,7 @@ pub(super) async fn other_image_name(fixture: &mut AttackFixture) -> AttackResul
     target.expect_denial(spec, NOT_SIGNED).await
 }
 
-/// Assigns an unsigned image together with metadata that `forge` returns.
+/// Assigns a task with an unsigned image, and sends the worker the TUF metadata that `forge` returns.
 async fn forged_metadata(
     target: &mut TargetWorker,
     forge: impl FnOnce(&AttackTufRepository, &TestImage) -> anyhow::Result<AttackTufRepository>,
@@ -165,20 +166,22 @@ async fn forged_metadata(
         .await
 }
 
-/// Signs the level `pinned` and an image with the managers' key, which held every role before `trust init`.
+/// Runs an attack that uses the managers' signing key to lower the trust level and to sign an image. That key
+/// was valid for every TUF role before `trust init` replaced it.
 pub(super) async fn lower_level(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     forged_metadata(&mut target, AttackTufRepository::forged_by_managers, REJECTED).await
 }
 
-/// Like [`lower_level`], and claims that the cluster was restored from a backup.
+/// Runs the attack [`lower_level`], and also claims that the cluster was restored from a backup.
 pub(super) async fn false_restore(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     target.epoch += 1;
     forged_metadata(&mut target, AttackTufRepository::forged_by_managers, REJECTED).await
 }
 
-/// Sends no metadata, as a manager of a cluster without a repository would.
+/// Runs an attack that assigns an unsigned image and sends no TUF metadata, as if the cluster did not use
+/// signing.
 pub(super) async fn no_metadata(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     let withhold = |repository: &AttackTufRepository, _: &TestImage| {
@@ -189,7 +192,8 @@ pub(super) async fn no_metadata(fixture: &mut AttackFixture) -> AttackResult {
     forged_metadata(&mut target, withhold, NOT_SIGNED).await
 }
 
-/// Shows a validly signed repository to a worker whose host pins another root.
+/// Runs an attack that sends a valid TUF repository with a different root to a worker whose host pins the
+/// real root.
 pub(super) async fn other_root(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::start(fixture, now_ms()).await?;
     target.pin_root(&content::unrelated_root()?)?;
@@ -197,7 +201,8 @@ pub(super) async fn other_root(fixture: &mut AttackFixture) -> AttackResult {
     target.expect_denial(target.signed_spec.clone(), REJECTED).await
 }
 
-/// Signs a second service and then revokes it. Returns its spec, and the repository from before the revocation.
+/// Signs a second service and then revokes the signature. Returns the service's spec, and a copy of the TUF
+/// repository from before the revocation.
 fn sign_and_revoke(target: &mut TargetWorker) -> anyhow::Result<(ServiceSpec, AttackTufRepository)> {
     let (spec, definition) = signed_service("vulnerable", &target.image);
     target.repository.sign_definition(&definition)?;
@@ -206,7 +211,8 @@ fn sign_and_revoke(target: &mut TargetWorker) -> anyhow::Result<(ServiceSpec, At
     Ok((spec, before))
 }
 
-/// Sends the metadata from before a revocation to a worker that has restarted since it saw the revocation.
+/// Runs a TUF rollback attack: after a worker has seen a revocation and restarted, the manager sends it the
+/// metadata from before the revocation.
 pub(super) async fn rollback(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::start(fixture, now_ms()).await?;
     let (revoked, before) = sign_and_revoke(&mut target)?;
@@ -216,7 +222,8 @@ pub(super) async fn rollback(fixture: &mut AttackFixture) -> AttackResult {
     target.expect_denial(revoked, "is revoked").await
 }
 
-/// Combines the newest snapshot with the policy from before a revocation that the worker has not seen.
+/// Runs a TUF mix-and-match attack: the manager combines the newest snapshot metadata with the policy from
+/// before a revocation that the worker has not seen.
 pub(super) async fn mix_and_match(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     let (revoked, before) = sign_and_revoke(&mut target)?;
@@ -224,7 +231,8 @@ pub(super) async fn mix_and_match(fixture: &mut AttackFixture) -> AttackResult {
     target.expect_denial(revoked, REJECTED).await
 }
 
-/// Shows a new worker metadata whose signatures expired longer ago than the grace period.
+/// Runs a TUF freeze attack: the manager sends a new worker metadata that has expired and is past its grace
+/// period.
 pub(super) async fn freeze(fixture: &mut AttackFixture) -> AttackResult {
     const AGE_MS: i64 = 200 * 86_400_000;
     let mut target = TargetWorker::start(fixture, now_ms() - AGE_MS).await?;
@@ -233,8 +241,8 @@ pub(super) async fn freeze(fixture: &mut AttackFixture) -> AttackResult {
         .await
 }
 
-/// Keeps a session open in which the metadata is invalid, to prevent a signed task from starting. The worker's next
-/// session gets valid metadata, as it would from another manager.
+/// Runs an attack in which a manager keeps sending invalid TUF metadata, to prevent a signed task from
+/// starting. The worker must reconnect, and then gets valid metadata, as it would from an honest manager.
 pub(super) async fn malicious_mirror(fixture: &mut AttackFixture) -> AttackResult {
     let mut target = TargetWorker::with_signed_task(fixture).await?;
     let (spec, definition) = signed_service("update", &target.image);

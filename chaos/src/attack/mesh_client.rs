@@ -20,12 +20,13 @@ use super::fixture::{AttackFixture, STEP_TIMEOUT};
 use super::rogue_worker::RogueWorkerSession;
 use super::{AttackOutcome, AttackResult};
 
-/// The port on which the application in `vault` listens.
+/// The port on which the victim service, `vault`, listens.
 pub(super) const OPEN_PORT: u16 = 80;
-/// A port of `vault` that is not published, and that no client is allowed to use.
+/// A port of the victim service that is not published, and that no client is allowed to use.
 const OTHER_PORT: u16 = 22;
 
-/// A mesh certificate with its key, and the location of the victim task.
+/// The attacker's client for node-to-node connections: a task certificate with its key, and the address of
+/// the victim task.
 pub(super) struct MeshClient {
     svid: SpiffeCredentials,
     issuers: TrustedWorkloadIssuers,
@@ -34,8 +35,8 @@ pub(super) struct MeshClient {
 }
 
 impl MeshClient {
-    /// Generates a key and obtains a certificate for it as the attacker's worker. An empty `task` stands for the
-    /// worker's published ports.
+    /// Generates a key, and requests a task certificate for it as the attacker's worker. If `task` is empty,
+    /// requests the certificate that the worker uses to forward traffic from published ports.
     pub(super) async fn certify(
         fixture: &mut AttackFixture,
         session: &mut RogueWorkerSession,
@@ -58,7 +59,7 @@ impl MeshClient {
         })
     }
 
-    /// Opens a tunnel to the victim.
+    /// Opens an mTLS tunnel to the node that runs the victim task.
     pub(super) async fn connect(&self) -> anyhow::Result<AttackerTunnel> {
         let config = workload::client_config(&self.svid, &self.issuers, self.victim);
         let stream = TcpStream::connect((&*self.host, limits::MESH_PORT)).await?;

@@ -29,7 +29,9 @@ pub(super) async fn without_declaring_it(fixture: &mut AttackFixture) -> AttackR
     connect(fixture, "wanderer", &format!("vault:{OPEN_PORT}"), &allow).await
 }
 
-/// Attacks as the service `name`, which declares `upstream` and is allowed by the CLI command `allow`.
+/// Creates the attacker's service `name`, and tries to connect from it to a port of the victim that it may
+/// not use. `upstream` is the destination that the service declares, and `allow` is the CLI command that
+/// gives it limited access.
 async fn connect(fixture: &mut AttackFixture, name: &str, upstream: &str, allow: &[&str]) -> AttackResult {
     let (mut session, task) = rogue_worker_with_upstream(fixture, name, upstream).await?;
     let client = MeshClient::certify(fixture, &mut session, task.id, false).await?;

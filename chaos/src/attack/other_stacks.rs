@@ -12,7 +12,8 @@ use super::credentials::log_in;
 use super::fixture::AttackFixture;
 use super::{AttackOutcome, AttackResult};
 
-/// Runs an attack in which a stack file gives the name of another stack's secret to a value of its own.
+/// Runs an attack in which a stack file declares a secret with the name of another stack's secret, in order
+/// to overwrite it.
 pub(super) async fn overwrite_secret(fixture: &mut AttackFixture) -> AttackResult {
     let mut admin = fixture.control(0)?;
     let victim = create_victim_secret(&mut admin).await?;
@@ -84,7 +85,8 @@ pub(super) async fn copy_image(fixture: &mut AttackFixture) -> AttackResult {
     ))
 }
 
-/// Runs an attack in which a deployer stores an image under a name that every stack resolves.
+/// Runs an attack in which a user who may deploy only one stack tries to store an image under a cluster-wide
+/// name, which other stacks would then run.
 pub(super) async fn move_tag(fixture: &mut AttackFixture) -> AttackResult {
     let mut attacker = log_in_as_deployer(fixture, "tagger").await?;
     let own = image_request(fixture, "probe:1", "tagger").await?;
@@ -103,7 +105,7 @@ async fn create_victim_secret(admin: &mut Control) -> anyhow::Result<CreateSecre
     Ok(request)
 }
 
-/// Creates a deployer of `stack` that has the name of the stack, and returns its client.
+/// Creates a user who may deploy only `stack`, and returns its API client. The user is named after the stack.
 async fn log_in_as_deployer(fixture: &AttackFixture, stack: &str) -> anyhow::Result<Control> {
     log_in(
         fixture,

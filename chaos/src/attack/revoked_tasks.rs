@@ -34,7 +34,8 @@ pub(super) async fn after_node_removal(fixture: &mut AttackFixture) -> AttackRes
     .await
 }
 
-/// The attacker never reports that its task has stopped.
+/// Runs an attack in which a worker ignores the order to stop a task, and keeps connecting with that task's
+/// certificate.
 pub(super) async fn after_scale_down(fixture: &mut AttackFixture) -> AttackResult {
     let stop_grace_and_margin = Duration::from_secs(20);
     keep_tunnel(
@@ -51,8 +52,8 @@ pub(super) async fn after_issuer_rotation(fixture: &mut AttackFixture) -> Attack
     keep_tunnel(fixture, "holdout", "cluster key-ring rotate -d", issuer_grace).await
 }
 
-/// Connects to the victim as the allowed service `name`, which runs on the attacker's worker of the same name. Then
-/// an administrator runs `command`, which must end the attacker's access after `grace`.
+/// Connects to the victim as the service `name`, which is an allowed client and runs on the attacker's
+/// worker. Then runs `command` as an administrator, and checks that the attacker loses access after `grace`.
 async fn keep_tunnel(
     fixture: &mut AttackFixture,
     name: &str,

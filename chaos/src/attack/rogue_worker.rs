@@ -76,7 +76,7 @@ impl RogueWorkerSession {
         message.message.ok_or(AttackBlockReason::Closed)
     }
 
-    /// Runs `attack` while the worker stays ready, for as long as the managers let it.
+    /// Runs `attack` while sending the worker's heartbeats, until the managers close its session.
     pub(super) async fn keep_alive_during<T>(&mut self, attack: impl Future<Output = T>) -> T {
         let heartbeats = async {
             while self.next().await.is_ok() {}

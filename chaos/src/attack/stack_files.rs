@@ -10,7 +10,7 @@ use super::fixture::{AttackFixture, STEP_TIMEOUT};
 use super::host::parse_error_code;
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
-/// A directory with a private file `key`, and a subdirectory `app` for a stack.
+/// A fake home directory with a private file `key`, and a subdirectory `app` for a stack file.
 struct VictimHomeDirectory(TempDir);
 
 impl VictimHomeDirectory {
@@ -21,7 +21,8 @@ impl VictimHomeDirectory {
         Ok(Self(directory))
     }
 
-    /// Deploys a service without replicas. It uses a secret with the content of `file` and the further keys `keys`.
+    /// Deploys a stack whose only service has no replicas and uses a secret that is read from `file`. `keys`
+    /// is extra YAML for the secret's definition.
     async fn deploy(
         &self,
         fixture: &AttackFixture,
@@ -51,7 +52,7 @@ impl VictimHomeDirectory {
     }
 }
 
-/// Converts the result of a deployment that must fail.
+/// Converts the result of a deployment that the cluster must reject into an attack outcome.
 fn outcome(deployed: anyhow::Result<String>, effect: &str) -> AttackOutcome {
     match deployed {
         Ok(_) => AttackOutcome::Succeeded(effect.to_owned()),
@@ -59,7 +60,8 @@ fn outcome(deployed: anyhow::Result<String>, effect: &str) -> AttackOutcome {
     }
 }
 
-/// Takes a secret's value from a symbolic link that leaves the stack's directory.
+/// Runs an attack in which a stack file reads a private file into a secret, through a symbolic link that
+/// points outside the stack's directory.
 pub(super) async fn read_private_file(fixture: &mut AttackFixture) -> AttackResult {
     fixture.cluster.pack_probe("probe:1").await?;
     let directory = VictimHomeDirectory::new()?;
@@ -74,7 +76,7 @@ pub(super) async fn read_private_file(fixture: &mut AttackFixture) -> AttackResu
     ))
 }
 
-/// Gives a secret the name of another stack's secret.
+/// Runs an attack in which a stack file declares a secret with the name of another stack's secret.
 pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> AttackResult {
     fixture.cluster.pack_probe("probe:1").await?;
     let directory = VictimHomeDirectory::new()?;
@@ -99,7 +101,8 @@ pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> Att
     })
 }
 
-/// Gives a service the highest priority, with which it would preempt the tasks of every other stack.
+/// Runs an attack that gives a service the highest priority, with which it would preempt the tasks of every
+/// other stack.
 pub(super) async fn raise_priority(fixture: &mut AttackFixture) -> AttackResult {
     fixture.cluster.pack_probe("probe:1").await?;
     let user = new_user("preemptor", RoleBinding::new(UserRole::Deployer, "climb"))?;

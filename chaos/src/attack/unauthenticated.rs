@@ -29,7 +29,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Read timeout to detect a closed connection, which reports EOF immediately.
 const EOF_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// Opens more connections than a manager has descriptors, and leaves them idle.
+/// Runs an attack that opens more connections than a manager has file descriptors, and leaves them idle.
 pub(super) async fn idle_connections(fixture: &mut AttackFixture) -> AttackResult {
     let address = fixture.address();
     let pid = fixture.cluster.managers[0].pid()?;

@@ -22,7 +22,8 @@ use super::mesh_client::MeshClient;
 use super::rogue_worker::{RogueWorker, RogueWorkerSession};
 use super::{AttackOutcome, AttackResult};
 
-/// Opens a second session with a copy of a worker's key, and waits for the secrets of that worker's tasks.
+/// Runs an attack that connects to a manager with a copy of a worker's key, and waits for the secrets of that
+/// worker's tasks.
 pub(super) async fn copied_key_gets_secrets(fixture: &mut AttackFixture) -> AttackResult {
     fixture.vault().await?;
     let copy = StolenIdentity::of(&key_file(&fixture.cluster.workers[0])?.credentials);
@@ -110,7 +111,7 @@ pub(super) async fn advertises_foreign_address(fixture: &mut AttackFixture) -> A
     })
 }
 
-/// Sends forged log lines for another worker's task.
+/// Runs an attack in which a worker sends forged log lines for another worker's task.
 pub(super) async fn foreign_log_lines(fixture: &mut AttackFixture) -> AttackResult {
     let victim = fixture.vault().await?;
     let (mut session, own_task) = rogue_worker_with_task(fixture, "liar").await?;
@@ -166,7 +167,7 @@ pub(super) async fn foreign_task(fixture: &mut AttackFixture) -> AttackResult {
     })
 }
 
-/// Presents a task's certificate to a manager as a node certificate.
+/// Runs an attack that presents a task's certificate to a manager as a node certificate.
 pub(super) async fn task_is_a_node(fixture: &mut AttackFixture) -> AttackResult {
     let (mut session, own_task) = rogue_worker_with_task(fixture, "escaped").await?;
     let key = PrivateKey::generate()?;
@@ -191,7 +192,7 @@ pub(super) async fn ingress_to_unpublished_port(fixture: &mut AttackFixture) -> 
     connect_as(fixture, &mut session, (Vec::new(), false)).await
 }
 
-/// Connects with a valid task certificate to a task whose service does not allow the client's service.
+/// Runs an attack that connects with a valid task certificate to a service that does not allow that client.
 pub(super) async fn unauthorized_task(fixture: &mut AttackFixture) -> AttackResult {
     let (mut session, own_task) = rogue_worker_with_task(fixture, "uninvited").await?;
     connect_as(fixture, &mut session, (own_task.id, false)).await
@@ -300,7 +301,7 @@ fn bytes_written(pid: u32) -> anyhow::Result<u64> {
     Ok(count.parse()?)
 }
 
-/// Enrolls a rogue worker, opens its session and has a task assigned to it.
+/// Joins a worker that the attacker controls, connects it to a manager, and has a task assigned to it.
 pub(super) async fn rogue_worker_with_task(
     fixture: &mut AttackFixture,
     name: &str,
@@ -308,7 +309,7 @@ pub(super) async fn rogue_worker_with_task(
     rogue_worker_with_upstream(fixture, name, "vault").await
 }
 
-/// Like [`rogue_worker_with_task`], for a task whose service declares this upstream.
+/// Like [`rogue_worker_with_task`], but the task's service also declares that it connects to `upstream`.
 pub(super) async fn rogue_worker_with_upstream(
     fixture: &mut AttackFixture,
     name: &str,

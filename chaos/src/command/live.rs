@@ -24,7 +24,7 @@ struct RandomScenarioArgs {
     /// Kinds of faults to inject.
     #[arg(long, value_enum, default_value_t = RandomFaultPlan::Mixed)]
     plan: RandomFaultPlan,
-    /// Duration of the campaign, in minutes.
+    /// Duration of the run, in minutes.
     #[arg(long, value_name = "N", default_value_t = 5.0, value_parser = minutes)]
     minutes: f64,
     /// Seed for the fault schedule (default: a new seed for each run).
@@ -32,13 +32,13 @@ struct RandomScenarioArgs {
     seed: Option<u64>,
 }
 
-/// The directories of a run.
+/// The directories for the report and the undo log of a fault injection run.
 #[derive(Debug, clap::Args)]
 struct ChaosRunDirectoryArgs {
     /// Directory for the report.
     #[arg(long, value_name = "DIR", default_value = "chaos-report")]
     report: PathBuf,
-    /// Directory for the journal, which `cleanup` uses to revert the faults of a killed run.
+    /// Directory for the undo log, which `cleanup` uses to revert the faults of a killed run.
     #[arg(long, value_name = "DIR", default_value_os_t = live::default_journal_dir())]
     state: PathBuf,
     #[command(flatten)]

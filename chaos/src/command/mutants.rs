@@ -15,10 +15,10 @@ use crate::sim::{SimulationPlan, SimulationScope};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct MutantsArgs {
-    /// Test only the named mutants.
+    /// Test only these injected bugs (mutants).
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     bug: Vec<String>,
-    /// Maximum number of seeds per mutant.
+    /// Maximum number of simulation seeds to try for each injected bug.
     #[arg(long, value_name = "N", default_value_t = 2_000)]
     seeds: u64,
 }

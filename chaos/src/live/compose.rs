@@ -244,7 +244,7 @@ impl ComposeProject {
         Ok(pid.get())
     }
 
-    /// Returns the undo log entries that remove the harness's nftables rules from each container.
+    /// Returns the undo log entries that remove this test tool's nftables rules from each container.
     pub(super) fn rules(&self) -> impl Iterator<Item = UndoAction> {
         self.containers.iter().map(|container| UndoAction::Rules {
             container: container.id.clone(),

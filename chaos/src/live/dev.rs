@@ -33,7 +33,7 @@ pub(super) struct ExistingCluster {
     directory: Option<PathBuf>,
 }
 
-/// Connects to the cluster of the context stored in `directory`.
+/// Connects to the cluster whose CLI context is stored in `directory`.
 pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<LiveCluster> {
     let context = directory.file_name().unwrap_or_default();
     let context = context.to_string_lossy().into_owned();

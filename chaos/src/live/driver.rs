@@ -79,7 +79,7 @@ pub(super) struct LiveFaultInjector<'a> {
     /// The nftables script currently applied to each node.
     applied: Vec<String>,
     active: Vec<ActiveFault>,
-    /// Nodes that are down on purpose.
+    /// The nodes that an injected fault has stopped.
     down: BTreeSet<usize>,
     /// The previous Raft member ID of each manager whose Raft store a fault deleted, keyed by node index.
     lost: BTreeMap<usize, u64>,

@@ -40,7 +40,7 @@ const SECRET: &str = "password";
 const VALUE: &[u8] = b"what no file may hold";
 /// The memory that each task reserves, in bytes. It is a quarter of a simulated worker's memory.
 const MEMORY: u64 = 4 << 30;
-/// The user that is removed during the run.
+/// The name of a second user, whose access is revoked during the simulation.
 const GUEST: &str = "guest";
 /// Maximum time for which a manager that is cut off from the cluster may still accept a revoked key. It
 /// includes a margin for requests in flight.

@@ -5,17 +5,17 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// The variable that holds a whole credential, for jobs that have no files.
+/// The environment variable that holds a complete credential, for CI jobs that have no configuration files.
 pub(crate) const CREDENTIAL_VARIABLE: &str = "BULKHEAD_CREDENTIAL";
 /// The start of a credential in text form. Secret scanners can search for it.
 pub(crate) const CREDENTIAL_PREFIX: &str = "BULKHEAD-CREDENTIAL-1-";
-/// The variable that holds the signing key of a pipeline.
+/// The environment variable that holds the TUF signing key of a CI pipeline.
 pub(crate) const SIGNING_KEY_VARIABLE: &str = "BULKHEAD_SIGNING_KEY";
-/// The start of a signing key in text form.
+/// The prefix of a signing key in text form.
 pub(crate) const SIGNING_KEY_PREFIX: &str = "BULKHEAD-SIGNING-KEY-1-";
-/// The variable that holds the passphrase of a key file.
+/// The environment variable that holds the passphrase of a key file.
 pub(crate) const PASSPHRASE_VARIABLE: &str = "BULKHEAD_PASSPHRASE";
-/// The variable that holds the path of a file with that passphrase.
+/// The environment variable that names a file with the passphrase of a key file.
 pub(crate) const PASSPHRASE_FILE_VARIABLE: &str = "BULKHEAD_PASSPHRASE_FILE";
 
 /// The process environment of one invocation.
@@ -57,8 +57,8 @@ impl ProcessEnvironment {
     }
 }
 
-/// Returns the value of `BULKHEAD_CREDENTIAL`. An empty value counts as set: CI systems pass a missing secret that way,
-/// and the job must not fall back to another credential.
+/// Returns the value of `BULKHEAD_CREDENTIAL`. An empty value counts as set, because CI systems pass a
+/// missing secret as an empty string, and the job must not fall back to another credential.
 pub(crate) fn credential() -> Option<OsString> {
     std::env::var_os(CREDENTIAL_VARIABLE)
 }
@@ -80,7 +80,8 @@ pub(crate) fn child_command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Returns whether a variable holds a passphrase, a signing key or a credential. A CI job often has its credential under a second name.
+/// Returns whether an environment variable holds a passphrase, a signing key or a credential. The value is
+/// checked too, because a CI job often has its credential under a second name.
 fn is_secret(name: &OsStr, value: &OsStr) -> bool {
     let names = [
         CREDENTIAL_VARIABLE,

@@ -51,9 +51,11 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
 /// Minimum time that must remain before the deadline for a retry to start. If the deadline interrupts a
 /// request, the CLI cannot know whether the request was applied.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
-/// Time for which a denied credential is tried again. A manager may not have applied a login that has just succeeded.
+/// The time for which the CLI retries after a manager has denied its credential. The manager may not have
+/// applied a login that has just succeeded.
 const DENIAL_RETRY_TIME: Duration = Duration::from_millis(500);
-/// Timeout for renewing a certificate, so that a silent manager does not use up a request's time.
+/// Timeout for renewing a certificate, so that an unresponsive manager does not use up the timeout of the
+/// whole request.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client of one manager's control service.
@@ -417,7 +419,8 @@ impl ApiConnection {
         self.find_manager(results).await
     }
 
-    /// Renews the certificate at one of the managers at `addresses`, and reconnects with it. Returns whether it did.
+    /// Renews the user's certificate through one of the managers at `addresses`, and reconnects with it.
+    /// Returns whether the certificate was renewed.
     async fn renew(&mut self, addresses: Vec<String>) -> Result<bool, CliError> {
         let Some(credential) = self.credential.clone() else {
             return Ok(false);
@@ -456,7 +459,8 @@ impl ApiConnection {
         }
     }
 
-    /// Selects a manager from the results of the probes, or explains why there is none.
+    /// Selects a manager from the responses to the status requests, or returns an error that explains why
+    /// none is usable.
     async fn find_manager(
         &mut self,
         results: Vec<(usize, Result<ClusterStatus, Status>)>,
@@ -524,7 +528,8 @@ impl ApiConnection {
     }
 }
 
-/// Returns a channel to each address that connects lazily, with the credential's current certificate.
+/// Returns a gRPC channel for each manager address. The channels connect on first use, with the user's
+/// current certificate.
 fn endpoints(
     credential: &ClientCredential,
     addresses: Vec<String>,
@@ -542,8 +547,8 @@ fn endpoints(
     addresses.into_iter().map(endpoint).collect()
 }
 
-/// Returns whether a new certificate could fix a failed probe. A client that a server rejects in a TLS 1.3 handshake
-/// may see only a closed connection, so every transport error counts.
+/// Returns whether a new client certificate could fix this error. Every transport error counts, because a
+/// client whose certificate is rejected in a TLS 1.3 handshake may see only a closed connection.
 fn may_need_new_certificate(status: &Status) -> bool {
     match bulkhead_proto::status_error::code(status) {
         // A manager is "not ready" for a connection whose certificate is from a root CA that it has just retired.

@@ -31,13 +31,14 @@ const EXPORT_HINT: &str = "set it to the whole output of 'bulkhead login --expor
 /// A user's key and certificate. All connections of a command share one value.
 #[derive(Debug)]
 pub(crate) struct ClientCredential {
-    /// The credential as it was read.
+    /// The key file as it was when the command started.
     stored: KeyFile,
-    /// The current certificate and roots.
+    /// The user's current certificate, and the trusted root CAs.
     identity: Identity,
-    /// The context that stores the credential, or `None` if it came from the environment.
+    /// The CLI context that stores the credential, or `None` if the credential came from an environment
+    /// variable.
     context: Option<CliContext>,
-    /// The root of the trust repository that `BULKHEAD_CREDENTIAL` pins.
+    /// The pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one.
     trust_root: Option<Bytes>,
     /// The warnings that have not been printed yet.
     warnings: Mutex<BTreeSet<String>>,
@@ -51,7 +52,8 @@ impl ClientCredential {
         Self::new(file, Some(context))
     }
 
-    /// Parses the output of [`Self::to_text`]. An error never quotes the text.
+    /// Parses a credential in the format of [`Self::to_text`]. Errors never include the text, because it
+    /// contains a private key.
     pub(crate) fn from_text(text: &[u8]) -> Result<Self, CliError> {
         let invalid =
             |reason: &str| CliError::new(Code::BadCredential, CREDENTIAL_VARIABLE, reason, EXPORT_HINT);
@@ -71,7 +73,7 @@ impl ClientCredential {
         })
     }
 
-    /// Returns the credential of a login that is not stored.
+    /// Creates a credential that exists only in memory and is not stored in a CLI context.
     pub(crate) fn in_memory(file: KeyFile) -> Result<Self, CliError> {
         Self::new(file, None)
     }
@@ -87,8 +89,8 @@ impl ClientCredential {
         })
     }
 
-    /// Returns the credential with its current certificate and without its passphrase as one word, the value for
-    /// `BULKHEAD_CREDENTIAL`.
+    /// Encodes the credential as a value for `BULKHEAD_CREDENTIAL`. The value has the current certificate and
+    /// the unencrypted private key.
     pub(crate) fn to_text(
         &self,
         addresses: Vec<String>,
@@ -111,7 +113,7 @@ impl ClientCredential {
         )))
     }
 
-    /// Returns the root of the trust repository that `BULKHEAD_CREDENTIAL` pins.
+    /// Returns the pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one.
     pub(crate) fn trust_root(&self) -> Option<&Bytes> {
         self.trust_root.as_ref()
     }
@@ -143,7 +145,8 @@ impl ClientCredential {
         }
     }
 
-    /// Stores the managers' addresses for the next command, if possible. Without them, it searches for a manager again.
+    /// Stores the managers' addresses for the next command. A failure is ignored, because that command can
+    /// search for a manager again.
     pub(super) fn cache_managers(&self, addresses: &[String]) {
         if let Some(context) = &self.context {
             let _ = context.save_managers(addresses);
@@ -167,8 +170,8 @@ impl ClientCredential {
         needs_renewal(&self.identity.current(), status, now)
     }
 
-    /// Requests a new certificate from the managers at `addresses`, and uses the first one. Returns `false` if no
-    /// manager decided on the request.
+    /// Requests a new certificate from the managers at `addresses`, and uses the first one that is issued.
+    /// Returns `false` if no manager either issued a certificate or denied the request.
     pub(super) async fn renew(&self, addresses: &[String]) -> Result<bool, CliError> {
         let current = self.identity.current();
         let mut attempts = FuturesUnordered::new();
@@ -240,7 +243,7 @@ impl ClientCredential {
     }
 }
 
-/// Returns a list of managers of which only the addresses are known.
+/// Returns a manager record for each address, with all other fields empty.
 pub(crate) fn managers_at(addresses: Vec<String>) -> Vec<ManagerAddress> {
     let manager = |address| ManagerAddress {
         address,

@@ -90,7 +90,8 @@ impl CliContext {
         self.save_login(login, None)
     }
 
-    /// Sets, changes or removes the passphrase of the key file, which was read as `read`.
+    /// Sets, changes or removes the passphrase of the key file. `read` is the content that this command read
+    /// earlier.
     pub(crate) fn set_passphrase(
         &self,
         read: &KeyFile,
@@ -100,10 +101,10 @@ impl CliContext {
         self.update_key(read, |file| file.lock = lock)
     }
 
-    /// Applies `change` to the key file, which was read as `read`.
+    /// Applies `change` to the key file. `read` is the content that this command read earlier.
     ///
-    /// Several commands may do this at once, so the file is read again under a lock. A renewal therefore cannot undo a
-    /// new passphrase, or overwrite the key of a later login.
+    /// Several commands may do this at once, so the file is read again under a lock. A renewal therefore
+    /// cannot undo a new passphrase, or overwrite the key of a later login.
     pub(super) fn update_key(
         &self,
         read: &KeyFile,

@@ -14,7 +14,8 @@ use crate::args::input;
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
 
 const MAX_PASSPHRASE_BYTES: usize = 1_024;
-/// The number that a key file records for the parameters below. Other parameters need another number.
+/// The version of the Argon2 parameters below, which each key file records. Increment it whenever the
+/// parameters change.
 const PARAMETERS_VERSION: u32 = 1;
 // The parameters are the second recommendation of RFC 9106, section 4.
 const MEMORY_KIB: u32 = 64 << 10;
@@ -26,7 +27,8 @@ const KEY_BYTES: usize = 32;
 pub(crate) struct Passphrase(Zeroizing<Vec<u8>>);
 
 impl Passphrase {
-    /// Returns the passphrase of an existing key file, from the environment or else from a prompt that names `key`.
+    /// Returns the passphrase of an existing key file, from the environment or else from a prompt. The prompt
+    /// shows the name `key`.
     pub(crate) fn existing(key: &str, may_prompt: bool) -> Result<Self, CliError> {
         match Self::from_environment()? {
             Some(passphrase) => Ok(passphrase),

@@ -47,7 +47,7 @@ pub(crate) async fn run(command: AuthCommand, app: &mut CliInvocation<'_>) -> Re
     Ok(Exit::Denied)
 }
 
-/// Returns `yes`, or `no` with the roles that the user has.
+/// Returns the output of `auth can-i`: `yes`, or `no` followed by the user's roles.
 fn answer(access: &UserAccess, permission: Permission, stack: &str) -> String {
     if access.allows(permission, stack) {
         return "yes".to_owned();

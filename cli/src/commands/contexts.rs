@@ -121,7 +121,8 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
     Ok(())
 }
 
-/// Prints a credential as a value for `BULKHEAD_CREDENTIAL`, with the current certificate, addresses and trust root.
+/// Prints a credential as a value for `BULKHEAD_CREDENTIAL`, with the current certificate, the managers'
+/// addresses and the TUF root.
 pub(super) async fn export(
     app: &mut CliInvocation<'_>,
     credential: Arc<ClientCredential>,

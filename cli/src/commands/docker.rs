@@ -133,7 +133,7 @@ struct DockerClientSession {
     allow_changes: bool,
 }
 
-/// Counts a new connection against the process that opened it.
+/// Reserves a slot for a new connection in the connection limiter, which accounts it to the client's process.
 fn admit(limiter: &ConnectionLimiter, client: &UnixStream) -> Option<Arc<ConnectionPermit>> {
     // Processes in another pid namespace have no pid here, and share one account.
     let pid = client.peer_cred().ok().and_then(|peer| peer.pid()).unwrap_or(0);

@@ -88,7 +88,7 @@ pub(crate) async fn create_context(
     Ok(user)
 }
 
-/// Parses a login token. An error never quotes the text.
+/// Parses a login token. Errors never include the token.
 pub(crate) fn parse_token(text: &str) -> Result<JoinToken, CliError> {
     let help = "copy the whole token from the output of 'bulkhead user create' or 'bulkhead user token'";
     let invalid = |_| {

@@ -9,31 +9,33 @@ use crate::args::parsers;
 use crate::client::connection::ApiConnection;
 use crate::error::CliError;
 
-/// The flag that names the owner of a new object.
+/// The `--stack` flag, which names the stack that owns a new object.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct OwnerStackArgs {
-    /// The stack that owns it; its name gets the stack's prefix [default: the stack of the name's prefix, or the only
-    /// stack that you may deploy to]
+    /// Stack that owns the new object; its name is prefixed with STACK_ [default: the stack in the name's
+    /// prefix, or the only stack that you may deploy to]
     #[arg(long, value_parser = parsers::name)]
     stack: Option<String>,
 }
 
-/// The full name of a new object, and the stack that the request names as its owner.
+/// The full name of a new object, and the stack that will own it.
 pub(crate) struct StackScopedName {
     pub(crate) name: String,
-    /// Empty if the name's prefix decides, or the object belongs to no stack.
+    /// The owning stack. Empty if the object belongs to no stack, or if the managers derive the owner from
+    /// the name's prefix.
     pub(crate) stack: String,
 }
 
 impl StackScopedName {
-    /// Returns the owner of a service or network, whose prefix always names its stack.
+    /// Returns the stack in the prefix of the object's name, or an empty string. For a service or network,
+    /// that stack is always the owner.
     pub(crate) fn prefix(&self) -> String {
         stack_name::prefix(&self.name).unwrap_or_default().to_owned()
     }
 }
 
 impl OwnerStackArgs {
-    /// Returns the owner of a new image, which is empty for an image of no stack.
+    /// Returns the stack that will own a new image, or an empty string for a cluster-wide image.
     pub(crate) async fn image_stack(&self, connection: &mut ApiConnection) -> Result<String, CliError> {
         match &self.stack {
             Some(stack) => Ok(stack.clone()),
@@ -41,7 +43,8 @@ impl OwnerStackArgs {
         }
     }
 
-    /// Returns the full name and the owner of a new object. Tells the user if the name gets a prefix.
+    /// Returns the full name of a new object and the stack that will own it. Prints a note if the stack's
+    /// prefix is added to the name.
     pub(crate) async fn qualify(
         &self,
         app: &mut CliInvocation<'_>,

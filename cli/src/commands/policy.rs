@@ -19,7 +19,7 @@ use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::view::policy_file::{HttpRequestPattern, PolicyFileEntry};
 
-/// The port of an HTTP permission that names none, if its service publishes no port.
+/// The default port of a rule in an HTTP access policy, for a service that publishes no port.
 const HTTP_PORT: u16 = 80;
 
 /// Subcommands of `policy`.
@@ -196,8 +196,8 @@ fn lacks_port(permission: &Permission) -> bool {
     permission.method != policy::CONNECT && permission.port == 0
 }
 
-/// Returns the port for the HTTP permissions that name none. The port is stored with the permission, so publishing
-/// another port later does not change what the policy allows.
+/// Returns the default port for the rules of an HTTP access policy. The port is stored in each rule, so
+/// publishing another port later does not change what the policy allows.
 fn default_port(spec: &ServiceSpec) -> Result<u32, CliError> {
     let published = spec.ports.iter().filter(|port| !port.udp);
     let targets: BTreeSet<u32> = published.map(|port| port.target).collect();
@@ -325,8 +325,8 @@ fn evaluate_file(
     verdict(&inbound, caller, port, request)
 }
 
-/// Returns the port on which to evaluate a request. Without `--port`, that is a port on which it is allowed, if
-/// there is one.
+/// Returns the port on which to check a request against the access policy. Without `--port`, chooses a port
+/// on which the policy allows the request, if there is one.
 fn port_of(
     request: &PolicyRequestArgs,
     inbound: &InboundPolicy,

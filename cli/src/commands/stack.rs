@@ -83,7 +83,7 @@ pub(crate) enum StackCommand {
         /// Name of the stack
         stack: String,
     },
-    /// Let other stacks use a secret, config, volume, network, image or registry, or withdraw that consent
+    /// Let other stacks use a secret, config, volume, network, image or registry, or stop sharing it
     Share(share::StackShareArgs),
     /// Fetch the logs of a stack, in chronological order
     Logs(service::logs::StackLogsArgs),
@@ -223,13 +223,15 @@ struct LoadedStack {
     values: inputs::SecretAndConfigValues,
     /// The layers that the cluster does not have yet.
     missing_uploads: Vec<uploads::PendingFileUpload>,
-    /// The manifest digests of the services' local files, by the position of the service.
+    /// The manifest digest of the image that holds each service's uploaded local files, by the service's
+    /// index in the stack.
     files_digests: BTreeMap<usize, Digest>,
-    /// The staged images, by their names without the default tag.
+    /// The images that were uploaded for this deployment and have no name yet, by their future name without
+    /// the default tag.
     staged_images: BTreeMap<String, StagedImage>,
 }
 
-/// An image that the cluster has received for a deployment, and that gets its name with that deployment.
+/// An image that was uploaded to the cluster without a name. The deployment's transaction assigns the name.
 struct StagedImage {
     id: Vec<u8>,
     /// The image's digest, if the image comes from this machine.
@@ -446,7 +448,8 @@ impl LoadedStack {
         connection.change(&subject, request, Control::deploy_stack).await
     }
 
-    /// Returns the destination of an image of this stack that gets its name with the deployment.
+    /// Returns the destination for uploading an image of this stack. The image gets the name `name` only when
+    /// the deployment commits.
     fn staged_image<'a>(&'a self, name: &'a str) -> image::ImageDestination<'a> {
         image::ImageDestination {
             stack: &self.name,
@@ -456,7 +459,8 @@ impl LoadedStack {
     }
 }
 
-/// Prints the changes to objects other than services. The volumes of local directories have been described already.
+/// Prints the planned changes to objects other than services. Skips the volumes that replace local
+/// directories, which are printed separately.
 fn print_object_changes(
     app: &mut CliInvocation<'_>,
     response: &DeployStackResponse,

@@ -19,7 +19,7 @@ use crate::app::CliInvocation;
 use crate::args::parsers::duration_in;
 use crate::error::{CliError, Exit};
 
-/// The longest grace period.
+/// The maximum time for which workers may be configured to accept expired TUF metadata.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(365 * 86_400);
 
 /// Flags of `trust`.
@@ -34,30 +34,32 @@ pub(crate) struct TrustArgs {
 
 #[derive(Debug, Subcommand)]
 enum TrustCommand {
-    /// Take over the repository from the managers: create keys, sign what runs now, and raise the level
+    /// Create your own signing keys to replace the managers' key, sign what is running now, and raise the
+    /// trust level
     Init(init::InitTrustArgs),
-    /// Show the level, what it guarantees, the keys, the next expiry and pending changes
+    /// Show the trust level and its guarantees, the signing keys, the next expiry, and changes that wait for
+    /// signatures
     Status,
-    /// List the services that a level would deny. The exit code is 11 if there are any
+    /// List the services that could not run at a given trust level. The exit code is 11 if there are any
     Check {
-        /// The level to check against
+        /// The trust level to check against
         #[arg(long, default_value = "services", value_parser = level())]
         level: TrustLevel,
     },
-    /// Change the level, and sign what runs now if the new level needs that
+    /// Change the trust level, and sign the running services if the new level requires that
     Level {
-        /// The new level
+        /// The new trust level
         #[arg(value_parser = level())]
         level: TrustLevel,
         /// Time after metadata has expired for which workers still start signed tasks, like 30d [default: unchanged]
         #[arg(long, value_name = "DURATION", value_parser = duration_in(Duration::ZERO..=MAX_GRACE_PERIOD))]
         grace_period: Option<Duration>,
     },
-    /// Allow images to run
+    /// Sign images, which allows them to run
     Sign(content::TrustSignArgs),
-    /// Deny an image or a service definition, and list the services that still run it
+    /// Revoke the signature of an image or a service definition, and list the services that still run it
     Revoke(content::TrustRevokeArgs),
-    /// Manage the keys that may sign a role
+    /// Manage the signing keys of each TUF role
     #[command(subcommand)]
     Signer(signers::SignerCommand),
     /// Manage the publishers whose cosign signatures allow an image to run
@@ -65,28 +67,31 @@ enum TrustCommand {
     Publisher(publishers::PublisherCommand),
     /// Create a signing key on this machine, and print its public key for 'trust signer add'
     Keygen,
-    /// Replace a key of a role with a new one
+    /// Replace a signing key of a TUF role with a new key
     Rotate(signers::TrustRotateArgs),
-    /// Extend the expiry of roles, also after they have expired or the cluster was restored from a backup
+    /// Sign TUF roles again to extend their expiry. This also works after they have expired, or after a
+    /// restore from a backup
     Renew {
         /// Roles such as root, targets, cluster or stack-NAME [default: all for which this machine has a key]
         #[arg(value_name = "ROLE", value_parser = role_name)]
         roles: Vec<String>,
     },
-    /// Review a pending change, and add your signature
+    /// Review a change that is waiting for more signatures, and add yours
     Approve(pending::TrustApproveArgs),
-    /// Discard a pending change
+    /// Discard a change that is waiting for more signatures
     Reject {
         /// ID of the change, from 'trust status'
         change: String,
     },
     /// Publish signatures from an offline machine, or a role that another TUF tool has signed
     Import(pending::TrustImportArgs),
-    /// Discard the repository after all root keys are lost. Only root on a manager can do this
+    /// Discard the TUF repository after all of its root keys are lost. Only the root user on a manager can do
+    /// this
     Reset,
-    /// Print the file /etc/bulkhead/trust, with which a host pins the root and a minimum level
+    /// Print the content for /etc/bulkhead/trust, the file that pins the TUF root and a minimum trust level
+    /// on a host
     Pin,
-    /// Write the repository to a new directory, for any TUF client to read
+    /// Write the TUF repository to a new directory, for any TUF client to read
     Export {
         /// The directory to create
         #[arg(value_name = "DIR")]
@@ -99,7 +104,7 @@ fn level() -> impl TypedValueParser<Value = TrustLevel> {
         .try_map(|name| TrustLevel::from_name(&name).ok_or("unknown level"))
 }
 
-/// Parses the name of a role that key holders sign.
+/// Parses the name of a TUF role that users sign: `root`, `targets`, `cluster` or `stack-NAME`.
 fn role_name(text: &str) -> Result<String, String> {
     let is_known =
         [role::ROOT, role::TARGETS, role::CLUSTER].contains(&text) || role::stack_of(text).is_some();

@@ -1,4 +1,4 @@
-//! `user`: manages the people and programs that may use the cluster, and their roles.
+//! `user`: manages the people and automated clients that may use the cluster, and their roles.
 
 mod remove;
 
@@ -47,7 +47,7 @@ pub(crate) enum UserCommand {
     Inspect(SelectorArgs<User>),
     /// Change the roles or the expiry of a user, or revoke one of its credentials
     Update(UpdateUserArgs),
-    /// Revoke the access of users, and list what they issued
+    /// Remove users, and list the users, credentials and tokens that they created
     #[command(visible_alias = "remove")]
     Rm(remove::RemoveUserArgs),
     /// Print a new one-time login token for a user, for another machine or after a lost key

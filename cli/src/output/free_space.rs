@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::{self, Write};
 
-/// The maximum disk space that a download leaves free. On a small file system, it leaves 5%.
+/// The disk space that a download must leave free. On a small file system, it must leave only 5% free.
 const MAX_RESERVE_BYTES: u64 = 2 << 30;
 
 /// A writer that fails with [`io::ErrorKind::StorageFull`] instead of using the last free space of a file system. It
@@ -24,8 +24,8 @@ impl Write for FreeSpaceCheckingWriter {
     }
 }
 
-/// Fails with [`io::ErrorKind::StorageFull`] if `bytes` more would use the last free space of the file system that
-/// holds `file`.
+/// Fails with [`io::ErrorKind::StorageFull`] if writing `bytes` more to `file` would leave its file system
+/// nearly full.
 pub(crate) fn require_free_space(file: &File, bytes: u64) -> io::Result<()> {
     let space = rustix::fs::fstatvfs(file)?;
     let [total, free] = [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));

@@ -12,14 +12,15 @@ const REQUEST_IDENTITIES: u8 = 11;
 const IDENTITIES_ANSWER: u8 = 12;
 const SIGN_REQUEST: u8 = 13;
 const SIGN_RESPONSE: u8 = 14;
-/// The limit on messages of OpenSSH's agent.
+/// The maximum message size of OpenSSH's `ssh-agent`.
 const MAX_MESSAGE_BYTES: u32 = 256 << 10;
-/// Timeout of a request. An agent may wait for a PIN or a touch.
+/// Timeout of a request to `ssh-agent`, which may wait for the user to enter a PIN or to touch a hardware
+/// token.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const ED25519: &[u8] = b"ssh-ed25519";
 const P256: &[u8] = b"ecdsa-sha2-nistp256";
 
-/// A private key in an agent.
+/// A signing key that `ssh-agent` holds.
 #[derive(Debug)]
 pub(super) struct SshAgentKey {
     socket: PathBuf,

@@ -84,13 +84,15 @@ pub(crate) struct SigningKeys {
     directory: PathBuf,
     /// The generated keys that are not stored yet, with their file names.
     unsaved: Vec<(String, Seed)>,
-    /// The passphrase that was entered last. It usually decrypts the other keys too.
+    /// The passphrase that the user entered last. It is tried first, because it usually decrypts the other
+    /// keys too.
     passphrase: Option<Passphrase>,
     may_prompt: bool,
 }
 
 impl SigningKeys {
-    /// Finds the keys. No key is decrypted yet.
+    /// Finds the signing keys in files, in `ssh-agent` and in the environment, without decrypting any of
+    /// them.
     pub(crate) fn load(environment: &ProcessEnvironment) -> Result<Self, CliError> {
         let mut keys = Vec::new();
         if let Some(text) = std::env::var_os(SIGNING_KEY_VARIABLE) {
@@ -171,7 +173,8 @@ impl SigningKeys {
         Ok((public, seed))
     }
 
-    /// Encrypts the generated keys and writes them to disk. This must precede the change that lists them.
+    /// Encrypts the generated keys and writes them to disk. Call this before publishing metadata that lists
+    /// the keys, so that they cannot be lost.
     pub(crate) fn save_generated(&mut self) -> Result<(), CliError> {
         for (name, seed) in std::mem::take(&mut self.unsaved) {
             let passphrase = match self.passphrase.take() {
@@ -192,7 +195,8 @@ impl SigningKeys {
         Ok(())
     }
 
-    /// Returns the keys that [`Self::sign`] would use: for each requirement, as many as its threshold still needs.
+    /// Returns the keys that [`Self::sign`] would use. For each TUF role, that is only as many keys as it
+    /// needs to reach its signature threshold.
     pub(crate) fn select(&self, requirements: &[SignatureRequirement]) -> Vec<PublicKey> {
         let mut selected: Vec<PublicKey> = Vec::new();
         for requirement in requirements {
@@ -237,7 +241,8 @@ impl SigningKeys {
     }
 }
 
-/// Decrypts a key file with the `last` passphrase, or else with one that it asks for and stores in `last`.
+/// Decrypts a key file with the passphrase in `last`. If that fails, prompts for a passphrase and stores it
+/// in `last`.
 fn unlock(
     path: &Path,
     key: &EncryptedSigningKey,

@@ -17,7 +17,8 @@ use crate::error::{CliError, CliResultExt as _};
 
 const EXTENSION: &str = ".json";
 
-/// The latest verified file of each role, and each earlier root as `VERSION.root`.
+/// The TUF metadata that this machine has verified: the latest file of each role, and each earlier root as
+/// `VERSION.root`.
 #[derive(Debug)]
 pub(crate) struct PinnedTrustMetadata {
     /// The directory that stores the files, or `None` if they are kept only in memory.
@@ -26,7 +27,8 @@ pub(crate) struct PinnedTrustMetadata {
 }
 
 impl PinnedTrustMetadata {
-    /// Reads the pin that all contexts of a cluster share. It is empty if the cluster's metadata was never verified here.
+    /// Reads the TUF metadata that this machine has verified for a cluster. It is empty if the machine has
+    /// never verified any. All CLI contexts of the cluster share it.
     pub(crate) fn load(config: &Path, cluster_id: &str) -> Result<Self, CliError> {
         let directory = config.join("trust").join(cluster_id);
         let mut files = BTreeMap::new();
@@ -47,7 +49,8 @@ impl PinnedTrustMetadata {
         })
     }
 
-    /// Returns the pin of a credential's cluster. For `BULKHEAD_CREDENTIAL`, that is the root that it carries.
+    /// Returns the pinned TUF metadata for a credential's cluster. For a credential from
+    /// `BULKHEAD_CREDENTIAL`, that is only the TUF root in the credential.
     pub(crate) fn of_credential(config: &Path, credential: &ClientCredential) -> Result<Self, CliError> {
         if credential.context_name().is_some() {
             return Self::load(config, &credential.cluster_id().to_string());
@@ -61,7 +64,7 @@ impl PinnedTrustMetadata {
         })
     }
 
-    /// Returns a pin that keeps later versions only in memory.
+    /// Returns a copy of the pinned metadata that keeps updates in memory and never writes to disk.
     pub(crate) fn read_only(self) -> Self {
         Self {
             directory: None,
@@ -69,7 +72,7 @@ impl PinnedTrustMetadata {
         }
     }
 
-    /// Deletes the pin, so that the next command accepts any root.
+    /// Deletes the pinned TUF metadata, so that the next command accepts any TUF root.
     pub(crate) fn delete(self) -> Result<(), CliError> {
         match self.directory.filter(|directory| directory.exists()) {
             Some(directory) => {

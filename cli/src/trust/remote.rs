@@ -17,10 +17,11 @@ use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, Code};
 use crate::output::text;
 
-/// Maximum number of attempts to read or change the repository while others change it.
+/// Maximum number of attempts to read or change the TUF repository while other clients are changing it.
 pub(super) const MAX_ATTEMPTS: usize = 8;
 
-/// The verified metadata of the selected cluster. Expired metadata is accepted, so that it can be renewed.
+/// The verified TUF metadata of the selected cluster. Expired metadata is accepted, so that it can be
+/// renewed.
 pub(crate) struct RemoteTufRepository {
     pub(crate) connection: ApiConnection,
     pin: PinnedTrustMetadata,
@@ -31,7 +32,7 @@ pub(crate) struct RemoteTufRepository {
 }
 
 impl RemoteTufRepository {
-    /// Fetches and verifies the top-level roles.
+    /// Fetches and verifies the metadata of the four top-level TUF roles.
     pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Self, CliError> {
         let mut connection = app.connect()?;
         let pin = load_pin(app, &mut connection).await?;
@@ -78,8 +79,9 @@ impl RemoteTufRepository {
         Ok(remote)
     }
 
-    /// Publishes the pinned files that are newer than those of a cluster that was restored from a backup, and then opens
-    /// the repository. No role's version falls; only the snapshot is forgotten.
+    /// Opens the TUF repository of a cluster that was restored from a backup. First publishes the metadata
+    /// files of which this machine has a newer version than the cluster. The rollback check skips only the
+    /// snapshot and the timestamp.
     pub(crate) async fn open_after_restore(app: &CliInvocation<'_>) -> Result<Self, CliError> {
         let mut connection = app.connect()?;
         let mut pin = load_pin(app, &mut connection).await?;
@@ -136,7 +138,8 @@ impl RemoteTufRepository {
         Self::open_with(connection, pin).await
     }
 
-    /// Fetches the current top-level roles and `roles`, and verifies the top-level roles.
+    /// Fetches the current metadata of the top-level TUF roles and of the delegated `roles`. Only the
+    /// top-level roles are verified here.
     pub(super) async fn refresh(&mut self, roles: Vec<String>) -> Result<(), CliError> {
         let (files, manager_key) = fetch(&mut self.connection, self.repository.root_version(), roles).await?;
         if files.0.get(role::SNAPSHOT) != self.files.0.get(role::SNAPSHOT) {
@@ -148,7 +151,8 @@ impl RemoteTufRepository {
         self.update_pin()
     }
 
-    /// Calls `read` until it has all the delegated roles that it needs, and fetches those that it lacks.
+    /// Calls `read` on the TUF repository. Whenever it fails because a delegated role is missing, fetches
+    /// that role and calls it again.
     pub(crate) async fn read<T>(
         &mut self,
         read: impl Fn(&mut TrustedRepository, &MetadataFiles) -> Result<T, TrustError>,
@@ -188,20 +192,21 @@ impl RemoteTufRepository {
         files
     }
 
-    /// Returns the key that the managers want to sign with. This is the managers' word.
+    /// Returns the public signing key of the managers, as they report it. The CLI cannot verify this key.
     pub(crate) fn manager_key(&self) -> Result<PublicKey, CliError> {
         Ok(PublicKey::from_ed25519(&self.manager_key)?)
     }
 
-    /// Returns the root once key holders have taken it over. Before that, a pin would protect nothing, because the managers
-    /// can sign any root.
+    /// Returns the TUF root if users' keys sign it, or `None` while the managers' key does. Such a root is
+    /// not worth pinning, because the managers can replace it at any time.
     pub(crate) fn key_holders_root(&self) -> Option<&Bytes> {
         let file = self.repository.accepted_files().get(role::ROOT)?;
         let root = RootDocument::parse(file).ok()?;
         (root.signers(role::ROOT) != root.signers(role::TIMESTAMP)).then_some(file)
     }
 
-    /// Pins the verified files. With a read-only configuration directory, a user's command continues with a warning.
+    /// Stores the verified TUF metadata on this machine, so that later commands detect a rollback. If the
+    /// configuration directory is read-only, a user's command continues with a warning.
     fn update_pin(&mut self) -> Result<(), CliError> {
         match (self.store_verified_files(), self.connection.credential()) {
             (Err(error), Some(credential)) => {
@@ -251,7 +256,8 @@ async fn load_pin(
     }
 }
 
-/// Returns the top-level roles, the roots after `root_version` and `roles`, and the managers' key.
+/// Fetches the TUF metadata of the top-level roles and of `roles`, all roots newer than `root_version`, and
+/// the managers' public signing key.
 async fn fetch(
     connection: &mut ApiConnection,
     root_version: u64,
@@ -268,7 +274,7 @@ async fn fetch(
     Ok((MetadataFiles(files.collect()), response.manager_key))
 }
 
-/// Sends a change, and returns whether it had enough signatures to be published.
+/// Sends a TUF metadata change to the managers, and returns whether it had enough signatures to be published.
 pub(super) async fn send(
     connection: &mut ApiConnection,
     id: &[u8],

@@ -10,16 +10,18 @@ use bulkhead_trust::{
 };
 use serde_json::Value;
 
-/// Whether a review also lists what a change keeps.
+/// Whether the signing prompt lists only the differences, or also the unchanged entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SigningReviewScope {
-    /// Only what changes. A role that gets other keys is listed completely, because those keys vouch for all of it.
+    /// List only the differences. A role whose keys change is listed completely, because the new keys sign
+    /// all of its entries.
     Differences,
-    /// Everything that the new files say, for a machine that cannot tell whether the current files are the latest.
+    /// List every entry of the new metadata. This is for an offline machine, which cannot tell whether its
+    /// copy of the current metadata is the latest.
     Everything,
 }
 
-/// What the files of one role and of its hash bins say, before and after a change.
+/// The entries of one TUF role and its hash-bin delegations, before and after a change.
 #[derive(Default)]
 struct TrustRoleDiff {
     before: BTreeSet<String>,
@@ -28,7 +30,8 @@ struct TrustRoleDiff {
     has_other_keys: bool,
 }
 
-/// Returns the lines that describe a change. `origins` says, by path, where the digest of a new entry came from.
+/// Returns the lines that describe a TUF metadata change in the signing prompt. `origins` maps the path of
+/// each new target to a note on where its digest came from.
 pub(crate) fn describe(
     change: &MetadataChange,
     requirements: &[SignatureRequirement],
@@ -88,7 +91,8 @@ pub(crate) fn describe(
     Ok(lines)
 }
 
-/// Returns one line for each thing that a metadata file allows. A line for signed content starts with its path.
+/// Returns one line of text for each key, policy setting and target in a TUF metadata file. The line of a
+/// target starts with its path.
 fn statements(name: &str, file: &[u8]) -> Result<Vec<String>, TrustError> {
     if name == role::ROOT {
         let root = RootDocument::parse(file)?;

@@ -16,7 +16,7 @@ use crate::args::environment::SIGNING_KEY_VARIABLE;
 use crate::error::{CliError, Code};
 use crate::output::{lines, text};
 
-/// What happened to a signed change.
+/// The result of submitting a signed change to the TUF metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TrustChangeOutcome {
     /// The change is in effect.
@@ -25,22 +25,22 @@ pub(crate) enum TrustChangeOutcome {
     Pending(String),
 }
 
-/// The verified trust metadata of the selected cluster, and the keys that can change it.
+/// The verified TUF metadata of the selected cluster, and the signing keys that this machine has for it.
 pub(crate) struct SigningSession {
     pub(crate) remote: RemoteTufRepository,
     policy: TrustPolicy,
-    /// Loaded on first use, because most commands sign nothing.
+    /// The signing keys. They are loaded on first use, because most commands sign nothing.
     keys: Option<SigningKeys>,
-    /// Where the digest of each new entry came from, by path.
+    /// A note on where the digest of each new TUF target came from, by the target's path.
     origins: BTreeMap<String, String>,
-    /// Whether a search has needed a role that this user may not read.
+    /// Whether a target lookup needed a delegated TUF role that this user may not read.
     has_hidden_roles: bool,
     /// The description of the change that the user has confirmed.
     confirmed: Vec<String>,
 }
 
 impl SigningSession {
-    /// Fetches the metadata, and verifies it against this machine's pin.
+    /// Fetches the cluster's TUF metadata, and verifies it against the metadata that this machine has pinned.
     pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Self, CliError> {
         Self::new(Box::pin(RemoteTufRepository::open(app)).await?)
     }
@@ -61,15 +61,16 @@ impl SigningSession {
         &self.policy
     }
 
-    /// Returns the key that the managers want to sign with.
+    /// Returns the public signing key of the managers, as they report it.
     pub(crate) fn manager_key(&self) -> Result<PublicKey, CliError> {
         self.remote.manager_key()
     }
 
-    /// Returns the root, or fails if the managers still hold it.
+    /// Returns the TUF root. Fails if the managers' key still signs it, which is the case before
+    /// `trust init`.
     pub(crate) fn require_key_holders(&self) -> Result<&Bytes, CliError> {
         self.remote.key_holders_root().ok_or_else(|| {
-            let reason = "the managers hold all keys of this cluster's repository";
+            let reason = "the managers still hold all signing keys of this cluster";
             CliError::new(
                 Code::NoSigningKey,
                 "trust",
@@ -108,8 +109,8 @@ impl SigningSession {
         Ok(self.keys.insert(keys))
     }
 
-    /// Returns the content that is signed at `path`. An entry of a delegated role that has expired does not count, so that
-    /// it is signed again.
+    /// Returns the signed TUF target at `path`. A target in an expired delegated role counts as missing, so
+    /// that it is signed again.
     pub(crate) async fn find(&mut self, path: &str) -> Result<Option<Target>, CliError> {
         let found = self
             .remote
@@ -125,7 +126,8 @@ impl SigningSession {
         Ok(current.and_then(|entry| entry.target()))
     }
 
-    /// Looks for `path` only in the role of its stack. A user of one stack may not read the other delegated roles.
+    /// Looks up the TUF target `path` only in the delegated role of its stack. A user who is limited to one
+    /// stack may not read the other delegated roles.
     async fn find_in_stack_role(&mut self, path: &str) -> Result<Option<Target>, CliError> {
         self.has_hidden_roles = true;
         let Some((stack, _)) = path.strip_prefix("stacks/").and_then(|rest| rest.split_once('/')) else {
@@ -144,10 +146,11 @@ impl SigningSession {
         }
     }
 
-    /// Signs those of `targets` that are not signed yet. Each has a path, its content, and where the digest came from.
-    /// Uses the role of `stack` if this machine has one of its keys, and otherwise the cluster's role.
+    /// Signs the TUF targets that are not signed yet. Each element of `targets` has a path, the target, and a
+    /// note on where its digest came from. Signs in the delegated role of `stack` if this machine has one of
+    /// its keys, and otherwise in the role `cluster`.
     ///
-    /// Fails with [`Code::SignaturesMissing`] if the change has to wait for other key holders.
+    /// Fails with [`Code::SignaturesMissing`] if the change needs more signatures from other people.
     pub(crate) async fn sign_targets(
         &mut self,
         app: &mut CliInvocation<'_>,
@@ -174,7 +177,7 @@ impl SigningSession {
             TrustChangeOutcome::Published => Ok(()),
             TrustChangeOutcome::Pending(id) => {
                 let help = format!(
-                    "another key holder runs 'bulkhead trust approve {id}'; then repeat this command"
+                    "ask another key holder to run 'bulkhead trust approve {id}'; then repeat this command"
                 );
                 let reason = format!("role {role} needs more signatures than this machine can make");
                 Err(CliError::new(
@@ -187,7 +190,8 @@ impl SigningSession {
         }
     }
 
-    /// Returns those of `targets` that are not signed, and remembers their origins for the review.
+    /// Returns the TUF targets that are not signed yet, and remembers where their digests came from for the
+    /// signing prompt.
     pub(crate) async fn unsigned(
         &mut self,
         targets: &[(String, Target, String)],
@@ -241,8 +245,9 @@ impl SigningSession {
         }
     }
 
-    /// Applies `edit` to the current metadata, and then shows, signs and publishes the change. If another change is
-    /// published first, starts over, and asks again only if the difference is no longer the same.
+    /// Applies `edit` to the current TUF metadata, asks the user to confirm the change, and signs and
+    /// publishes it. If another change is published first, starts over, and asks again only if the change is
+    /// now different.
     pub(crate) async fn submit(
         &mut self,
         app: &mut CliInvocation<'_>,
@@ -367,7 +372,7 @@ pub(crate) fn no_key(requirements: &[SignatureRequirement], manager_key: Option<
         .iter()
         .filter(|key| !needed.signed_by.contains(key));
     let reason = format!(
-        "this machine has none of the keys that can still sign: {}",
+        "this machine has none of the keys whose signature is still missing: {}",
         Vec::from_iter(missing.map(PublicKey::to_string)).join(", ")
     );
     let help = format!(

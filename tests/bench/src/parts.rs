@@ -81,7 +81,7 @@ pub(crate) enum BenchmarkKind {
     Log,
     /// Startup of one task
     Start,
-    /// Signing and verification with 10,000 signed names, without a cluster
+    /// The speed of signing and verifying TUF metadata with 10,000 entries, without a cluster
     Trust,
     /// Half an hour of writes at 90% of the maximum rate; runs only if requested
     Endure,

@@ -10,7 +10,7 @@ use bulkhead_launcher::spec::validate;
 use bulkhead_launcher_protocol::message::{LauncherMessage, Request, RequestEnvelope, TaskSpec};
 use serde_json::{Value, json};
 
-/// Strings that are dangerous, or just valid, in some field of a request.
+/// Test strings for the fields of a launcher request, both malicious and valid.
 const STRINGS: &[&str] = &[
     "",
     ".",
@@ -71,7 +71,7 @@ const STRINGS: &[&str] = &[
     "vm.swappiness",
     "Baseline",
 ];
-/// Numbers at the limits of some field of a request.
+/// Boundary values for the numeric fields of a launcher request.
 const NUMBERS: &[u64] = &[
     0,
     1,

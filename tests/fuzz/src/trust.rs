@@ -15,11 +15,12 @@ const NOW_MS: i64 = 1_795_000_000_000;
 const PATH: &str = "images/docker.io/library+nginx/latest";
 const EDITED_ROLES: [&str; 3] = [role::ROOT, role::TARGETS, role::CLUSTER];
 
-/// A repository in which one key holds every role, and which lists the content `signed` at [`PATH`].
+/// A TUF repository in which one key signs every role. It has one target, at [`PATH`], whose content is
+/// `signed`.
 struct FuzzTufRepository {
     key: Ed25519Signer,
     files: MetadataFiles,
-    /// A client that is up to date.
+    /// A TUF client that has verified the repository's current metadata.
     client: TrustedRepository,
 }
 
@@ -53,7 +54,7 @@ impl FuzzTufRepository {
     }
 }
 
-/// Pins the first root of `files`, and refreshes from `source`.
+/// Creates a TUF client that trusts the first root in `files`, and updates it from `source`.
 fn new_client(files: &MetadataFiles, source: &dyn MetadataSource) -> Result<TrustedRepository, TrustError> {
     let root = files.0[&MetadataFiles::root_name(1)].clone();
     let mut client = TrustedRepository::from_root(root, RollbackCheck::EveryRole)?;
@@ -61,8 +62,8 @@ fn new_client(files: &MetadataFiles, source: &dyn MetadataSource) -> Result<Trus
     Ok(client)
 }
 
-/// Serves the input in place of one file, which its first byte selects. Without the key, no input may change what
-/// a path means.
+/// Serves the fuzz input to a TUF client in place of one metadata file, which the input's first byte selects.
+/// The input has no valid signature, so it must never change the target that a path resolves to.
 pub(crate) fn metadata(bytes: &[u8]) {
     let Some((selector, file)) = bytes.split_first() else {
         return;
@@ -85,7 +86,8 @@ pub(crate) fn metadata(bytes: &[u8]) {
     }
 }
 
-/// Returns the name and the content of each file that a client reads. The first root stands in for the second.
+/// Returns the name and the content of each metadata file that a TUF client reads. The first root is also
+/// served under the name of the second.
 fn served_files() -> Vec<(String, &'static [u8])> {
     let served = |name: &String| name.replace(&MetadataFiles::root_name(1), &MetadataFiles::root_name(2));
     REPOSITORY
@@ -103,8 +105,8 @@ pub(crate) fn metadata_files() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Signs the input as a role's next version, as a hostile key holder could. Whatever the managers publish, clients
-/// must be able to verify.
+/// Signs the fuzz input as the next version of a TUF role, as a malicious signer could. If the managers would
+/// accept and publish it, clients must be able to verify it.
 pub(crate) fn signed_change(bytes: &[u8]) {
     let Some((selector, file)) = bytes.split_first() else {
         return;
@@ -142,7 +144,8 @@ pub(crate) fn changes() -> Vec<Vec<u8>> {
     (0..).zip(EDITED_ROLES).map(seed).collect()
 }
 
-/// An accepted definition has exactly one encoding, so its digest covers everything that a worker reads from it.
+/// Parses the fuzz input as a service definition. An accepted definition must have exactly one encoding, so
+/// that its digest covers everything that a worker reads from it.
 pub(crate) fn definition(bytes: &[u8]) {
     if let Ok(definition) = ServiceDefinition::parse(bytes) {
         assert_eq!(definition.target(), Target::of(bytes));
@@ -178,8 +181,8 @@ const COSIGN_FILES: [[&[u8]; 2]; 2] = [
     ],
 ];
 
-/// Reads the input as a manifest and as a layer. No input may pass for a signature of an image that the publisher has
-/// not signed.
+/// Parses the fuzz input as the manifest and as the layer of a cosign signature. No input may be accepted as
+/// a signature for an image that the publisher has not signed.
 pub(crate) fn cosign_signature(bytes: &[u8]) {
     let key = PublicKey::from_pem(include_str!("../../../trust/src/cosign/cosign.pub")).expect("a key");
     let image = "127.0.0.1:5000/acme/web:1".parse().expect("a reference");

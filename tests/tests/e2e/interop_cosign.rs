@@ -20,7 +20,7 @@ const SIMPLE_SIGNING: &str = "--new-bundle-format=false --use-signing-config=fal
 /// Runs a command line in the cluster's directory.
 fn tool(cluster: &TestCluster, line: &str) {
     let mut words = line.split(' ');
-    run(Command::new(words.next().expect("a program"))
+    run(Command::new(words.next().expect("a command"))
         .args(words)
         .current_dir(cluster.directory())
         .env("HOME", cluster.directory())

@@ -1,6 +1,7 @@
-//! `bulkhead-tuf-client`: the command line that the [TUF conformance suite] drives, around `bulkhead-trust`.
+//! `bulkhead-tuf-client`: a wrapper around `bulkhead-trust` with the command line that the [TUF conformance
+//! suite] requires.
 //!
-//! This program only moves files. The library makes every decision about metadata.
+//! This binary only downloads and stores files. The library makes every decision about metadata.
 //!
 //! [TUF conformance suite]: https://github.com/theupdateframework/tuf-conformance/blob/main/CLIENT-CLI.md
 
@@ -46,7 +47,7 @@ struct ClientArgs {
 
 #[derive(Subcommand)]
 enum ClientCommand {
-    /// Pin a root
+    /// Trust this TUF root metadata file
     Init { root: PathBuf },
     /// Update the top-level metadata
     Refresh,
@@ -54,7 +55,7 @@ enum ClientCommand {
     Download,
 }
 
-/// The metadata of a repository, by its base URL.
+/// A source of TUF metadata that downloads files from a base URL.
 struct HttpMetadataSource<'a>(&'a str);
 
 impl MetadataSource for HttpMetadataSource<'_> {

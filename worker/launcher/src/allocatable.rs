@@ -27,8 +27,8 @@ pub(crate) struct AllocatableResourcesArgs {
     /// Number of processes and threads that all tasks share [default: 75% of the host's limit]
     #[arg(long, value_name = "COUNT")]
     allocatable_pids: Option<NonZeroU64>,
-    /// Memory limit of the proxy, half of which its connections share [default: 10% of the host's memory, at least
-    /// 384m and at most 4g]
+    /// Memory limit of the proxy. Half of it is available for connections [default: 10% of the host's memory,
+    /// at least 384m and at most 4g]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     proxy_memory: Option<NonZeroU64>,
     /// Number of workers on this host, between which the default allocatable amounts are divided

@@ -15,7 +15,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Maximum size of the allowlist file and of the trust file.
+/// Maximum size of the host's allowlist file, and of the file that pins its TUF root.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 /// The suffix that marks a path in the host's allowlist file as read-only.
 const READ_ONLY: &str = "read-only";
@@ -30,7 +30,7 @@ pub(crate) struct HostAllowlist {
     pub(crate) resources: Vec<GenericHostResource>,
 }
 
-/// The reason why the allowlist file or the trust file cannot be used.
+/// An error in reading the host's allowlist file, or the file that pins its TUF root.
 #[derive(Debug, thiserror::Error)]
 pub enum AllowlistError {
     #[error(transparent)]

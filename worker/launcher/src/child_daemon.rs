@@ -133,7 +133,7 @@ pub(crate) struct ChildDaemon {
     /// The configuration for running the proxy so that it outlives the launcher. `None` for a child that exits with the
     /// launcher.
     pub detached: Option<DetachedProxy>,
-    /// The child's own cgroups. Empty if it stays in the launcher's.
+    /// The cgroups that were created for this daemon. Empty if the daemon runs in the launcher's cgroups.
     pub cgroups: CgroupSet,
     /// Whether an earlier launcher started the running process. Its exit then causes no SIGCHLD.
     adopted: bool,

@@ -15,16 +15,17 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// A TCP connection with a socket on each side.
+/// The estimated file descriptors and memory of a proxied TCP connection, which has a socket on each side.
 pub(crate) const CONNECTION: Resources = cost(2, 32 << 10);
-/// A TCP connection or UDP flow that arrives through a tunnel, and so needs only the socket to its task.
+/// The estimated cost of a TCP connection or UDP flow that arrives in a tunnel from another node. It needs
+/// only one socket, to the destination task.
 pub(crate) const TUNNEL_STREAM: Resources = cost(1, 32 << 10);
-/// A tunnel, or a connection to the mesh port that is still in its TLS handshake.
+/// The estimated cost of an mTLS tunnel between nodes, including one that is still in its TLS handshake.
 pub(crate) const TUNNEL: Resources = cost(1, 128 << 10);
 pub(crate) const UDP_FLOW: Resources = cost(1, 32 << 10);
-/// A DNS query that waits for the external servers, several of which are asked at once.
+/// The estimated cost of a DNS query that the proxy forwards. It is sent to several DNS servers concurrently.
 pub(crate) const FORWARDED_DNS_QUERY: Resources = cost(4, 32 << 10);
-/// A connection to the Workload API, with all of its streams.
+/// The estimated cost of a connection to the SPIFFE Workload API, with all of its streams.
 pub(crate) const WORKLOAD_API_CONNECTION: Resources = cost(1, 256 << 10);
 
 /// The additional memory of a connection whose TLS the proxy terminates.
@@ -34,27 +35,28 @@ pub(crate) const HTTP1_BYTES: usize = 48 << 10;
 pub(crate) const HTTP2_BYTES: usize = 128 << 10;
 /// The additional memory of a connection to the discovery API, which buffers a whole response.
 pub(crate) const DISCOVERY_API_BYTES: usize = 1 << 20;
-/// An estimate of the data that piles up in socket buffers or in a tunnel's flow control window while a write is
-/// blocked.
+/// An estimate of the data that accumulates in socket buffers or in a tunnel's flow control window while a
+/// write is blocked.
 pub(crate) const BLOCKED_WRITE_BYTES: usize = 256 << 10;
 
 /// Maximum amount of data that the kernel queues for a socket before it can send it. The default is up to 4 MiB. Data
 /// in flight is not limited, so neither is the throughput.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
-/// Interval at which the proxy looks for connections whose buffered data nobody reads.
+/// Interval at which the proxy looks for connections whose receiver has stopped reading.
 const STALL_INTERVAL: Duration = Duration::from_secs(10);
-/// The lower bound of the unread data that each client may keep in the proxy for any length of time.
+/// The minimum value of `stalled_bytes_per_client`, the unread data that the proxy buffers for a client
+/// without a time limit.
 const MIN_STALLED_BYTES: usize = 64 << 20;
 
 const fn cost(descriptors: usize, bytes: usize) -> Resources {
     Resources { descriptors, bytes }
 }
 
-/// The resources that all connections of the proxy share.
+/// The file descriptors and memory that are available to all connections of the proxy.
 #[derive(Debug, Clone)]
 pub(crate) struct ProxyBudget {
     pub(crate) limiter: ConnectionLimiter,
-    /// The unread data that each client may keep in the proxy for any length of time.
+    /// The amount of unread data that the proxy buffers for each client without a time limit.
     stalled_bytes_per_client: usize,
 }
 
@@ -66,7 +68,7 @@ impl ProxyBudget {
         tracing::info!(
             descriptors = capacity.descriptors,
             bytes = capacity.bytes,
-            "the proxy's connections share this budget"
+            "limiting the file descriptors and memory of the proxy's connections"
         );
         Self {
             limiter: ConnectionLimiter::new("proxy", capacity),
@@ -74,7 +76,7 @@ impl ProxyBudget {
         }
     }
 
-    /// Keeps closing the connections of clients that leave too much data unread.
+    /// Periodically closes the connections of clients that leave too much data unread. Never returns.
     pub(crate) async fn close_stalled_connections(&self) -> Infallible {
         loop {
             sleep(STALL_INTERVAL).await;
@@ -83,29 +85,32 @@ impl ProxyBudget {
     }
 }
 
-/// Returns the client that an external address on a published port counts as.
+/// Returns the key under which the connection limiter accounts an external client of a published port.
 pub(crate) fn external_client(port: HostPort, address: IpAddr) -> Client {
     Client::new(&[Account::Port(port)]).replaceable().at(address)
 }
 
-/// Returns the client that one kind of a task's traffic counts as. The task may run on another node.
+/// Returns the key under which the connection limiter accounts one kind of a task's traffic. The task may run
+/// on another node.
 pub(crate) fn task_client(task: TaskId, traffic: &'static str) -> Client {
     Client::new(&[Account::Task(task), Account::Traffic(traffic)])
 }
 
-/// Returns the client that a connection to the mesh port counts as until it has authenticated.
+/// Returns the key under which the connection limiter accounts a connection from another node until its TLS
+/// handshake has finished.
 pub(crate) fn handshake_client(address: IpAddr) -> Client {
     let handshakes = Client::new(&[Account::Traffic("tunnel handshakes")]);
     handshakes.replaceable().at(address)
 }
 
-/// Returns the client that the tunnels of `source` count as.
+/// Returns the key under which the connection limiter accounts the mTLS tunnels from the peer `source`.
 pub(crate) fn tunnel_client(source: &SpiffeIdPath) -> Client {
     Client::new(&[identity_account(source), Account::Traffic("tunnels")])
 }
 
-/// Returns the client that a stream in a tunnel from `source` counts as. A forwarding node could lie about the
-/// `external` client's address, so that address only divides the node's own share.
+/// Returns the key under which the connection limiter accounts a stream in a tunnel from the peer `source`. A
+/// forwarding node could lie about the `external` client's address, so all such addresses together get only
+/// that node's share.
 pub(crate) fn stream_client(source: &SpiffeIdPath, destination: TaskId, external: Option<IpAddr>) -> Client {
     let source_account = identity_account(source);
     match (source, external) {
@@ -136,7 +141,7 @@ pub(crate) mod testing {
     use bulkhead_platform::net::limiter::ConnectionPermit;
     use std::sync::Arc;
 
-    /// Returns a budget that no test uses up.
+    /// Returns resource limits that are too large for any test to reach.
     pub(crate) fn large_budget() -> ProxyBudget {
         ProxyBudget::new(1 << 20, 1 << 30)
     }

@@ -64,7 +64,8 @@ pub(crate) struct WorkloadIdentityStore {
     pub(crate) cluster: ClusterId,
     /// The certificates that are presented to other nodes.
     pub(crate) tasks: TaskCertResolver,
-    /// Decides which certificates of other nodes are valid.
+    /// The trusted CAs and the list of valid peers, against which the certificates of other nodes are
+    /// verified.
     pub(crate) peers: watch::Sender<TrustedMeshPeers>,
     worker: WorkerClient,
     proxy_requests: RequestLock,
@@ -94,18 +95,19 @@ impl WorkloadIdentityStore {
             .map(|cached| cached.svid.clone())
     }
 
-    /// Returns the issuers that are trusted now, or `None` if there are none.
+    /// Returns the CAs for task certificates that are currently trusted, or `None` if there are none.
     pub(crate) fn issuers(&self) -> Option<TrustedWorkloadIssuers> {
         TrustedWorkloadIssuers::from_ders(self.peers.borrow().issuer_ders(Instant::now())).ok()
     }
 
-    /// Verifies a mesh certificate. Returns `None` unless it is valid now.
+    /// Verifies the certificate of a task or worker on another node. Returns `None` unless the certificate is
+    /// currently valid.
     pub(crate) fn verify(&self, der: &[u8]) -> Option<MeshCertificate> {
         self.peers.borrow().verify(der, Instant::now())
     }
 
-    /// Starts the grace period of the known issuers and renews their certificates, because the managers have a new
-    /// issuer.
+    /// Handles a new CA for task certificates: starts the grace period of the old CAs, and renews the
+    /// certificates that they issued.
     pub(crate) fn retire_issuers(&self) {
         self.peers
             .send_modify(|peers| peers.retire_issuers(Instant::now()));
@@ -238,7 +240,7 @@ impl WorkloadIdentityStore {
         issued.ok_or(CertificateRequestError::Denied)
     }
 
-    /// Returns the concatenated certificates (DER) of the issuers that are trusted now.
+    /// Returns the concatenated certificates (DER) of the currently trusted CAs for task certificates.
     pub(crate) fn bundle(&self) -> Vec<u8> {
         let peers = self.peers.borrow();
         peers.issuer_ders(Instant::now()).flatten().copied().collect()

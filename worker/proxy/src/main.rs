@@ -16,7 +16,7 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-proxy", version)]
 struct ProxyArgs {
-    /// Memory limit of the proxy, from which it derives the budget for its connections
+    /// Memory limit of the proxy, from which it derives how much memory its connections may use
     #[arg(long, value_name = "BYTES")]
     memory_limit: usize,
     /// HTTP proxy for the egress connections of tasks, for example http://proxy.example.com:3128

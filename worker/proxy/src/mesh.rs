@@ -49,7 +49,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct ServiceMesh {
     pub(crate) runtime: LauncherClient,
     pub(crate) listeners: HostListeningSockets,
-    /// The budget that all connections share.
+    /// Limits the file descriptors and memory that all connections of the proxy use together.
     pub(crate) limiter: ConnectionLimiter,
     pub(crate) sockets: SocketPool,
     pub(crate) identities: Arc<WorkloadIdentityStore>,
@@ -150,9 +150,9 @@ impl ServiceMesh {
     }
 }
 
-/// Accepts and serves connections until the future is dropped. `account` returns the client that a connection counts
-/// against, and its cost. When a new proxy process replaces this one, the listener is dropped and the open
-/// connections continue.
+/// Accepts and serves connections until the future is dropped. `account` returns the connection limiter's key
+/// for a connection, and the connection's estimated cost. When a new proxy process replaces this one, the
+/// listener is dropped and the open connections continue.
 pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'static>(
     mesh: &ServiceMesh,
     mut listener: L,

@@ -93,7 +93,8 @@ impl LocalTask {
         }
     }
 
-    /// Counts a connection that the task opens against the task's share of the budget, and serves or refuses it.
+    /// Asks the connection limiter to admit an outbound connection of the task, and then serves or refuses
+    /// the connection.
     async fn admit(self: Arc<Self>, client: WaitingClientConnection, to: SocketAddrV4) {
         // Each kind has its own share, so that a task with many connections can still resolve names.
         let traffic = if to == DNS { "DNS" } else { "connections" };

@@ -11,7 +11,7 @@ use bulkhead_proto::wire::IdentityUpdate;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which an issuer of task certificates stays trusted after it was replaced. Other nodes present its
+/// Time for which a CA for task certificates stays trusted after it was replaced. Other nodes use its
 /// certificates until they have renewed them.
 pub(crate) const REPLACED_ISSUER_GRACE: Duration = Duration::from_secs(60);
 
@@ -20,7 +20,7 @@ pub(crate) const REPLACED_ISSUER_GRACE: Duration = Duration::from_secs(60);
 struct TaskCertificateIssuer {
     der: Vec<u8>,
     verifier: TrustedWorkloadIssuers,
-    /// The end of its grace period, or `None` if it has not been replaced.
+    /// The time at which this CA stops being trusted, or `None` if it has not been replaced.
     retires_at: Option<Instant>,
 }
 
@@ -40,18 +40,20 @@ pub(crate) struct MeshCertificate {
     issuer: Vec<u8>,
 }
 
-/// The issuers and the identities that this node trusts.
+/// The CAs that this node trusts for traffic between nodes, and the list of tasks and workers that are not
+/// revoked.
 #[derive(Debug, Default)]
 pub(crate) struct TrustedMeshPeers {
-    /// The issuers, newest last.
+    /// The CAs that issue task certificates, newest last.
     issuers: Vec<TaskCertificateIssuer>,
-    /// `None` until the worker has sent the list. No peer is trusted before then.
+    /// The tasks and workers that are not revoked. This is `None` until the worker has sent the list, and no
+    /// peer is trusted before then.
     identities: Option<ValidIdentities>,
 }
 
 impl TrustedMeshPeers {
-    /// Trusts the last of the issuers that a manager has listed. The grace period of all others starts, unless it
-    /// has started already.
+    /// Updates the trusted CAs from a manager's list. The last CA in the list is the current one. Every other
+    /// CA starts its grace period, unless that has already started.
     pub(crate) fn set_issuers(
         &mut self,
         listed: &[Vec<u8>],
@@ -77,14 +79,15 @@ impl TrustedMeshPeers {
         Ok(())
     }
 
-    /// Starts the grace period of every issuer, because the managers have a new one.
+    /// Starts the grace period of every known CA for task certificates, because the managers have replaced
+    /// the CA.
     pub(crate) fn retire_issuers(&mut self, now: Instant) {
         for issuer in &mut self.issuers {
             issuer.retires_at.get_or_insert(now + REPLACED_ISSUER_GRACE);
         }
     }
 
-    /// Returns the certificates (DER) of the issuers that are trusted at the time `now`, newest first.
+    /// Returns the certificates (DER) of the CAs that are trusted at the time `now`, newest first.
     pub(crate) fn issuer_ders(&self, now: Instant) -> impl Iterator<Item = &[u8]> {
         let trusted = self
             .issuers
@@ -94,14 +97,14 @@ impl TrustedMeshPeers {
         trusted.take(MAX_ISSUERS).map(|issuer| &issuer.der[..])
     }
 
-    /// Returns the next time at which an issuer stops being trusted.
+    /// Returns the next time at which the grace period of a replaced CA ends.
     pub(crate) fn next_retirement(&self, now: Instant) -> Option<Instant> {
         let deadlines = self.issuers.iter().filter_map(|issuer| issuer.retires_at);
         deadlines.filter(|at| now < *at).min()
     }
 
-    /// Replaces the list of valid identities. An older list is ignored, so that a manager that lags behind cannot
-    /// undo a revocation.
+    /// Replaces the list of tasks and workers that are not revoked. An older list is ignored, so that a
+    /// manager that lags behind cannot undo a revocation.
     pub(crate) fn set_identities(&mut self, list: &IdentityUpdate) {
         let known = self.identities.get_or_insert_default();
         if list.index >= known.index() {

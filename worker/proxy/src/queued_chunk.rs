@@ -19,8 +19,8 @@ impl<G> AsRef<[u8]> for QueuedChunk<G> {
     }
 }
 
-/// Returns `data` without copying it. The result counts against `permit`, and keeps `guard`, until the library has
-/// written and dropped it.
+/// Wraps `data` without copying it. Its memory counts against `permit`, and `guard` is kept alive, until the
+/// HTTP library has written and dropped the returned buffer.
 pub(crate) fn reserve(data: Bytes, permit: &Arc<ConnectionPermit>, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(QueuedChunk {
         _reservation: permit.reserve_buffer(data.len() + CHUNK_OVERHEAD_BYTES),

@@ -30,7 +30,8 @@ pub const DISCOVERY_API: (&str, u16) = ("cluster.internal", 2375);
 pub struct ServiceRoutes {
     /// The service's inbound policy. Set only if it has tasks on this node.
     pub inbound_policy: InboundPolicy,
-    /// The only ports that these clients have declared as upstreams. Set only if the service has tasks on this node.
+    /// For each client service, the ports that it has declared and may therefore connect to. Set only if the
+    /// destination service has tasks on this node.
     pub(crate) declared_ports: BTreeMap<String, Vec<u32>>,
     /// The names of the services that have tasks on this node and may connect to this service.
     pub allowed_sources: BTreeSet<String>,

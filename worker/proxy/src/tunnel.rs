@@ -49,7 +49,7 @@ const STREAM_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// The HTTP/2 flow control windows, per stream and per connection, of tunnels that forward external clients
 /// to other nodes. Unrelated clients share such a tunnel, so the connection window is large enough that
-/// stalled clients do not block the others. Their data counts against the budget.
+/// stalled clients do not block the others. The buffered data counts against the proxy's memory limit.
 const INGRESS_WINDOWS: (u32, u32) = (64 << 10, (64 << 10) * MAX_STREAMS);
 /// Maximum frame size in bytes. Larger frames make bulk transfers cheaper but delay other streams for longer.
 const MAX_FRAME_SIZE: u32 = 64 << 10;
@@ -65,7 +65,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A tunnel to a task that is no longer an endpoint of its service fails if the peer node does not answer a
 /// ping within this time. The clients of a lost task then reconnect to its replacement.
 const REMOVED_PEER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for which the streams of a revoked peer may reset their connections to the application before they are aborted.
+/// After a peer's certificate is revoked, the time that its streams get to reset their connections to the
+/// application. They are aborted after that.
 const RESET_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Header with the address of the external client.
@@ -104,7 +105,8 @@ impl ConnectionOrigin {
 #[derive(Debug)]
 pub(crate) struct TunnelStreamOpener {
     requests: SendRequest<Bytes>,
-    /// The tunnel's permit. It belongs to the connection, so that a closed tunnel in the pool uses no budget.
+    /// The tunnel's permit from the connection limiter. The reference is weak, so that a closed tunnel that
+    /// is still in the pool holds no resources.
     permit: Weak<ConnectionPermit>,
 }
 
@@ -352,7 +354,7 @@ fn header<T: FromStr>(request: &Request<RecvStream>, name: &str) -> Option<T> {
     request.headers().get(name)?.to_str().ok()?.parse().ok()
 }
 
-/// The permits of an inbound stream and of its tunnel.
+/// The connection limiter's permits for an inbound stream and for the tunnel that carries it.
 struct TunnelStreamPermits {
     stream: Arc<ConnectionPermit>,
     tunnel: Arc<ConnectionPermit>,

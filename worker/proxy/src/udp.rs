@@ -141,7 +141,8 @@ impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
         }
     }
 
-    /// Delivers a datagram to its flow. If there is none, starts a flow that counts against `client`.
+    /// Delivers a datagram to its UDP flow. If there is no such flow, starts one, which the connection
+    /// limiter accounts to `client`.
     pub(crate) fn dispatch<F>(
         &mut self,
         key: K,

@@ -16,13 +16,15 @@ use bulkhead_trust::SignedContent;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The delays after which a worker with a denied task tries another manager.
+/// The delays after which a worker switches to another manager while the signed metadata does not allow one
+/// of its tasks to start.
 const SWITCH_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_secs(2),
     max: Duration::from_secs(600),
 };
 
-/// Returns the tasks that are waiting to start and must not, with the reasons.
+/// Returns the waiting tasks that the cluster's signed metadata does not allow to start, with the reason for
+/// each.
 pub(super) fn denied_tasks(world: &AgentState, trust: &WorkerTrustStore) -> BTreeMap<TaskId, TrustDenial> {
     let waiting = world
         .assignments
@@ -37,7 +39,7 @@ pub(super) fn denied_tasks(world: &AgentState, trust: &WorkerTrustStore) -> BTre
     waiting.filter_map(denial).collect()
 }
 
-/// Checks that the trust metadata allows a task to start.
+/// Checks that the cluster's signed TUF metadata allows a task to start.
 fn admit_task(
     task: &TaskAssignment,
     assignments: &NodeAssignments,
@@ -56,7 +58,8 @@ fn admit_task(
     trust.check_definition(task, assignments, now_ms)
 }
 
-/// Decides when the worker leaves a manager whose metadata keeps a task from starting.
+/// Decides when the worker switches to another manager, because the TUF metadata from the current one does
+/// not allow a task to start.
 #[derive(Debug, Default)]
 pub(super) struct ManagerSwitchBackoff {
     due_at_ms: Option<i64>,

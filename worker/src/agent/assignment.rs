@@ -194,7 +194,8 @@ impl TaskAssignment {
     }
 }
 
-/// An image of a task. Until `is_derived` is set, its layers and config are only the managers' word.
+/// The image of a task. Until `is_derived` is set, its layers and config are as the manager reported them,
+/// and are not verified.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AssignedImage {
     /// The image's id.
@@ -205,7 +206,8 @@ pub struct AssignedImage {
     pub stack: String,
     /// The digest of the image's index, or of its manifest if it has no index. This is the digest that is signed.
     pub digest: Digest,
-    /// Whether the worker has derived the layers and the config from the documents that `digest` names.
+    /// Whether the worker has read the layers and the config from the image's own manifest, which it verified
+    /// against `digest`.
     pub is_derived: bool,
     /// The layers, base first.
     pub layers: Vec<AssignedImageLayer>,
@@ -225,7 +227,8 @@ impl AssignedImage {
         }
     }
 
-    /// Returns the image with the layers and the config that the worker has derived from its digest.
+    /// Returns a copy of the image with the layers and the config in `derived`, which the worker read from
+    /// the verified manifest.
     pub(super) fn with_content(&self, derived: &wire::Image) -> Result<Self, MalformedAssignmentError> {
         let image = Self::try_from(wire::Image {
             layers: derived.layers.clone(),
@@ -251,20 +254,21 @@ pub struct AssignedImageLayer {
     /// The id of the unpacked layer. Unless `claimed_diff` is set, it is the digest of the archive inside the blob (the OCI
     /// diff ID).
     pub diff: Digest,
-    /// The diff ID that a stack's image claims for the blob, which only unpacking the blob can confirm.
+    /// The diff ID in the config of an image that a stack owns. It is untrusted until the blob is unpacked.
     pub claimed_diff: Option<Digest>,
 }
 
 impl AssignedImageLayer {
-    /// Gives the layer of a stack's image an id that depends on its blob. A deployer writes the image's config, and could
-    /// otherwise claim the diff ID of another stack's layer that this node has already unpacked.
+    /// Derives the layer's cache ID from its blob's digest instead of its diff ID. The author of an image
+    /// controls the diff IDs, and could otherwise get a layer of another stack's image from this node's
+    /// cache.
     fn bound_to_blob(self) -> Self {
         if self.blob == self.diff {
             return self; // the blob is the archive
         }
         let hash = Digest::of(&[*self.blob.as_bytes(), *self.diff.as_bytes()].concat());
         Self {
-            // Inverted, so that nobody knows a blob whose digest is this id.
+            // Inverted, so that an attacker cannot supply a blob whose digest is this id.
             diff: Digest::from_bytes(hash.as_bytes().map(|byte| !byte)),
             claimed_diff: Some(self.diff),
             ..self

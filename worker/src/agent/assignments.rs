@@ -51,7 +51,8 @@ pub enum AssignmentError {
          assignments"
     )]
     NotComplete,
-    /// A task cannot start with the trust metadata that this manager has sent. Another manager may have better metadata.
+    /// The TUF metadata from this manager does not allow a task to start. Another manager may have newer or
+    /// valid metadata.
     #[error("the manager's trust metadata does not allow one of this node's tasks")]
     Unverifiable,
     /// The update is invalid. A correct manager never sends this.
@@ -64,9 +65,9 @@ pub enum AssignmentError {
 pub struct NodeAssignments {
     tasks: BTreeMap<TaskId, TaskAssignment>,
     images: BTreeMap<ImageId, AssignedImage>,
-    /// The layers and configs that the worker has derived, by the digest of their image.
+    /// The layers and configs that the worker has read from verified manifests, by the digest of the image.
     derived: BTreeMap<Digest, wire::Image>,
-    /// The trust metadata of the latest update, until the agent takes it.
+    /// The TUF metadata files in the manager's latest update, until the agent has processed them.
     pub(super) trust_files: Vec<wire::TrustMetadataFile>,
     /// The secrets of the assigned tasks.
     pub(super) secrets: TaskSecretStore,
@@ -91,7 +92,8 @@ pub struct NodeAssignments {
 /// are far smaller.
 const MAX_UPDATE_BYTES: usize = 16 * limits::MAX_MESSAGE_BYTES;
 
-/// Number of derived images above which those that no task uses are forgotten.
+/// Maximum number of verified image manifests in the cache. Above this number, those that no task uses are
+/// removed.
 const MAX_DERIVED_IMAGES: usize = 256;
 
 impl NodeAssignments {
@@ -205,7 +207,8 @@ impl NodeAssignments {
         Some(image)
     }
 
-    /// Returns a task's image and the image with its uploaded files, as far as they have been sent.
+    /// Returns a task's image, and the image that holds its uploaded files. Omits an image that the manager
+    /// has not sent yet.
     pub(super) fn images_of(
         &self,
         assignment: &TaskAssignment,
@@ -214,13 +217,15 @@ impl NodeAssignments {
         ids.filter_map(|id| self.image(id))
     }
 
-    /// Records the layers and the config that the documents of the image `digest` describe.
+    /// Records the layers and the config that the worker has read from the verified manifest of the image
+    /// `digest`.
     pub(super) fn set_derived(&mut self, digest: Digest, content: wire::Image) {
         self.derived.insert(digest, content);
         self.use_derived_content();
     }
 
-    /// Replaces the managers' description of each image whose content has been derived.
+    /// Replaces the layers and the config that the managers reported for each image with those from its
+    /// verified manifest, if the worker has read it.
     fn use_derived_content(&mut self) {
         for image in self.images.values_mut().filter(|image| !image.is_derived) {
             let content = self.derived.get(&image.digest);

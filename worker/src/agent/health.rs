@@ -93,8 +93,8 @@ fn probe(check: &HealthCheck) -> Option<HealthProbe> {
 /// A failed health check.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HealthCheckFailure {
-    /// How the check failed, such as its exit code. It becomes part of the task's status, which the managers store
-    /// and every viewer can read, so it never contains text from the task.
+    /// The kind of failure, such as the exit code. It becomes part of the task's status, which every viewer
+    /// can read, so it never contains output of the task.
     summary: String,
     /// The end of the command's output. It may contain secrets, so it goes only to the task's log.
     output: String,

@@ -29,7 +29,8 @@ pub enum AgentAction {
     RemoveLayer(Digest),
     /// Delete a volume that a user removed, with its content.
     DropVolume(VolumeId),
-    /// Fetch the index, manifest and config of the image with this digest, and derive its layers and defaults.
+    /// Fetch and verify the index, manifest and config of the image with this digest, and read its layers and
+    /// default settings from them.
     Derive(Digest),
     /// Fetch a blob from a manager.
     Fetch(AssignedImageLayer),
@@ -64,7 +65,7 @@ pub struct AgentState {
     pub host_shutting_down: bool,
     /// Whether the worker cannot reach any manager, and therefore restarts terminated tasks itself.
     pub managers_unreachable: bool,
-    /// The tasks that the trust metadata does not allow to start. They wait until it does.
+    /// The tasks that lack a valid signature. They wait, and start once they have one.
     pub denied: BTreeSet<TaskId>,
     /// Unix time in milliseconds.
     pub now_ms: i64,
@@ -286,7 +287,8 @@ fn plan_absent_task(
     }
 }
 
-/// Plans to derive the content of a task's images from their digests. Returns whether the images may be used.
+/// Plans to fetch and verify the manifests of a task's images, if necessary. Returns whether the images are
+/// ready to use.
 fn derive_images(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentActionPlan) -> bool {
     let mut ready = true;
     for image in agent_state

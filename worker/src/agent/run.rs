@@ -128,7 +128,8 @@ pub struct WorkerAgent<F, N> {
     blobs: BlobStore,
     records: TaskRecords,
     trust: WorkerTrustStore,
-    /// The started tasks whose signed fields a manager has changed. They get neither health checks nor connections.
+    /// The running tasks for which a manager has sent a spec that differs from the signed one. They fail
+    /// their health checks and get no connections.
     altered: BTreeSet<TaskId>,
     manager_switch: ManagerSwitchBackoff,
     fetch: Arc<F>,
@@ -358,7 +359,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         Ok(Duration::from_millis(u64::try_from(due).unwrap_or(0)).min(RESYNC_INTERVAL))
     }
 
-    /// Decides which tasks the trust metadata does not allow to start, and reports the reasons in their statuses.
+    /// Finds the waiting tasks that the signed TUF metadata does not allow to start, and reports the reasons
+    /// in their statuses.
     fn admit_tasks(&mut self) -> io::Result<()> {
         let denied = denied_tasks(&self.world, &self.trust);
         self.world.denied = denied.keys().copied().collect();
@@ -370,7 +372,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         })
     }
 
-    /// Compares the assignments of the started tasks with the ones with which they started.
+    /// Finds the running tasks for which a manager has sent a different spec than the one with which they
+    /// started.
     fn find_altered_tasks(&mut self) {
         let alive = self.world.launched.iter().filter(|status| status.is_alive());
         let alive: BTreeSet<TaskId> = alive

@@ -80,9 +80,9 @@ pub(crate) fn next_state(state: State, event: &TaskLifecycleEvent) -> Option<Sta
 }
 
 /// Returns the terminal state of a task that has exited. A task that was asked to stop never counts as
-/// *failed*: most processes die from the stop signal, and a restart policy would then restart a task that an
-/// user has just stopped. A task that was stopped by its host never counts as *complete*, regardless of
-/// its exit code, so that the managers replace it.
+/// *failed*: most processes die from the stop signal, and a restart policy would then restart a task that a
+/// user has just stopped. A task that was stopped by its host never counts as *complete*, regardless of its
+/// exit code, so that the managers replace it.
 fn exit_state(exit: &ExitRecord, stop_requested: bool) -> State {
     match exit.cause {
         _ if stop_requested || exit.stopped_by_host => State::Shutdown,

@@ -24,10 +24,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-/// Maximum total size of the files that one session has sent.
+/// Maximum total size of the TUF metadata files that a manager may send in one session.
 const MAX_OFFERED_BYTES: usize = 128 * limits::MAX_TRUST_METADATA_BYTES;
 
-/// The reason why the worker does not start a task or a command.
+/// The reason why the worker's signature checks deny a task or a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TrustDenial {
     #[error(transparent)]
@@ -36,9 +36,11 @@ pub(crate) enum TrustDenial {
     OtherImage,
     #[error("the trust level is 'services', and the service cannot run because {0}")]
     Definition(#[from] DefinitionError),
-    #[error("the manager describes this task differently than when the task started")]
+    #[error("the manager sent a spec for this task that differs from the one with which it started")]
     Altered,
-    #[error("the manager sent a volume under another name than the one that it has on this node")]
+    #[error(
+        "the manager sent a volume name that differs from the name that this node recorded for the volume"
+    )]
     OtherVolume,
     #[error("the trust level is 'services', and the service's signed definition does not allow exec")]
     ExecNotAllowed,
@@ -55,7 +57,7 @@ pub(crate) enum TrustDenial {
 }
 
 impl TrustDenial {
-    /// Returns the reason and the fix, for a task's status.
+    /// Returns a message for the task's status, with the reason for the denial and how to fix it.
     pub(crate) fn message(&self) -> String {
         match self {
             Self::Admission(denial) => format!("denied: {self}; {}", denial.hint()),
@@ -83,7 +85,8 @@ impl TrustDenial {
         }
     }
 
-    /// Returns whether another manager could send something that lifts the denial.
+    /// Returns whether the denial may be due to outdated or false data, so that switching to another manager
+    /// could resolve it.
     pub(crate) fn may_be_outdated(&self) -> bool {
         match self {
             Self::Admission(AdmissionDenial::Revoked { .. })
@@ -102,7 +105,7 @@ impl TrustDenial {
     }
 }
 
-/// The trust metadata that this node has accepted. Clones share it.
+/// The TUF metadata that this worker has verified. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct WorkerTrustStore(Arc<Mutex<Result<TrustState, String>>>);
 
@@ -111,23 +114,23 @@ struct TrustState {
     host: HostTrustPin,
     record: PersistedTrustState,
     bindings: TaskAndVolumeIdBindings,
-    /// `None` until a root is pinned.
+    /// The verified TUF repository, or `None` until the worker trusts a TUF root.
     repository: Option<TrustedRepository>,
-    /// The level in the accepted policy.
+    /// The trust level in the verified policy, which decides what must be signed.
     level: Option<TrustLevel>,
-    /// The cluster epoch in which the metadata was accepted.
+    /// The cluster epoch (the number of restores and recoveries) at the time when the metadata was accepted.
     epoch: u64,
-    /// The files that the current manager has sent. They are verified when they are needed.
+    /// The TUF metadata files that the current manager has sent. Each is verified when it is first needed.
     offered: MetadataFiles,
     /// The reason why the current manager's latest metadata was not accepted.
     rejection: Option<TrustError>,
-    /// The paths that the current metadata is known to allow.
+    /// A cache of the TUF target paths that were successfully checked against the current metadata.
     allowed: BTreeSet<String>,
 }
 
 impl WorkerTrustStore {
-    /// Loads the metadata that is stored in `directory`. `host_file` is the text of the host's trust file. If either is
-    /// unreadable, every check fails.
+    /// Loads the TUF metadata that is stored in `directory`. `host_file` is the content of the file that pins
+    /// a TUF root on this host. If either is unreadable, the worker starts no task.
     pub fn open(directory: &Path, host_file: Option<&str>) -> Self {
         let state = TrustState::open(directory, host_file);
         if let Err(reason) = &state {
@@ -157,14 +160,16 @@ impl WorkerTrustStore {
         repository.map_or(0, TrustedRepository::root_version)
     }
 
-    /// Forgets what the previous manager has sent, unless it was accepted.
+    /// Discards the unverified TUF metadata from the previous manager. Call this when a new manager session
+    /// starts.
     pub(crate) fn start_session(&self) {
         if let Ok(state) = &mut *lock(&self.0) {
             (state.offered, state.rejection) = (MetadataFiles::default(), None);
         }
     }
 
-    /// Verifies new files from a manager whose cluster epoch is `epoch`.
+    /// Verifies and applies new TUF metadata files from a manager. `epoch` is that manager's cluster epoch,
+    /// which increases with each restore.
     pub(crate) fn update(&self, files: Vec<wire::TrustMetadataFile>, epoch: u64) {
         if let Ok(state) = &mut *lock(&self.0)
             && !files.is_empty()
@@ -176,7 +181,7 @@ impl WorkerTrustStore {
         }
     }
 
-    /// Checks that an image or a definition may start.
+    /// Checks that an image or a service definition has a valid signature and is not revoked.
     pub(crate) fn check(&self, content: &SignedContent, now_ms: i64) -> Result<(), TrustDenial> {
         match &mut *lock(&self.0) {
             Ok(state) => state.check(content, now_ms),
@@ -221,7 +226,7 @@ impl TrustState {
         Ok(state)
     }
 
-    /// Applies new files entirely or not at all.
+    /// Verifies new TUF metadata files, and applies them atomically.
     fn update(&mut self, files: Vec<wire::TrustMetadataFile>, epoch: u64) -> Result<(), TrustError> {
         let files = files
             .into_iter()
@@ -252,10 +257,10 @@ impl TrustState {
         Ok(())
     }
 
-    /// Returns the metadata against which an update is verified.
+    /// Returns the trusted TUF metadata against which an update is verified.
     ///
-    /// After a restore from a backup, the cluster's metadata may be older than this node's. Only the manager says that
-    /// there was a restore, so the node forgets nothing that key holders have signed.
+    /// After a restore from a backup, the cluster's metadata may be older than this worker's. A manager could
+    /// fake a restore, so the worker still rejects older versions of any role that users have signed.
     fn starting_point(&self, epoch: u64) -> Result<TrustedRepository, TrustError> {
         let is_restored = epoch > self.epoch;
         let managers_hold_all_keys =

@@ -59,7 +59,7 @@ pub(crate) struct JoinedWorker {
     /// The latest information from the managers: their addresses, the trusted root CAs and the generation
     /// number of the cluster's keys.
     pub(crate) managers: watch::Sender<wire::Managers>,
-    /// The list of valid mesh identities, which is `None` until a manager has sent it.
+    /// The tasks and workers whose certificates are not revoked, or `None` until a manager has sent the list.
     pub(crate) identities: watch::Sender<Option<ValidIdentities>>,
     /// Additional addresses at which to look for the managers, from `--join` or from the host's
     /// administrator.

@@ -1,35 +1,37 @@
-//! Keeps the index, manifest and config of each image on disk, so that a node whose layers are unpacked can start a task
-//! after a reboot even if the managers have lost the image's blobs, as after a restore.
+//! Keeps the index, manifest and config of each image on disk, so that a node whose layers are unpacked can
+//! start a task after a reboot even if the managers have lost the image's blobs, as after a restore.
 //!
-//! Nothing is synced. A document is verified when it is read, and a damaged one is fetched again.
+//! Nothing is synced. A document is verified when it is read, and a corrupt one is fetched again.
 
 use bulkhead_proto::Digest;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::{fs, io};
 
-/// Number of images above which the documents of unused images are deleted.
+/// Maximum number of images whose manifests are cached. Above this number, those of unused images are
+/// deleted.
 const MAX_IMAGES: usize = 256;
 
-/// The stored documents, in one directory for each image.
+/// An on-disk cache of the indexes, manifests and configs of images, with one directory per image.
 #[derive(Debug, Clone)]
 pub(crate) struct DocumentCache(pub(super) PathBuf);
 
 impl DocumentCache {
-    /// Returns a document of the image `image`, if it is stored and intact.
+    /// Returns a cached index, manifest or config of the image `image`, if its content matches the digest
+    /// `document`.
     pub(crate) fn get(&self, image: Digest, document: Digest) -> Option<Vec<u8>> {
         let content = fs::read(self.0.join(image.hex()).join(document.hex())).ok()?;
         (Digest::of(&content) == document).then_some(content)
     }
 
-    /// Stores a document of the image `image`.
+    /// Adds an index, manifest or config of the image `image` to the cache.
     pub(crate) fn put(&self, image: Digest, content: &[u8]) -> io::Result<()> {
         let directory = self.0.join(image.hex());
         fs::create_dir_all(&directory)?;
         fs::write(directory.join(Digest::of(content).hex()), content)
     }
 
-    /// Deletes the documents of all images except those in `used`, if there are too many.
+    /// If the cache has too many images, deletes the files of all images except those in `used`.
     pub(crate) fn prune(&self, used: impl Iterator<Item = Digest>) {
         let stored: Vec<_> = fs::read_dir(&self.0).into_iter().flatten().flatten().collect();
         if stored.len() <= MAX_IMAGES {

@@ -40,7 +40,7 @@ pub(super) async fn serve(
             return Err(ExecError::TooMany(MAX_EXECS));
         }
         if let Err(denial) = trust.check_exec(&request, clock.now_ms()) {
-            tracing::warn!(target: "audit", %denial, "denied a command or a copy");
+            tracing::warn!(target: "audit", %denial, "denied an exec or cp request");
             return Err(ExecError::Denied(denial));
         }
         Ok(exec::start(&runtime, exec::launcher_request(request)?).await?)

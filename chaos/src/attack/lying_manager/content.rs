@@ -1,4 +1,4 @@
-//! The images, service definitions and TUF repository that a lying manager serves.
+//! The images, service definitions and TUF repository that a malicious manager serves.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +16,9 @@ use bytes::Bytes;
 
 use crate::attack::fixture::now_ms;
 
-/// The seed of the managers' key, which the attacker holds.
+/// The seed of the managers' TUF signing key, which the attacker has.
 const MANAGER_SEED: [u8; 32] = [1; 32];
-/// The seed of the key holders' key. Only legitimate changes use it.
+/// The seed of the TUF signing key of the cluster's owners. The attacker does not have this key.
 const KEY_HOLDER_SEED: [u8; 32] = [2; 32];
 
 /// An image with its blobs.
@@ -93,7 +93,8 @@ pub(super) fn config() -> AssignedSecret {
     }
 }
 
-/// Returns the spec of a service that runs `image`, and the definition that the spec carries.
+/// Returns the spec of a service that runs `image`, and the service definition (the signed form of that
+/// spec).
 pub(super) fn signed_service(name: &str, image: &TestImage) -> (ServiceSpec, ServiceDefinition) {
     let config = config();
     let content = ContentDigests {
@@ -124,18 +125,19 @@ pub(super) fn unrelated_root() -> anyhow::Result<String> {
     Ok(String::from_utf8(files.0[&MetadataFiles::root_name(1)].to_vec())?)
 }
 
-/// A TUF repository at the level `services`.
+/// A TUF repository that requires signatures for both images and service specs (the trust level `services`).
 #[derive(Clone)]
 pub(super) struct AttackTufRepository {
     pub(super) files: MetadataFiles,
-    /// The files from before the key holders took over, when the managers' key held every role.
+    /// The metadata files from before `trust init`, when the managers' key signed every TUF role.
     first_files: MetadataFiles,
     /// The time of the latest change.
     changed_at_ms: i64,
 }
 
 impl AttackTufRepository {
-    /// Creates a repository as the managers do. Then hands it to the key holders as `trust init` does, and signs `image`.
+    /// Creates a TUF repository as a new cluster does, replaces the managers' key with the owners' key as
+    /// `trust init` does, and signs `image`.
     pub(super) fn new(image: &TestImage, created_at_ms: i64) -> anyhow::Result<Self> {
         let files = create_repository(&Ed25519Signer::from_seed(&MANAGER_SEED), created_at_ms)?;
         let mut repository = Self {
@@ -154,7 +156,7 @@ impl AttackTufRepository {
         Ok(repository)
     }
 
-    /// Signs a definition as the key holders.
+    /// Signs a service definition with the legitimate key of the cluster's owners.
     pub(super) fn sign_definition(&mut self, definition: &ServiceDefinition) -> anyhow::Result<()> {
         let add = |editor: &mut RepositoryEditor<'_>| {
             editor.add_target(role::CLUSTER, &definition.path(), definition.target())
@@ -162,7 +164,7 @@ impl AttackTufRepository {
         self.change(&[KEY_HOLDER_SEED], add)
     }
 
-    /// Revokes a definition as the key holders.
+    /// Revokes a service definition with the legitimate key of the cluster's owners.
     pub(super) fn revoke(&mut self, definition: &ServiceDefinition) -> anyhow::Result<()> {
         let policy = TrustPolicy {
             revoked: [definition.target().digest.to_string()].into(),
@@ -171,8 +173,9 @@ impl AttackTufRepository {
         self.change(&[KEY_HOLDER_SEED], |editor| editor.set_policy(&policy))
     }
 
-    /// Returns newer metadata in which the managers' key has signed the level `pinned` and `image`. The snapshot and the
-    /// timestamp are valid, because that key still signs them.
+    /// Returns forged TUF metadata that lowers the trust level to `pinned` and allows `image`, signed with
+    /// the managers' key. Its snapshot and timestamp are valid, because that key legitimately signs those two
+    /// roles.
     pub(super) fn forged_by_managers(&self, image: &TestImage) -> anyhow::Result<Self> {
         let mut forged = Self {
             files: self.first_files.clone(),
@@ -189,14 +192,15 @@ impl AttackTufRepository {
         Ok(forged)
     }
 
-    /// Replaces the file that holds the policy with the one of another repository.
+    /// Replaces the TUF metadata file that holds the trust policy with the same file of `other`.
     pub(super) fn copy_policy_from(&mut self, other: &Self) {
         self.files
             .0
             .insert(role::TARGETS.to_owned(), other.files.0[role::TARGETS].clone());
     }
 
-    /// Returns all files, as a manager sends them at the start of a session.
+    /// Returns all TUF metadata files, in the form in which a manager sends them to a worker that has just
+    /// connected.
     pub(super) fn to_wire(&self) -> Vec<TrustMetadataFile> {
         let file = |(name, content): (&String, &Bytes)| TrustMetadataFile {
             name: name.clone(),
@@ -211,7 +215,8 @@ impl AttackTufRepository {
         self.change(&[seed], |editor| editor.add_target(role::CLUSTER, &path, target))
     }
 
-    /// Signs an edit with the keys of `seeds`, and publishes it with the managers' key.
+    /// Applies an edit to the TUF repository and signs it with the keys of `seeds`. Then signs a new snapshot
+    /// and timestamp with the managers' key.
     fn change(
         &mut self,
         seeds: &[[u8; 32]],

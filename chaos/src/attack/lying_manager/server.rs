@@ -1,4 +1,4 @@
-//! A dispatcher that sends a worker whatever an attack chooses, and records what the worker reports.
+//! A fake manager that sends a worker whatever an attack chooses, and records what the worker reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -32,13 +32,13 @@ use tower::service_fn;
 
 use crate::attack::fixture::{STEP_TIMEOUT, now_ms};
 
-/// The node timeout that the manager announces.
+/// The heartbeat timeout that the fake manager announces to the worker.
 pub(super) const NODE_TIMEOUT_MS: u64 = 60_000;
 
-/// What the manager sends.
+/// The messages and blobs that the fake manager sends to the worker.
 #[derive(Default)]
 pub(super) struct ScriptedManagerMessages {
-    /// The messages with which each session starts.
+    /// The messages that the fake manager sends whenever the worker connects.
     pub(super) messages: Vec<Down>,
     /// The content of each blob, by its digest.
     pub(super) blobs: BTreeMap<Vec<u8>, Bytes>,
@@ -53,7 +53,7 @@ struct WorkerReports {
     exec_end: Option<ExecEnd>,
 }
 
-/// A handle to the lying manager. Clones share its state.
+/// A handle to a fake manager that sends a worker whatever an attack chooses. Clones share its state.
 #[derive(Clone)]
 pub(super) struct LyingManager {
     script: watch::Sender<ScriptedManagerMessages>,
@@ -82,12 +82,12 @@ impl LyingManager {
         Ok((manager, AbortOnDropHandle::new(server)))
     }
 
-    /// Ends the worker's session, and follows `script` in the next ones.
+    /// Disconnects the worker, and sends it the messages of `script` whenever it reconnects.
     pub(super) fn replace_session(&self, script: ScriptedManagerMessages) {
         self.script.send_replace(script);
     }
 
-    /// Follows `script` once the worker opens a new session by itself.
+    /// Sets the messages to send when the worker next reconnects. The current connection stays open.
     pub(super) fn set_next_session(&self, script: ScriptedManagerMessages) {
         self.script.send_if_modified(|current| {
             *current = script;
@@ -100,7 +100,8 @@ impl LyingManager {
         self.reports.borrow().fetched_blobs.contains(digest)
     }
 
-    /// Waits until the worker has denied a task, runs it, or has given up on it.
+    /// Waits until the worker reports that it has refused to start the task, that the task is running, or
+    /// that the task has failed.
     pub(super) async fn settled_status(&self, task: &AssignedTask) -> anyhow::Result<TaskStatus> {
         let is_settled = |status: &TaskStatus| {
             status.state() >= TaskState::Running || status.message.starts_with("denied")
@@ -114,7 +115,7 @@ impl LyingManager {
         self.wait_for_status(task, is_running).await.map(drop)
     }
 
-    /// Waits until the worker reports how a command or a copy has ended.
+    /// Waits until the worker reports the result of an `exec` or `cp` request.
     pub(super) async fn exec_end(&self) -> anyhow::Result<ExecEnd> {
         self.wait_for(|reports| reports.exec_end.clone()).await
     }

@@ -1,4 +1,4 @@
-//! A real worker whose only manager has been replaced by a lying one.
+//! A real worker whose only manager has been replaced by a malicious one.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,19 +18,21 @@ use super::server::{LyingManager, NODE_TIMEOUT_MS, ScriptedManagerMessages};
 use crate::attack::fixture::{AttackFixture, key_file, now_ms};
 use crate::attack::{AttackBlockReason, AttackOutcome, AttackResult};
 
-/// The last octet of the manager's address. The attack fixture's own nodes have lower ones.
+/// The last octet of the IP address of this attack's manager. The nodes that the other attacks share have
+/// lower addresses.
 const FIRST_HOST: u8 = 201;
-/// A cluster epoch above that of the real manager. A worker at the level `pinned` takes that for a restore from a backup, and
-/// pins the root of the attack's repository.
+/// A cluster epoch (the number of restores) above the real manager's. The worker concludes that the cluster
+/// was restored from a backup, and therefore accepts the TUF root of the attack's repository.
 const FIRST_EPOCH: u64 = 100;
 
-/// The worker under attack. The public fields are what the manager sends with the next assignment.
+/// A real worker that is connected to a malicious manager. The public fields hold the data that this manager
+/// sends with the next task.
 pub(super) struct TargetWorker {
     pub(super) manager: LyingManager,
     pub(super) repository: AttackTufRepository,
     pub(super) assignments: Assignments,
     pub(super) epoch: u64,
-    /// An image and a service that the key holders have signed.
+    /// An image that has a legitimate signature.
     pub(super) image: TestImage,
     pub(super) signed_spec: ServiceSpec,
     blobs: BTreeMap<Vec<u8>, Bytes>,
@@ -40,7 +42,8 @@ pub(super) struct TargetWorker {
 }
 
 impl TargetWorker {
-    /// Starts a cluster of one manager and one worker, and replaces the manager. The key holders sign at `signed_at_ms`.
+    /// Starts a cluster of one manager and one worker, and replaces the manager with a malicious one.
+    /// `signed_at_ms` is the time of the legitimate signatures.
     pub(super) async fn start(fixture: &AttackFixture, signed_at_ms: i64) -> anyhow::Result<Self> {
         let config = TestClusterConfig {
             prefix: "t",
@@ -75,7 +78,8 @@ impl TargetWorker {
         })
     }
 
-    /// Like [`TargetWorker::start`], and runs the signed service. That proves that the worker obeys this manager.
+    /// Like [`TargetWorker::start`], and also runs the signed service, to prove that the worker accepts tasks
+    /// from the malicious manager.
     pub(super) async fn with_signed_task(fixture: &AttackFixture) -> anyhow::Result<Self> {
         let mut target = Self::start(fixture, now_ms()).await?;
         target.run_signed_task().await?;
@@ -93,7 +97,7 @@ impl TargetWorker {
         Ok(())
     }
 
-    /// Adds an image that no key holder has signed.
+    /// Adds an unsigned image to those that the malicious manager serves.
     pub(super) fn add_unsigned_image(&mut self) -> anyhow::Result<TestImage> {
         let image = TestImage::new(2, "miner:1", &fs::read(self.cluster.binary("bulkhead-probe")?)?)?;
         self.assignments.images.push(image.message.clone());
@@ -101,7 +105,8 @@ impl TargetWorker {
         Ok(image)
     }
 
-    /// Writes a trust file for the worker's host. It takes effect at the next restart.
+    /// Writes the file that pins `root` as the TUF root on the worker's host. The file takes effect when the
+    /// worker restarts.
     pub(super) fn pin_root(&mut self, root: &str) -> anyhow::Result<()> {
         let path = self.cluster.path().join("trust");
         fs::write(&path, serde_json::json!({ "root": root }).to_string())?;
@@ -138,7 +143,8 @@ impl TargetWorker {
         task
     }
 
-    /// Returns a session with the current assignments and metadata, followed by `exec`.
+    /// Returns the messages for a worker that connects: its tasks, the TUF metadata, and then the `exec`
+    /// request, if any.
     pub(super) fn session(&self, exec: Option<ExecRequest>) -> ScriptedManagerMessages {
         let welcome = Welcome {
             epoch: self.epoch,
@@ -160,7 +166,7 @@ impl TargetWorker {
         }
     }
 
-    /// Assigns a task that the worker must deny for `reason`.
+    /// Assigns a task, and checks that the worker refuses to start it with a message that contains `reason`.
     pub(super) async fn expect_denial(&mut self, spec: ServiceSpec, reason: &str) -> AttackResult {
         let task = self.assign(spec);
         let status = self.manager.settled_status(&task).await?;
@@ -170,7 +176,8 @@ impl TargetWorker {
         denial(&status.message, reason)
     }
 
-    /// Sends a command or a copy that the worker must deny for `reason`.
+    /// Sends an `exec` or `cp` request, and checks that the worker denies it with a message that contains
+    /// `reason`.
     pub(super) async fn expect_exec_denial(&mut self, request: ExecRequest, reason: &str) -> AttackResult {
         self.manager.replace_session(self.session(Some(request)));
         let end = self.manager.exec_end().await?;

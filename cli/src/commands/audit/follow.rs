@@ -13,7 +13,8 @@ use crate::output::{self, FilterArgs, OutputFormat, OutputTable};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Prints `log` and all later records. `table` selects and formats the records.
+/// Prints the audit records in `log`, and then each new record as it is committed. `table` filters and
+/// formats the records.
 pub(super) async fn run(
     connection: &mut ApiConnection,
     log: AuditLog,

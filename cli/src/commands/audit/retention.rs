@@ -8,7 +8,7 @@ use super::verify::AuditLog;
 use crate::app::CliInvocation;
 use crate::output::text;
 
-/// The period that the retained records are expected to cover.
+/// The period that the audit log should cover. The CLI warns if it has dropped newer records than that.
 const EXPECTED_RETENTION: Duration = Duration::from_secs(14 * 24 * 3_600);
 
 pub(super) fn warn_if_short(log: &AuditLog, app: &mut CliInvocation<'_>) {

@@ -215,7 +215,7 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
     items
 }
 
-/// Returns the warnings about the trust metadata.
+/// Returns warnings about the cluster's signed TUF metadata, such as signatures that expire soon.
 pub(crate) fn trust_warnings(trust: &TrustWarnings, now: i64) -> Vec<String> {
     let mut items = Vec::new();
     for role in trust.expiring.iter().take(MAX_LISTED_NAMES) {

@@ -21,7 +21,7 @@ const MAX_HEADER_BYTES: u64 = 16 << 10;
 const MAX_LINKS: usize = 10_000_000;
 const BLOCK_BYTES: u64 = 512;
 
-/// An archive entry that has passed the checks.
+/// An entry of a tar archive whose type and path have been validated.
 pub(super) struct CheckedArchiveEntry {
     /// The path below the archive's root. It is empty for the root itself, and never contains `..`.
     pub(super) path: PathBuf,
@@ -36,10 +36,10 @@ pub(super) enum ArchiveEntryKind {
     Link { target: PathBuf },
 }
 
-/// Calls `visit` with each entry of an archive and its content. `root` is the name that the archive's root must
-/// have, or `None` for `.`.
+/// Calls `visit` with each entry of a tar archive and its content. `root` is the name that the archive's
+/// top-level entry must have, or `None` for `.`.
 ///
-/// Fails with [`io::ErrorKind::InvalidData`] at the first entry that does not match the request.
+/// Fails with [`io::ErrorKind::InvalidData`] at the first invalid entry, or the first entry outside `root`.
 pub(super) fn for_each_entry(
     input: impl Read,
     root: Option<&OsStr>,
@@ -81,8 +81,8 @@ pub(super) fn for_each_entry(
 
 /// Copies the archive of a volume from `input` to `output`, and checks each entry before it is written.
 ///
-/// The headers are encoded again, so that another tar program reads the same entries as this check. If the copy
-/// fails, the output has no end marker.
+/// The headers are encoded again, so that any other tar implementation reads exactly the entries that were
+/// checked. If the copy fails, the output has no end marker.
 pub(crate) fn copy_volume_archive(input: impl Read, output: impl Write) -> io::Result<()> {
     let mut output = BufWriter::with_capacity(CHUNK_BYTES, output);
     let mut headers = tar::Builder::new(Vec::new());
@@ -113,7 +113,8 @@ pub(crate) fn copy_volume_archive(input: impl Read, output: impl Write) -> io::R
     output.flush()
 }
 
-/// Returns the error for an archive that does not match the request.
+/// Returns the error for a tar archive from a worker that is malformed, or contains files that were not
+/// requested.
 pub(super) fn invalid(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
@@ -131,11 +132,12 @@ fn below_root(name: &Path, root: Option<&OsStr>) -> Option<PathBuf> {
     parts.map(normal).collect()
 }
 
-/// The state of the check that the entries form one tree in depth-first order.
+/// Checks that the entries of a tar archive form one directory tree in depth-first order.
 #[derive(Default)]
 struct ArchiveTreeChecker {
     has_root: bool,
-    /// The innermost directory that can still get entries. Its ancestors can get entries too.
+    /// The deepest directory that may contain the next entry. The next entry may also be in one of its
+    /// ancestors.
     open_directory: Option<PathBuf>,
     /// The hashes of the paths of all links.
     links: HashSet<u64>,
@@ -175,8 +177,9 @@ impl ArchiveTreeChecker {
     }
 }
 
-/// A reader that fails once `allowance` is used up, because the tar library reads headers of any size into memory.
-/// The end of the input is an error too, because a complete archive has an end marker.
+/// A reader that fails after `allowance` bytes. It limits the size of tar headers, which the tar library
+/// reads into memory whatever their size. The end of the input is an error too, because a complete archive
+/// has an end marker.
 struct SizeLimitedReader<'a, R> {
     input: R,
     allowance: &'a Cell<u64>,

@@ -15,15 +15,17 @@ use crate::output::new_file::parent_directory;
 
 /// Maximum number of files, directories and links in one copy.
 const MAX_ENTRIES: u64 = 1_000_000;
-/// The size up to which a copy may use the last free space of a file system.
+/// A copy up to this size is allowed even if the file system is nearly full.
 const SMALL_COPY_BYTES: u64 = 16 << 20;
 /// The disk space that even an empty file or directory takes.
 const MIN_ENTRY_BYTES: u64 = 4 << 10;
-/// The permission bits that a worker can set. Set-user-ID and write access for other users are not among them.
+/// The permission bits that are kept on files from a worker. The set-user-ID bit and write access for other
+/// users are dropped.
 const ALLOWED_MODE: u32 = 0o755;
 
-/// Returns the path that a copy of the task's path `source` creates. If `target` is a directory, the copy is created
-/// inside it, under the source's name. A source without a name, such as `/`, needs a new or empty directory.
+/// Returns the local path to create when the path `source` is copied out of a task. If `target` is a
+/// directory, the copy is created inside it, under the source's name. If the source has no name, as with `/`,
+/// `target` must be a new or empty directory.
 pub(super) fn destination(source: &Path, target: &Path) -> io::Result<PathBuf> {
     let path = match source.file_name() {
         Some(name) if target.is_dir() => target.join(name),
@@ -39,10 +41,11 @@ pub(super) fn destination(source: &Path, target: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Unpacks an archive whose root is named `root` as `destination`. Creates nothing unless the whole archive is valid.
+/// Unpacks a tar archive to `destination`. Its top-level entry must be named `root`. Creates nothing unless
+/// the whole archive is valid.
 ///
-/// Skips the symbolic links that point outside the copy, and returns their number. They would refer to the files of
-/// this machine.
+/// Skips the symbolic links that point outside the copy, and returns their number. They would refer to the
+/// files of this machine.
 pub(super) fn unpack(input: impl Read, root: Option<&OsStr>, destination: &Path) -> io::Result<u64> {
     let staging = tempfile::TempDir::with_prefix_in(".bulkhead-cp", parent_directory(destination))?;
     let file_system = File::open(staging.path())?;

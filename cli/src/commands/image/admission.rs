@@ -1,11 +1,12 @@
-//! Tells the user which signatures allow the images of a changed service to run.
+//! After a service has changed, prints which signatures allow its images to run.
 
 use bulkhead_proto::wire::{AdmissionReason, AdmittedImage};
 
 use super::exchange::digest;
 use crate::app::CliInvocation;
 
-/// Prints one line for each image that the managers have admitted.
+/// Prints one line for each image that the managers have allowed to run, with its digest and the key that
+/// signed it.
 pub(crate) fn report_admitted(app: &mut CliInvocation<'_>, images: &[AdmittedImage]) {
     for image in images {
         app.info(&describe(image));

@@ -154,7 +154,8 @@ pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> R
     }
 }
 
-/// Replaces each name for which the user's only stack has its own image with the full name of that image.
+/// If the user may deploy exactly one stack, replaces each image name that this stack has its own image for
+/// with the stack-qualified name.
 async fn with_own_stack(
     app: &CliInvocation<'_>,
     mut selectors: Vec<String>,

@@ -27,7 +27,8 @@ pub(super) fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", text::hex(bytes))
 }
 
-/// Returns the image that the services of `stack` get for this name or id: the stack's own, or else the cluster's.
+/// Looks up an image by name or ID for the services of `stack`. The stack's own image takes precedence over a
+/// cluster-wide image of the same name.
 pub(crate) async fn find(
     connection: &mut ApiConnection,
     stack: &str,

@@ -35,7 +35,8 @@ pub(crate) struct ImageDestination<'a> {
     /// The stack that owns the image, or empty for the whole cluster.
     pub(crate) stack: &'a str,
     pub(crate) name: &'a str,
-    /// Whether the image gets its name only with a later deployment.
+    /// Whether the image is stored without its name. A later deployment then assigns the name in its
+    /// transaction.
     pub(crate) is_staged: bool,
 }
 

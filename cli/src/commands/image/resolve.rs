@@ -70,9 +70,10 @@ fn decide(selector: &str, stored: &Image, policy: Option<PullPolicy>, now_ms: i6
 
 /// The status of an image tag after the pull policy has been applied.
 enum ImageTagPullStatus {
-    /// The registry did not need to be asked.
+    /// The cluster's image was used without contacting the registry.
     Current,
-    /// The registry was asked. `moved` is a message for the user if the tag refers to a new digest.
+    /// The tag was looked up in the registry. `moved` is a message for the user if the tag now refers to a
+    /// different digest.
     Pulled {
         image: ImageTransferResult,
         moved: Option<String>,
@@ -94,7 +95,8 @@ pub(crate) async fn resolve(
     Ok(())
 }
 
-/// Like [`resolve`], but a pulled image gets its name only with a later deployment. Returns the id of that image.
+/// Like [`resolve`], but stores a pulled image without its name, and returns its ID. A later deployment
+/// assigns the name in its transaction.
 pub(crate) async fn stage(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,

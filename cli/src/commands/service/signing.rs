@@ -18,9 +18,10 @@ use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 use crate::trust::{SigningSession, image_targets};
 
-const MANAGERS_WORD: &str = "on the managers' word";
+const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 
-/// The digests of a service's content that the CLI knows without asking a manager.
+/// The digests of a service's image, uploaded files and configs that the CLI knows without trusting a
+/// manager.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LocallyComputedDigests {
     pub(crate) image: Option<Digest>,
@@ -29,14 +30,15 @@ pub(crate) struct LocallyComputedDigests {
     pub(crate) configs: BTreeMap<String, Digest>,
 }
 
-/// Collects the entries that some services need, and signs them in one change.
+/// Collects the images and service definitions that a deployment needs to have signed, and signs them all in
+/// one TUF metadata change.
 pub(crate) struct ServiceDefinitionSigner {
     session: SigningSession,
     targets: Vec<(String, Target, String)>,
 }
 
 impl ServiceDefinitionSigner {
-    /// Returns a signer, or `None` if the cluster's trust level needs no signatures of key holders.
+    /// Returns a signer, or `None` if the cluster's trust level does not require users to sign anything.
     pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Option<Box<Self>>, CliError> {
         let session = match Box::pin(SigningSession::open(app)).await {
             Err(error) if error.code() == Code::NotReady => return Ok(None),
@@ -51,8 +53,8 @@ impl ServiceDefinitionSigner {
         self.session.policy().level >= TrustLevel::Services
     }
 
-    /// Pins `spec` to its image, and gives it a definition if the level needs one. A service that has not changed keeps
-    /// the definition of its `current` spec.
+    /// Pins `spec` to its image's digest. If the trust level requires signed specs, also attaches the service
+    /// definition to sign. An unchanged service keeps the definition of its `current` spec.
     pub(crate) async fn prepare(
         &mut self,
         spec: &mut ServiceSpec,
@@ -72,7 +74,7 @@ impl ServiceDefinitionSigner {
             let origin = if is_known {
                 "verified on this machine"
             } else {
-                MANAGERS_WORD
+                REPORTED_BY_MANAGERS
             };
             self.targets.extend(image_targets(&image, origin)?);
         }
@@ -87,7 +89,7 @@ impl ServiceDefinitionSigner {
         let origin = match &unverified[..] {
             [] => "built on this machine".to_owned(),
             names => format!(
-                "built on this machine, with {} {MANAGERS_WORD}",
+                "built on this machine, with {} {REPORTED_BY_MANAGERS}",
                 names.join(" and ")
             ),
         };
@@ -97,8 +99,9 @@ impl ServiceDefinitionSigner {
         Ok(())
     }
 
-    /// Like [`Self::prepare`], for a change to the spec `current` that a manager has returned. The rest of that spec is
-    /// signed again, so key holders must have signed it before.
+    /// Like [`Self::prepare`], for an update of the spec `current`, which came from a manager. The new
+    /// signature also covers the unchanged fields, so this fails unless `current` already has a valid
+    /// signature.
     pub(super) async fn prepare_update(
         &mut self,
         spec: &mut ServiceSpec,
@@ -149,14 +152,15 @@ impl ServiceDefinitionSigner {
         self.prepare(spec, Some(current), &known).await
     }
 
-    /// Shows the entries that are not signed yet, asks once, and signs them.
+    /// Shows the images and service definitions that are not signed yet, asks for confirmation, and signs
+    /// them.
     pub(crate) async fn sign(&mut self, app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError> {
         Box::pin(self.session.sign_targets(app, stack, &self.targets)).await
     }
 }
 
-/// Copies what [`ServiceDefinitionSigner::prepare`] has set in `prepared` to `spec`, which is the same change to a newer read of
-/// the service.
+/// Copies the fields that [`ServiceDefinitionSigner::prepare`] has set from `prepared` to `spec`. `spec` is
+/// the result of applying the same update to a more recently fetched version of the service.
 pub(super) fn copy_prepared(spec: &mut ServiceSpec, prepared: &ServiceSpec) {
     keep_secret_names(spec);
     spec.image_id.clone_from(&prepared.image_id);
@@ -165,8 +169,9 @@ pub(super) fn copy_prepared(spec: &mut ServiceSpec, prepared: &ServiceSpec) {
     spec.definition.clone_from(&prepared.definition);
 }
 
-/// Gives each service a definition of the spec that the managers report, which replaces no task. Returns the stack, the
-/// path, the content and the origin of each definition.
+/// Attaches a service definition (the signed form of a spec) to each existing service, without replacing any
+/// task. For each one, returns its stack, its TUF target path, the target to sign, and a note on where its
+/// content came from.
 pub(crate) async fn sign_running_services(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
@@ -199,13 +204,14 @@ pub(crate) async fn sign_running_services(
             spec.stack,
             definition.path(),
             definition.target(),
-            MANAGERS_WORD.to_owned(),
+            REPORTED_BY_MANAGERS.to_owned(),
         ));
     }
     Ok(targets)
 }
 
-/// Finds the image of `spec`, and sets its id and digest in the spec. Also returns whether the CLI knew the digest.
+/// Looks up the image of `spec`, and sets its ID and digest in the spec. Also returns whether the CLI could
+/// verify the digest without trusting a manager.
 async fn pin_image(
     connection: &mut ApiConnection,
     spec: &mut ServiceSpec,
@@ -222,7 +228,7 @@ async fn pin_image(
         .and_then(|reference| reference.digest);
     let known = known.or(in_name);
     if let Some(digest) = known.filter(|digest| image.manifest_digest != digest.as_bytes()) {
-        let reason = format!("a manager returned other content than {digest}");
+        let reason = format!("a manager returned an image whose digest is not {digest}");
         let help = "run the command again; if this error remains, that manager may be compromised";
         return Err(CliError::new(
             Code::UnexpectedResponse,
@@ -235,7 +241,8 @@ async fn pin_image(
     Ok((image, known.is_some()))
 }
 
-/// Keeps the managers from renaming the file of a secret that is selected by its ID, which would invalidate a definition.
+/// Sets the file name of each secret in the spec explicitly. Otherwise the managers would rename the file of
+/// a secret that is selected by ID, and the spec would no longer match its signature.
 fn keep_secret_names(spec: &mut ServiceSpec) {
     let unresolved = spec
         .secrets
@@ -246,8 +253,8 @@ fn keep_secret_names(spec: &mut ServiceSpec) {
     }
 }
 
-/// Returns the digests of the files and configs of `spec`, and describes those that came from a manager. Completes the
-/// references to those configs as the managers would.
+/// Returns the digests of the uploaded files and configs of `spec`, and the names of those whose digest came
+/// from a manager. Also fills in the ID and name of each config that it looks up, as the managers would.
 async fn content_digests(
     connection: &mut ApiConnection,
     spec: &mut ServiceSpec,
@@ -282,7 +289,8 @@ async fn content_digests(
     Ok((content, unverified))
 }
 
-/// Returns the definition of `current` if it describes `spec` and `content`, and otherwise a new one.
+/// Returns the service definition to sign for `spec`. Reuses the definition in `current` if it still matches
+/// `spec` and `content`.
 fn definition_of(
     connection: &ApiConnection,
     spec: &ServiceSpec,

@@ -77,8 +77,8 @@ pub(crate) struct CreateServiceArgs {
     /// services, tasks, nodes and networks. For reverse proxies and monitoring
     #[arg(long)]
     cluster_api: bool,
-    /// At the trust level 'services', allow 'exec', 'cp' into its tasks and 'volume import'. A manager can then run
-    /// unsigned code in the service
+    /// Allow 'exec', 'cp' into tasks and 'volume import' even if the cluster requires signed services. A
+    /// compromised manager can then run unsigned code in this service
     #[arg(long)]
     allow_exec: bool,
     /// Allow connections to external hosts: api.example.com:443, '*.debian.org:443', 10.1.2.0/24:5432, or
@@ -235,7 +235,7 @@ pub(crate) struct ServiceSpecUpdateFlags {
     /// Expose the read-only Docker API; see --cluster-api of 'service create'
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cluster_api: Option<bool>,
-    /// Allow 'exec' at the trust level 'services'; see --allow-exec of 'service create'
+    /// Allow 'exec' even if the cluster requires signed services; see --allow-exec of 'service create'
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     allow_exec: Option<bool>,
     /// Allow connections to an external destination

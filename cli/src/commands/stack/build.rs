@@ -154,9 +154,11 @@ impl LoadedStack {
         self.builds().into_iter().map(describe).collect()
     }
 
-    /// Builds the stack's images in the order of the file. The cluster receives them only if all builds succeed.
-    /// Returns the images that it has staged. Unless `is_signed` is set, it skips an image that the managers report as
-    /// unchanged. A digest that will be signed must come from the builder.
+    /// Builds the stack's images in the order of the stack file, and uploads them to the cluster if all
+    /// builds succeed. Returns the uploaded images.
+    ///
+    /// An image that the cluster already has is not uploaded again, unless `is_signed` is set: a digest that
+    /// will be signed must come from the builder, not from a manager.
     pub(super) async fn build_images(
         &self,
         app: &mut CliInvocation<'_>,

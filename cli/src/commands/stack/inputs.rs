@@ -17,8 +17,8 @@ use zeroize::{Zeroize as _, Zeroizing};
 use super::LoadedStack;
 use crate::error::{CliError, Code};
 
-/// The values that a stack file provides and that its services use. Each is read once, so that a deployment stores
-/// what it has checked.
+/// The values of the secrets and configs in a stack file. Each value is read once, so that the deployment
+/// stores exactly the bytes that were validated.
 #[derive(Default)]
 pub(super) struct SecretAndConfigValues {
     pub(super) secrets: Vec<StackValue>,
@@ -26,7 +26,7 @@ pub(super) struct SecretAndConfigValues {
     pub(super) configs: Vec<StackValue>,
     /// The secrets that builds use, by their key in the stack file.
     pub(super) build_secrets: BTreeMap<String, Zeroizing<Vec<u8>>>,
-    /// The reasons why values are missing.
+    /// An error for each secret or config whose value could not be read.
     pub(super) errors: Vec<CliError>,
 }
 
@@ -107,7 +107,7 @@ fn value_error(subject: String, resource: &ResourceDefinition, error: &LocalFile
     let (code, help) = match error {
         LocalFileError::Io(_) if resource.file.is_none() => (
             Code::BadField,
-            "set the variable, or write file: PATH; a service can also use a value that the cluster has, with external: true",
+            "set the variable, or write file: PATH; to use a value that is already in the cluster, write external: true",
         ),
         LocalFileError::Io(cause) if cause.kind() == ErrorKind::FileTooLarge => {
             (Code::OverLimit, "put large data into the image")

@@ -16,10 +16,10 @@ use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, Code};
 use crate::output::text;
 
-/// The value with which a flag removes its limit.
+/// The flag value that removes a limit.
 const UNLIMITED: &str = "unlimited";
 
-/// The value of a flag: the new limit, or `None` for [`UNLIMITED`].
+/// The parsed value of a `stack limit` flag: the new limit, or `None` for [`UNLIMITED`].
 type Limit<T> = Option<T>;
 
 /// Arguments of `stack limit`.
@@ -125,7 +125,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: StackLimitArgs) -> Re
     Ok(())
 }
 
-/// Returns the list item with a stack's limits, which is empty if the stack has none.
+/// Fetches the limits of a stack. The result is empty if the stack has no limits.
 async fn find(connection: &mut ApiConnection, stack: &str) -> Result<ListItem, CliError> {
     match connection.one(Stack::ABOUT, stack).await {
         Ok(item) if item.of::<Stack>().is_some_and(|found| found.name == stack) => Ok(item),

@@ -1,4 +1,4 @@
-//! `stack share`: gives or withdraws the consent that the services of other stacks use an object.
+//! `stack share`: lets the services of other stacks use an object, or stops sharing it.
 
 use bulkhead_proto::object::noun;
 use bulkhead_proto::wire::{Kind, ShareObjectRequest};
@@ -24,7 +24,7 @@ pub(crate) struct StackShareArgs {
     /// Stop sharing the object with this stack; fails if one of its services uses the object
     #[arg(long, value_name = "STACK", value_delimiter = ',', value_parser = name)]
     withdraw: Vec<String>,
-    /// Withdraw the consent although it is in use, and stop the tasks that use the object
+    /// Stop sharing even if the other stack uses the object, and stop the tasks that use it
     #[arg(short, long, requires = "withdraw")]
     force: bool,
 }

@@ -12,7 +12,8 @@ use crate::commands::service::signing::{LocallyComputedDigests, ServiceDefinitio
 use crate::error::{CliError, Code};
 
 impl LoadedStack {
-    /// Pins each service to its image, adds its definition, and signs what is not signed yet.
+    /// Pins each service of the stack to its image's digest, and signs the images and service definitions
+    /// that are not signed yet.
     pub(super) async fn sign(
         &mut self,
         app: &mut CliInvocation<'_>,
@@ -50,12 +51,13 @@ impl LoadedStack {
     }
 }
 
-/// Returns whether a problem of a dry run is only a missing signature, which the deployment adds.
+/// Returns whether a problem that a dry run has found is only a missing signature, which the real deployment
+/// will add.
 pub(super) fn is_missing_signature(problem: &StackProblem) -> bool {
     Code::parse(&problem.code) == Some(Code::NotSigned)
 }
 
-/// Returns the line of a plan that says what a deployment would sign for the changed service `spec`.
+/// Returns the line of `stack plan` that says what a deployment would sign for the changed service `spec`.
 pub(super) fn describe(
     spec: &ServiceSpec,
     plan: &DeployStackResponse,

@@ -193,7 +193,7 @@ pub(super) async fn remove_volumes(
         };
         if let Some(error) = removed.err().filter(|error| error.code() != Code::NotFound) {
             app.print_stderr(&format!(
-                "warning: {subject} was not removed again: {}",
+                "warning: could not remove {subject}, which this deployment created: {}",
                 error.reason()
             ));
         }

@@ -11,14 +11,15 @@ use crate::error::{CliError, Code};
 
 /// The local files of a service, which the cluster does not have yet.
 pub(super) struct PendingFileUpload {
-    /// The position of the service in the stack.
+    /// The service's index in the stack's list of services.
     service: usize,
     name: String,
     image: PackedImage,
 }
 
 impl LoadedStack {
-    /// Adds the image with its local files to each service's spec, or records that the cluster does not have it.
+    /// Looks up the image that holds each service's local files, and adds it to the service's spec. If the
+    /// cluster does not have that image yet, records it as a pending upload.
     pub(super) async fn find_uploads(&mut self, connection: &mut ApiConnection) -> Result<(), CliError> {
         for (service, layer) in std::mem::take(&mut self.layers).into_iter().enumerate() {
             // A layer that cannot be built is a problem of the stack, which is reported with the others.
@@ -42,7 +43,7 @@ impl LoadedStack {
         Ok(())
     }
 
-    /// Returns one line of the plan for each upload.
+    /// Returns a line of `stack plan` for each service whose local files must be uploaded.
     pub(super) fn describe_uploads(&self) -> Vec<String> {
         let describe = |upload: &PendingFileUpload| {
             let service = &self.specs.services[upload.service].name;
@@ -54,7 +55,8 @@ impl LoadedStack {
         self.missing_uploads.iter().map(describe).collect()
     }
 
-    /// Sends the missing uploads to the cluster as staged images, and adds them to their services' specs.
+    /// Uploads the local files that the cluster does not have yet as unnamed images, and adds each image to
+    /// its service's spec.
     pub(super) async fn stage_uploads(&mut self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         for upload in std::mem::take(&mut self.missing_uploads) {
             let id = image::store(app, &upload.image, self.staged_image(&upload.name)).await?;

@@ -19,7 +19,7 @@ use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::trust::{SigningSession, TrustChangeOutcome, image_targets};
 
-const MANAGERS_WORD: &str = "on the managers' word";
+const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 
 /// Flags of `trust sign`.
 #[derive(Debug, Args)]
@@ -29,7 +29,7 @@ pub(super) struct TrustSignArgs {
     images: Vec<String>,
     #[command(flatten)]
     owner: OwnerStackArgs,
-    /// Sign the images and definitions of all services, on the managers' word
+    /// Sign the images and definitions of all services, exactly as the managers report them
     #[arg(long, conflicts_with_all = ["images", "stack"])]
     running: bool,
 }
@@ -39,7 +39,7 @@ pub(super) struct TrustSignArgs {
 pub(super) struct TrustRevokeArgs {
     /// An image, a service (for its current definition), or sha256:DIGEST
     name: String,
-    /// The stack whose image it is
+    /// The stack that owns the image
     #[arg(long, value_name = "STACK", value_parser = parsers::name)]
     stack: Option<String>,
     /// Also scale the services that run it to 0
@@ -59,7 +59,7 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
         let targets = Vec::from_iter(
             unsigned
                 .into_iter()
-                .map(|(path, target)| (path, target, MANAGERS_WORD.to_owned())),
+                .map(|(path, target)| (path, target, REPORTED_BY_MANAGERS.to_owned())),
         );
         return session.sign_targets(app, "", &targets).await;
     }
@@ -75,10 +75,11 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
     app.print(&format!("{}\n", args.images.join("\n")))
 }
 
-/// Says where the digest of the image `name` comes from. Fails if the managers returned another one than the user named.
+/// Returns a note for the signing prompt on where the digest of the image `name` came from. Fails if `name`
+/// includes a digest, and the managers returned an image with a different one.
 fn digest_origin(name: &str, image: &Image) -> Result<&'static str, CliError> {
     match name.split_once("@sha256:") {
-        None => Ok(MANAGERS_WORD),
+        None => Ok(REPORTED_BY_MANAGERS),
         Some((_, hex)) if hex == text::hex(&image.manifest_digest) => Ok("from your command line"),
         Some(_) => {
             let reason = format!(
@@ -95,8 +96,9 @@ fn digest_origin(name: &str, image: &Image) -> Result<&'static str, CliError> {
     }
 }
 
-/// Returns what must still be signed so that all services keep running at `level`. At the level `services`, this
-/// attaches a definition to each service, which restarts no task.
+/// Returns the images and service definitions that must be signed so that all services keep running at the
+/// trust level `level`. At the level `services`, this also attaches a definition to each service, which
+/// restarts no task.
 pub(super) async fn running_targets(
     app: &mut CliInvocation<'_>,
     session: &mut SigningSession,
@@ -112,7 +114,7 @@ pub(super) async fn running_targets(
         .iter()
         .filter(|image| used.contains(&image.id))
     {
-        targets.extend(image_targets(image, MANAGERS_WORD)?);
+        targets.extend(image_targets(image, REPORTED_BY_MANAGERS)?);
     }
     if level >= TrustLevel::Services {
         let definitions = Box::pin(sign_running_services(app, connection)).await?;

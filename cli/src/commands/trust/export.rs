@@ -1,4 +1,4 @@
-//! `trust export` and `trust pin`: write the verified metadata for other programs and for hosts.
+//! `trust export` and `trust pin`: write the verified metadata for other TUF clients and for hosts.
 
 use std::path::Path;
 
@@ -46,7 +46,7 @@ pub(super) async fn export(app: &mut CliInvocation<'_>, directory: &Path) -> Res
     app.print(&format!("{}\n", directory.display()))
 }
 
-/// Prints the file with which a host pins the current root and level.
+/// Prints the content for `/etc/bulkhead/trust`, which pins the current TUF root and trust level on a host.
 pub(super) async fn print_host_file(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let session = SigningSession::open(app).await?;
     let root = session.require_key_holders()?;

@@ -1,5 +1,5 @@
-//! `trust init`, `trust level` and `trust reset`: move the repository between the managers' and people's keys,
-//! and choose how much must be signed.
+//! `trust init`, `trust level` and `trust reset`: choose what must be signed, and whether the managers or
+//! users hold the signing keys.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::trust::{SigningSession, TrustChangeOutcome};
     BULKHEAD_PASSPHRASE."
 )]
 pub(super) struct InitTrustArgs {
-    /// How much must be signed
+    /// The trust level, which decides what must be signed before it can run
     #[arg(long, default_value = "services", value_parser = super::level())]
     level: TrustLevel,
     /// Use this public key for all roles instead of creating key files; may be repeated. One of the private keys must be
@@ -44,7 +44,7 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
         return Err(CliError::new(
             Code::Conflict,
             "trust init",
-            "key holders already sign this repository",
+            "'trust init' has already replaced the managers' signing key in this cluster",
             help,
         ));
     }
@@ -65,7 +65,9 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
     let root = signers(&[role::ROOT, "root-backup"])?;
     let (targets, cluster) = (signers(&[role::TARGETS])?, signers(&[role::CLUSTER])?);
     let running = running_targets(app, &mut session, args.level).await?;
-    app.print_stderr("You sign what runs now on the managers' word. Check the names and digests:");
+    app.print_stderr(
+        "You are signing what runs now, as reported by the managers. Check the names and digests:",
+    );
     let edit = |editor: &mut RepositoryEditor<'_>| {
         // Only the managers could have added a delegation or a publisher so far, and they must not keep either.
         let current = editor.document(role::TARGETS)?;
@@ -148,18 +150,19 @@ fn require_signing_level(level: TrustLevel) -> Result<(), CliError> {
     match level {
         TrustLevel::Images | TrustLevel::Services => Ok(()),
         TrustLevel::Pinned => {
-            let reason = "at the level pinned the managers sign images, which they cannot do with your keys";
+            let reason = "the trust level 'pinned' requires the managers to sign images, and they do not have your keys";
             Err(CliError::new(
                 Code::BadField,
                 "level",
                 reason,
-                "choose images or services",
+                "choose the level 'images' or 'services'",
             ))
         }
     }
 }
 
-/// Sets the level, and signs `running` in the same change, so that no running service is ever denied.
+/// Sets the trust level, and signs the services in `running` in the same change, so that none of them is ever
+/// unsigned.
 fn apply_level(
     editor: &mut RepositoryEditor<'_>,
     level: TrustLevel,

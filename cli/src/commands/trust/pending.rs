@@ -47,17 +47,18 @@ pub(super) struct TrustApproveArgs {
 pub(super) struct TrustImportArgs {
     /// A file that 'trust approve --file' has signed, or with --role a TUF metadata file
     file: PathBuf,
-    /// The role of the metadata file. A pending change that creates the role is published with it
+    /// The TUF role of the metadata file. If a pending change creates that role, the change is published too
     #[arg(long, value_parser = super::role_name)]
     role: Option<String>,
 }
 
-/// A pending change in a file, with the current metadata that an offline machine needs to review it.
+/// The file with which an offline machine signs a change to the TUF metadata. It holds the change, and the
+/// current metadata to compare it with.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct OfflineSigningRequest {
     id: String,
-    /// The version that was edited and the new metadata, by role.
+    /// For each changed TUF role, the version that the change is based on and the new metadata.
     changed: BTreeMap<String, (u64, String)>,
     current: BTreeMap<String, String>,
 }
@@ -102,7 +103,7 @@ fn json_text(file: &[u8]) -> String {
     String::from_utf8_lossy(file).into_owned()
 }
 
-/// Returns the files of a pending change.
+/// Returns the TUF metadata files of a change that is waiting for more signatures.
 pub(super) fn change_of(pending: &PendingTrustChange) -> MetadataChange {
     let files = pending.files.iter().map(|file| {
         let (content, base_version) = (Bytes::from(file.content.clone()), file.base_version);
@@ -156,8 +157,9 @@ pub(super) async fn approve(app: &mut CliInvocation<'_>, args: TrustApproveArgs)
     Ok(())
 }
 
-/// Signs the change in a file. The file's author chose the current metadata in it, so the review lists everything that
-/// the signature covers, and not only the difference.
+/// Signs a TUF metadata change that is stored in a file, without contacting the cluster. The file's copy of
+/// the current metadata is untrusted, so the prompt lists everything that the signature covers, and not only
+/// the difference.
 fn approve_offline(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliError> {
     let mut file = OfflineSigningRequest::read(path)?;
     let current = file

@@ -17,14 +17,14 @@ use crate::trust::keys::read_public_key;
 pub(super) enum PublisherCommand {
     /// Allow the images of some repositories if they have a cosign signature by a key
     Add {
-        /// A repository, like nginx, or the start of repositories, like 'registry.example/acme/*'
+        /// A repository, like nginx, or a prefix of repositories, like 'registry.example/acme/*'
         #[arg(value_parser = repositories)]
         repositories: String,
         /// The publisher's public key, such as cosign.pub
         #[arg(long, value_name = "FILE")]
         key: PathBuf,
     },
-    /// Remove rules. The images that only they allowed can no longer start
+    /// Remove publisher rules. Images that only these rules allowed can no longer start
     #[command(visible_alias = "remove")]
     Rm {
         /// The repositories, as 'trust publisher ls' shows them
@@ -34,7 +34,7 @@ pub(super) enum PublisherCommand {
         #[arg(long, value_name = "KEY_ID")]
         key: Option<String>,
     },
-    /// List the rules
+    /// List the trusted publishers and their repositories
     #[command(visible_alias = "list")]
     Ls(FilterArgs),
 }
@@ -77,7 +77,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, command: PublisherCommand) 
                 return Err(CliError::new(
                     Code::NotFound,
                     subject,
-                    "there is no such rule",
+                    "there is no such publisher rule",
                     help,
                 ));
             }
@@ -90,7 +90,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, command: PublisherCommand) 
     }
 }
 
-/// Signs and publishes a change of the rules.
+/// Changes the list of trusted image publishers, and signs and publishes the change.
 async fn change_rules(
     app: &mut CliInvocation<'_>,
     session: &mut SigningSession,
@@ -110,7 +110,8 @@ async fn change_rules(
     Box::pin(session.submit(app, description, edit)).await.map(drop)
 }
 
-/// Changes the rules in the policy, and lets the managers sign the repositories of these rules and no others.
+/// Updates the publisher rules in the trust policy, and delegates exactly the image repositories of those
+/// rules to the managers' signing key.
 fn edit_rules(
     editor: &mut RepositoryEditor<'_>,
     managers: &RoleSigners,

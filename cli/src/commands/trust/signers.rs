@@ -15,13 +15,13 @@ use crate::trust::SigningSession;
 use crate::trust::keys::{SigningKeys, read_public_key};
 use crate::trust::remote::RemoteTufRepository;
 
-/// The name with which `trust rotate` selects all roles that the managers sign.
+/// The argument of `trust rotate` that selects all TUF roles that the managers sign.
 const MANAGERS: &str = "managers";
 
 /// Subcommands of `trust signer`.
 #[derive(Debug, Subcommand)]
 pub(super) enum SignerCommand {
-    /// Add keys to a role, or change its threshold
+    /// Add signing keys to a TUF role, or change the number of signatures that it requires
     Add {
         /// Public keys: OpenSSH .pub files, PEM files, or the output of 'trust keygen'
         #[arg(value_name = "FILE", required_unless_present_any = ["generate", "threshold"])]
@@ -32,7 +32,8 @@ pub(super) enum SignerCommand {
         #[command(flatten)]
         role: TrustRoleArgs,
     },
-    /// Remove keys from a role. Without its last key, a stack's role is removed, and what it signed is no longer signed
+    /// Remove signing keys from a TUF role. Removing the last key of a stack's role removes the role and all
+    /// of its signatures
     #[command(visible_alias = "remove")]
     Rm {
         /// Key IDs, from 'trust signer ls'
@@ -46,7 +47,7 @@ pub(super) enum SignerCommand {
     Ls(FilterArgs),
 }
 
-/// The flags that select a role and its threshold.
+/// The flags that select a TUF role and the number of signatures that it requires.
 #[derive(Debug, Args)]
 pub(super) struct TrustRoleArgs {
     /// root (signs keys), targets (signs the policy), or cluster (signs all images and services)
@@ -121,7 +122,8 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, command: SignerCommand) -> 
     secret.map_or(Ok(()), |secret| app.print(&format!("{}\n", *secret)))
 }
 
-/// Adds and removes keys of a role. The edit starts from the role's current keys, so it never undoes a concurrent change.
+/// Adds and removes signing keys of a TUF role. The edit starts from the role's current keys, so it never
+/// undoes a concurrent change.
 async fn change_keys(
     app: &mut CliInvocation<'_>,
     session: &mut SigningSession,
@@ -265,7 +267,8 @@ pub(super) async fn rotate(app: &mut CliInvocation<'_>, args: TrustRotateArgs) -
     result.map_or(Ok(()), |text| app.print(&format!("{}\n", *text)))
 }
 
-/// Gives the roles that the managers sign to the key that they have generated to replace their current one.
+/// Replaces the managers' signing key, in every TUF role that they sign, with the new key that they have
+/// generated.
 async fn rotate_manager_key(
     app: &mut CliInvocation<'_>,
     session: &mut SigningSession,
@@ -273,11 +276,11 @@ async fn rotate_manager_key(
     let signers = RoleSigners::any_of([session.manager_key()?]);
     if signers_of(session, role::TIMESTAMP)? == signers {
         let help =
-            "the managers generate one when a manager is removed; remove the compromised manager first";
+            "the managers generate a new key when a manager is removed; remove the compromised manager first";
         return Err(CliError::new(
             Code::NotReady,
             "role managers",
-            "the managers have no new key",
+            "the managers have not generated a new signing key",
             help,
         ));
     }
@@ -316,11 +319,12 @@ pub(super) async fn renew(app: &mut CliInvocation<'_>, mut roles: Vec<String>) -
         );
     }
     if roles.is_empty() {
-        let help = "run the command where a key is; 'bulkhead trust signer ls' lists the keys";
+        let help =
+            "run the command on a machine that has a signing key; 'bulkhead trust signer ls' lists the keys";
         return Err(CliError::new(
             Code::NoSigningKey,
             "trust renew",
-            "this machine has no key of any role",
+            "this machine has no signing key for any TUF role",
             help,
         ));
     }
@@ -340,7 +344,8 @@ pub(super) async fn renew(app: &mut CliInvocation<'_>, mut roles: Vec<String>) -
     Ok(())
 }
 
-/// Opens a session, and verifies every role that this machine has pinned, so that any rollback is noticed.
+/// Fetches the TUF metadata, and verifies every role of which this machine has stored an earlier version, in
+/// order to detect a rollback.
 async fn open_verified(app: &CliInvocation<'_>) -> Result<SigningSession, CliError> {
     let mut session = SigningSession::open(app).await?;
     for name in Vec::from_iter(session.remote.repository().accepted_files().keys().cloned()) {

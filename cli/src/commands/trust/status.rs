@@ -12,7 +12,7 @@ use crate::output::{lines, table, text};
 use crate::resource;
 use crate::trust::SigningSession;
 
-/// Returns what a level guarantees.
+/// Returns a description of what a trust level guarantees.
 pub(super) fn guarantee(level: TrustLevel) -> &'static str {
     match level {
         TrustLevel::Pinned => {
@@ -30,7 +30,7 @@ pub(super) fn guarantee(level: TrustLevel) -> &'static str {
     }
 }
 
-/// Returns what a level does not guarantee.
+/// Returns a description of what a trust level does not guarantee.
 fn limitation(level: TrustLevel) -> &'static str {
     match level {
         TrustLevel::Pinned => {
@@ -40,7 +40,7 @@ fn limitation(level: TrustLevel) -> &'static str {
             "that only signed code runs: a command, a variable or a config can bring in other code"
         }
         TrustLevel::Services => {
-            "a compromised manager can still read and choose secrets, stop, move or rerun signed services, pose as any \
+            "a compromised manager can still read and choose secrets, stop, move or rerun signed services, impersonate any \
              service, and withhold a revocation until the signatures expire"
         }
     }
@@ -49,7 +49,8 @@ fn limitation(level: TrustLevel) -> &'static str {
 struct TrustRoleSummary {
     name: String,
     signers: RoleSigners,
-    /// The earliest expiry among the role and its hash bins, or 0 if this user may not read the role.
+    /// The earliest expiry of the TUF role and its hash-bin delegations, or 0 if this user may not read the
+    /// role.
     expires_at: i64,
     holder: &'static str,
 }
@@ -163,7 +164,7 @@ async fn expiry(session: &mut SigningSession, name: &str) -> Result<i64, CliErro
     }
 }
 
-/// Returns the ID of each pending change, and which signatures it lacks.
+/// Returns the ID of each change that is waiting for signatures, and a description of the missing signatures.
 async fn pending_changes(session: &mut SigningSession) -> Result<Vec<(String, String)>, CliError> {
     let mut all = Vec::new();
     for pending in session.remote.connection.all::<PendingTrustChange>().await? {

@@ -15,11 +15,11 @@ pub(crate) struct RemoveUserArgs {
     /// Names or IDs; the first 12 characters of an ID are enough
     #[arg(required = true, value_name = "USER")]
     users: Vec<String>,
-    /// Also revoke the users, credentials and tokens that they issued, directly or through others. Without this flag,
-    /// the command asks; with --yes, it keeps them
+    /// Also revoke the users, credentials and tokens that the removed users created, directly or indirectly.
+    /// Without this flag, the command asks; with --yes, it keeps them
     #[arg(long)]
     revoke_issued: bool,
-    /// Only list what they issued
+    /// Only list the users, credentials and tokens that these users created
     #[arg(long)]
     dry_run: bool,
 }
@@ -67,7 +67,8 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Re
     Ok(())
 }
 
-/// Formats what a user issued. After the removal, each row that was kept says how to revoke it.
+/// Formats a table of the users, credentials, tokens and nodes that a user created. After the user's removal,
+/// each one that still exists is shown with the command that revokes it.
 fn format_issued(issued: &[IssuedAccess], is_preview: bool) -> String {
     let row = |access: &IssuedAccess| {
         let state = match (access.revoked, is_preview) {

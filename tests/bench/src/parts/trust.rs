@@ -25,7 +25,7 @@ fn path(number: usize) -> String {
     )
 }
 
-/// Returns a client that has verified the top-level roles, and no delegated role.
+/// Returns a TUF client that has verified the top-level roles, and no delegated role.
 fn new_client(files: &MetadataFiles) -> anyhow::Result<TrustedRepository> {
     let root = files.0[&MetadataFiles::root_name(1)].clone();
     let mut client = TrustedRepository::from_root(root, RollbackCheck::EveryRole)?;
@@ -33,7 +33,7 @@ fn new_client(files: &MetadataFiles) -> anyhow::Result<TrustedRepository> {
     Ok(client)
 }
 
-/// Does the work of a key holder and of a manager to sign the names with these numbers.
+/// Signs and publishes the TUF targets with these numbers, as the CLI and a manager would together.
 fn sign(
     files: &mut MetadataFiles,
     key: &Ed25519Signer,

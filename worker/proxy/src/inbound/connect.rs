@@ -301,7 +301,7 @@ struct RelayDirection {
     /// The buffer size for the next read. It equals the size of the last chunk read, or is larger if that
     /// chunk filled the buffer.
     size: usize,
-    /// The memory that the direction occupies while its write is blocked.
+    /// The memory that is reserved for this direction of the connection while a write is blocked.
     blocked_write: Option<MemoryReservation>,
     read_closed: bool,
     write_closed: bool,

@@ -450,7 +450,7 @@ struct UpstreamConnection {
     upgrading: Arc<AtomicBool>,
 }
 
-/// An executor whose async tasks end when its token is canceled.
+/// An executor for hyper whose async tasks stop when a cancellation token is canceled.
 #[derive(Clone, Default)]
 struct CancellableExecutor(CancellationToken);
 

@@ -81,8 +81,8 @@ impl ClusterHostEgressRules<'_> {
     }
 }
 
-/// Returns the time until a grant expires. The proxy enforces the expiry itself, because the managers that delete
-/// the grant may be unreachable.
+/// Returns the time until an administrator's permission to connect to a host port expires. The proxy enforces
+/// the expiry itself, because the managers may be unreachable at that time.
 pub(super) fn remaining_time(grant: &HostPortGrant) -> Duration {
     if grant.expires_at == 0 {
         return Duration::MAX;

@@ -26,21 +26,23 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Time before the end of a tunnel's certificates at which its renewal starts. It exceeds the allowed clock skew,
-/// and is shorter than the grace period of a replaced issuer, so that both ends have new certificates by then.
+/// How long before its certificates expire a tunnel is reauthenticated with new ones. This is longer than the
+/// allowed clock skew. It is shorter than the grace period of a replaced CA, so that both ends have new
+/// certificates by then.
 const RENEW_AHEAD: Duration = Duration::from_secs(45);
-/// Minimum time between two attempts to renew a tunnel.
+/// Minimum time between two attempts to reauthenticate a tunnel with new certificates.
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(3);
-/// Header with the secret of the tunnel that a request renews.
+/// The HTTP header that identifies the tunnel to reauthenticate. Its value is a secret that only the two ends
+/// of that tunnel know.
 const RENEWS_HEADER: &str = "renews";
-/// The label with which both ends derive a tunnel's secret from its TLS keys.
+/// The TLS exporter label with which both ends of a tunnel derive their shared secret.
 const SECRET_LABEL: &[u8] = b"EXPORTER-bulkhead-tunnel-renewal";
 
-/// The other end of a tunnel.
+/// The authenticated peer at the other end of an mTLS tunnel between nodes.
 pub(super) struct TunnelPeer {
     /// The newest certificate whose key the peer has proved to hold.
     certificate: Mutex<MeshCertificate>,
-    /// The tunnel's secret, in Base64.
+    /// The secret that both ends derive from the tunnel's TLS session, in Base64.
     secret: String,
     trust: watch::Receiver<TrustedMeshPeers>,
 }
@@ -70,21 +72,23 @@ impl TunnelPeer {
         lock(&self.certificate).identity.clone()
     }
 
-    /// Waits until the peer's certificate expires, its issuer is retired, or its task or worker is revoked.
+    /// Waits until the peer's certificate expires, its CA is no longer trusted, or its task or worker is
+    /// revoked.
     pub(super) async fn revoked(&self) {
         let valid_until = |trust: &TrustedMeshPeers| trust.valid_until(&lock(&self.certificate));
         wait_until(self.trust.clone(), valid_until).await;
         tracing::info!(target: "audit", peer = %self.identity(), "closed a tunnel: the peer's certificate is no longer valid");
     }
 
-    /// Takes over the certificate that the same peer has presented on another connection.
+    /// Replaces the peer's certificate with the one that the same peer has presented on another connection.
     fn renew_from(&self, other: &Self) {
         let certificate = lock(&other.certificate).clone();
         *lock(&self.certificate) = certificate;
     }
 }
 
-/// Waits until the time that `deadline` returns, which may change with `trust`. `None` means immediately.
+/// Sleeps until the time that `deadline` returns, and calls `deadline` again whenever `trust` changes.
+/// Returns immediately if it returns `None`.
 async fn wait_until(
     mut trust: watch::Receiver<TrustedMeshPeers>,
     deadline: impl Fn(&TrustedMeshPeers) -> Option<Instant>,
@@ -104,7 +108,7 @@ async fn wait_until(
 /// The client's end of a tunnel.
 pub(super) struct OutboundTunnel {
     pub(super) peer: TunnelPeer,
-    /// The certificate that the server has for this end.
+    /// The certificate that this end most recently presented to the server.
     own: MeshCertificate,
     identities: Arc<WorkloadIdentityStore>,
     destination: TaskId,
@@ -138,7 +142,8 @@ impl OutboundTunnel {
         Ok((stream, tunnel))
     }
 
-    /// Renews the tunnel whenever the certificate of either end is about to become invalid.
+    /// Reauthenticates the tunnel with new certificates whenever the certificate of either end is about to
+    /// become invalid.
     pub(super) async fn keep_renewing(&self) -> Infallible {
         let mut own = self.own.clone();
         loop {
@@ -158,7 +163,8 @@ impl OutboundTunnel {
         }
     }
 
-    /// Gives both ends each other's current certificate. Returns the one that this end presented.
+    /// Reauthenticates the tunnel: opens a second TLS connection, on which both ends present their current
+    /// certificates. Returns the certificate that this end presented.
     async fn renew(&self) -> io::Result<MeshCertificate> {
         let source: SourceTask = match &self.own.identity.path {
             SpiffeIdPath::Task { task, .. } => Some(*task),
@@ -183,12 +189,14 @@ impl OutboundTunnel {
     }
 }
 
-/// The clients of this node's inbound tunnels, by destination task and tunnel secret.
+/// The authenticated clients of this node's inbound tunnels, by destination task and by the tunnel's shared
+/// secret.
 #[derive(Default)]
 pub(crate) struct InboundTunnels(Mutex<BTreeMap<(TaskId, String), Arc<TunnelPeer>>>);
 
 impl InboundTunnels {
-    /// Registers a tunnel for renewal, until the returned value is dropped.
+    /// Registers an inbound tunnel, so that its client can later present a new certificate for it. The
+    /// registration ends when the returned value is dropped.
     pub(super) fn register(&self, destination: TaskId, peer: TunnelPeer) -> InboundTunnel<'_> {
         let peer = Arc::new(peer);
         lock(&self.0).insert((destination, peer.secret.clone()), peer.clone());
@@ -208,8 +216,8 @@ pub(super) struct InboundTunnel<'a> {
 }
 
 impl InboundTunnel<'_> {
-    /// Renews the tunnel that a request names, which must connect the same two identities as this one. Returns
-    /// `None` if the request is not a renewal.
+    /// Handles a request to reauthenticate an existing tunnel with the client certificate of this connection.
+    /// Both must have the same client and destination. Returns `None` for any other kind of request.
     pub(super) fn serve_renewal<B>(&self, request: &Request<B>) -> Option<Response<()>> {
         let secret = request.headers().get(RENEWS_HEADER)?.to_str().unwrap_or_default();
         let key = (self.destination, secret.to_owned());

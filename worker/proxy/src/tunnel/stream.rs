@@ -24,7 +24,8 @@ pub(crate) struct TunnelStream {
     /// The size in bytes of the last chunk received on this HTTP/2 stream. That much flow control capacity is
     /// released once the chunk has been written to the application.
     unreleased: usize,
-    /// The tunnel's permit. Data in the send queue counts against it, because that data can outlive the stream.
+    /// The tunnel's permit from the connection limiter. Data in the send queue counts against the tunnel,
+    /// because that data can outlive the stream.
     tunnel: Arc<ConnectionPermit>,
 }
 

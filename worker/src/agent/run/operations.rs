@@ -24,7 +24,7 @@ pub(super) enum AgentActionOutcome {
         pid: u32,
         profile: Vec<u8>,
     },
-    /// The layers and the config of an image.
+    /// The layers and the config that were read from an image's verified manifest.
     Derived(Box<wire::Image>),
     /// The result of a health check.
     Checked(Result<(), HealthCheckFailure>),
@@ -65,7 +65,8 @@ impl From<InvalidImageError> for AgentActionError {
     }
 }
 
-/// Derives the layers and the config of the image `digest` for this host. Each document is verified by its digest.
+/// Fetches the index, manifest and config of the image `digest`, verifies each against its digest, and
+/// returns the layers and the config for this host's architecture.
 pub(super) async fn derive_image<F: BlobFetcher>(
     fetch: Arc<F>,
     cache: DocumentCache,
@@ -91,7 +92,8 @@ pub(super) async fn derive_image<F: BlobFetcher>(
     Ok(AgentActionOutcome::Derived(Box::new(derived)))
 }
 
-/// Returns the verified document `digest` of the image `image`, from the cache or else from a manager.
+/// Returns an index, manifest or config of the image `image`, from the cache or else from a manager. The
+/// content is verified against `digest`.
 async fn load_document<F: BlobFetcher>(
     fetch: &F,
     cache: &DocumentCache,
@@ -109,7 +111,7 @@ async fn load_document<F: BlobFetcher>(
         )));
     }
     if let Err(error) = cache.put(image, &content) {
-        tracing::warn!(%digest, %error, "could not store a document of an image");
+        tracing::warn!(%digest, %error, "could not cache the index, manifest or config of an image");
     }
     Ok(content)
 }

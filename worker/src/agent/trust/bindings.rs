@@ -10,17 +10,19 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fs, io};
 
-/// Name of the directory with one file for each task.
+/// Name of the directory that records the spec with which each task started, in one file per task.
 const TASKS_DIRECTORY: &str = "trust-tasks";
-/// Name of the directory with one file for each volume.
+/// Name of the directory that records the name of each volume, in one file per volume.
 const VOLUMES_DIRECTORY: &str = "trust-volumes";
 
-/// The fingerprint with which each task has started, and the name under which each volume was used.
+/// A persistent record of the spec digest with which each task started, and of the name under which each
+/// volume was first used.
 #[derive(Debug)]
 pub(super) struct TaskAndVolumeIdBindings {
     directory: PathBuf,
     tasks: BTreeMap<TaskId, Vec<u8>>,
-    /// An entry outlives its volume. Otherwise a manager could fill the volume again while it is being removed.
+    /// The name of each volume. An entry is kept after its volume is removed, because a manager could
+    /// otherwise write to the volume under another name during the removal.
     volumes: BTreeMap<VolumeId, Vec<u8>>,
 }
 
@@ -40,7 +42,8 @@ impl TaskAndVolumeIdBindings {
             .is_some_and(|known| known == fingerprint.as_bytes())
     }
 
-    /// Records a task's fingerprint. The file is not synced, because no task survives a crash of the host.
+    /// Records the digest of the spec with which a task starts. The file is not synced, because no task
+    /// survives a crash of the host.
     pub(super) fn set_task(&mut self, task: TaskId, fingerprint: Digest) {
         if self.has_started_as(task, fingerprint) {
             return;
@@ -66,7 +69,7 @@ impl TaskAndVolumeIdBindings {
         self.volumes.get(&volume).map(Vec::as_slice)
     }
 
-    /// Syncs a volume's name to disk, unless it is there already.
+    /// Records a volume's name and syncs it to disk, unless that name is already recorded.
     pub(super) fn set_volume(&mut self, volume: VolumeId, name: &str) -> io::Result<()> {
         if self.volume_name(volume) != Some(name.as_bytes()) {
             let directory = self.directory.join(VOLUMES_DIRECTORY);
@@ -78,7 +81,7 @@ impl TaskAndVolumeIdBindings {
     }
 }
 
-/// Reads the files whose names are ids.
+/// Reads each file in `directory` whose name is a task or volume ID.
 fn read_entries<Id: FromStr + Ord>(directory: &Path) -> io::Result<BTreeMap<Id, Vec<u8>>> {
     let mut entries = BTreeMap::new();
     let files = match fs::read_dir(directory) {

@@ -1,5 +1,5 @@
-//! The files from which the worker's trust starts: the host's trust file, and the worker's own record of what it has
-//! accepted.
+//! The files that hold the worker's trust state: the host's file that pins a TUF root, and the worker's own
+//! record of the metadata that it has verified.
 
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::{Digest, wire};
@@ -11,17 +11,19 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Name of the file with the accepted metadata.
+/// Name of the file that stores the verified TUF metadata.
 const METADATA_FILE: &str = "trust";
-/// Name of the file with the paths of the content that this node has admitted, one per line.
+/// Name of the file that lists the TUF target paths of the images and services that this worker has allowed
+/// to run, one per line.
 const ADMITTED_FILE: &str = "trust-admitted";
-/// Maximum number of admitted paths that are remembered. The oldest is forgotten first.
+/// Maximum length of the list of previously allowed images and services. The oldest entry is removed first.
 const MAX_ADMITTED: usize = 4_096;
 
-/// The latest accepted file of each role.
+/// The latest verified metadata file of each TUF role, by the role's name.
 type AcceptedFiles = BTreeMap<String, Bytes>;
 
-/// The contents of the host's trust file, which no manager can change.
+/// The TUF root and the minimum trust level that the host's administrator has pinned in a local file. No
+/// manager can change them.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct HostTrustPin {
@@ -38,7 +40,8 @@ impl HostTrustPin {
     }
 }
 
-/// The worker's files with its accepted metadata and its admitted content.
+/// The worker's on-disk record of its verified TUF metadata, and of the images and services that it has
+/// allowed to run.
 #[derive(Debug)]
 pub(super) struct PersistedTrustState {
     directory: PathBuf,
@@ -49,7 +52,8 @@ pub(super) struct PersistedTrustState {
 }
 
 impl PersistedTrustState {
-    /// Reads the record. Also returns the accepted files, which are empty if no root is pinned, and their cluster epoch.
+    /// Reads the worker's stored trust state. Also returns the verified TUF metadata files, which are empty
+    /// if no root is pinned, and the cluster epoch in which they were accepted.
     pub(super) fn open(directory: &Path, host: &HostTrustPin) -> Result<(Self, AcceptedFiles, u64), String> {
         let path = directory.join(METADATA_FILE);
         let unreadable = |why: String| {
@@ -90,7 +94,7 @@ impl PersistedTrustState {
         Ok((record, files, message.epoch))
     }
 
-    /// Syncs the accepted files to disk, unless they are there already.
+    /// Writes the verified TUF metadata to disk and syncs it, unless it is unchanged.
     pub(super) fn store(&mut self, repository: &TrustedRepository, epoch: u64) -> Result<(), String> {
         let files = repository.accepted_files();
         if (&self.stored.0, self.stored.1) == (files, epoch) {
@@ -113,7 +117,8 @@ impl PersistedTrustState {
         Ok(())
     }
 
-    /// Returns whether this node has admitted the content at `path` before.
+    /// Returns whether this worker has previously allowed the image or service with this TUF target path to
+    /// run.
     pub(super) fn has_admitted(&self, path: &str) -> bool {
         self.admitted.iter().any(|known| known == path)
     }
@@ -127,16 +132,17 @@ impl PersistedTrustState {
         }
     }
 
-    /// Writes the admitted paths without syncing them. Losing one only makes the node stricter.
+    /// Writes the list of previously allowed images and services, without syncing it. If an entry is lost,
+    /// the worker only checks that content more strictly.
     fn store_admitted(&self) {
         if let Err(error) = fs::write(self.directory.join(ADMITTED_FILE), self.admitted.join("\n")) {
-            tracing::warn!(%error, "could not record which images this node has admitted");
+            tracing::warn!(%error, "could not record which images this node has allowed to run");
         }
     }
 }
 
-/// Decodes a record that ends with its own SHA-256 digest. Without the digest, a truncated file would be a valid record
-/// that lacks some of the lowest versions.
+/// Decodes the stored TUF metadata, which ends with its own SHA-256 checksum. Without the checksum, a
+/// truncated file would decode successfully, and the worker would miss rollbacks of the lost roles.
 fn decode(file: &[u8]) -> Option<wire::WorkerTrustRecord> {
     let (content, digest) = file.split_last_chunk::<32>()?;
     let message = wire::WorkerTrustRecord::decode(content).ok()?;

@@ -17,7 +17,7 @@ use bulkhead_trust::{ContentDigests, DefinitionError, ServiceDefinition, SignedC
 use std::collections::BTreeSet;
 
 impl WorkerTrustStore {
-    /// Checks that a task that is waiting to start equals a signed definition.
+    /// Checks that the spec of a task that is about to start matches a signed service definition.
     pub(crate) fn check_definition(
         &self,
         task: &TaskAssignment,
@@ -35,8 +35,8 @@ impl WorkerTrustStore {
         self.check(&SignedContent::of_definition(&definition), now_ms)
     }
 
-    /// Records the spec and the volumes with which a task starts. It does so at every level, because the level can rise
-    /// while the task runs.
+    /// Records the spec and the volume names with which a task starts. This happens even if signed specs are
+    /// not required, because they may become required while the task runs.
     pub(crate) fn record_start(&self, task: &TaskAssignment) -> Result<(), TrustDenial> {
         let mounts = task.spec.volumes.iter().filter(|mount| !mount.source.is_empty());
         for (mount, volume) in mounts.zip(&task.volumes) {
@@ -46,8 +46,9 @@ impl WorkerTrustStore {
         self.with_bindings(|bindings| bindings.set_task(task.task, fingerprint(task)))
     }
 
-    /// Returns the started tasks whose assignments differ from the ones with which they started. A correct manager
-    /// changes no signed field of a running task. Also forgets the tasks that are no longer assigned.
+    /// Returns the running tasks whose spec differs from the one with which they started. An honest manager
+    /// never changes a signed field of a running task. Also deletes the records of tasks that are no longer
+    /// assigned.
     pub(crate) fn altered_tasks(
         &self,
         assignments: &NodeAssignments,
@@ -71,7 +72,8 @@ impl WorkerTrustStore {
         altered.map(|task| task.task).collect()
     }
 
-    /// Checks that a signed definition allows a command or a copy. Copying files out runs nothing, and is always allowed.
+    /// Checks that the service's signed definition allows an `exec` or `cp` request. Copying files out of a
+    /// task runs no code, and is always allowed.
     pub(crate) fn check_exec(&self, request: &wire::ExecRequest, now_ms: i64) -> Result<(), TrustDenial> {
         let copy = request.command.as_ref().and_then(|command| command.copy.as_ref());
         if copy.is_some_and(|copy| matches!(copy.way, Some(Way::Out(_)))) {
@@ -93,7 +95,8 @@ impl WorkerTrustStore {
         self.check(&SignedContent::of_definition(&definition), now_ms)
     }
 
-    /// Allows a write to a volume only if a command in a task could make the same write.
+    /// Checks a request to write to a volume. It is allowed only if a signed service mounts the volume for
+    /// writing and allows `exec`, because a command in that service could make the same write.
     fn check_volume_write(&self, request: &wire::ExecRequest, now_ms: i64) -> Result<(), TrustDenial> {
         let writes = |mount: &wire::VolumeMount| {
             !mount.source.is_empty() && !mount.read_only && may_use(mount, &request.volume_name)
@@ -115,7 +118,8 @@ impl WorkerTrustStore {
         is_same.then_some(()).ok_or(TrustDenial::Altered)
     }
 
-    /// Records a volume's name. At the level `services`, a volume keeps the first name that it had.
+    /// Records a volume's name. If the cluster requires signed specs, fails if the volume was used under
+    /// another name before.
     fn bind_volume(&self, volume: VolumeId, name: &str) -> Result<(), TrustDenial> {
         let is_enforced = self.requires_definitions();
         self.with_bindings(|bindings| {

@@ -7,7 +7,7 @@ use tempfile::tempdir;
 pub(crate) const NOW: i64 = 1_800_000_000_000;
 const DAY: i64 = 86_400_000;
 
-/// A repository in which one key holds every role.
+/// A TUF repository in which one key signs every role.
 #[derive(Clone)]
 pub(crate) struct TestRepository {
     key: u8,
@@ -53,7 +53,7 @@ impl TestRepository {
         self.files.0.extend(published.0);
     }
 
-    /// Lists the image `web:1` with this manifest.
+    /// Signs the image `web:1` with this manifest.
     pub(crate) fn sign(&mut self, manifest: &[u8]) {
         self.change(|editor| editor.add_target(role::CLUSTER, &image(manifest).path, Target::of(manifest)));
     }

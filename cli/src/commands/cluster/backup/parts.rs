@@ -42,7 +42,7 @@ pub(super) fn write_volume(
     output.write_all(&encryptor.chunk(&last, true))
 }
 
-/// A writer that passes each full chunk to `on_full`, and keeps the rest in `chunk`.
+/// A writer that splits its input into fixed-size chunks, and calls `on_full` with each complete chunk.
 struct ChunkWriter<F> {
     chunk: Vec<u8>,
     on_full: F,

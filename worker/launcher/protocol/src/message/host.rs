@@ -57,8 +57,8 @@ pub struct HostInfo {
     pub allows_host_network: bool,
     /// The generic resources that the host's administrator has declared.
     pub resources: Vec<GenericHostResource>,
-    /// The text of the host's trust file, which pins a TUF root and a minimum trust level. The launcher only checks
-    /// that root owns the file.
+    /// The content of the file with which the host's administrator pins a TUF root and a minimum trust level.
+    /// The launcher does not parse the file, and only checks that the root user owns it.
     #[serde(default)]
     pub trust_file: Option<String>,
     /// The reason why the launcher could not start a sandbox at startup, and how to fix it. While this is

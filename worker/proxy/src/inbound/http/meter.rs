@@ -1,7 +1,8 @@
-//! Counts the memory of an inspected HTTP connection against its permit, and enforces its deadlines.
+//! Accounts for the memory of an HTTP connection that the proxy inspects, and enforces its timeouts.
 //!
-//! hyper does not reveal its buffers, so the proxy watches both sides of them. Data is *unread* from the time that it
-//! leaves a socket until a body returns it, and then *queued* until hyper has written it to the other socket.
+//! hyper does not expose the size of its buffers, so the proxy counts the bytes that enter and leave them.
+//! Data is *unread* from the time that it is read from a socket until hyper delivers it as body data. It is
+//! then *queued* until hyper has written it to the other socket.
 
 use crate::budget::BLOCKED_WRITE_BYTES;
 use crate::queued_chunk;
@@ -32,10 +33,12 @@ pub(super) const CONNECTION_WINDOW: u32 = 1 << 20;
 const MAX_QUEUED_BYTES: usize = 512 << 10;
 /// The largest HTTP/2 frame that the proxy accepts.
 const MAX_FRAME_BYTES: u32 = 16 << 10;
-/// The unit in which unread data is counted. It is large, so that a bulk transfer rarely changes the reservation.
+/// The granularity with which memory is reserved for unread data. It is large, so that a bulk transfer rarely
+/// changes the reservation.
 const UNREAD_UNIT_BYTES: usize = 64 << 10;
-/// The memory of an open request, and of each of its headers apart from the name and the value.
+/// The estimated memory of an HTTP request that is in progress.
 const REQUEST_BYTES: usize = 8 << 10;
+/// The estimated memory of one HTTP header, in addition to its name and value.
 const HEADER_BYTES: usize = 128;
 /// Maximum number of open requests. Requests that an HTTP/2 client has reset no longer count as streams, but they stay
 /// open while they wait for a busy application.
@@ -45,13 +48,13 @@ const MAX_OPEN_REQUESTS: usize = 4 * super::MAX_STREAMS as usize;
 #[derive(Debug)]
 pub(super) struct ConnectionMemoryMeter {
     pub(super) permit: Arc<ConnectionPermit>,
-    /// The data from the client and the data from the application.
+    /// The memory accounting for each direction: from the client, and from the application.
     directions: [DirectionMemoryMeter; 2],
     begun_requests: AtomicUsize,
     open_requests: AtomicUsize,
 }
 
-/// The side of the proxy that data comes from.
+/// The sender of the data that the proxy forwards: the client or the application.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ProxiedDataSource {
     Client,
@@ -64,12 +67,12 @@ struct DirectionMemoryMeter {
     queue: Arc<Semaphore>,
 }
 
-/// An upper bound of the unread data. It includes framing, which no body returns, so it starts again from zero whenever
-/// all bodies have been read.
+/// An upper bound on the bytes that were read from a socket, but not yet delivered as HTTP body data. The
+/// count includes HTTP framing, which is never delivered, so it is reset whenever all bodies have been read.
 #[derive(Debug)]
 struct UnreadByteCount {
     bytes: usize,
-    /// The number of bodies that may have data to return.
+    /// The number of HTTP bodies that may still have buffered data.
     unread_bodies: usize,
     reservation: MemoryReservation,
 }
@@ -92,7 +95,8 @@ impl ConnectionMemoryMeter {
         })
     }
 
-    /// Counts a request as open until the returned value and the request's metered bodies are dropped.
+    /// Counts an HTTP request as in progress until the returned guard and the bodies that share it are
+    /// dropped.
     pub(super) fn begin_request<B>(self: &Arc<Self>, request: &Request<B>) -> Arc<InFlightHttpRequest> {
         self.begun_requests.fetch_add(1, Ordering::Relaxed);
         if self.open_requests.fetch_add(1, Ordering::Relaxed) >= MAX_OPEN_REQUESTS {
@@ -112,7 +116,8 @@ impl ConnectionMemoryMeter {
         })
     }
 
-    /// Records a protocol upgrade. Its request never ends, so the client's further data is not a request head.
+    /// Records that the connection was upgraded, for example to WebSocket. Later data from the client is then
+    /// not treated as the start of an HTTP request.
     pub(super) fn record_upgrade(&self) {
         self.open_requests.fetch_add(1, Ordering::Relaxed);
     }
@@ -128,7 +133,7 @@ impl ConnectionMemoryMeter {
     }
 }
 
-/// A request whose bodies are not complete yet.
+/// A guard that counts an HTTP request as in progress until its request and response bodies are complete.
 #[derive(Debug)]
 pub(super) struct InFlightHttpRequest {
     meter: Arc<ConnectionMemoryMeter>,
@@ -141,19 +146,20 @@ impl Drop for InFlightHttpRequest {
     }
 }
 
-/// A request or response body that waits while the connection has too much queued data.
+/// An HTTP body that applies backpressure: it yields no data while the connection has too much data queued
+/// for writing.
 #[derive(Debug)]
 pub(super) struct MeteredBody<B> {
     body: B,
     side: ProxiedDataSource,
     request: Arc<InFlightHttpRequest>,
     queue: PollSemaphore,
-    /// Whether the body may have data to return.
+    /// Whether the HTTP library may still have buffered data for this body.
     is_unread: bool,
 }
 
 impl<B> MeteredBody<B> {
-    /// Meters a body that comes from `side`.
+    /// Wraps an HTTP body that `side` sends, so that its buffered data is counted.
     pub(super) fn new(body: B, side: ProxiedDataSource, request: Arc<InFlightHttpRequest>) -> Self {
         let mut metered = Self {
             body,
@@ -241,20 +247,22 @@ impl LazyTimer {
     }
 }
 
-/// The connection to the client or to the application.
+/// A connection to the client or to the application that counts the bytes that it transfers and enforces
+/// timeouts.
 #[derive(Debug)]
 pub(super) struct MeteredStream<S> {
     stream: S,
     side: ProxiedDataSource,
     meter: Arc<ConnectionMemoryMeter>,
     deadlines: StreamDeadlines,
-    /// The request head that the client sent last, identified by the number of requests before it.
+    /// The read timeout for the headers of the client's latest HTTP request, with the number of requests
+    /// before it.
     request_head: Option<(usize, LazyTimer)>,
     blocked_write: Option<(MemoryReservation, LazyTimer)>,
 }
 
 impl<S> MeteredStream<S> {
-    /// Meters the connection to `side`.
+    /// Wraps the connection to `side`, so that its bytes are counted and its timeouts are enforced.
     pub(super) fn new(
         stream: S,
         side: ProxiedDataSource,

@@ -5,7 +5,7 @@ use crate::budget::ProxyBudget;
 use tokio::net::TcpSocket;
 
 const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
-/// A descriptor limit that leaves room for 6 connections or 12 UDP flows.
+/// A file descriptor limit that is enough for 6 connections or 12 UDP flows.
 const DESCRIPTORS: usize = 16;
 
 async fn connect_from(source: Ipv4Addr, port: u16) -> TcpStream {

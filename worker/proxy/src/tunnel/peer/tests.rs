@@ -24,7 +24,8 @@ fn id(task: u8) -> TaskId {
     TaskId::from_bytes([task; 16])
 }
 
-/// Starts a node that runs one task. A fake manager signs its keys with the issuer of the key ring epoch `epoch`.
+/// Starts a node that runs one task. A fake manager issues its certificates, and `epoch` selects the CA that
+/// signs them.
 async fn start_node(task: u8, epoch: watch::Receiver<u32>) -> Arc<ServiceMesh> {
     let (near, _) = SeqpacketConnection::pair().expect("a pair");
     let runtime = LauncherConnection::connected(near).expect("a client").runtime;
@@ -94,7 +95,8 @@ impl TwoNodeTestMesh {
             .expect("a certificate")
     }
 
-    /// Opens a tunnel whose client neither closes nor renews it.
+    /// Opens a tunnel whose client ignores revocation: it never closes the tunnel, and never presents a new
+    /// certificate.
     async fn open_unchecked(&self) -> io::Result<(SendRequest<Bytes>, OutboundTunnel)> {
         let (identities, svid) = (&self.client.identities, self.svid());
         let (stream, tunnel) = OutboundTunnel::dial(identities, &svid, id(SERVER), self.at).await?;

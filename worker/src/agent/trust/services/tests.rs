@@ -66,7 +66,7 @@ fn assigned(task: wire::AssignedTask, config: &[u8]) -> NodeAssignments {
     assignments
 }
 
-/// Returns a node on which the signed services `database` and `shell` have started.
+/// Returns the trust state of a worker that has started tasks of two signed services, `database` and `shell`.
 fn node(level: TrustLevel) -> (TempDir, WorkerTrustStore) {
     let directory = tempdir().expect("a directory");
     let trust = WorkerTrustStore::open(directory.path(), None);

@@ -7,7 +7,8 @@ use tokio::time::sleep;
 
 const REQUEST: &str = "GET /user HTTP/1.1\r\nhost: api\r\n\r\n";
 const RESPONSE: &str = "read GET /user None.";
-/// Longer than every deadline. The tests pause the clock.
+/// A duration that is longer than every timeout of the proxy. The tests use a paused clock, so they do not
+/// really wait.
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Starts a server whose responses never end.
