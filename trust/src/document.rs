@@ -301,6 +301,9 @@ struct DelegationList {
 pub struct TargetsDocument {
     #[serde(flatten)]
     pub(crate) header: MetadataHeader,
+    /// The role for which the document was written. See [`check_role_name`].
+    #[serde(rename = "x-bulkhead-role", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) role: Option<String>,
     pub(crate) targets: BTreeMap<String, TargetEntry>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     delegations: Option<DelegationList>,
@@ -383,6 +386,26 @@ impl TargetsDocument {
         }
         self.delegations = (!list.roles.is_empty()).then_some(list);
     }
+}
+
+/// Rejects a targets file that was written for another role. In plain TUF, a file is valid for every role that has its
+/// keys, such as a role and its hash bins. A file from another TUF tool may name no role.
+pub(crate) fn check_role_name(role: &str, file: &[u8]) -> Result<(), TrustError> {
+    #[derive(Deserialize)]
+    struct RoleNameEnvelope {
+        signed: RoleNameField,
+    }
+    #[derive(Deserialize)]
+    struct RoleNameField {
+        #[serde(rename = "x-bulkhead-role")]
+        role: Option<String>,
+    }
+    let envelope: RoleNameEnvelope =
+        serde_json::from_slice(file).map_err(|error| TrustError::malformed(role, error))?;
+    if envelope.signed.role.is_some_and(|named| named != role) {
+        return Err(TrustError::malformed(role, "it was signed for another role"));
+    }
+    Ok(())
 }
 
 /// Parses the `custom` field of the policy's entry.

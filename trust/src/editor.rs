@@ -214,6 +214,7 @@ impl<'a> RepositoryEditor<'a> {
         for (name, mut document) in self.roles {
             let base_version = document.header.version;
             document.header = MetadataHeader::next(&name, base_version, now_ms);
+            document.role = Some(name.clone());
             files.insert(name, unsigned_file(&document, base_version));
         }
         MetadataChange { files }

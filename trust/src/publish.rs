@@ -42,7 +42,8 @@ pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFil
         MetadataFiles::root_name(1),
         signed_file(role::ROOT, &root, signer)?,
     );
-    for (role, document) in [(role::TARGETS, targets), (role::CLUSTER, cluster)] {
+    for (role, mut document) in [(role::TARGETS, targets), (role::CLUSTER, cluster)] {
+        document.role = Some(role.to_owned());
         snapshot.set_version(role, document.header.version);
         files
             .0

@@ -14,7 +14,7 @@ use sigstore_tuf::{Error as TufError, Key, Metadata, RoleKeys, Snapshot, Targets
 use tuf_jiff::Timestamp;
 
 pub use self::search::{UnverifiedDelegations, VerifiedTarget};
-use crate::document::{MetadataHeader, SignedEnvelope, parse_policy};
+use crate::document::{MetadataHeader, SignedEnvelope, check_role_name, parse_policy};
 use crate::{
     MetadataFiles, MetadataRequest, MetadataSource, PublicKey, RoleSigners, RootDocument, TargetsDocument,
     TrustError, TrustPolicy, crypto, key, path, role,
@@ -273,6 +273,7 @@ impl TrustedRepository {
         file: &[u8],
         now: Timestamp,
     ) -> Result<(), TrustError> {
+        check_role_name(role, file)?;
         let verified = match (role, delegator) {
             (role::TARGETS, role::ROOT) => self.verified.update_targets(file, now),
             _ => self.verified.update_delegated_targets(file, role, delegator, now),

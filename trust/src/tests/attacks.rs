@@ -246,6 +246,7 @@ fn tuf_target_search_terminates_if_delegations_are_cyclic_or_too_deep() {
         let mut next = document(&files, role::CLUSTER);
         for _ in 0..=limits::MAX_TRUST_ROLES_PER_SEARCH {
             next["delegations"] = delegation_to(&delegate_of(&name), 0);
+            next["x-bulkhead-role"] = json!(name);
             store(&mut files, &name, &next, MANAGERS);
             list_in_snapshot(&mut files, &name);
             name = delegate_of(&name);
@@ -405,4 +406,22 @@ fn signing_key_of_a_stack_cannot_replace_the_tuf_metadata_of_another_role() {
         client.accepted_files()[role::CLUSTER],
         repository.files.0[role::CLUSTER]
     );
+}
+
+#[test]
+fn metadata_of_one_role_is_not_accepted_for_another_role_with_the_same_keys() {
+    let mut repository = signed_repository();
+    let shop = role::for_stack("shop");
+    repository.now_ms += 1_000;
+    // The entry has no effect in the stack's role, so the key holders have no reason to remove it.
+    let delegated = repository.change(KEY_HOLDERS, |editor| {
+        editor.delegate(&shop, &signers(&[1, 2, 3], 2), path::stack_patterns("shop"))?;
+        editor.add_target(&shop, PATH, Target::of(b"evil"))
+    });
+    delegated.expect("published");
+    let mut files = repository.files.clone();
+    files.0.insert(role::CLUSTER.to_owned(), repository.files.0[&shop].clone());
+    list_in_snapshot(&mut files, role::CLUSTER);
+    let found = look_up(&mut repository.client(), &files);
+    assert!(matches!(found, Err(TrustError::Malformed { .. })), "{found:?}");
 }
