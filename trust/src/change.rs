@@ -78,6 +78,9 @@ impl MetadataChange {
     }
 
     /// Signs each file for which `requirements` lists the key of `signer`, and returns how many files it signed.
+    ///
+    /// # Errors
+    /// Fails if such a file says more than its parsed document shows, or was written for another role.
     pub fn sign(
         &mut self,
         requirements: &[SignatureRequirement],
@@ -90,6 +93,7 @@ impl MetadataChange {
                 .filter(|requirement| requirement.role == *name);
             if for_file.any(|requirement| requirement.signers.keys.contains(signer.public_key())) {
                 let mut envelope = SignedEnvelope::parse(name, &file.content)?;
+                envelope.check_reviewable(name)?;
                 envelope.sign(name, signer)?;
                 file.content = envelope.to_bytes();
                 signed += 1;

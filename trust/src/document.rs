@@ -97,6 +97,28 @@ impl SignedEnvelope {
         self.signed == other.signed
     }
 
+    /// Checks that the document is metadata of `role`, and says nothing that its parsed form omits. A signer reviews the
+    /// parsed form. Otherwise the author of a pending change could pass off a root as the renewal of another role.
+    pub(crate) fn check_reviewable(&self, role: &str) -> Result<(), TrustError> {
+        let (parsed, header, is_for_role) = if role == role::ROOT {
+            let root: RootDocument = self.document(role)?;
+            let is_root = root.header.kind == role::ROOT;
+            (Self::unsigned(&root), root.header, is_root)
+        } else {
+            let targets: TargetsDocument = self.document(role)?;
+            let is_for_role = targets.header.kind == role::TARGETS && targets.role.as_deref() == Some(role);
+            (Self::unsigned(&targets), targets.header, is_for_role)
+        };
+        let has_plain_expiry = format_time(header.expires_at_ms(role)?) == header.expires;
+        if is_for_role && has_plain_expiry && self.has_same_document(&parsed) {
+            return Ok(());
+        }
+        Err(TrustError::malformed(
+            role,
+            "it was not written for this role, or has fields that a signer cannot review",
+        ))
+    }
+
     /// Adds a signature, and replaces an earlier one of the same key.
     pub(crate) fn sign(&mut self, role: &str, signer: &dyn Signer) -> Result<(), TrustError> {
         let sig = HEXLOWER.encode(&signer.sign(&self.signed_bytes(role)?)?);

@@ -425,3 +425,37 @@ fn metadata_of_one_role_is_not_accepted_for_another_role_with_the_same_keys() {
     let found = look_up(&mut repository.client(), &files);
     assert!(matches!(found, Err(TrustError::Malformed { .. })), "{found:?}");
 }
+
+#[test]
+fn key_holder_does_not_sign_a_pending_change_that_hides_fields_from_the_review() {
+    let repository = signed_repository();
+    let sign_renewal = |edit: &dyn Fn(&mut Value)| {
+        let mut change = repository.prepare(&[], |editor| editor.renew(role::CLUSTER));
+        let file = change.files.get_mut(role::CLUSTER).expect("the renewed role");
+        let mut envelope: Value = serde_json::from_slice(&file.content).expect("JSON");
+        edit(&mut envelope["signed"]);
+        file.content = envelope.to_string().into();
+        let requirements = change.requirements(&mut repository.client(), &repository.files)?;
+        change.sign(&requirements, &signer(1))
+    };
+    assert_eq!(sign_renewal(&|_| {}), Ok(1));
+    // The first root gives every role to the managers.
+    let root = document(&repository.files, "1.root");
+    let as_next_root = |next: &mut Value| {
+        for field in ["_type", "keys", "roles"] {
+            next[field] = root[field].clone();
+        }
+        next["version"] = json!(3);
+    };
+    let edits: [&dyn Fn(&mut Value); 5] = [
+        &as_next_root,
+        &|next| next["x-bulkhead-role"] = json!(role::TARGETS),
+        &|next| drop(next.as_object_mut().expect("a document").remove("x-bulkhead-role")),
+        &|next| next["targets"][PATH]["unknown"] = json!(true),
+        &|next| next["expires"] = json!("+009000-01-01T00:00:00Z"),
+    ];
+    for (number, edit) in edits.into_iter().enumerate() {
+        let signed = sign_renewal(edit);
+        assert!(matches!(signed, Err(TrustError::Malformed { .. })), "{number}: {signed:?}");
+    }
+}
