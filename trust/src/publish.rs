@@ -83,10 +83,11 @@ pub fn publish(
     let mut files = MetadataFiles::default();
     for (name, file) in &change.files {
         let version = next_version(&repository, name, &file.content, file.base_version)?;
-        // Versions never fall, so a version near the maximum would block the role permanently.
-        if i64::try_from(version).map_or(true, |version| {
-            version > now_ms.saturating_add(MAX_VERSION_LEAD_MS)
-        }) {
+        // Versions never fall, so a version near the maximum would block the role permanently. The direct successor is
+        // always allowed, because a leader whose clock was wrong may have signed the current version.
+        let by_time = u64::try_from(now_ms.saturating_add(MAX_VERSION_LEAD_MS)).unwrap_or(0);
+        let successor = repository.listed_version(name).unwrap_or(0).saturating_add(1);
+        if version > by_time.max(successor) {
             return Err(TrustError::malformed(
                 name,
                 "its version is ahead of the time in milliseconds; check the signer's clock",

@@ -215,3 +215,16 @@ fn renewing_the_tuf_timestamp_writes_one_small_file() {
     assert_eq!(files.keys().collect::<Vec<_>>(), [role::TIMESTAMP]);
     assert!(files[role::TIMESTAMP].len() < 1024);
 }
+
+#[test]
+fn tuf_role_can_still_be_changed_after_a_clock_that_was_ahead_is_corrected() {
+    let mut repository = TestRepository::new();
+    repository.now_ms += 365 * DAY;
+    repository.change(&[0], add(b"a")).expect("published");
+    repository.now_ms += DAY;
+    let from_the_future = repository.prepare(&[0], add(b"c"));
+    repository.now_ms = NOW;
+    assert!(matches!(repository.publish(&from_the_future), Err(TrustError::Malformed { .. })));
+    repository.change(&[0], add(b"b")).expect("published");
+    assert_eq!(repository.find(PATH), Ok(Some(Target::of(b"b"))));
+}
