@@ -107,13 +107,16 @@ impl TrustDenial {
 
 /// The TUF metadata that this worker has verified. Clones share the same state.
 #[derive(Debug, Clone)]
-pub struct WorkerTrustStore(Arc<Mutex<Result<TrustState, String>>>);
+pub struct WorkerTrustStore {
+    state: Arc<Mutex<Result<TrustState, String>>>,
+    /// Kept apart from the metadata, so that running tasks are still recognized if the metadata is unreadable.
+    bindings: Arc<Mutex<Result<TaskAndVolumeIdBindings, String>>>,
+}
 
 #[derive(Debug)]
 struct TrustState {
     host: HostTrustPin,
     record: PersistedTrustState,
-    bindings: TaskAndVolumeIdBindings,
     /// The verified TUF repository, or `None` until the worker trusts a TUF root.
     repository: Option<TrustedRepository>,
     /// The trust level in the verified policy, which decides what must be signed.
@@ -132,18 +135,25 @@ impl WorkerTrustStore {
     /// Loads the TUF metadata that is stored in `directory`. `host_file` is the content of the file that pins
     /// a TUF root on this host. If either is unreadable, the worker starts no task.
     pub fn open(directory: &Path, host_file: Option<&str>) -> Self {
-        let state = TrustState::open(directory, host_file);
+        let bindings = TaskAndVolumeIdBindings::open(directory);
+        let state = match &bindings {
+            Ok(_) => TrustState::open(directory, host_file),
+            Err(reason) => Err(reason.clone()),
+        };
         if let Err(reason) = &state {
             tracing::error!(reason, "this worker will start no task");
         }
-        Self(Arc::new(Mutex::new(state)))
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            bindings: Arc::new(Mutex::new(bindings)),
+        }
     }
 
     /// Returns the trust level that this node enforces. Returns `None` if the host has no trust file and the cluster has
     /// never sent a root. The node then starts nothing, but leaves alone the tasks that an earlier release has started.
     /// In any other case in which the level is not known, this is the highest one.
     fn level(&self) -> Option<TrustLevel> {
-        match &*lock(&self.0) {
+        match &*lock(&self.state) {
             Ok(state) if state.repository.is_none() && state.host == HostTrustPin::default() => None,
             Ok(state) => state
                 .level
@@ -155,7 +165,7 @@ impl WorkerTrustStore {
 
     /// Returns the version of the trusted root, or 0 if there is none.
     pub(crate) fn root_version(&self) -> u64 {
-        let state = lock(&self.0);
+        let state = lock(&self.state);
         let repository = state.as_ref().ok().and_then(|state| state.repository.as_ref());
         repository.map_or(0, TrustedRepository::root_version)
     }
@@ -163,7 +173,7 @@ impl WorkerTrustStore {
     /// Discards the unverified TUF metadata from the previous manager. Call this when a new manager session
     /// starts.
     pub(crate) fn start_session(&self) {
-        if let Ok(state) = &mut *lock(&self.0) {
+        if let Ok(state) = &mut *lock(&self.state) {
             (state.offered, state.rejection) = (MetadataFiles::default(), None);
         }
     }
@@ -171,7 +181,7 @@ impl WorkerTrustStore {
     /// Verifies and applies new TUF metadata files from a manager. `epoch` is that manager's cluster epoch,
     /// which increases with each restore.
     pub(crate) fn update(&self, files: Vec<wire::TrustMetadataFile>, epoch: u64) {
-        if let Ok(state) = &mut *lock(&self.0)
+        if let Ok(state) = &mut *lock(&self.state)
             && !files.is_empty()
         {
             state.rejection = state.update(files, epoch).err();
@@ -183,7 +193,7 @@ impl WorkerTrustStore {
 
     /// Checks that an image or a service definition has a valid signature and is not revoked.
     pub(crate) fn check(&self, content: &SignedContent, now_ms: i64) -> Result<(), TrustDenial> {
-        match &mut *lock(&self.0) {
+        match &mut *lock(&self.state) {
             Ok(state) => state.check(content, now_ms),
             Err(reason) => Err(TrustDenial::Unusable(reason.clone())),
         }
@@ -200,7 +210,6 @@ impl TrustState {
         let mut state = Self {
             host,
             record,
-            bindings: TaskAndVolumeIdBindings::open(directory)?,
             repository: None,
             level: None,
             epoch,

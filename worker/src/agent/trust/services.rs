@@ -148,8 +148,8 @@ impl WorkerTrustStore {
         &self,
         action: impl FnOnce(&mut TaskAndVolumeIdBindings) -> T,
     ) -> Result<T, TrustDenial> {
-        match &mut *lock(&self.0) {
-            Ok(state) => Ok(action(&mut state.bindings)),
+        match &mut *lock(&self.bindings) {
+            Ok(bindings) => Ok(action(bindings)),
             Err(reason) => Err(TrustDenial::Unusable(reason.clone())),
         }
     }

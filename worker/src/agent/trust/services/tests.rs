@@ -195,3 +195,15 @@ fn volume_import_requires_a_signed_service_that_mounts_the_volume_and_allows_exe
     let mounted = trust.record_start(&parsed(task(3, "database", false)));
     assert_eq!(mounted, Err(TrustDenial::OtherVolume));
 }
+
+#[test]
+fn unreadable_trust_file_or_record_does_not_affect_running_tasks() {
+    let (directory, _) = node(TrustLevel::Pinned);
+    let invalid_host_file = WorkerTrustStore::open(directory.path(), Some("level = none"));
+    std::fs::write(directory.path().join("trust"), b"").expect("written");
+    for trust in [invalid_host_file, WorkerTrustStore::open(directory.path(), None)] {
+        let altered = |task| trust.altered_tasks(&assigned(task, CONFIG), |_| true).len();
+        assert_eq!(altered(database()), 0);
+        assert_eq!(altered(task(1, "shell", true)), 1);
+    }
+}
