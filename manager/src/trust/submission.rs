@@ -21,7 +21,7 @@ use crate::plan::AtomicChangeSet;
 const MAX_FILES: usize = 512;
 /// Maximum size of a file from a user who is not an admin. A role is split into hash bins well below it.
 const MAX_DEPLOYER_FILE_BYTES: usize = 128 << 10;
-/// Maximum number of pending changes of one stack's role, and of all other roles together.
+/// Maximum number of pending changes of each role that deployers may change, and of all changes that need an admin.
 const MAX_PENDING_CHANGES: usize = 8;
 
 /// The decision about a submitted change.
@@ -215,7 +215,7 @@ fn store_pending(
     }
     let others = state.all::<PendingTrustChange>();
     if others
-        .filter(|other| stack_of(&other.files) == stack_of(&files))
+        .filter(|other| limiting_role(&other.files) == limiting_role(&files))
         .count()
         >= MAX_PENDING_CHANGES
     {
@@ -234,9 +234,12 @@ fn store_pending(
     Ok(step)
 }
 
-/// Returns the stack toward whose limit a pending change counts.
-fn stack_of(files: &[ChangedTrustFile]) -> Option<&str> {
-    role::stack_of(&files.first()?.role)
+/// Returns the role toward whose limit a pending change counts, or `None` if the change needs an admin. A deployer can
+/// therefore not block a revocation, or the replacement of its own key.
+fn limiting_role(files: &[ChangedTrustFile]) -> Option<&str> {
+    let mut roles = files.iter().map(|file| role::without_hash_bin(&file.role));
+    let first = roles.clone().next();
+    first.filter(|_| roles.all(|name| name == role::CLUSTER || role::stack_of(name).is_some()))
 }
 
 pub(super) fn from_wire(files: &[ChangedTrustFile]) -> MetadataChange {

@@ -141,3 +141,21 @@ fn tuf_root_that_removes_the_managers_timestamp_key_is_rejected() {
         );
     }
 }
+
+#[test]
+fn pending_changes_of_a_deployer_do_not_block_those_of_an_admin() {
+    let mut cluster = cluster_of_key_holders();
+    let unsigned = [cluster.request(&[], add_shop_path), cluster.request(&[], add_path)];
+    for number in 0..16_u8 {
+        let mut request = unsigned[usize::from(number % 2)].clone();
+        request.change_id = vec![number + 10; 16];
+        assert_eq!(cluster.submit(&deployer(""), &request), Ok(false));
+    }
+    let rotation = cluster.request(&[1, 5], |editor| {
+        editor.delegate("stack-shop", &key_holders(&[5], 1), path::stack_patterns("shop"))
+    });
+    assert_eq!(cluster.submit(&admin(), &rotation), Ok(false));
+    let mut of_targets = cluster.request(&[1], |editor| editor.renew(role::TARGETS));
+    of_targets.change_id = vec![2; 16];
+    assert_eq!(cluster.submit(&admin(), &of_targets), Ok(false));
+}
