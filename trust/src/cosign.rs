@@ -188,6 +188,8 @@ pub fn rules_for<'a>(policy: &'a TrustPolicy, image: &ImageReference) -> Vec<&'a
 }
 
 /// Returns a rule whose publisher has signed a stored image: its manifest or index, or the manifests of all its platforms.
+///
+/// The signature of a revoked digest does not count, because a registry can wrap a signed manifest in a new index.
 pub fn publisher_of<'a>(policy: &'a TrustPolicy, image: &Image) -> Option<&'a PublisherRule> {
     let reference: ImageReference = stack_name::split_image_name(&image.name).1.parse().ok()?;
     rules_for(policy, &reference).into_iter().find(|rule| {
@@ -195,7 +197,8 @@ pub fn publisher_of<'a>(policy: &'a TrustPolicy, image: &Image) -> Option<&'a Pu
             let digest = part.manifest_digest[..].try_into().map(Digest::from_bytes);
             digest.is_ok_and(|digest| {
                 let mut signatures = image.signatures.iter();
-                signatures.any(|signature| verifies(signature, &rule.key, &reference, digest))
+                !policy.revoked.contains(&digest.to_string())
+                    && signatures.any(|signature| verifies(signature, &rule.key, &reference, digest))
             })
         };
         is_signed(image) || (!image.manifests.is_empty() && image.manifests.iter().all(is_signed))

@@ -160,3 +160,21 @@ fn image_counts_as_publisher_signed_only_if_its_index_or_every_platform_is_signe
         assert_eq!(publisher_of(&policy("127.0.0.1:5000/other/*"), &image), None);
     }
 }
+
+#[test]
+fn revoked_manifest_does_not_count_as_signed_inside_a_new_index() {
+    let with_digest = |digest: Digest| Image {
+        manifest_digest: digest.as_bytes().to_vec(),
+        ..Image::default()
+    };
+    let wrapped = Image {
+        name: NAME.into(),
+        signatures: vec![bundle()],
+        manifests: vec![with_digest(digest())],
+        ..with_digest(Digest::of(b"a new index"))
+    };
+    let mut policy = policy("127.0.0.1:5000/acme/*");
+    assert!(publisher_of(&policy, &wrapped).is_some());
+    policy.revoked.insert(DIGEST.into());
+    assert_eq!(publisher_of(&policy, &wrapped), None);
+}

@@ -131,12 +131,15 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
     let mut session = SigningSession::open(app).await?;
     session.require_key_holders()?;
     let digest = digest_of(&mut session.remote.connection, &args).await?;
+    let platforms = platform_digests(&session.remote.connection.all::<Image>().await?, digest);
     let edit = |editor: &mut RepositoryEditor<'_>| {
         let mut policy = editor.document(role::TARGETS)?.policy()?;
         if args.undo {
+            // The platforms are the managers' word, which must not lift a revocation.
             policy.revoked.remove(&digest.to_string());
         } else {
             policy.revoked.insert(digest.to_string());
+            policy.revoked.extend(platforms.iter().map(ToString::to_string));
         }
         editor.set_policy(&policy)
     };
@@ -175,6 +178,16 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
         }
     }
     Ok(())
+}
+
+/// Returns the digests of the platforms' manifests of the index `digest`, if a publisher has signed it. The publisher may
+/// also have signed those manifests, and a registry could then offer them without the index.
+fn platform_digests(images: &[Image], digest: Digest) -> BTreeSet<Digest> {
+    let is_match = |image: &&Image| image.manifest_digest == digest.as_bytes() && !image.signatures.is_empty();
+    let manifests = images.iter().filter(is_match).flat_map(|image| &image.manifests);
+    manifests
+        .filter_map(|manifest| manifest.manifest_digest[..].try_into().ok().map(Digest::from_bytes))
+        .collect()
 }
 
 fn uses(spec: &ServiceSpec, digest: Digest) -> bool {
@@ -274,6 +287,21 @@ pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn revoking_the_index_of_a_publisher_also_revokes_its_platforms() {
+        let with_digest = |content: &[u8]| Image {
+            manifest_digest: Digest::of(content).as_bytes().to_vec(),
+            ..Image::default()
+        };
+        let index = |content: &[u8], platform: &[u8]| Image {
+            manifests: vec![with_digest(platform)],
+            signatures: vec![Default::default()],
+            ..with_digest(content)
+        };
+        let images = [index(b"revoked", b"amd64"), index(b"other", b"arm64")];
+        assert_eq!(platform_digests(&images, Digest::of(b"revoked")), BTreeSet::from([Digest::of(b"amd64")]));
+    }
 
     #[test]
     fn cli_refuses_to_sign_if_the_manager_returns_a_different_image_digest() {

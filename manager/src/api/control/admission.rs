@@ -204,7 +204,12 @@ fn decide(
     } else {
         MetadataFreshness::Any
     };
-    let entry = check_image(repository, source, image, freshness)?;
+    let entry = check_image(repository, source, image, freshness).map_err(|denial| {
+        match (denial, revoked_platform(policy, image)) {
+            (AdmissionDenial::Unsigned { subject, .. }, Some(digest)) => AdmissionDenial::Revoked { subject, digest },
+            (denial, _) => denial,
+        }
+    })?;
     if entries.is_empty() && (is_pinned || !image_use.is_new) {
         return Ok(None);
     }
@@ -227,6 +232,13 @@ fn decide(
         role_version: entry.version,
         root_version: repository.root_version(),
     }))
+}
+
+/// Returns the digest of a platform's manifest that the policy revokes.
+fn revoked_platform(policy: &TrustPolicy, image: &Image) -> Option<Digest> {
+    let manifests = image.manifests.iter();
+    let mut digests = manifests.filter_map(|manifest| manifest.manifest_digest[..].try_into().ok().map(Digest::from_bytes));
+    digests.find(|digest| policy.revoked.contains(&digest.to_string()))
 }
 
 /// Converts the denial of an image or a service definition to a gRPC status.

@@ -253,6 +253,20 @@ fn revoked_image_is_denied_even_with_a_valid_publisher_signature() {
     fixture.update(|spec| spec.replicas = 0).expect("scaled down");
 }
 
+#[test]
+fn revoked_manifest_is_denied_if_a_registry_wraps_it_in_an_index() {
+    let mut fixture = AdmissionTestCluster::new();
+    fixture.require_signatures(&[1]);
+    let manifest = signed(image(1, NAME), &publisher());
+    fixture.store(Image {
+        signatures: manifest.signatures.clone(),
+        manifests: vec![manifest],
+        ..image(2, NAME)
+    });
+    let denied = fixture.run(2).expect_err("revoked");
+    assert_error(&denied, Code::TrustDenied, "is revoked", "--undo");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_requests_that_each_pin_a_new_image_all_succeed() {
     let manager = TestManager::start().await;
