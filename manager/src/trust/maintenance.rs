@@ -14,7 +14,7 @@ use bulkhead_proto::wire::{Cluster, Image, Outcome, PendingTrustChange, Rejectio
 use bulkhead_raft::state::{State, StateObject};
 use bulkhead_trust::{
     RepositoryEditor, RoleSigners, RoleStatus, Signer as _, Target, TargetsDocument, TrustError, TrustLevel,
-    TrustedRepository, role,
+    TrustPolicy, TrustedRepository, cosign, role,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -299,8 +299,8 @@ impl TrustMaintenancePlanner<'_> {
         })
     }
 
-    /// Removes the entries of images that the cluster no longer stores. At `pinned`, also lists the images of services
-    /// that were created before the repository.
+    /// Removes the entries of images that the cluster no longer stores. Also lists the images that services use and
+    /// that the managers may sign: a service may be older than the repository, or than the role `publishers`.
     fn update_images(
         &mut self,
         roles: &BTreeMap<String, RoleStatus>,
@@ -330,12 +330,16 @@ impl TrustMaintenancePlanner<'_> {
                 }
             }
         }
-        let holds_cluster_role = roles
-            .get(role::CLUSTER)
+        let policy = self.repository.policy()?;
+        let signing_role = match policy.level {
+            TrustLevel::Pinned => role::CLUSTER,
+            TrustLevel::Images | TrustLevel::Services => role::PUBLISHERS,
+        };
+        let holds_role = roles
+            .get(signing_role)
             .is_some_and(|status| self.keys.can_sign(&status.signers));
-        let pins_images = holds_cluster_role && self.repository.policy()?.level == TrustLevel::Pinned;
-        let mut missing = if pins_images {
-            entries_in_use(state)
+        let mut missing = if holds_role {
+            entries_in_use(state, &policy)
         } else {
             BTreeMap::new()
         };
@@ -355,7 +359,7 @@ impl TrustMaintenancePlanner<'_> {
                 }
             }
             let mut added = missing.iter().take(MAX_ENTRY_CHANGES);
-            added.try_for_each(|(path, target)| editor.add_target(role::CLUSTER, path, *target))
+            added.try_for_each(|(path, target)| editor.add_target(signing_role, path, *target))
         })
     }
 
@@ -411,16 +415,18 @@ fn is_image_path(path: &str) -> bool {
     in_stack.unwrap_or(path).starts_with("images/")
 }
 
-/// Returns the entries that allow the images of all retained specs.
-fn entries_in_use(state: &State) -> BTreeMap<String, Target> {
+/// Returns the entries that the managers may sign for the images of all retained specs.
+fn entries_in_use(state: &State, policy: &TrustPolicy) -> BTreeMap<String, Target> {
+    let is_pinned = policy.level == TrustLevel::Pinned;
+    let may_sign = |image: &&Image| is_pinned || cosign::publisher_of(policy, image).is_some();
     let versions = state.all::<Service>().flat_map(|service| &service.versions);
     let ids: BTreeSet<&Vec<u8>> = versions
         .filter_map(|version| Some(&version.spec.as_ref()?.image_id))
         .collect();
     let mut entries = BTreeMap::new();
-    for image in ids.into_iter().filter_map(|id| state.by_id::<Image>(id)) {
+    for image in ids.into_iter().filter_map(|id| state.by_id::<Image>(id)).filter(may_sign) {
         if let Some(paths) = image_paths(image) {
-            let tag = paths.tag.filter(|_| !image.superseded);
+            let tag = paths.tag.filter(|_| is_pinned && !image.superseded);
             entries.extend(
                 tag.into_iter()
                     .chain([paths.digest])

@@ -250,3 +250,29 @@ fn tuf_root_changes_are_audited_but_routine_renewals_are_not() {
         .collect();
     assert_eq!(recorded, ["2.root"]);
 }
+
+#[test]
+fn image_of_a_running_service_is_listed_again_when_its_publisher_is_trusted_again() {
+    let mut cluster = TestCluster::new();
+    cluster.move_to_key_holders();
+    let image = Image {
+        name: "acme/web:1".into(),
+        ..image()
+    };
+    let path = image_paths(&image).expect("a valid name").digest;
+    let image = crate::testing::cosigned(image, &key_holder(7));
+    cluster.commit_changes(vec![create(image), create(service())]);
+    for (publisher, is_listed) in [(8, false), (7, true)] {
+        let request = cluster.request(&[1, 2], |editor| {
+            let mut policy = editor.document(role::TARGETS)?.policy()?;
+            policy.publishers.push(bulkhead_trust::PublisherRule {
+                repositories: "acme/*".into(),
+                key: key_holder(publisher).public_key().clone(),
+            });
+            editor.set_policy(&policy)
+        });
+        assert_eq!(cluster.submit(&admin(), &request), Ok(true));
+        cluster.maintain();
+        assert_eq!(cluster.is_signed(&path), Ok(is_listed));
+    }
+}

@@ -1,14 +1,14 @@
 use bulkhead_proto::ServiceId;
 use bulkhead_proto::status_error;
 use bulkhead_proto::wire::control_client::ControlClient;
-use bulkhead_proto::wire::{CreateServiceRequest, ImageSignature, ImageSignatureFormat, ServiceSpec};
+use bulkhead_proto::wire::{CreateServiceRequest, ServiceSpec};
 use bulkhead_raft::state::{create, replace};
 use bulkhead_trust::{Ed25519Signer, PublisherRule, RepositoryEditor, RoleSigners, Signer as _, path};
 
 use super::super::testing::assert_error;
 use super::*;
 use crate::controllers::orchestrator::revision;
-use crate::testing::{InitialCluster, TestManager, commit};
+use crate::testing::{InitialCluster, TestManager, commit, cosigned};
 
 const START: i64 = 1_700_000_000_000;
 const YEAR: i64 = 365 * 86_400_000;
@@ -25,26 +25,6 @@ fn image(id: u8, name: &str) -> Image {
 
 fn publisher() -> Ed25519Signer {
     Ed25519Signer::from_seed(&[7; 32])
-}
-
-/// Returns the image with a simple signing signature by `signer`.
-fn signed(image: Image, signer: &Ed25519Signer) -> Image {
-    let digest = Digest::from_bytes([image.id[0]; 32]);
-    let payload = serde_json::json!({ "critical": {
-        "type": "cosign container image signature",
-        "identity": { "docker-reference": image.name },
-        "image": { "docker-manifest-digest": digest.to_string() },
-    } });
-    let payload = payload.to_string().into_bytes();
-    let signature = ImageSignature {
-        format: ImageSignatureFormat::SimpleSigning.into(),
-        signature: signer.sign(&payload).expect("signed"),
-        payload,
-    };
-    Image {
-        signatures: vec![signature],
-        ..image
-    }
 }
 
 /// A cluster with one service, `web`. The managers hold all keys, so that a test can edit any role.
@@ -196,14 +176,14 @@ fn stored_image_requires_a_signature_once_image_signing_is_enforced() {
 fn managers_sign_an_image_only_if_the_publisher_of_its_repository_has_signed_it() {
     let mut fixture = AdmissionTestCluster::new();
     fixture.require_signatures(&[]);
-    fixture.store(signed(image(1, NAME), &Ed25519Signer::from_seed(&[8; 32])));
+    fixture.store(cosigned(image(1, NAME), &Ed25519Signer::from_seed(&[8; 32])));
     assert_error(
         &fixture.run(1).expect_err("another key"),
         Code::NotSigned,
         ".sig",
         "oras cp -r",
     );
-    fixture.store(signed(image(2, "registry.example/other/web:1"), &publisher()));
+    fixture.store(cosigned(image(2, "registry.example/other/web:1"), &publisher()));
     assert_error(
         &fixture.run(2).expect_err("no rule"),
         Code::NotSigned,
@@ -211,7 +191,7 @@ fn managers_sign_an_image_only_if_the_publisher_of_its_repository_has_signed_it(
         "trust sign",
     );
 
-    fixture.store(signed(image(3, NAME), &publisher()));
+    fixture.store(cosigned(image(3, NAME), &publisher()));
     let admitted = fixture.run(3).expect("signed").remove(0);
     assert_eq!(admitted.reason(), AdmissionReason::Publisher);
     assert_eq!(admitted.signers, [publisher().public_key().to_string()]);
@@ -223,7 +203,7 @@ fn expired_trust_metadata_blocks_new_images_but_not_scaling_or_rollback() {
     let mut fixture = AdmissionTestCluster::new();
     fixture.require_signatures(&[]);
     for id in 1..=3 {
-        fixture.store(signed(image(id, NAME), &publisher()));
+        fixture.store(cosigned(image(id, NAME), &publisher()));
     }
     fixture.run(1).expect("signed");
     fixture.run(2).expect("signed");
@@ -241,7 +221,7 @@ fn expired_trust_metadata_blocks_new_images_but_not_scaling_or_rollback() {
 #[test]
 fn revoked_image_is_denied_even_with_a_valid_publisher_signature() {
     let mut fixture = AdmissionTestCluster::new();
-    fixture.store(signed(image(1, NAME), &publisher()));
+    fixture.store(cosigned(image(1, NAME), &publisher()));
     fixture
         .update(|spec| (spec.image_id, spec.replicas) = (vec![1; 16], 2))
         .expect("pinned");
@@ -257,7 +237,7 @@ fn revoked_image_is_denied_even_with_a_valid_publisher_signature() {
 fn revoked_manifest_is_denied_if_a_registry_wraps_it_in_an_index() {
     let mut fixture = AdmissionTestCluster::new();
     fixture.require_signatures(&[1]);
-    let manifest = signed(image(1, NAME), &publisher());
+    let manifest = cosigned(image(1, NAME), &publisher());
     fixture.store(Image {
         signatures: manifest.signatures.clone(),
         manifests: vec![manifest],
