@@ -10,6 +10,10 @@ use bulkhead_trust::{
 };
 use serde_json::Value;
 
+/// The start of the line with the trust level. The prompt shows it even if it does not change, because a manager can
+/// present an older policy as the current one.
+const LEVEL_STATEMENT: &str = "the level is";
+
 /// Whether the signing prompt lists only the differences, or also the unchanged entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SigningReviewScope {
@@ -69,13 +73,10 @@ pub(crate) fn describe(
     let mut lines = Vec::new();
     for (name, role) in roles {
         lines.push(format!("role {name}, valid until {}:", role.expires));
-        if role.has_other_keys || scope == SigningReviewScope::Everything {
-            lines.extend(
-                role.before
-                    .intersection(&role.after)
-                    .map(|kept| format!("  = {kept}")),
-            );
-        }
+        let lists_everything = role.has_other_keys || scope == SigningReviewScope::Everything;
+        let kept = role.before.intersection(&role.after);
+        let shown = kept.filter(|kept| lists_everything || kept.starts_with(LEVEL_STATEMENT));
+        lines.extend(shown.map(|kept| format!("  = {kept}")));
         lines.extend(
             role.before
                 .difference(&role.after)
@@ -115,12 +116,16 @@ fn statements(name: &str, file: &[u8]) -> Result<Vec<String>, TrustError> {
     }
     for delegation in document.delegations() {
         lines.extend(signer_statements(&delegation.role, &delegation.signers));
-        let paths = [delegation.paths, delegation.path_hash_prefixes].concat();
-        lines.push(format!("{} may sign {}", delegation.role, paths.join(" ")));
+        // A client ignores the paths of a delegation that has hash prefixes.
+        let paths = match &delegation.path_hash_prefixes[..] {
+            [] => delegation.paths.join(" "),
+            prefixes => format!("every path whose hash starts with one of {prefixes:?}"),
+        };
+        lines.push(format!("{} may sign {paths}", delegation.role));
     }
     if name == role::TARGETS {
         let policy = document.policy()?;
-        lines.push(format!("the level is {}", policy.level));
+        lines.push(format!("{LEVEL_STATEMENT} {}", policy.level));
         lines.push(format!("the grace period is {} s", policy.grace_period_seconds));
         lines.extend(policy.revoked.iter().map(|digest| format!("{digest} is revoked")));
         for rule in &policy.publishers {
@@ -204,7 +209,7 @@ mod tests {
 
     #[test]
     fn signing_prompt_lists_unchanged_tuf_targets_only_when_signing_offline_or_changing_keys() {
-        let kept = "  = the level is pinned".to_owned();
+        let kept = "  = cluster has the threshold 1".to_owned();
         let renew = |editor: &mut RepositoryEditor<'_>| editor.renew(role::TARGETS);
         assert!(!review(SigningReviewScope::Differences, renew).contains(&kept));
         assert!(review(SigningReviewScope::Everything, renew).contains(&kept));
@@ -214,5 +219,21 @@ mod tests {
         });
         assert!(lines.contains(&kept));
         assert!(lines.contains(&format!("  + targets has key {}", signers.keys[0].id())));
+    }
+
+    #[test]
+    fn signing_prompt_for_the_policy_always_shows_the_level() {
+        let lines = review(SigningReviewScope::Differences, |editor| editor.renew(role::TARGETS));
+        assert_eq!(lines[1..], ["  = the level is pinned"]);
+    }
+
+    #[test]
+    fn signing_prompt_shows_that_an_empty_hash_prefix_delegates_every_path() {
+        let files = create_repository(&Ed25519Signer::from_seed(&[0; 32]), NOW).expect("a repository");
+        let mut file: Value = serde_json::from_slice(&files.0[role::TARGETS]).expect("JSON");
+        file["signed"]["delegations"]["roles"][0]["path_hash_prefixes"] = serde_json::json!([""]);
+        let lines = statements(role::TARGETS, file.to_string().as_bytes()).expect("a valid file");
+        let expected = r#"cluster may sign every path whose hash starts with one of [""]"#;
+        assert!(lines.iter().any(|line| line == expected), "{lines:?}");
     }
 }
