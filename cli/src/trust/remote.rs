@@ -36,12 +36,9 @@ impl RemoteTufRepository {
     pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Self, CliError> {
         let mut connection = app.connect()?;
         let pin = load_pin(app, &mut connection).await?;
-        let credential = connection
-            .credential()
-            .filter(|credential| credential.context_name().is_none());
         let remote = Self::open_with(connection, pin).await?;
-        if let Some(credential) = credential
-            && credential.trust_root().is_none()
+        if let Some(credential) = remote.connection.credential()
+            && remote.accepts_any_root()
             && remote.key_holders_root().is_some()
         {
             credential.warn(format!(
@@ -175,6 +172,12 @@ impl RemoteTufRepository {
                 return Err(CliError::new(Code::NotFound, "trust metadata", reason, help));
             }
         }
+    }
+
+    /// Returns whether the credential is `BULKHEAD_CREDENTIAL` without a root, so that each command accepts any root.
+    pub(super) fn accepts_any_root(&self) -> bool {
+        let credential = self.connection.credential();
+        credential.is_some_and(|credential| credential.context_name().is_none() && credential.trust_root().is_none())
     }
 
     /// Returns the verified top-level roles.

@@ -12,7 +12,7 @@ use super::keys::SigningKeys;
 use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, send};
 use super::review::{SigningReviewScope, describe};
 use crate::app::CliInvocation;
-use crate::args::environment::SIGNING_KEY_VARIABLE;
+use crate::args::environment::{CREDENTIAL_VARIABLE, SIGNING_KEY_VARIABLE};
 use crate::error::{CliError, Code};
 use crate::output::{lines, text};
 
@@ -283,9 +283,16 @@ impl SigningSession {
         if selected.is_empty() {
             return Err(no_key(&requirements, self.manager_key().ok().as_ref()));
         }
+        let is_pipeline = self.keys(app)?.includes_pipeline_key(&selected);
+        // Under a root of its own, a manager can present any entries as signed, and the new signature would cover them.
+        if is_pipeline && self.remote.accepts_any_root() {
+            let reason = format!("it pins no trust root, so {SIGNING_KEY_VARIABLE} could sign what a manager has made up");
+            let help = "replace it with the output of 'bulkhead context export'";
+            return Err(CliError::new(Code::UnverifiedMetadata, CREDENTIAL_VARIABLE, reason, help));
+        }
         if review != self.confirmed {
             app.print_stderr(lines(&review).trim_end());
-            if !self.keys(app)?.includes_pipeline_key(&selected) {
+            if !is_pipeline {
                 app.confirm("Sign this change?")?;
             }
             self.confirmed = review;
