@@ -219,7 +219,7 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         }
         return Box::pin(roll_back(app, &service, None, update.waiting)).await;
     }
-    let before = newest(&connection.get(&update.service).await?);
+    let before = signing::selected_spec(&update.service, &connection.get(&update.service).await?)?;
     if let Some(image) = &update.changes.image {
         let stack = newest(&connection.get(&update.service).await?).stack;
         image::resolve(app, &mut connection, &stack, image, update.pull.policy()).await?;

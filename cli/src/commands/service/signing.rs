@@ -3,12 +3,16 @@
 //!
 //! The CLI builds each definition itself. A digest that it cannot compute comes from a manager, and the review says so.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::wire::{Config, Image, Service, ServiceSpec, UpdateState};
+use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::{Digest, stack_name};
-use bulkhead_trust::{ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, cosign};
+use bulkhead_trust::{ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, TrustPolicy, cosign};
 
 use super::{apply, newest};
 use crate::app::CliInvocation;
@@ -82,9 +86,13 @@ impl ServiceDefinitionSigner {
             return Ok(());
         }
         keep_secret_names(spec);
+        let is_verified = is_known || is_signed_by_publisher(self.session.policy(), &spec.image_name, &image);
         let connection = &mut self.session.remote.connection;
         let (content, mut unverified) = content_digests(connection, spec, known).await?;
-        unverified.extend((!is_known).then(|| format!("image {}", spec.image_name)));
+        if !is_verified {
+            unverified.push(format!("image {} as sha256:{}", spec.image_name, text::hex(&spec.image_digest)));
+        }
+        let current = current.filter(|current| has_signed_sandbox(current, spec));
         let definition = definition_of(connection, spec, current, content);
         let origin = match &unverified[..] {
             [] => "built on this machine".to_owned(),
@@ -118,7 +126,7 @@ impl ServiceDefinitionSigner {
         let changes_nothing = |signed: &ServiceDefinition| {
             let config_ids =
                 |spec: &ServiceSpec| Vec::from_iter(spec.configs.iter().map(|used| used.config_id.clone()));
-            signed.check_spec(spec).is_ok() && config_ids(spec) == config_ids(current)
+            signed.check_spec(spec).is_ok() && spec.sandbox == current.sandbox && config_ids(spec) == config_ids(current)
         };
         let signed = match signed {
             Some(signed) if changes_nothing(&signed) => return Ok(()),
@@ -135,6 +143,7 @@ impl ServiceDefinitionSigner {
                 ));
             }
         };
+        check_not_revoked(self.session.policy(), &signed)?;
         let is_kept = |id: &[u8]| spec.configs.iter().any(|config| config.config_id == id);
         let configs = current.configs.iter().zip(&signed.content().configs);
         let configs = configs.filter(|(config, _)| is_kept(&config.config_id));
@@ -157,6 +166,47 @@ impl ServiceDefinitionSigner {
     pub(crate) async fn sign(&mut self, app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError> {
         Box::pin(self.session.sign_targets(app, stack, &self.targets)).await
     }
+}
+
+/// Returns the newest spec of the service that a manager has returned for `selector`. Fails if it is another service,
+/// to which the CLI would otherwise apply the user's change, and then sign it.
+pub(super) fn selected_spec(selector: &str, service: &Service) -> Result<ServiceSpec, CliError> {
+    let spec = newest(service);
+    if ObjectSelector::parse(selector).matches(&service.id, Some(&spec.name)) {
+        return Ok(spec);
+    }
+    let reason = format!("a manager returned the service {}", spec.name);
+    let help = "run the command again; if this error remains, that manager may be compromised";
+    Err(CliError::new(Code::UnexpectedResponse, format!("service {selector}"), reason, help))
+}
+
+/// Fails if `base` is revoked. A change to it would get a new digest, and would allow the revoked settings again.
+fn check_not_revoked(policy: &TrustPolicy, base: &ServiceDefinition) -> Result<(), CliError> {
+    let digest = base.target().digest;
+    if !policy.revoked.contains(&digest.to_string()) {
+        return Ok(());
+    }
+    let reason = format!("its definition {digest} is revoked, so the CLI does not sign a change to it");
+    let help = "deploy or create the service again, or roll it back to a version that is not revoked";
+    Err(CliError::new(Code::TrustDenied, format!("service {}", base.spec().name), reason, help))
+}
+
+/// Returns whether the definition of `current` names the sandbox of `spec`. A definition that names none also matches a
+/// spec with the restricted sandbox, but does not enforce it.
+fn has_signed_sandbox(current: &ServiceSpec, spec: &ServiceSpec) -> bool {
+    ServiceDefinition::parse(&current.definition).is_ok_and(|signed| signed.spec().sandbox == spec.sandbox)
+}
+
+/// Returns whether a trusted publisher of the repository in `name` has signed the digest of `image`. The image's own name
+/// and its list of platforms come from a manager, and do not count.
+fn is_signed_by_publisher(policy: &TrustPolicy, name: &str, image: &Image) -> bool {
+    let evidence = Image {
+        name: name.to_owned(),
+        manifest_digest: image.manifest_digest.clone(),
+        signatures: image.signatures.clone(),
+        ..Image::default()
+    };
+    cosign::publisher_of(policy, &evidence).is_some()
 }
 
 /// Copies the fields that [`ServiceDefinitionSigner::prepare`] has set from `prepared` to `spec`. `spec` is

@@ -135,7 +135,7 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
     let edit = |editor: &mut RepositoryEditor<'_>| {
         let mut policy = editor.document(role::TARGETS)?.policy()?;
         if args.undo {
-            // The platforms are the managers' word, which must not lift a revocation.
+            // A manager lists the platforms, so they must not decide which revocations are lifted.
             policy.revoked.remove(&digest.to_string());
         } else {
             policy.revoked.insert(digest.to_string());
@@ -172,9 +172,14 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
             Box::pin(service::apply(connection, name, stop)).await?;
             app.print_stderr(&format!("service {name} is scaled to 0"));
         } else if spec.replicas > 0 {
-            app.print_stderr(&format!(
-                "service {name} still runs it; update the service, or add --stop"
-            ));
+            // `service update` signs no change to a revoked definition.
+            let is_image = spec.image_digest == digest.as_bytes();
+            let fix = if is_image {
+                "update the service"
+            } else {
+                "roll it back, deploy another version"
+            };
+            app.print_stderr(&format!("service {name} still runs it; {fix}, or add --stop"));
         }
     }
     Ok(())

@@ -1,0 +1,85 @@
+use bulkhead_proto::wire::{ImageSignature, ImageSignatureFormat, Sandbox, ServiceVersion};
+use bulkhead_trust::{Ed25519Signer, PublisherRule, Signer as _};
+
+use super::*;
+
+/// Returns a spec of the service `db` with its definition.
+fn signed_spec() -> (ServiceSpec, ServiceDefinition) {
+    let mut spec = ServiceSpec {
+        name: "db".into(),
+        image_digest: vec![1; 32],
+        ..ServiceSpec::default()
+    };
+    let definition = ServiceDefinition::new(&spec, ContentDigests::default(), [7; 16]);
+    spec.definition = definition.as_bytes().to_vec();
+    (spec, definition)
+}
+
+#[test]
+fn update_fails_if_a_manager_returns_another_service() {
+    let service = Service {
+        id: vec![1; 16],
+        versions: vec![ServiceVersion {
+            spec: Some(signed_spec().0),
+            ..ServiceVersion::default()
+        }],
+        ..Service::default()
+    };
+    let id = text::id(&service.id);
+    for (selector, is_selected) in [("db", true), (id.as_str(), true), ("debug", false)] {
+        assert_eq!(selected_spec(selector, &service).is_ok(), is_selected, "{selector}");
+    }
+}
+
+#[test]
+fn change_to_a_revoked_definition_is_not_signed() {
+    let (definition, mut policy) = (signed_spec().1, TrustPolicy::default());
+    assert!(check_not_revoked(&policy, &definition).is_ok());
+    policy.revoked.insert(definition.target().digest.to_string());
+    assert!(check_not_revoked(&policy, &definition).is_err());
+}
+
+#[test]
+fn definition_without_a_sandbox_is_not_reused_for_a_restricted_service() {
+    let (current, _) = signed_spec();
+    let mut spec = current.clone();
+    assert!(has_signed_sandbox(&current, &spec));
+    spec.set_sandbox(Sandbox::Restricted);
+    assert!(!has_signed_sandbox(&current, &spec));
+}
+
+#[test]
+fn publisher_signature_counts_only_for_the_requested_name_and_the_pinned_digest() {
+    let (publisher, digest) = (Ed25519Signer::from_seed(&[7; 32]), Digest::of(b"signed"));
+    let policy = TrustPolicy {
+        publishers: vec![PublisherRule {
+            repositories: "acme/*".into(),
+            key: publisher.public_key().clone(),
+        }],
+        ..TrustPolicy::default()
+    };
+    let payload = serde_json::json!({ "critical": {
+        "type": "cosign container image signature",
+        "identity": { "docker-reference": "acme/web" },
+        "image": { "docker-manifest-digest": digest.to_string() },
+    } });
+    let payload = payload.to_string().into_bytes();
+    let image = Image {
+        name: "acme/web:1".into(),
+        manifest_digest: digest.as_bytes().to_vec(),
+        signatures: vec![ImageSignature {
+            format: ImageSignatureFormat::SimpleSigning.into(),
+            signature: publisher.sign(&payload).expect("signed"),
+            payload,
+        }],
+        ..Image::default()
+    };
+    assert!(is_signed_by_publisher(&policy, "acme/web:1", &image));
+    assert!(!is_signed_by_publisher(&policy, "postgres:16", &image));
+    let claims_a_signed_platform = Image {
+        manifest_digest: vec![9; 32],
+        manifests: vec![image.clone()],
+        ..image
+    };
+    assert!(!is_signed_by_publisher(&policy, "acme/web:1", &claims_a_signed_platform));
+}
