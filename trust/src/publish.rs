@@ -172,7 +172,11 @@ fn verify_change(
         }
         if name != role::ROOT {
             for delegation in TargetsDocument::parse(name, &file.content)?.delegations() {
-                if role::delegator_of(&delegation.role) != name || !delegates.insert(delegation.role.clone())
+                // Managers match each path against the patterns of a role, so only `targets` may add patterns.
+                let is_hash_bin = delegation.paths.is_empty() && delegation.path_hash_prefixes.len() == 1;
+                if role::delegator_of(&delegation.role) != name
+                    || !(name == role::TARGETS || is_hash_bin)
+                    || !delegates.insert(delegation.role.clone())
                 {
                     return Err(TrustError::malformed(
                         name,

@@ -459,3 +459,32 @@ fn key_holder_does_not_sign_a_pending_change_that_hides_fields_from_the_review()
         assert!(matches!(signed, Err(TrustError::Malformed { .. })), "{number}: {signed:?}");
     }
 }
+
+#[test]
+fn delegated_role_may_delegate_only_to_hash_bins() {
+    let publish_with = |field: &str, value: Value| {
+        let mut repository = TestRepository::new();
+        let mut change = repository.prepare(&[], |editor| editor.renew(role::CLUSTER));
+        let renewed = change.files[role::CLUSTER].clone();
+        let mut files = MetadataFiles([(role::CLUSTER.to_owned(), renewed.content)].into());
+        let (mut parent, mut bin) = (document(&files, role::CLUSTER), document(&files, role::CLUSTER));
+        bin["x-bulkhead-role"] = json!("cluster.0");
+        parent["delegations"] = delegation_to("cluster.0", 0);
+        parent["delegations"]["roles"][0]["paths"] = Value::Null;
+        parent["delegations"]["roles"][0][field] = value;
+        for (name, next) in [(role::CLUSTER, parent), ("cluster.0", bin)] {
+            store(&mut files, name, &next, MANAGERS);
+            let file = ChangedMetadataFile {
+                content: files.0[name].clone(),
+                base_version: renewed.base_version,
+            };
+            change.files.insert(name.to_owned(), file);
+        }
+        repository.publish(&change)
+    };
+    assert_eq!(publish_with("path_hash_prefixes", json!(["0"])), Ok(()));
+    for field in ["paths", "path_hash_prefixes"] {
+        let published = publish_with(field, json!(vec!["0"; 10_000]));
+        assert!(matches!(published, Err(TrustError::Malformed { .. })), "{published:?}");
+    }
+}
