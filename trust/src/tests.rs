@@ -224,7 +224,10 @@ fn tuf_role_can_still_be_changed_after_a_clock_that_was_ahead_is_corrected() {
     repository.now_ms += DAY;
     let from_the_future = repository.prepare(&[0], add(b"c"));
     repository.now_ms = NOW;
-    assert!(matches!(repository.publish(&from_the_future), Err(TrustError::Malformed { .. })));
+    assert!(matches!(
+        repository.publish(&from_the_future),
+        Err(TrustError::Malformed { .. })
+    ));
     repository.change(&[0], add(b"b")).expect("published");
     assert_eq!(repository.find(PATH), Ok(Some(Target::of(b"b"))));
 }

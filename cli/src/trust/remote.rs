@@ -177,7 +177,9 @@ impl RemoteTufRepository {
     /// Returns whether the credential is `BULKHEAD_CREDENTIAL` without a root, so that each command accepts any root.
     pub(super) fn accepts_any_root(&self) -> bool {
         let credential = self.connection.credential();
-        credential.is_some_and(|credential| credential.context_name().is_none() && credential.trust_root().is_none())
+        credential.is_some_and(|credential| {
+            credential.context_name().is_none() && credential.trust_root().is_none()
+        })
     }
 
     /// Returns the verified top-level roles.

@@ -223,7 +223,9 @@ mod tests {
 
     #[test]
     fn signing_prompt_for_the_policy_always_shows_the_level() {
-        let lines = review(SigningReviewScope::Differences, |editor| editor.renew(role::TARGETS));
+        let lines = review(SigningReviewScope::Differences, |editor| {
+            editor.renew(role::TARGETS)
+        });
         assert_eq!(lines[1..], ["  = the level is pinned"]);
     }
 

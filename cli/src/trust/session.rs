@@ -286,9 +286,16 @@ impl SigningSession {
         let is_pipeline = self.keys(app)?.includes_pipeline_key(&selected);
         // Under a root of its own, a manager can present any entries as signed, and the new signature would cover them.
         if is_pipeline && self.remote.accepts_any_root() {
-            let reason = format!("it pins no trust root, so {SIGNING_KEY_VARIABLE} could sign what a manager has made up");
+            let reason = format!(
+                "it pins no trust root, so {SIGNING_KEY_VARIABLE} could sign what a manager has made up"
+            );
             let help = "replace it with the output of 'bulkhead context export'";
-            return Err(CliError::new(Code::UnverifiedMetadata, CREDENTIAL_VARIABLE, reason, help));
+            return Err(CliError::new(
+                Code::UnverifiedMetadata,
+                CREDENTIAL_VARIABLE,
+                reason,
+                help,
+            ));
         }
         if review != self.confirmed {
             app.print_stderr(lines(&review).trim_end());

@@ -424,7 +424,11 @@ fn entries_in_use(state: &State, policy: &TrustPolicy) -> BTreeMap<String, Targe
         .filter_map(|version| Some(&version.spec.as_ref()?.image_id))
         .collect();
     let mut entries = BTreeMap::new();
-    for image in ids.into_iter().filter_map(|id| state.by_id::<Image>(id)).filter(may_sign) {
+    for image in ids
+        .into_iter()
+        .filter_map(|id| state.by_id::<Image>(id))
+        .filter(may_sign)
+    {
         if let Some(paths) = image_paths(image) {
             let tag = paths.tag.filter(|_| is_pinned && !image.superseded);
             entries.extend(

@@ -420,7 +420,9 @@ fn metadata_of_one_role_is_not_accepted_for_another_role_with_the_same_keys() {
     });
     delegated.expect("published");
     let mut files = repository.files.clone();
-    files.0.insert(role::CLUSTER.to_owned(), repository.files.0[&shop].clone());
+    files
+        .0
+        .insert(role::CLUSTER.to_owned(), repository.files.0[&shop].clone());
     list_in_snapshot(&mut files, role::CLUSTER);
     let found = look_up(&mut repository.client(), &files);
     assert!(matches!(found, Err(TrustError::Malformed { .. })), "{found:?}");
@@ -450,13 +452,22 @@ fn key_holder_does_not_sign_a_pending_change_that_hides_fields_from_the_review()
     let edits: [&dyn Fn(&mut Value); 5] = [
         &as_next_root,
         &|next| next["x-bulkhead-role"] = json!(role::TARGETS),
-        &|next| drop(next.as_object_mut().expect("a document").remove("x-bulkhead-role")),
+        &|next| {
+            drop(
+                next.as_object_mut()
+                    .expect("a document")
+                    .remove("x-bulkhead-role"),
+            )
+        },
         &|next| next["targets"][PATH]["unknown"] = json!(true),
         &|next| next["expires"] = json!("+009000-01-01T00:00:00Z"),
     ];
     for (number, edit) in edits.into_iter().enumerate() {
         let signed = sign_renewal(edit);
-        assert!(matches!(signed, Err(TrustError::Malformed { .. })), "{number}: {signed:?}");
+        assert!(
+            matches!(signed, Err(TrustError::Malformed { .. })),
+            "{number}: {signed:?}"
+        );
     }
 }
 
@@ -485,6 +496,9 @@ fn delegated_role_may_delegate_only_to_hash_bins() {
     assert_eq!(publish_with("path_hash_prefixes", json!(["0"])), Ok(()));
     for field in ["paths", "path_hash_prefixes"] {
         let published = publish_with(field, json!(vec!["0"; 10_000]));
-        assert!(matches!(published, Err(TrustError::Malformed { .. })), "{published:?}");
+        assert!(
+            matches!(published, Err(TrustError::Malformed { .. })),
+            "{published:?}"
+        );
     }
 }

@@ -9,10 +9,12 @@ mod tests;
 use std::collections::BTreeMap;
 
 use bulkhead_oci::ImageReference;
-use bulkhead_proto::wire::{Config, Image, Service, ServiceSpec, UpdateState};
 use bulkhead_proto::selector::ObjectSelector;
+use bulkhead_proto::wire::{Config, Image, Service, ServiceSpec, UpdateState};
 use bulkhead_proto::{Digest, stack_name};
-use bulkhead_trust::{ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, TrustPolicy, cosign};
+use bulkhead_trust::{
+    ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, TrustPolicy, cosign,
+};
 
 use super::{apply, newest};
 use crate::app::CliInvocation;
@@ -90,7 +92,11 @@ impl ServiceDefinitionSigner {
         let connection = &mut self.session.remote.connection;
         let (content, mut unverified) = content_digests(connection, spec, known).await?;
         if !is_verified {
-            unverified.push(format!("image {} as sha256:{}", spec.image_name, text::hex(&spec.image_digest)));
+            unverified.push(format!(
+                "image {} as sha256:{}",
+                spec.image_name,
+                text::hex(&spec.image_digest)
+            ));
         }
         let current = current.filter(|current| has_signed_sandbox(current, spec));
         let definition = definition_of(connection, spec, current, content);
@@ -126,7 +132,9 @@ impl ServiceDefinitionSigner {
         let changes_nothing = |signed: &ServiceDefinition| {
             let config_ids =
                 |spec: &ServiceSpec| Vec::from_iter(spec.configs.iter().map(|used| used.config_id.clone()));
-            signed.check_spec(spec).is_ok() && spec.sandbox == current.sandbox && config_ids(spec) == config_ids(current)
+            signed.check_spec(spec).is_ok()
+                && spec.sandbox == current.sandbox
+                && config_ids(spec) == config_ids(current)
         };
         let signed = match signed {
             Some(signed) if changes_nothing(&signed) => return Ok(()),
@@ -177,7 +185,12 @@ pub(super) fn selected_spec(selector: &str, service: &Service) -> Result<Service
     }
     let reason = format!("a manager returned the service {}", spec.name);
     let help = "run the command again; if this error remains, that manager may be compromised";
-    Err(CliError::new(Code::UnexpectedResponse, format!("service {selector}"), reason, help))
+    Err(CliError::new(
+        Code::UnexpectedResponse,
+        format!("service {selector}"),
+        reason,
+        help,
+    ))
 }
 
 /// Fails if `base` is revoked. A change to it would get a new digest, and would allow the revoked settings again.
@@ -188,7 +201,12 @@ fn check_not_revoked(policy: &TrustPolicy, base: &ServiceDefinition) -> Result<(
     }
     let reason = format!("its definition {digest} is revoked, so the CLI does not sign a change to it");
     let help = "deploy or create the service again, or roll it back to a version that is not revoked";
-    Err(CliError::new(Code::TrustDenied, format!("service {}", base.spec().name), reason, help))
+    Err(CliError::new(
+        Code::TrustDenied,
+        format!("service {}", base.spec().name),
+        reason,
+        help,
+    ))
 }
 
 /// Returns whether the definition of `current` names the sandbox of `spec`. A definition that names none also matches a

@@ -188,10 +188,16 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
 /// Returns the digests of the platforms' manifests of the index `digest`, if a publisher has signed it. The publisher may
 /// also have signed those manifests, and a registry could then offer them without the index.
 fn platform_digests(images: &[Image], digest: Digest) -> BTreeSet<Digest> {
-    let is_match = |image: &&Image| image.manifest_digest == digest.as_bytes() && !image.signatures.is_empty();
+    let is_match =
+        |image: &&Image| image.manifest_digest == digest.as_bytes() && !image.signatures.is_empty();
     let manifests = images.iter().filter(is_match).flat_map(|image| &image.manifests);
     manifests
-        .filter_map(|manifest| manifest.manifest_digest[..].try_into().ok().map(Digest::from_bytes))
+        .filter_map(|manifest| {
+            manifest.manifest_digest[..]
+                .try_into()
+                .ok()
+                .map(Digest::from_bytes)
+        })
         .collect()
 }
 
@@ -305,7 +311,10 @@ mod tests {
             ..with_digest(content)
         };
         let images = [index(b"revoked", b"amd64"), index(b"other", b"arm64")];
-        assert_eq!(platform_digests(&images, Digest::of(b"revoked")), BTreeSet::from([Digest::of(b"amd64")]));
+        assert_eq!(
+            platform_digests(&images, Digest::of(b"revoked")),
+            BTreeSet::from([Digest::of(b"amd64")])
+        );
     }
 
     #[test]

@@ -206,7 +206,9 @@ fn decide(
     };
     let entry = check_image(repository, source, image, freshness).map_err(|denial| {
         match (denial, revoked_platform(policy, image)) {
-            (AdmissionDenial::Unsigned { subject, .. }, Some(digest)) => AdmissionDenial::Revoked { subject, digest },
+            (AdmissionDenial::Unsigned { subject, .. }, Some(digest)) => {
+                AdmissionDenial::Revoked { subject, digest }
+            }
             (denial, _) => denial,
         }
     })?;
@@ -237,7 +239,12 @@ fn decide(
 /// Returns the digest of a platform's manifest that the policy revokes.
 fn revoked_platform(policy: &TrustPolicy, image: &Image) -> Option<Digest> {
     let manifests = image.manifests.iter();
-    let mut digests = manifests.filter_map(|manifest| manifest.manifest_digest[..].try_into().ok().map(Digest::from_bytes));
+    let mut digests = manifests.filter_map(|manifest| {
+        manifest.manifest_digest[..]
+            .try_into()
+            .ok()
+            .map(Digest::from_bytes)
+    });
     digests.find(|digest| policy.revoked.contains(&digest.to_string()))
 }
 

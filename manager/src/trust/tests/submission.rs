@@ -145,7 +145,10 @@ fn tuf_root_that_removes_the_managers_timestamp_key_is_rejected() {
 #[test]
 fn pending_changes_of_a_deployer_do_not_block_those_of_an_admin() {
     let mut cluster = cluster_of_key_holders();
-    let unsigned = [cluster.request(&[], add_shop_path), cluster.request(&[], add_path)];
+    let unsigned = [
+        cluster.request(&[], add_shop_path),
+        cluster.request(&[], add_path),
+    ];
     for number in 0..16_u8 {
         let mut request = unsigned[usize::from(number % 2)].clone();
         request.change_id = vec![number + 10; 16];

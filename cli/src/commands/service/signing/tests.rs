@@ -27,7 +27,11 @@ fn update_fails_if_a_manager_returns_another_service() {
     };
     let id = text::id(&service.id);
     for (selector, is_selected) in [("db", true), (id.as_str(), true), ("debug", false)] {
-        assert_eq!(selected_spec(selector, &service).is_ok(), is_selected, "{selector}");
+        assert_eq!(
+            selected_spec(selector, &service).is_ok(),
+            is_selected,
+            "{selector}"
+        );
     }
 }
 
@@ -81,5 +85,9 @@ fn publisher_signature_counts_only_for_the_requested_name_and_the_pinned_digest(
         manifests: vec![image.clone()],
         ..image
     };
-    assert!(!is_signed_by_publisher(&policy, "acme/web:1", &claims_a_signed_platform));
+    assert!(!is_signed_by_publisher(
+        &policy,
+        "acme/web:1",
+        &claims_a_signed_platform
+    ));
 }
