@@ -148,7 +148,7 @@ impl BenchmarkCluster {
         has_changes
     }
 
-    /// Runs passes until no work is left, and returns the leader's planning time.
+    /// Runs the leader's control loop until no work is left, and returns the time spent planning.
     fn settle(&mut self) -> Duration {
         let before = self.deciding;
         // A pass covers only some services, so an empty pass does not mean that all work is done.

@@ -61,7 +61,7 @@ pub(crate) struct DispatcherService {
 type RpcResult<T> = Result<Response<T>, Status>;
 
 impl DispatcherService {
-    /// Commits a node's idempotent request under a request id that this manager generates.
+    /// Commits an idempotent request from a node. This manager generates the request id.
     async fn commit(
         &self,
         caller: &Principal,

@@ -51,7 +51,7 @@ const MAX_RATE_LIMITED_NODES: usize = 4_096;
 /// the checks that this manager's replica is up to date.
 const MAX_CONCURRENT_ISSUES: usize = 64;
 
-/// Maximum size of a request, which may come from anyone.
+/// Maximum size of an enrollment request, which any unauthenticated client can send.
 const MAX_REQUEST_BYTES: usize = 4 * limits::MAX_CSR_BYTES + (64 << 10);
 
 /// Error message for a caller whose node or key the cluster does not know.

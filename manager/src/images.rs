@@ -65,7 +65,7 @@ pub struct ImageRegistry {
     /// once.
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
     uploads: Arc<access::RecentUploads>,
-    /// The blobs that this handle may use. `None`: all.
+    /// The blobs that the user of this handle may access. `None` allows all blobs.
     access: Option<Arc<access::UserBlobAccess>>,
 }
 

@@ -14,8 +14,8 @@ use bulkhead_raft::state::{ObjectKey, State, current_spec};
 
 use crate::controllers::orchestrator::update;
 
-/// Returns all managers, standbys and workers. Skips the node objects in which earlier versions stored users.
-/// Those have no role and grant nothing.
+/// Returns all managers, standbys and workers. Skips the legacy node objects that older releases created for
+/// users, which have no role and grant nothing.
 pub(crate) fn machines(state: &State) -> impl Iterator<Item = &Node> {
     state.nodes().filter(|node| node.role().is_specified())
 }
@@ -64,8 +64,9 @@ pub fn find_port_conflict<'a>(
     })
 }
 
-/// Returns the first port of `spec` that belongs to another stack. A stack keeps a port for as long as any task may
-/// publish it, in either mode. Ports in `own_ports`, which the service already publishes, are not checked.
+/// Returns the first published port of `spec` that another stack already uses. A stack keeps a port for as
+/// long as any of its tasks may publish it, in ingress or host mode. Ports in `own_ports`, which the service
+/// already publishes, are not checked.
 pub fn find_foreign_port(state: &State, spec: &ServiceSpec, own_ports: &[PublishedPort]) -> Option<HostPort> {
     let mut new = spec
         .ports
@@ -86,8 +87,8 @@ pub fn find_foreign_port(state: &State, spec: &ServiceSpec, own_ports: &[Publish
     new.map(PublishedPort::on_host).find(|port| taken.contains(port))
 }
 
-/// Returns the specs with which tasks of a service run or may start: the current one, those of its live tasks, and the
-/// rollback target of an unfinished update.
+/// Returns the specs that a service's tasks run with or may start with: the current spec, those of its live
+/// tasks, and the rollback target of an unfinished update.
 pub fn active_specs<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a ServiceSpec> {
     let live = state.users_of::<Task>(service).filter(|task| task.is_live());
     let mut numbers: BTreeSet<u64> = live.map(|task| task.spec_version).collect();

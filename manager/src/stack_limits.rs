@@ -17,7 +17,7 @@ use bulkhead_raft::state::State;
 
 use self::usage::{LimitedResource, replica_count};
 
-/// One of the limits of a stack.
+/// A kind of limit that an administrator can set on a stack, such as its total memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StackLimitRule {
     Memory,
@@ -31,7 +31,7 @@ pub(crate) enum StackLimitRule {
 }
 
 impl StackLimitRule {
-    /// Returns the name of the rule, which is also its flag in `bulkhead stack limit`.
+    /// Returns the name of this stack limit, which is also its flag in `bulkhead stack limit`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -49,7 +49,7 @@ impl StackLimitRule {
 /// A limit that a stack or one of its services exceeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StackLimitViolation {
-    /// The name of the service, or empty if the total of all services is too high.
+    /// The name of the service that exceeds the limit, or empty if the stack's total is too high.
     pub(crate) service: String,
     pub(crate) rule: StackLimitRule,
     detail: String,
@@ -66,19 +66,22 @@ impl fmt::Display for StackLimitViolation {
     }
 }
 
-/// The scope of the permission with which a change is made.
+/// The scope of the deploy permission of the user who changes a stack: specific stacks, or the whole cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeployPermissionScope {
-    /// The caller may deploy only to named stacks. Unless the limits say otherwise, the highest priority is 0.
+    /// The user may deploy only to specific stacks. Such a user cannot set a service priority above 0, unless
+    /// the stack's limits allow it.
     Stack,
-    /// The caller may deploy anywhere.
+    /// The user may deploy to every stack in the cluster.
     Cluster,
 }
 
-/// The new specs of some services of one stack, by name. `None` removes a service.
+/// The new specs of the changed services of one stack, keyed by service name. `None` means that the service
+/// is removed.
 pub(crate) type SpecChanges<'a> = BTreeMap<&'a str, Option<&'a ServiceSpec>>;
 
-/// Returns the limits of `stack` that `changes` violate. `state` must not hide any object.
+/// Returns the resource limits of `stack` that `changes` violate. `state` must be the unfiltered cluster
+/// state.
 pub(crate) fn check(
     state: &State,
     stack: &str,
@@ -115,8 +118,8 @@ pub(crate) fn check(
     violations
 }
 
-/// Returns the limits that an automatic rollback violates. `rollback` has the task template of `older`, and the
-/// service's current number of replicas.
+/// Returns the stack limits that a service's automatic rollback would violate. The spec `rollback` has the
+/// task template of the spec `older`, and the service's current number of replicas.
 pub(crate) fn check_rollback(
     state: &State,
     older: &ServiceSpec,
@@ -136,7 +139,7 @@ pub(crate) fn check_rollback(
     check(state, &rollback.stack, &changes, scope)
 }
 
-/// Returns what the services of `stack` use now, and the limits that they exceed.
+/// Returns the resources that the services of `stack` use now, and the stack limits that they exceed.
 pub(crate) fn report(state: &State, stack: &Stack) -> (StackUsage, Vec<StackLimitViolation>) {
     let limits = stack.limits.clone().unwrap_or_default();
     let services = services_of(state, &stack.name);
@@ -152,8 +155,8 @@ pub(crate) fn report(state: &State, stack: &Stack) -> (StackUsage, Vec<StackLimi
     (usage, totals.into_iter().flatten().chain(of_services).collect())
 }
 
-/// Adds the placement constraints and the sandbox that the stack's limits require to `spec`. A service that is only
-/// scaled down stays as it is, because the additions would replace its tasks.
+/// Adds to `spec` the placement constraints and the sandbox profile that the stack's limits require. A
+/// service that is only being scaled down is left unchanged, because the additions would replace its tasks.
 pub(crate) fn add_required_settings(state: &State, spec: &mut ServiceSpec, current: Option<&ServiceSpec>) {
     let Some(limits) = limits_of(state, &spec.stack) else {
         return;

@@ -49,7 +49,7 @@ pub fn internal(what: &'static str, error: &dyn std::error::Error) -> Status {
     )
 }
 
-/// Returns `status` with `subject` in front of its message.
+/// Returns a copy of the gRPC `status` whose message is prefixed with `subject`.
 pub(crate) fn about(subject: &str, status: &Status) -> Status {
     let message = format!("{subject}: {}", status.message());
     Status::with_metadata(status.code(), message, status.metadata().clone())

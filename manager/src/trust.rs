@@ -1,8 +1,8 @@
 //! The cluster's TUF repository, which decides what may run.
 //!
 //! Each metadata file is an object in the replicated state. Every publication rewrites the timestamp, so a
-//! precondition on that one object orders all changes. [`ManagerSigningKeys`] signs, [`submission`] handles the changes of
-//! key holders, and [`maintenance`] is the leader's upkeep.
+//! precondition on that one object orders all changes. [`ManagerSigningKeys`] signs, [`submission`] handles
+//! the changes that users sign, and [`maintenance`] has the leader's periodic work.
 
 mod keys;
 pub(crate) mod maintenance;
@@ -27,12 +27,12 @@ use tonic::Status;
 
 pub(crate) use self::keys::{ManagerSigningKeys, TrustKeyError, add_key, create_repository};
 
-/// Time before the expiry of a role from which the cluster status warns about it.
+/// Time before a TUF role's metadata expires at which the cluster status starts to warn about it.
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 86_400);
-/// Maximum number of roles, and of workers, that the cluster status names.
+/// Maximum number of TUF roles, and of workers, that the warnings in the cluster status list.
 const MAX_WARNINGS: usize = 100;
 
-/// The metadata files in a state, including those that a user's view hides.
+/// The TUF metadata files in the cluster state, including those that are hidden from the calling user.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StoredTufMetadata<'a>(pub(crate) &'a State);
 
@@ -42,19 +42,20 @@ impl MetadataSource for StoredTufMetadata<'_> {
     }
 }
 
-/// Returns a metadata file. `name` is `VERSION.root` for a root, and otherwise the name of the role.
+/// Returns a TUF metadata file. `name` is `VERSION.root` for root metadata, and otherwise the name of the
+/// role.
 pub(crate) fn file<'a>(state: &'a State, name: &str) -> Option<&'a TrustFile> {
     state.unrestricted().named(name)
 }
 
-/// Returns the version of the newest root, or 0 if the cluster has no repository yet.
+/// Returns the version of the newest TUF root metadata, or 0 if the cluster has no TUF repository yet.
 pub(crate) fn root_version(state: &State) -> u64 {
     let versions =
         (1..u64::MAX).take_while(|&version| file(state, &MetadataFiles::root_name(version)).is_some());
     versions.last().unwrap_or(0)
 }
 
-/// Returns the current file of a role.
+/// Returns the current metadata file of a TUF role.
 fn current_file<'a>(state: &'a State, role: &str) -> Option<&'a TrustFile> {
     match role {
         role::ROOT => file(state, &MetadataFiles::root_name(root_version(state))),
@@ -62,7 +63,7 @@ fn current_file<'a>(state: &'a State, role: &str) -> Option<&'a TrustFile> {
     }
 }
 
-/// Returns the role that the file `name` belongs to.
+/// Returns the TUF role that the metadata file `name` belongs to.
 pub(crate) fn role_of_file(name: &str) -> &str {
     if name.starts_with(|first: char| first.is_ascii_digit()) {
         role::ROOT
@@ -71,8 +72,8 @@ pub(crate) fn role_of_file(name: &str) -> &str {
     }
 }
 
-/// Verifies the top-level roles in `state`, which may have expired. Returns `None` if the cluster has no
-/// repository yet.
+/// Loads the cluster's TUF repository from `state` and verifies its top-level roles, accepting expired
+/// metadata. Returns `None` if the cluster has no repository yet.
 pub(crate) fn open(state: &State) -> Result<Option<TrustedRepository>, TrustError> {
     let Some(root) = current_file(state, role::ROOT) else {
         return Ok(None);
@@ -84,18 +85,19 @@ pub(crate) fn open(state: &State) -> Result<Option<TrustedRepository>, TrustErro
     Ok(Some(repository))
 }
 
-/// The entries with which the repository lists an image.
+/// The TUF targets under which the cluster's repository lists an image.
 #[derive(Debug)]
 pub(crate) struct ImageTargetPaths {
-    /// The path that allows the image to run.
+    /// The TUF target path for the image's digest, which allows the image to run.
     pub(crate) digest: String,
-    /// The path that says what its tag stands for, or `None` if it was pulled by digest.
+    /// The TUF target path that records which digest the image's tag refers to, or `None` if the image was
+    /// pulled by digest.
     pub(crate) tag: Option<String>,
-    /// The value of both entries.
+    /// The size and digest that both TUF targets list.
     pub(crate) target: Target,
 }
 
-/// Returns the entries for a stored image, or `None` if its name is not an image reference.
+/// Returns the TUF targets for a stored image, or `None` if its name is not a valid image reference.
 pub(crate) fn image_paths(image: &Image) -> Option<ImageTargetPaths> {
     let reference: ImageReference = stack_name::split_image_name(&image.name).1.parse().ok()?;
     let digest = Digest::from_bytes(image.manifest_digest.as_slice().try_into().ok()?);
@@ -112,12 +114,14 @@ pub(crate) fn image_paths(image: &Image) -> Option<ImageTargetPaths> {
     })
 }
 
-/// Returns whether a user may read the entries of a role. Only a stack's own roles are limited to its names.
+/// Returns whether a user may read the metadata of a TUF role. A user who is limited to a stack may read only
+/// that stack's roles, because other roles may name the images and services of other stacks.
 pub(crate) fn may_read_role(access: &UserAccess, role: &str) -> bool {
     access.allows(Permission::Read, role::stack_of(role).unwrap_or(""))
 }
 
-/// Checks that a user may submit a new version of a role. It also needs the signatures of the role's keys.
+/// Checks that a user has permission to submit new metadata for a TUF role. The metadata must also be signed
+/// with the role's keys, which is checked separately.
 pub(crate) fn check_may_change_role(access: &UserAccess, role: &str) -> Result<(), Status> {
     match (role::stack_of(role), role::without_hash_bin(role)) {
         (Some(stack), _) => access.require(Permission::Deploy, stack),
@@ -128,7 +132,7 @@ pub(crate) fn check_may_change_role(access: &UserAccess, role: &str) -> Result<(
     }
 }
 
-/// Converts an error from editing or publishing metadata to a gRPC status.
+/// Converts an error from editing or publishing TUF metadata to a gRPC status.
 pub(crate) fn trust_error_status(error: &TrustError) -> Status {
     match error {
         TrustError::Conflict { .. } => Code::Conflict.to_status(
@@ -146,8 +150,8 @@ pub(crate) fn trust_error_status(error: &TrustError) -> Status {
     }
 }
 
-/// Returns the warnings about the repository for a user's cluster status. Clients poll the status, so this verifies
-/// no signature.
+/// Returns the warnings about the TUF repository that the cluster status shows to a user. Clients poll the
+/// status, so this verifies no signature.
 pub(crate) fn warnings(state: &State, access: &UserAccess, now_ms: i64) -> TrustWarnings {
     let newest_root = root_version(state);
     let newest_root_name = MetadataFiles::root_name(newest_root);
@@ -192,7 +196,8 @@ pub(crate) fn warnings(state: &State, access: &UserAccess, now_ms: i64) -> Trust
     }
 }
 
-/// Returns whether the repository still uses a key that a former manager knows, and only key holders can replace it.
+/// Returns whether the TUF repository still lists a key that a removed manager knows, and that can be
+/// replaced only with offline keys.
 fn needs_manual_key_rotation(state: &State) -> bool {
     let level = || {
         let targets = TargetsDocument::parse(role::TARGETS, &file(state, role::TARGETS)?.content).ok()?;

@@ -1,5 +1,5 @@
-//! Decides whether signed content may run. Managers and workers apply the same rules, and differ only in how they
-//! treat expired metadata.
+//! Decides whether signed content may run. Managers and workers apply the same rules, and differ only in how
+//! they treat expired TUF metadata.
 
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::text::printable;
@@ -11,49 +11,53 @@ use crate::{
     VerifiedTarget, path,
 };
 
-/// How recent the metadata that lists some content must be. Times are milliseconds since the Unix epoch.
+/// The rule for how recent the TUF metadata that lists an image or a service definition must be. Times are
+/// milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetadataFreshness {
-    /// The metadata has not expired at this time. Managers require this for new content.
+    /// The TUF metadata must not have expired at this time. Managers require this before they accept a new
+    /// image or service definition.
     Current(i64),
-    /// The policy's grace period after the expiry has not ended at this time. Workers require this for new content.
+    /// The TUF metadata may have expired, but the trust policy's grace period must not have ended at this
+    /// time. Workers require this before they run a new image or service definition.
     WithinGrace(i64),
-    /// The expiry does not matter, because the content was accepted before.
+    /// The TUF metadata may have expired, because the image or service definition was already accepted
+    /// earlier.
     Any,
 }
 
 /// The reason why an image or a service definition must not run. `subject` names it, such as `image web:1`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionDenial {
-    /// No role that may sign the content lists it.
+    /// No TUF role that may sign the image or service definition lists it.
     #[error("{subject} ({digest}) is not signed, which the trust level '{level}' requires")]
     Unsigned {
         subject: String,
         digest: Digest,
         level: TrustLevel,
-        /// The command that signs the content.
+        /// The CLI command that signs the image or service definition.
         command: String,
     },
-    /// The policy revokes the digest.
+    /// The trust policy lists the digest as revoked.
     #[error("{subject} ({digest}) is revoked by the trust policy")]
     Revoked { subject: String, digest: Digest },
-    /// The metadata that lists the content has expired.
+    /// The TUF metadata that lists the image or service definition has expired.
     #[error("{subject} cannot be verified: the metadata of role {role} is stale since {}", format_time(*expired_at_ms))]
     Stale {
         subject: String,
         role: String,
         expired_at_ms: i64,
     },
-    /// The image has no valid name or digest, so no role can list it.
+    /// The image has no valid name or digest, so no TUF role can list it.
     #[error("the image '{0}' has no valid name or digest")]
     InvalidImage(String),
-    /// The metadata itself is invalid or incomplete.
+    /// The TUF metadata is invalid or incomplete.
     #[error(transparent)]
     Metadata(#[from] TrustError),
 }
 
 impl AdmissionDenial {
-    /// Returns what an administrator or key holder can do about the denial.
+    /// Returns a hint that tells an administrator or the owner of a signing key how to resolve the denial.
     pub fn hint(&self) -> String {
         match self {
             Self::Unsigned { command, .. } => format!("a key holder can sign it with `{command}`"),
@@ -67,21 +71,22 @@ impl AdmissionDenial {
     }
 }
 
-/// Something that the repository must list before it may run.
+/// An image or a service definition, which the cluster's TUF repository must list before it may run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedContent {
-    /// The path under which it must be listed.
+    /// The TUF target path under which the image or service definition must be listed.
     pub path: String,
-    /// The digest that the entry must have.
+    /// The digest that the TUF target must have.
     pub digest: Digest,
-    /// Its description in a denial, such as `image web:1`.
+    /// The description of the image or service definition in error messages, such as `image web:1`.
     pub subject: String,
-    /// The command that signs it.
+    /// The CLI command that signs the image or service definition.
     pub command: String,
 }
 
 impl SignedContent {
-    /// Describes an image by its stack, its stored name, and the digest of its index or its only manifest.
+    /// Returns the TUF target that an image needs in order to run. The image is identified by its stack, its
+    /// stored name, and the digest of its OCI index or its only manifest.
     ///
     /// # Errors
     /// Fails if the name or the digest is invalid.
@@ -102,7 +107,7 @@ impl SignedContent {
         })
     }
 
-    /// Describes a service definition.
+    /// Returns the TUF target that a service definition needs in order to run.
     pub fn of_definition(definition: &ServiceDefinition) -> Self {
         Self {
             path: definition.path(),
@@ -112,10 +117,11 @@ impl SignedContent {
         }
     }
 
-    /// Checks that `repository`, which must have been refreshed, allows the content to run. Returns its entry.
+    /// Checks that the TUF repository allows this image or service definition to run, and returns the TUF
+    /// target that lists it. `repository` must have been refreshed.
     ///
     /// # Errors
-    /// Names the rule that denies the content.
+    /// Returns the reason for the denial.
     pub fn check(
         &self,
         repository: &mut TrustedRepository,
@@ -154,11 +160,11 @@ impl SignedContent {
     }
 }
 
-/// Checks that an image may run: its name and digest are listed, the digest is not revoked, and the metadata is
-/// recent enough. Returns the entry that lists it.
+/// Checks that an image may run: the TUF metadata lists its name and digest, the digest is not revoked, and
+/// the metadata is recent enough. Returns the TUF target that lists the image.
 ///
 /// # Errors
-/// Names the rule that denies the image.
+/// Returns the reason for the denial.
 pub fn check_image(
     repository: &mut TrustedRepository,
     source: &dyn MetadataSource,
@@ -182,7 +188,7 @@ mod tests {
         }
     }
 
-    /// Returns a repository that lists the image `web:1`.
+    /// Returns a TUF repository that lists the image `web:1`.
     fn repository() -> TestRepository {
         let mut repository = TestRepository::new();
         let path = SignedContent::of_image(&image("web:1", b"web"))

@@ -1,4 +1,5 @@
-//! A set of new metadata files that takes effect at once, and the signatures that it needs.
+//! Changes to the TUF repository: sets of new metadata files that are published atomically, and the
+//! signatures that they need.
 
 use std::collections::BTreeMap;
 
@@ -8,44 +9,45 @@ use crate::document::SignedEnvelope;
 use crate::repository::signers_in;
 use crate::{MetadataSource, PublicKey, RoleSigners, Signer, TrustError, TrustedRepository, role};
 
-/// New versions of some roles. The snapshot and the timestamp are not among them, because [`publish`](crate::publish())
-/// writes those.
+/// A change to the TUF repository: new metadata files for some roles. It never includes the TUF snapshot and
+/// timestamp, because [`publish`](crate::publish()) writes those.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MetadataChange {
-    /// The new files, by the name of their role.
+    /// The new TUF metadata files, keyed by the name of their role.
     pub files: BTreeMap<String, ChangedMetadataFile>,
 }
 
-/// A new version of one role.
+/// A new version of one TUF role's metadata file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangedMetadataFile {
     /// The TUF metadata file, with the signatures that it has so far.
     pub content: Bytes,
-    /// The version that was edited, or 0 for a new role. The change is rejected once the role has a newer version.
+    /// The metadata version that this file is based on, or 0 for a new TUF role. The change is rejected if a
+    /// newer version has been published since.
     pub base_version: u64,
 }
 
-/// The signatures that one file of a change needs from one set of keys.
+/// The signatures that one changed TUF metadata file needs from one set of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignatureRequirement {
-    /// The role of the file.
+    /// The TUF role that the metadata file belongs to.
     pub role: String,
-    /// The keys that may sign, and how many of them must.
+    /// The keys that may sign the file, and the number of signatures required.
     pub signers: RoleSigners,
-    /// The keys that have signed.
+    /// The keys that have already signed the file.
     pub signed_by: Vec<PublicKey>,
 }
 
 impl SignatureRequirement {
-    /// Returns whether enough keys have signed.
+    /// Returns whether enough keys have signed the metadata file.
     pub fn is_met(&self) -> bool {
         self.signed_by.len() >= self.signers.threshold
     }
 }
 
 impl MetadataChange {
-    /// Returns the signatures that the change needs. A new root appears twice, because both the current and the new root
-    /// keys must sign it.
+    /// Returns the signatures that each changed TUF metadata file needs. A new TUF root appears twice,
+    /// because both the current and the new root keys must sign it.
     pub fn requirements(
         &self,
         repository: &mut TrustedRepository,
@@ -102,7 +104,8 @@ impl MetadataChange {
         Ok(signed)
     }
 
-    /// Adds the valid signatures of `other`, which must have the same documents. `requirements` are those of `other`.
+    /// Copies the valid signatures from `other`, another copy of this change with the same metadata.
+    /// `requirements` must have been computed for `other`.
     pub fn copy_signatures(
         &mut self,
         other: &Self,
@@ -127,7 +130,7 @@ impl MetadataChange {
         Ok(())
     }
 
-    /// Returns whether both changes have the same documents, so that they can differ only in their signatures.
+    /// Returns whether both changes contain the same TUF metadata, apart from the signatures.
     pub fn has_same_documents(&self, other: &Self) -> bool {
         let same = |(name, file): (&String, &ChangedMetadataFile)| {
             let ours = SignedEnvelope::parse(name, &file.content).ok()?;

@@ -21,45 +21,48 @@ use serde_json::Value;
 
 use crate::{PublicKey, PublisherRule, TrustPolicy, path};
 
-/// Maximum size of a blob that holds a signature. A bundle with a transparency log entry has about 6 KB.
+/// Maximum size of a blob that holds a cosign signature. A Sigstore bundle with a transparency log entry has
+/// about 6 KB.
 pub const MAX_SIGNATURE_BLOB_BYTES: usize = 64 << 10;
-/// Maximum size of the signed bytes, which the cluster stores with the image.
+/// Maximum size of the payload that a cosign signature covers. The cluster stores the payload with the image.
 const MAX_PAYLOAD_BYTES: usize = 8 << 10;
-/// Maximum number of signatures that are read from one manifest or one bundle.
+/// Maximum number of cosign signatures that are read from one OCI manifest or one Sigstore bundle.
 const MAX_SIGNATURES: usize = 32;
 
 const SIMPLE_SIGNING_MEDIA_TYPE: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
 const SIMPLE_SIGNING_TYPE: &str = "cosign container image signature";
 const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
-/// The start of the media type of every version of a bundle.
+/// The prefix that the media types of all versions of the Sigstore bundle format share.
 const BUNDLE_MEDIA_TYPE: &str = "application/vnd.dev.sigstore.bundle";
 const IN_TOTO_PAYLOAD_TYPE: &str = "application/vnd.in-toto+json";
-/// The predicate of `cosign sign`. A statement with another predicate is an attestation, which says something about an
-/// image, such as the result of a scan, and does not approve it.
+/// The in-toto predicate type that `cosign sign` writes. A statement with another predicate type is an
+/// attestation, such as a scan result, and does not approve the image.
 const SIGNATURE_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 
-/// Returns the tag of the manifest that lists the simple signing signatures of `digest`.
+/// Returns the registry tag under which cosign 2 stores the signatures of the image `digest`.
 pub fn signature_tag(digest: Digest) -> String {
     format!("{}.sig", referrers_tag(digest))
 }
 
-/// Returns the tag that replaces the referrers API in a registry without it (OCI distribution specification 1.1,
-/// "Referrers Tag Schema").
+/// Returns the tag that lists an image's referrers, such as signatures, in a registry without the referrers
+/// API (OCI distribution specification 1.1, "Referrers Tag Schema").
 pub fn referrers_tag(digest: Digest) -> String {
     format!("sha256-{}", digest.hex())
 }
 
-/// A layer of a manifest that may hold signatures.
+/// A layer of an OCI manifest that may hold cosign signatures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignatureLayer {
     /// The digest of the layer's blob.
     pub digest: Digest,
-    /// The signature of a simple signing layer. It is `None` for a bundle, which contains its signatures.
+    /// The signature from the layer's annotations, in cosign's simple signing format. It is `None` for a
+    /// Sigstore bundle, whose blob contains the signatures.
     detached_signature: Option<Vec<u8>>,
 }
 
 impl SignatureLayer {
-    /// Returns the layers of a manifest that may hold signatures, newest first. Any other document has none.
+    /// Returns the layers of an OCI manifest that may hold cosign signatures, newest first. Returns no layers
+    /// if the input is not a manifest.
     pub fn list(manifest: &[u8]) -> Vec<Self> {
         #[derive(Deserialize)]
         struct SignatureManifest {
@@ -128,7 +131,8 @@ fn decode(base64: &str) -> Option<Vec<u8>> {
     BASE64.decode(base64.as_bytes()).ok()
 }
 
-/// Returns whether `signature` is a signature by `key` of the manifest or index `digest` in the repository of `image`.
+/// Returns whether `signature` is a valid cosign signature by `key` for the manifest or index `digest` in the
+/// repository of `image`.
 pub fn verifies(signature: &ImageSignature, key: &PublicKey, image: &ImageReference, digest: Digest) -> bool {
     let payload = &signature.payload;
     if payload.len() > MAX_PAYLOAD_BYTES {
@@ -179,7 +183,7 @@ fn is_statement_of(statement: &Value, digest: Digest) -> bool {
         && subjects.any(|subject| subject["digest"]["sha256"] == digest.hex())
 }
 
-/// Returns the publisher rules whose repositories include `image`.
+/// Returns the trust policy's rules for trusted publishers that apply to the repository of `image`.
 pub fn rules_for<'a>(policy: &'a TrustPolicy, image: &ImageReference) -> Vec<&'a PublisherRule> {
     let rules = policy.publishers.iter();
     rules

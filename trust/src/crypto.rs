@@ -4,7 +4,8 @@ use ring::{digest, signature};
 use sigstore_crypto::{CryptoProvider, Error, HashContext, Result, SigningScheme};
 use sigstore_types::HashAlgorithm;
 
-/// Makes `sigstore-tuf` use `ring`. That crate panics without a provider, so each constructor that leads to it calls this.
+/// Makes the `sigstore-tuf` crate use `ring` for cryptography. That crate panics without a crypto provider,
+/// so every constructor that may call into it calls this first.
 pub(crate) fn install_provider() {
     // An error means that the provider is already installed.
     let _ = sigstore_crypto::install_default_provider(&RingProvider);

@@ -15,20 +15,21 @@ use prost::Message as _;
 use crate::document::Target;
 use crate::path;
 
-/// A random value in each definition. Without it, the digest in the metadata would confirm a guess of a service's
-/// environment variables.
+/// A random salt in each signed service definition. Without it, a reader of the TUF metadata could use the
+/// definition's digest to test guesses of the service's environment variables.
 pub type DefinitionSalt = [u8; 16];
 
-/// The digests of the content that a spec refers to only by its id.
+/// The digests of a service's uploaded files and configs, which its spec refers to only by id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContentDigests {
     /// The manifest digest of the image with the service's uploaded files.
     pub files: Option<Digest>,
-    /// The digest of each config's value, in the order of the spec.
+    /// The digest of each config's value, in the order in which the service spec lists the configs.
     pub configs: Vec<Digest>,
 }
 
-/// A parsed service definition. Whether key holders have signed it is a separate question.
+/// The part of a service spec that must be signed, in parsed form. This type does not imply that a signature
+/// has been verified.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ServiceDefinition {
     bytes: Vec<u8>,
@@ -36,25 +37,26 @@ pub struct ServiceDefinition {
     content: ContentDigests,
 }
 
-/// The reason why a definition is not valid for a service.
+/// The reason why a signed service definition does not match a service.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DefinitionError {
-    /// The spec has no definition.
+    /// The service spec includes no definition to verify.
     #[error("it has no signed definition")]
     Missing,
-    /// The bytes are not a definition, or have a field that this release does not know.
+    /// The bytes are not a valid service definition, or have a field that this release does not know.
     #[error("its definition is malformed, or was written by a newer release")]
     Malformed,
-    /// The spec or its content differs from the definition.
+    /// The service spec, its uploaded files or its configs differ from the signed definition.
     #[error("its field '{field}' differs from its signed definition")]
     Differs {
-        /// The name of the field in `ServiceSpec`.
+        /// The name of the `ServiceSpec` field that differs.
         field: &'static str,
     },
 }
 
 impl ServiceDefinition {
-    /// Creates the definition of `spec`, whose `image_digest` must be set.
+    /// Creates the service definition, which is the part of a spec that gets signed, from `spec`. Its
+    /// `image_digest` must be set.
     pub fn new(spec: &ServiceSpec, content: ContentDigests, salt: DefinitionSalt) -> Self {
         let spec = signed_fields(spec);
         let digest_bytes = |digest: &Digest| digest.as_bytes().to_vec();
@@ -68,10 +70,10 @@ impl ServiceDefinition {
         Self { bytes, spec, content }
     }
 
-    /// Parses the bytes of a definition.
+    /// Parses an encoded service definition.
     ///
     /// # Errors
-    /// Fails if there are none, or if they contain anything that this release would not enforce.
+    /// Fails if the input is empty, or contains anything that this release would not enforce.
     pub fn parse(bytes: &[u8]) -> Result<Self, DefinitionError> {
         if bytes.is_empty() {
             return Err(DefinitionError::Missing);
@@ -103,20 +105,21 @@ impl ServiceDefinition {
             .ok_or(DefinitionError::Malformed)
     }
 
-    /// Returns the definition that `spec` carries.
+    /// Returns the service definition that is embedded in `spec`, after checking that it matches the spec.
     ///
     /// # Errors
-    /// Fails if the spec has none, or differs from it. The caller still has to check the [content](Self::content).
+    /// Fails if the spec has no definition, or differs from it. The caller still has to check the
+    /// [content](Self::content).
     pub fn of_spec(spec: &ServiceSpec) -> Result<Self, DefinitionError> {
         let definition = Self::parse(&spec.definition)?;
         definition.check_spec(spec)?;
         Ok(definition)
     }
 
-    /// Checks that `spec` equals the definition in every field that is not free.
+    /// Checks that `spec` equals this service definition in every field that must be signed.
     ///
     /// # Errors
-    /// Names the first field that differs.
+    /// The error names the first field that differs.
     pub fn check_spec(&self, spec: &ServiceSpec) -> Result<(), DefinitionError> {
         // A spec refers to its files by an id, which is free.
         if spec.files_id.is_empty() != self.content.files.is_none() {
@@ -153,10 +156,10 @@ impl ServiceDefinition {
         self.spec.sandbox() == Sandbox::Unspecified && spec.sandbox() == Sandbox::Restricted
     }
 
-    /// Checks that the files and configs of a service have the digests that the definition lists.
+    /// Checks that a service's uploaded files and configs have the digests that its signed definition lists.
     ///
     /// # Errors
-    /// Names the field whose content differs.
+    /// The error names the field whose content differs.
     pub fn check_content(&self, actual: &ContentDigests) -> Result<(), DefinitionError> {
         if actual.files != self.content.files {
             Err(DefinitionError::Differs { field: "files_id" })
@@ -167,7 +170,7 @@ impl ServiceDefinition {
         }
     }
 
-    /// Returns the signed fields of the service's spec. The free fields are empty.
+    /// Returns the signed fields of the service's spec. Fields that may change without a signature are empty.
     pub fn spec(&self) -> &ServiceSpec {
         &self.spec
     }
@@ -182,18 +185,19 @@ impl ServiceDefinition {
         &self.bytes
     }
 
-    /// Returns the size and the digest of the definition.
+    /// Returns the size and digest of the service definition, as TUF metadata lists them.
     pub fn target(&self) -> Target {
         Target::of(&self.bytes)
     }
 
-    /// Returns the path under which the repository lists the definition.
+    /// Returns the TUF target path under which the service definition is listed.
     pub fn path(&self) -> String {
         path::service_definition(&self.spec.stack, &self.spec.name, self.target().digest)
     }
 }
 
-/// Divides the fields of `ServiceSpec`. The pattern names every field, so a new one does not compile until it is listed.
+/// Divides the fields of `ServiceSpec` into those that are signed and those that may change without a
+/// signature. Every field must be listed, so a new field causes a compile error until it is classified.
 macro_rules! fields {
     (signed: [$($signed:ident),* $(,)?], free: [$($free:ident),* $(,)?] $(,)?) => {
         fn with_free_fields(signed: &ServiceSpec, free: &ServiceSpec) -> ServiceSpec {
@@ -228,7 +232,7 @@ fields! {
     ],
 }
 
-/// Returns the part of `spec` that a definition contains.
+/// Returns the fields of `spec` that a signed service definition covers.
 fn signed_fields(spec: &ServiceSpec) -> ServiceSpec {
     let mut signed = with_free_fields(spec, &ServiceSpec::default());
     if is_injected(Bug::SkipsSignedField) {

@@ -1,4 +1,4 @@
-//! The metadata that Bulkhead writes (TUF specification, section 4). Nothing here verifies a signature.
+//! The TUF metadata that Bulkhead writes (TUF specification, section 4). Nothing here verifies a signature.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(crate) fn format_time(time_ms: i64) -> String {
         .to_string()
 }
 
-/// The fields that the metadata of every role has.
+/// The fields that the metadata of every TUF role has.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MetadataHeader {
     #[serde(rename = "_type")]
@@ -33,7 +33,7 @@ pub(crate) struct MetadataHeader {
 }
 
 impl MetadataHeader {
-    /// Returns the expiry in milliseconds since the Unix epoch.
+    /// Returns the metadata's expiry time in milliseconds since the Unix epoch.
     pub(crate) fn expires_at_ms(&self, role: &str) -> Result<i64, TrustError> {
         let expires = self.expires.parse::<tuf_jiff::Timestamp>();
         Ok(expires
@@ -41,9 +41,10 @@ impl MetadataHeader {
             .as_millisecond())
     }
 
-    /// Returns the header for the next version of `role`.
+    /// Returns the header for the next version of a TUF role's metadata.
     ///
-    /// Except for the root, the version is the time in milliseconds. It therefore keeps rising after a restore from a backup.
+    /// For every role except the TUF root, the version is the current time in milliseconds. Versions
+    /// therefore keep increasing after a restore from a backup.
     pub(crate) fn next(role: &str, previous_version: u64, now_ms: i64) -> Self {
         let (kind, lowest_version) = match role {
             role::ROOT => (role, 0),
@@ -62,7 +63,7 @@ impl MetadataHeader {
     }
 }
 
-/// A metadata file: a document and its signatures.
+/// A TUF metadata file: the signed JSON document and its signatures.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SignedEnvelope {
     signatures: Vec<MetadataSignature>,
@@ -92,7 +93,7 @@ impl SignedEnvelope {
         T::deserialize(&self.signed).map_err(|error| TrustError::malformed(role, error))
     }
 
-    /// Returns whether both files hold the same document, regardless of their signatures.
+    /// Returns whether two TUF metadata files hold the same document, regardless of their signatures.
     pub(crate) fn has_same_document(&self, other: &Self) -> bool {
         self.signed == other.signed
     }
@@ -128,7 +129,8 @@ impl SignedEnvelope {
         Ok(())
     }
 
-    /// Copies the signature of `key` from `other`, and replaces an earlier one of the same key.
+    /// Copies the signature by `key` from the metadata file `other`, replacing any earlier signature by the
+    /// same key.
     pub(crate) fn copy_signature(&mut self, other: &Self, key: &PublicKey) {
         if let Some(copied) = other
             .signatures
@@ -141,7 +143,7 @@ impl SignedEnvelope {
         }
     }
 
-    /// Returns those of `keys` that have validly signed the document.
+    /// Returns the keys among `keys` that have a valid signature on this metadata file.
     pub(crate) fn signed_by(&self, role: &str, keys: &[PublicKey]) -> Result<Vec<PublicKey>, TrustError> {
         let message = self.signed_bytes(role)?;
         let has_signed = |key: &&PublicKey| {
@@ -167,12 +169,13 @@ impl SignedEnvelope {
     }
 }
 
-/// Parses the document of a metadata file without verifying it.
+/// Parses the signed part of a TUF metadata file without verifying its signatures.
 pub(crate) fn parse_document<T: DeserializeOwned>(role: &str, file: &[u8]) -> Result<T, TrustError> {
     SignedEnvelope::parse(role, file)?.document(role)
 }
 
-/// Returns the expiry of a metadata file in milliseconds since the Unix epoch, without verifying the file.
+/// Returns the expiry time of a TUF metadata file in milliseconds since the Unix epoch, without verifying the
+/// file.
 pub fn parse_expiry(role: &str, file: &[u8]) -> Result<i64, TrustError> {
     parse_document::<MetadataHeader>(role, file)?.expires_at_ms(role)
 }
@@ -184,7 +187,8 @@ struct RoleKeyIds {
 }
 
 impl RoleKeyIds {
-    /// Adds the keys of `signers` to `keys`, and returns their ids.
+    /// Adds the public keys of `signers` to a TUF metadata file's key table `keys`, and returns their key
+    /// ids.
     fn register(signers: &RoleSigners, keys: &mut BTreeMap<String, PublicKey>) -> Self {
         keys.extend(signers.keys.iter().map(|key| (key.id().to_owned(), key.clone())));
         let keyids = signers.keys.iter().map(|key| key.id().to_owned()).collect();
@@ -208,7 +212,7 @@ impl RoleKeyIds {
     }
 }
 
-/// The document of the root role, which lists the keys of the four top-level roles.
+/// The metadata of the TUF root role, which lists the keys of the four top-level roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootDocument {
     #[serde(flatten)]
@@ -220,17 +224,17 @@ pub struct RootDocument {
 }
 
 impl RootDocument {
-    /// Parses a metadata file without verifying it.
+    /// Parses a TUF root metadata file without verifying its signatures.
     pub fn parse(file: &[u8]) -> Result<Self, TrustError> {
         parse_document(role::ROOT, file)
     }
 
-    /// Returns the version.
+    /// Returns the version of this TUF root metadata.
     pub fn version(&self) -> u64 {
         self.header.version
     }
 
-    /// Returns the keys of a top-level role.
+    /// Returns the keys and the signature threshold of a top-level TUF role.
     pub fn signers(&self, role: &str) -> Option<RoleSigners> {
         Some(self.roles.get(role)?.resolve(&self.keys))
     }
@@ -243,7 +247,7 @@ impl RootDocument {
     }
 }
 
-/// The size and digest of signed content.
+/// A TUF target: the size and digest of a signed item, such as an image manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Target {
     /// The SHA-256 digest.
@@ -261,7 +265,8 @@ impl Target {
         }
     }
 
-    /// Returns `None` if `hashes` has no valid SHA-256 digest.
+    /// Creates a TUF target from its size and its map of hashes. Returns `None` if the map has no valid
+    /// SHA-256 digest.
     pub(crate) fn from_hashes(size: u64, hashes: &BTreeMap<String, String>) -> Option<Self> {
         let digest = format!("sha256:{}", hashes.get("sha256")?).parse().ok()?;
         Some(Self { digest, size })
@@ -287,16 +292,18 @@ impl From<Target> for TargetEntry {
     }
 }
 
-/// The permission for a role to sign some paths.
+/// A TUF delegation, which allows a role to sign the targets under certain paths.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delegation {
     /// The name of the delegated role.
     pub role: String,
     /// The keys of the delegated role.
     pub signers: RoleSigners,
-    /// The path patterns that the role may sign. It is empty for a hash bin.
+    /// The patterns of the target paths that the delegated role may sign. Empty if the role is a TUF hash
+    /// bin, which is selected by `path_hash_prefixes` instead.
     pub paths: Vec<String>,
-    /// For a hash bin, the start of the hexadecimal SHA-256 of the paths that the role may sign.
+    /// If the delegated role is a TUF hash bin, it may sign the target paths whose hexadecimal SHA-256 starts
+    /// with one of these prefixes.
     pub path_hash_prefixes: Vec<String>,
 }
 
@@ -318,7 +325,8 @@ struct DelegationList {
     roles: Vec<DelegationEntry>,
 }
 
-/// The document of `targets` or of a delegated role, which lists signed content and delegations.
+/// The metadata of the TUF `targets` role or of a delegated role. It lists signed targets and further
+/// delegations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetsDocument {
     #[serde(flatten)]
@@ -332,19 +340,20 @@ pub struct TargetsDocument {
 }
 
 impl TargetsDocument {
-    /// Parses a metadata file of `role` without verifying it.
+    /// Parses the TUF targets metadata of `role` without verifying its signatures.
     pub fn parse(role: &str, file: &[u8]) -> Result<Self, TrustError> {
         parse_document(role, file)
     }
 
-    /// Returns the signed content, by path. Entries without a SHA-256 digest are skipped, because they allow nothing.
+    /// Returns the TUF targets in this metadata, with their paths. Targets without a SHA-256 digest are
+    /// skipped, because they allow nothing to run.
     pub fn targets(&self) -> impl Iterator<Item = (&str, Target)> {
         self.targets.iter().filter_map(|(path, entry)| {
             Some((path.as_str(), Target::from_hashes(entry.length, &entry.hashes)?))
         })
     }
 
-    /// Returns the delegations in the order in which a client searches them.
+    /// Returns the TUF delegations in the order in which a client searches them.
     pub fn delegations(&self) -> Vec<Delegation> {
         let Some(list) = &self.delegations else {
             return Vec::new();
@@ -358,7 +367,7 @@ impl TargetsDocument {
         list.roles.iter().map(delegation).collect()
     }
 
-    /// Returns the trust policy, which only the `targets` role has.
+    /// Returns the cluster's trust policy. Only the metadata of the TUF `targets` role contains it.
     pub fn policy(&self) -> Result<TrustPolicy, TrustError> {
         parse_policy(
             self.targets
@@ -367,7 +376,7 @@ impl TargetsDocument {
         )
     }
 
-    /// Returns the contents of `policy.json`.
+    /// Returns the trust policy encoded as the TUF target file `policy.json`.
     pub fn policy_file(&self) -> Option<Vec<u8>> {
         Some(
             self.targets
@@ -379,7 +388,8 @@ impl TargetsDocument {
         )
     }
 
-    /// Stores the policy in the `custom` field of its entry, so that a client needs no second file to read it.
+    /// Stores the trust policy in the `custom` field of its own TUF target, so that a client can read it
+    /// without fetching a second file.
     pub(crate) fn set_policy(&mut self, policy: &TrustPolicy) {
         let value = serde_json::to_value(policy).expect("a policy can be serialized");
         let entry = TargetEntry::from(Target::of(value.to_string().as_bytes()));
@@ -436,7 +446,7 @@ pub(crate) fn parse_policy(custom: Option<&Value>) -> Result<TrustPolicy, TrustE
     TrustPolicy::deserialize(policy).map_err(|error| TrustError::malformed(role::TARGETS, error))
 }
 
-/// The document of the snapshot or the timestamp, which lists the versions of other files.
+/// The metadata of the TUF snapshot or timestamp role, which lists the versions of other metadata files.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SnapshotOrTimestampDocument {
     #[serde(flatten)]

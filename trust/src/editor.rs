@@ -1,4 +1,4 @@
-//! Prepares new versions of the root and of targets roles.
+//! Prepares new versions of the TUF root metadata and targets metadata.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,13 @@ use crate::{
     TargetsDocument, TrustError, TrustPolicy, TrustedRepository, role,
 };
 
-/// The number of entries above which a role is split into hash bins. It keeps a file near 50 KB, which a worker verifies
-/// in about a millisecond and `ssh-agent` can sign.
+/// The number of targets above which a TUF role is split into hash bins (smaller delegated roles). This keeps
+/// a metadata file near 50 KB, which a worker verifies in about a millisecond and `ssh-agent` can sign.
 const MAX_ENTRIES_PER_ROLE: usize = 256;
 const HEX_DIGITS: &str = "0123456789abcdef";
 
-/// A builder for a [`MetadataChange`]. It edits only metadata that it has verified, which may have expired.
+/// A builder for a change to the TUF repository ([`MetadataChange`]). It edits only metadata whose signatures
+/// it has verified, but accepts expired metadata.
 pub struct RepositoryEditor<'a> {
     repository: &'a mut TrustedRepository,
     source: &'a dyn MetadataSource,
@@ -33,7 +34,7 @@ impl std::fmt::Debug for RepositoryEditor<'_> {
 }
 
 impl<'a> RepositoryEditor<'a> {
-    /// Starts a change to a repository that has been refreshed from `source`.
+    /// Starts editing a TUF repository. The repository must have been refreshed from `source`.
     pub fn new(repository: &'a mut TrustedRepository, source: &'a dyn MetadataSource) -> Self {
         Self {
             repository,
@@ -43,7 +44,7 @@ impl<'a> RepositoryEditor<'a> {
         }
     }
 
-    /// Returns the document of a targets role, with the edits so far.
+    /// Returns the TUF targets metadata of a role, including the edits made so far.
     pub fn document(&mut self, role: &str) -> Result<TargetsDocument, TrustError> {
         match self.roles.get(role) {
             Some(edited) => Ok(edited.clone()),
@@ -51,8 +52,8 @@ impl<'a> RepositoryEditor<'a> {
         }
     }
 
-    /// Returns the keys of a top-level role or of a role that `targets` delegates to, with the edits so far. Returns `None`
-    /// if there is no such role.
+    /// Returns the keys of a top-level TUF role or of a role that `targets` delegates to, including the edits
+    /// made so far. Returns `None` if there is no such role.
     pub fn signers(&mut self, role: &str) -> Result<Option<RoleSigners>, TrustError> {
         if role::delegator_of(role) != role::ROOT {
             let mut delegations = self.delegations(role::TARGETS)?.into_iter();
@@ -66,7 +67,8 @@ impl<'a> RepositoryEditor<'a> {
         })
     }
 
-    /// Returns the content that `role` or its hash bin lists at `path`, regardless of other roles.
+    /// Returns the TUF target that `role`, or one of its hash bins, lists at `path`. Other roles are not
+    /// searched.
     pub fn target(&mut self, role: &str, path: &str) -> Result<Option<Target>, TrustError> {
         let bin = self.bin_for(role, path)?;
         let document = self.document(&bin)?;
@@ -74,7 +76,7 @@ impl<'a> RepositoryEditor<'a> {
         Ok(entry.map(|(_, target)| target))
     }
 
-    /// Returns `role` and all roles that it delegates to, directly or indirectly.
+    /// Returns the TUF role `role` and all roles that it delegates to, directly or indirectly.
     pub fn role_tree(&mut self, role: &str) -> Result<Vec<String>, TrustError> {
         let mut roles = vec![role.to_owned()];
         let mut next = 0;
@@ -94,7 +96,8 @@ impl<'a> RepositoryEditor<'a> {
         Ok(roles)
     }
 
-    /// Lists `target` at `path` in `role`, or in the hash bin of `role` that covers the path.
+    /// Adds a TUF target at `path` to the metadata of `role`. If the role is split into hash bins, the target
+    /// goes into the bin that covers the path.
     ///
     /// The entry has no effect unless `targets` delegates the path to `role`.
     pub fn add_target(&mut self, role: &str, path: &str, target: Target) -> Result<(), TrustError> {
@@ -107,7 +110,7 @@ impl<'a> RepositoryEditor<'a> {
         Ok(())
     }
 
-    /// Removes `path` from `role` or its hash bin, and returns whether it was listed.
+    /// Removes the TUF target at `path` from `role` or its hash bins, and returns whether it was listed.
     pub fn remove_target(&mut self, role: &str, path: &str) -> Result<bool, TrustError> {
         let bin = self.bin_for(role, path)?;
         Ok(
@@ -122,7 +125,8 @@ impl<'a> RepositoryEditor<'a> {
         Ok(())
     }
 
-    /// Replaces the keys of a top-level role. New keys for `targets` must also sign that role again.
+    /// Replaces the keys of a top-level TUF role. If the role is `targets`, the new keys must also sign its
+    /// metadata again.
     pub fn set_top_level_signers(&mut self, role: &str, signers: &RoleSigners) -> Result<(), TrustError> {
         check_signers(role, signers)?;
         self.edit_root()?.set_signers(role, signers);
@@ -132,8 +136,8 @@ impl<'a> RepositoryEditor<'a> {
         Ok(())
     }
 
-    /// Lets `signers` sign `paths` as `role`, which is created if it does not exist. If the keys change, they must sign the
-    /// role and its hash bins again.
+    /// Delegates the TUF target paths `paths` to `role`, with the keys `signers`. Creates the role if it does
+    /// not exist. If its keys change, the new keys must sign the role and its hash bins again.
     pub fn delegate(
         &mut self,
         role: &str,
@@ -173,8 +177,8 @@ impl<'a> RepositoryEditor<'a> {
         Ok(())
     }
 
-    /// Replaces the keys of a delegated role or a hash bin in its delegator, without a new version of the role itself. The
-    /// role's current signatures must therefore satisfy `signers`.
+    /// Replaces the keys of a delegated TUF role in the metadata of its parent role. The delegated role's own
+    /// metadata is not rewritten, so its current signatures must already satisfy `signers`.
     pub fn set_delegation_signers(&mut self, role: &str, signers: &RoleSigners) -> Result<(), TrustError> {
         check_signers(role, signers)?;
         let delegator = self.edit(role::delegator_of(role))?;
@@ -185,7 +189,7 @@ impl<'a> RepositoryEditor<'a> {
         Ok(())
     }
 
-    /// Removes the delegation to `role`, so that nothing that it lists counts as signed.
+    /// Removes the TUF delegation to `role`, so that the role's targets no longer count as signed.
     pub fn remove_delegation(&mut self, role: &str) -> Result<(), TrustError> {
         self.roles.retain(|name, _| role::without_hash_bin(name) != role);
         let targets = self.edit(role::TARGETS)?;
@@ -195,7 +199,8 @@ impl<'a> RepositoryEditor<'a> {
         Ok(())
     }
 
-    /// Includes the root or a targets role in the change, which gives it a new version and expiry.
+    /// Adds the metadata of the TUF root or of a targets role to this change, so that it gets a new version
+    /// and expiry time.
     pub fn renew(&mut self, role: &str) -> Result<(), TrustError> {
         match role {
             role::ROOT => self.edit_root().map(drop),
@@ -203,7 +208,8 @@ impl<'a> RepositoryEditor<'a> {
         }
     }
 
-    /// Returns the edited roles without signatures. Each is valid for its [`role::lifetime`] from `now_ms`.
+    /// Returns the edited TUF metadata files, still unsigned. Each file is valid for its role's
+    /// [`role::lifetime`] from `now_ms`.
     pub fn finish(self, now_ms: i64) -> MetadataChange {
         let mut files = BTreeMap::new();
         if let Some(mut root) = self.root {
@@ -236,7 +242,8 @@ impl<'a> RepositoryEditor<'a> {
         Ok(self.roles.entry(role.to_owned()).or_insert(document))
     }
 
-    /// Adds an empty role. A role of the same name may have existed, and its version must not fall.
+    /// Adds an empty TUF role. If a role of the same name existed before, the new role's version is not lower
+    /// than the old one's.
     fn create_role(&mut self, role: &str) {
         let mut document = TargetsDocument::default();
         document.header.version = self.repository.listed_version(role).unwrap_or(0);
@@ -250,7 +257,8 @@ impl<'a> RepositoryEditor<'a> {
         }
     }
 
-    /// Returns the innermost hash bin of `role` that covers `path`, or `role` if it has not been split.
+    /// Returns the name of the TUF role that holds `path`: the innermost hash bin of `role` that covers the
+    /// path, or `role` itself if it has no hash bins.
     fn bin_for(&mut self, role: &str, path: &str) -> Result<String, TrustError> {
         let mut name = role.to_owned();
         for digit in Digest::of(path.as_bytes()).hex().chars() {
@@ -267,7 +275,8 @@ impl<'a> RepositoryEditor<'a> {
         Ok(name)
     }
 
-    /// Moves the entries of `role` into 16 hash bins, one for each next digit of the SHA-256 of their paths.
+    /// Splits the targets of a TUF role into 16 delegated roles (hash bins), by the next hexadecimal digit of
+    /// the SHA-256 of each target path.
     fn split(&mut self, role: &str) -> Result<(), TrustError> {
         let mut siblings = self.delegations(role::delegator_of(role))?.into_iter();
         let signers = siblings

@@ -7,52 +7,53 @@ use crate::document::format_time;
 /// An error from verifying, editing or publishing trust metadata. `role` is the name of a TUF role.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
-    /// The source does not have a file that the verification needs.
+    /// A TUF metadata file that the verification needs is missing.
     #[error("the metadata of role {role} is missing")]
     Missing { role: String },
-    /// The source failed to read a file.
+    /// A TUF metadata file could not be read.
     #[error("cannot read the metadata of role {role}: {reason}")]
     Unreadable { role: String, reason: String },
     /// A file is not valid TUF metadata.
     #[error("the metadata of role {role} is malformed: {reason}")]
     Malformed { role: String, reason: String },
-    /// A file, or the repository as a whole, exceeds a limit.
+    /// A TUF metadata file, or the TUF repository as a whole, exceeds a limit.
     #[error("the metadata of role {role} exceeds the limit of {limit} {unit}")]
     LimitExceeded {
         role: String,
         limit: usize,
         unit: &'static str,
     },
-    /// Too few of the role's keys have signed the file.
+    /// Too few of the TUF role's keys have signed its metadata file.
     #[error("the metadata of role {role} has {found} of {threshold} required signatures")]
     ThresholdNotMet {
         role: String,
         found: usize,
         threshold: usize,
     },
-    /// The file is older than one that was accepted before, or has the same version but other content.
+    /// The TUF metadata file is older than one that was accepted before, or has the same version but
+    /// different content.
     #[error("version {offered} of role {role} cannot replace the trusted version {trusted}")]
     Rollback {
         role: String,
         trusted: u64,
         offered: u64,
     },
-    /// The file is not the one that the snapshot or the timestamp names.
+    /// The metadata file does not match its entry in the TUF snapshot or timestamp.
     #[error("the metadata of role {role} does not belong to the current snapshot: {reason}")]
     Mismatch { role: String, reason: String },
-    /// The file has expired.
+    /// The TUF metadata file has expired.
     #[error("the metadata of role {role} is stale since {}", format_time(*expired_at_ms))]
     Expired { role: String, expired_at_ms: i64 },
-    /// Another change to the role was published after this change was prepared.
+    /// Another change to the TUF role was published after this change was prepared.
     #[error("role {role} was changed after this change was prepared")]
     Conflict { role: String },
-    /// The repository has no such role, or does not delegate the path to it.
+    /// The TUF repository has no such role, or does not delegate the target path to that role.
     #[error("role {role} does not exist or may not sign {path}")]
     NotDelegated { role: String, path: String },
     /// A public key has an unsupported type or encoding.
     #[error("invalid public key: {0}")]
     InvalidKey(String),
-    /// A private key could not sign.
+    /// Signing with a private key failed.
     #[error("cannot sign: {0}")]
     Signing(String),
 }
@@ -79,7 +80,8 @@ impl TrustError {
         }
     }
 
-    /// Converts an error that occurred while the metadata of `role` was verified.
+    /// Converts an error from the `sigstore-tuf` crate that occurred while it verified the metadata of
+    /// `role`.
     pub(crate) fn from_tuf(role: &str, error: TufError) -> Self {
         match error {
             TufError::ThresholdNotMet {

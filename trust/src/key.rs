@@ -1,4 +1,4 @@
-//! Public keys, signers, and the keys of a role.
+//! Public and private keys for signing TUF metadata, and the set of keys of a TUF role.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -119,17 +119,18 @@ pub(crate) fn has_duplicate<'a>(keys: impl Iterator<Item = &'a sigstore_tuf::Key
         .any(|key| !seen.insert(key.as_bytes().to_vec()))
 }
 
-/// The keys of a role, and how many of them must sign its metadata.
+/// The keys of a TUF role, and the number of them that must sign its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoleSigners {
-    /// Distinct public keys.
+    /// The TUF role's public keys, without duplicates.
     pub keys: Vec<PublicKey>,
     /// The required number of signatures, from 1 to the number of keys.
     pub threshold: usize,
 }
 
 impl RoleSigners {
-    /// Returns signers among which one signature is enough.
+    /// Returns a set of signing keys with a threshold of one, so that a signature by any of the keys is
+    /// enough.
     pub fn any_of(keys: impl IntoIterator<Item = PublicKey>) -> Self {
         Self {
             keys: keys.into_iter().collect(),
@@ -138,7 +139,7 @@ impl RoleSigners {
     }
 }
 
-/// A private key, which may be in memory or in an agent.
+/// A private key that signs TUF metadata. The key may be in memory or in `ssh-agent`.
 pub trait Signer {
     /// Returns the matching public key.
     fn public_key(&self) -> &PublicKey;

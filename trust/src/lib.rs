@@ -4,10 +4,10 @@
 //! It does no I/O and reads no clock: callers pass the metadata files and the time.
 //!
 //! - [`TrustedRepository`] verifies metadata from a pinned root, and looks up targets.
-//! - [`RepositoryEditor`] prepares a [`MetadataChange`], which key holders then sign.
+//! - [`RepositoryEditor`] prepares a [`MetadataChange`], which the owners of the signing keys then sign.
 //! - [`publish()`] checks a signed change, and adds a new snapshot and timestamp.
 //! - [`check_image`] decides whether an image may run.
-//! - [`ServiceDefinition`] is what key holders sign about a service.
+//! - [`ServiceDefinition`] is the part of a service spec that is signed.
 //! - [`cosign`] verifies the signatures of publishers.
 //! - [`path`] and [`role`] define the names of targets and roles.
 //!

@@ -1,4 +1,4 @@
-//! The paths of targets, and the patterns that delegate them.
+//! The paths of TUF targets, and the path patterns with which they are delegated.
 //!
 //! | path | meaning |
 //! |---|---|
@@ -13,41 +13,45 @@
 use bulkhead_oci::{ImageReference, ImageReferenceError};
 use bulkhead_proto::Digest;
 
-/// The path of the trust policy.
+/// The TUF target path of the trust policy.
 pub const POLICY: &str = "policy.json";
 
-/// The patterns for each kind of signed content, relative to the prefix of a stack. The first segment names the kind, so
-/// a kind whose paths have three or four segments needs no new delegation.
+/// The TUF path patterns that match all images and service definitions, relative to a stack's path prefix.
+/// The first segment of a path names the kind of target, so a new kind with three or four segments needs no
+/// new delegation.
 const CONTENT_PATTERNS: [&str; 2] = ["*/*/*", "*/*/*/*"];
 
-/// Returns the path that says which digest the tag of `image` stands for.
+/// Returns the TUF target path that records which digest the tag of `image` refers to.
 pub fn image_tag(stack: &str, image: &ImageReference) -> String {
     format!("{}images/{}/{}", prefix(stack), repository(image), image.tag)
 }
 
-/// Returns the path that allows the repository of `image` to run with this manifest or index digest.
+/// Returns the TUF target path that must be signed before an image with this repository name and digest may
+/// run.
 pub fn image_digest(stack: &str, image: &ImageReference, digest: Digest) -> String {
     format!("{}images/{}/@{digest}", prefix(stack), repository(image))
 }
 
-/// Returns the path that allows `service` to run the definition with this digest.
+/// Returns the TUF target path that must be signed before `service` may run the service definition with this
+/// digest.
 pub fn service_definition(stack: &str, service: &str, digest: Digest) -> String {
     format!("{}services/{service}/@{digest}", prefix(stack))
 }
 
-/// Returns the patterns that match all content of `stack`.
+/// Returns the TUF path patterns that match all images and service definitions of `stack`.
 pub fn stack_patterns(stack: &str) -> Vec<String> {
     CONTENT_PATTERNS
         .map(|pattern| format!("{}{pattern}", prefix(stack)))
         .into()
 }
 
-/// Returns the patterns that match all content of the cluster, except the policy.
+/// Returns the TUF path patterns that match all images and service definitions in the cluster. They do not
+/// match the trust policy.
 pub fn cluster_patterns() -> Vec<String> {
     [stack_patterns(""), stack_patterns("*")].concat()
 }
 
-/// Returns the patterns that match all images of some repositories, in any stack.
+/// Returns the TUF path patterns that match all images from the given image repositories, in any stack.
 ///
 /// `repositories` is an image name without a tag, such as `nginx`. It may end with `*`, as in `registry.example/acme/*`.
 ///
@@ -60,7 +64,8 @@ pub fn repository_patterns(repositories: &str) -> Result<Vec<String>, ImageRefer
         .into())
 }
 
-/// Returns whether `repositories`, in the syntax of [`repository_patterns`], includes the repository of `image`.
+/// Returns whether the pattern `repositories`, such as `registry.example/acme/*`, matches the repository of
+/// `image`. See [`repository_patterns`] for the syntax.
 pub fn includes_repository(repositories: &str, image: &ImageReference) -> bool {
     let name = repository(image);
     repository_pattern(repositories).is_ok_and(|pattern| match pattern.strip_suffix('*') {
@@ -90,7 +95,8 @@ fn prefix(stack: &str) -> String {
     }
 }
 
-/// Returns `REGISTRY/REPOSITORY`, with one spelling for all names of the same repository.
+/// Returns an image's repository in the canonical form `REGISTRY/REPOSITORY`, which is the same for all
+/// spellings of its name.
 fn repository(image: &ImageReference) -> String {
     let registry = image.registry.to_ascii_lowercase();
     let repository = image.repository.replace('/', "+");

@@ -7,23 +7,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::PublicKey;
 
-/// How much of what runs in a cluster must be signed. Each level includes the ones before it.
+/// The cluster's signing requirement, which determines what must be signed before a task may run. Each level
+/// includes the requirements of the lower levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TrustLevel {
-    /// The managers sign the name and digest of each image when it is first used.
+    /// Trust on first use: the managers sign the name and digest of each image when a service first uses it.
     Pinned,
-    /// Each image is signed by a key holder or by a trusted publisher.
+    /// Each image must be signed with one of the cluster's TUF keys, or by a trusted publisher with cosign.
     Images,
-    /// Each service definition is also signed by a key holder.
+    /// In addition to its image, each service's spec must be signed with one of the cluster's TUF keys.
     Services,
 }
 
 impl TrustLevel {
-    /// Every level, from the lowest to the highest.
+    /// Every trust level, from the lowest to the highest.
     pub const ALL: [Self; 3] = [Self::Pinned, Self::Images, Self::Services];
 
-    /// Returns the name that the policy and the command line use.
+    /// Returns the trust level's name in `policy.json` and on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Pinned => "pinned",
@@ -32,7 +33,7 @@ impl TrustLevel {
         }
     }
 
-    /// Returns the level with this name.
+    /// Returns the trust level with this name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|level| level.name() == name)
     }
@@ -44,17 +45,20 @@ impl fmt::Display for TrustLevel {
     }
 }
 
-/// The contents of `policy.json`. Unknown fields are rejected, because they could be restrictions of a newer release.
+/// The cluster's signing policy, which is stored as the TUF target `policy.json`. Unknown fields are
+/// rejected, because they could be restrictions that a newer release added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrustPolicy {
-    /// The signatures that a task needs.
+    /// The trust level, which determines the signatures that a task needs in order to run.
     pub level: TrustLevel,
-    /// For how many seconds after metadata has expired a worker still starts tasks that it has not run before.
+    /// The time after the TUF metadata has expired during which a worker still starts tasks that it has not
+    /// run before, in seconds.
     pub grace_period_seconds: u32,
-    /// The publishers whose cosign signatures the managers accept.
+    /// The image publishers whose cosign signatures the managers accept.
     pub publishers: Vec<PublisherRule>,
-    /// The digests (`sha256:HEX`) of images and service definitions that must not start, whichever role lists them.
+    /// The digests (`sha256:HEX`) of images and service definitions that must not start, even if they are
+    /// signed.
     pub revoked: BTreeSet<String>,
 }
 
@@ -73,7 +77,8 @@ impl Default for TrustPolicy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PublisherRule {
-    /// The repositories, in the syntax of [`repository_patterns`](crate::path::repository_patterns).
+    /// The pattern for the image repositories that the rule covers, in the syntax of
+    /// [`repository_patterns`](crate::path::repository_patterns).
     pub repositories: String,
     /// The publisher's public key.
     pub key: PublicKey,

@@ -1,5 +1,5 @@
-//! Creates a repository, and publishes signed changes to it. Only the managers do this, because they hold the key of the
-//! snapshot and the timestamp.
+//! Creates a TUF repository, and publishes signed changes to it. Only the managers do this, because they hold
+//! the key of the TUF snapshot and timestamp roles.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +13,12 @@ use crate::{
     Signer, TargetsDocument, TrustError, TrustPolicy, TrustedRepository, path, role,
 };
 
-/// How far the version of a changed role may be ahead of the current time: one day.
+/// Maximum amount by which the version of new TUF metadata may exceed the current time: one day. Versions are
+/// timestamps in milliseconds.
 const MAX_VERSION_LEAD_MS: i64 = 86_400_000;
 
-/// Returns the files of a new repository at the level `pinned`, in which `signer` holds every role.
+/// Returns the metadata files of a new TUF repository, in which `signer` is the only key of every role. Its
+/// policy has the lowest trust level, `pinned`.
 pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFiles, TrustError> {
     let signers = RoleSigners::any_of([signer.public_key().clone()]);
     let header = |role| MetadataHeader::next(role, 0, now_ms);
@@ -60,7 +62,8 @@ pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFil
     Ok(files)
 }
 
-/// Verifies `change`, and returns the files to store: those of the change, a snapshot and a timestamp.
+/// Verifies a change to the TUF repository, and returns the metadata files to store: the changed files, and a
+/// new TUF snapshot and timestamp.
 ///
 /// `repository` must have been refreshed from `source`. `signer` is the snapshot and timestamp key that is valid after the
 /// change. An empty change renews the timestamp, and the snapshot only once a quarter of its lifetime has passed.
@@ -115,7 +118,8 @@ pub fn publish(
     Ok(files)
 }
 
-/// Returns the version of a changed file, after checking that it directly succeeds the current file.
+/// Returns the version of a changed TUF metadata file, after checking that the file is based on the current
+/// version.
 fn next_version(
     repository: &TrustedRepository,
     role: &str,
@@ -151,8 +155,8 @@ fn next_version(
     Ok(offered)
 }
 
-/// Verifies the changed roles and their direct delegates as a client would. Unchanged roles may have expired, so that
-/// expired metadata never prevents its own renewal.
+/// Verifies the changed TUF roles, and the roles that they directly delegate to, as a client would. Unchanged
+/// roles may have expired, so that expired metadata never prevents its own renewal.
 fn verify_change(
     mut repository: TrustedRepository,
     source: &dyn MetadataSource,
@@ -203,7 +207,7 @@ fn add_timestamp(
     add_versions_file(files, role::TIMESTAMP, timestamp, signer, now_ms).map(drop)
 }
 
-/// Adds the next version of the snapshot or the timestamp to `files`, and returns that version.
+/// Adds the next version of the TUF snapshot or timestamp metadata to `files`, and returns that version.
 fn add_versions_file(
     files: &mut MetadataFiles,
     role: &str,

@@ -20,12 +20,13 @@ use crate::{
     TrustError, TrustPolicy, crypto, key, path, role,
 };
 
-/// Whether expired metadata is rejected.
+/// The rule for whether expired TUF metadata is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpiryCheck {
     /// Reject metadata that has expired at this time, in milliseconds since the Unix epoch.
     At(i64),
-    /// Accept expired metadata, to renew it or to apply a grace period to [`VerifiedTarget::expires_at_ms`].
+    /// Accept expired TUF metadata. The caller either renews the metadata, or applies its own grace period to
+    /// [`VerifiedTarget::expires_at_ms`].
     Skip,
 }
 
@@ -39,51 +40,55 @@ impl ExpiryCheck {
     }
 }
 
-/// The earlier metadata against which a client detects a rollback.
+/// The TUF metadata files whose versions a client compares with those it accepted earlier, to detect a
+/// rollback attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RollbackCheck {
-    /// The timestamp and the snapshot, as the specification requires. A new snapshot key resets the versions of all roles.
+    /// Check only the TUF timestamp and snapshot for a rollback, as the specification requires. A new
+    /// snapshot key resets the remembered versions of all roles.
     Snapshot,
-    /// Also each targets file. Only new keys for a role reset its version, so the holders of the snapshot key cannot.
-    /// The name of each delegated role must show its delegator (see [`role`]).
+    /// Also check each TUF targets file for a rollback. A role's remembered version is reset only when its
+    /// own keys change, so the snapshot key is not enough to roll it back. Delegated roles must follow the
+    /// naming scheme in [`role`].
     EveryRole,
     /// Like `EveryRole`, but if the snapshot lists an older version of a delegated role, a search uses the accepted file
     /// instead of failing. That happens after a restore from a backup, until key holders sign the role again.
     KeepNewerRole,
 }
 
-/// The version, expiry and signatures of a verified role.
+/// The version, expiry time and signatures of a TUF role's verified metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoleStatus {
     /// The version of the metadata.
     pub version: u64,
-    /// The expiry, in milliseconds since the Unix epoch.
+    /// The metadata's expiry time, in milliseconds since the Unix epoch.
     pub expires_at_ms: i64,
-    /// The keys that may sign the role.
+    /// The keys that may sign the TUF role's metadata.
     pub signers: RoleSigners,
-    /// The keys that have signed this version.
+    /// The keys that have signed this version of the metadata.
     pub signed_by: Vec<PublicKey>,
 }
 
-/// The metadata that a client has verified, starting from a pinned root.
+/// The TUF metadata that a client has verified, starting from the root metadata that it has pinned.
 ///
 /// A method that fails keeps the files that it verified before the failure. To apply an update entirely or not at all,
 /// apply it to a clone.
 #[derive(Debug, Clone)]
 pub struct TrustedRepository {
     verified: TrustedMetadataSet,
-    /// The latest accepted file of each role, by the role's name.
+    /// The latest verified metadata file of each TUF role, keyed by the role's name.
     accepted: BTreeMap<String, Bytes>,
     rollback_check: RollbackCheck,
 }
 
 impl TrustedRepository {
-    /// Starts from a root file that the caller trusts.
+    /// Creates a TUF client from a root metadata file that the caller trusts.
     pub fn from_root(root: Bytes, rollback_check: RollbackCheck) -> Result<Self, TrustError> {
         Self::from_accepted_files([(role::ROOT.to_owned(), root)].into(), rollback_check)
     }
 
-    /// Continues from the result of [`accepted_files`](Self::accepted_files). Call [`refresh`](Self::refresh) next.
+    /// Restores a TUF client from the files that [`accepted_files`](Self::accepted_files) returned earlier.
+    /// Call [`refresh`](Self::refresh) next.
     pub fn from_accepted_files(
         accepted: BTreeMap<String, Bytes>,
         rollback_check: RollbackCheck,
@@ -98,29 +103,32 @@ impl TrustedRepository {
         })
     }
 
-    /// Returns the latest accepted file of each role, by the role's name. A client stores them before it acts on them, so
-    /// that it also detects a rollback after a restart.
+    /// Returns the latest verified metadata file of each TUF role, keyed by the role's name. A client stores
+    /// these files before it relies on them, so that it detects a rollback even after a restart.
     pub fn accepted_files(&self) -> &BTreeMap<String, Bytes> {
         &self.accepted
     }
 
-    /// Returns the version of the trusted root.
+    /// Returns the version of the trusted TUF root metadata.
     pub fn root_version(&self) -> u64 {
         self.verified.root().version
     }
 
-    /// Returns the accepted files as a source. Pair it with a source of newer files to fetch only what has changed.
+    /// Returns the already verified TUF metadata files as a [`MetadataSource`]. Combine it with a source of
+    /// newer files, so that only changed files have to be fetched.
     pub fn as_source(&self) -> MetadataFiles {
         MetadataFiles(self.accepted.clone())
     }
 
-    /// Forgets the timestamp and the snapshot. After a restore from a backup, the snapshot may lack roles that it had before.
+    /// Discards the verified TUF timestamp and snapshot. This is needed after a cluster restore, when the new
+    /// snapshot may lack roles that the old one listed.
     pub fn forget_snapshot(&mut self) {
         self.accepted.remove(role::TIMESTAMP);
         self.accepted.remove(role::SNAPSHOT);
     }
 
-    /// Updates the four top-level roles from `source` (sections 5.3 to 5.6).
+    /// Fetches and verifies the metadata of the four top-level TUF roles from `source` (TUF specification,
+    /// sections 5.3 to 5.6).
     pub fn refresh(&mut self, source: &dyn MetadataSource, expiry: ExpiryCheck) -> Result<(), TrustError> {
         let now = expiry.time();
         self.follow_root_rotations(source)?;
@@ -211,7 +219,8 @@ impl TrustedRepository {
         Ok(())
     }
 
-    /// Verifies `role` with the keys that `delegator`, which is already verified, lists for it (section 5.6).
+    /// Loads and verifies the metadata of a TUF role, with the keys that its parent role `delegator` lists
+    /// for it (TUF specification, section 5.6). The parent must already be verified.
     fn load_role(
         &mut self,
         role: &str,
@@ -338,7 +347,7 @@ impl TrustedRepository {
             .ok_or_else(|| TrustError::missing(role))
     }
 
-    /// Returns the trust policy. The repository must have been refreshed.
+    /// Returns the cluster's trust policy. Call [`refresh`](Self::refresh) first.
     pub fn policy(&self) -> Result<TrustPolicy, TrustError> {
         let targets = self
             .verified
@@ -351,7 +360,8 @@ impl TrustedRepository {
         )
     }
 
-    /// Verifies the current file of `role` and of its delegators, and returns it. Expiry is not checked.
+    /// Returns the current metadata file of a TUF role, after verifying it and the roles that delegate to it.
+    /// Expiry is not checked.
     pub fn role_file(&mut self, role: &str, source: &dyn MetadataSource) -> Result<Bytes, TrustError> {
         if role.matches('.').count() > limits::MAX_TRUST_ROLES_PER_SEARCH {
             return Err(TrustError::limit(
@@ -371,7 +381,8 @@ impl TrustedRepository {
             .ok_or_else(|| TrustError::missing(role))
     }
 
-    /// Verifies `role`, and returns its version, expiry and signatures. Expiry is not checked.
+    /// Verifies the metadata of a TUF role, and returns its version, expiry time and signatures. Expiry is
+    /// not checked.
     pub fn role_status(&mut self, role: &str, source: &dyn MetadataSource) -> Result<RoleStatus, TrustError> {
         let envelope = SignedEnvelope::parse(role, &self.role_file(role, source)?)?;
         let delegator_file = self.role_file(role::delegator_of(role), source)?;
@@ -385,7 +396,8 @@ impl TrustedRepository {
         })
     }
 
-    /// Returns the version that the snapshot lists for a targets role, even if the role is no longer delegated.
+    /// Returns the version that the TUF snapshot lists for a targets role, even if the role's delegation has
+    /// been removed.
     pub(crate) fn listed_version(&self, role: &str) -> Option<u64> {
         Some(
             self.verified
@@ -397,7 +409,7 @@ impl TrustedRepository {
     }
 }
 
-/// Returns the keys that the file of a role's delegator lists for the role.
+/// Returns the keys of a TUF role, as listed in the metadata file of the role that delegates to it.
 pub(crate) fn signers_in(role: &str, delegator_file: &[u8]) -> Result<RoleSigners, TrustError> {
     let signers = match role::delegator_of(role) {
         role::ROOT => RootDocument::parse(delegator_file)?.signers(role),
@@ -420,7 +432,7 @@ fn tuf_error(role: &str) -> impl Fn(TufError) -> TrustError {
     move |error| TrustError::from_tuf(role, error)
 }
 
-/// Parses a root, and verifies that its own keys have signed it.
+/// Parses TUF root metadata, and verifies that the root keys which it lists have signed it.
 fn load_root(file: &[u8]) -> Result<TrustedMetadataSet, TrustError> {
     crypto::install_provider();
     if file.len() > limits::MAX_TRUST_METADATA_BYTES {
@@ -443,8 +455,8 @@ fn load_root(file: &[u8]) -> Result<TrustedMetadataSet, TrustError> {
     TrustedMetadataSet::from_root(file).map_err(tuf_error(role::ROOT))
 }
 
-/// Rejects a role that has too many keys, or that lists one public key under several ids. A threshold counts key ids, so
-/// such a key would count more than once.
+/// Rejects a TUF role that has too many keys, or that lists one public key under several ids. The signature
+/// threshold counts key ids, so such a key would count more than once.
 fn check_keys(role: &str, keys: &BTreeMap<String, Key>, role_keys: &RoleKeys) -> Result<(), TrustError> {
     if role_keys.keyids.len() > limits::MAX_TRUST_KEYS_PER_ROLE {
         return Err(TrustError::limit(role, limits::MAX_TRUST_KEYS_PER_ROLE, "keys"));
@@ -459,7 +471,8 @@ fn check_keys(role: &str, keys: &BTreeMap<String, Key>, role_keys: &RoleKeys) ->
     Ok(())
 }
 
-/// Rejects a snapshot that drops a file of the previous snapshot, or lowers its version (section 5.5.5).
+/// Rejects a TUF snapshot that omits a file of the previous snapshot, or lists a lower version for it (TUF
+/// specification, section 5.5.5).
 fn check_snapshot_versions(
     previous: &[u8],
     next: &Snapshot,
@@ -490,8 +503,8 @@ fn check_snapshot_versions(
     Ok(())
 }
 
-/// Rejects a targets file that does not succeed `previous`. A previous file that the role's current keys do not verify
-/// sets no lowest version.
+/// Rejects a TUF targets file that is a rollback of the `previous` file of the same role. The check is
+/// skipped if the role's current keys do not verify `previous`.
 fn check_role_version(
     role: &str,
     previous: &[u8],

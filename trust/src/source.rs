@@ -1,4 +1,4 @@
-//! The places from which metadata files are read.
+//! The sources from which TUF metadata files are read.
 
 use std::collections::BTreeMap;
 
@@ -6,22 +6,25 @@ use bytes::Bytes;
 
 use crate::{TrustError, role};
 
-/// A request for one metadata file.
+/// A request for one TUF metadata file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MetadataRequest<'a> {
-    /// The name of the role.
+    /// The name of the TUF role whose metadata is requested.
     pub role: &'a str,
-    /// The expected version, or `None` for the timestamp. A source that keeps only the latest version of a role may ignore
-    /// it, except for the root.
+    /// The expected metadata version, or `None` for the TUF timestamp. A source that keeps only the latest
+    /// version of each role may ignore this field, except in requests for the TUF root.
     pub version: Option<u64>,
-    /// Whether the repository's file names start with the version (TUF specification, section 6.2).
+    /// Whether the TUF repository's file names start with the version number (TUF specification, section
+    /// 6.2).
     pub consistent_snapshot: bool,
-    /// The size above which the file is rejected, so the source need not read more than one further byte.
+    /// The maximum size of the metadata file. A larger file is rejected, so the source may stop reading one
+    /// byte after this limit.
     pub max_bytes: usize,
 }
 
 impl MetadataRequest<'_> {
-    /// Returns the key of the file in [`MetadataFiles`]: `VERSION.root` for a root, and otherwise the name of the role.
+    /// Returns the name of the requested file in [`MetadataFiles`]: `VERSION.root` for TUF root metadata, and
+    /// otherwise the name of the role.
     pub fn file_name(&self) -> String {
         match (self.role, self.version) {
             (role::ROOT, Some(version)) => MetadataFiles::root_name(version),
@@ -30,18 +33,18 @@ impl MetadataRequest<'_> {
     }
 }
 
-/// An untrusted source of metadata files.
+/// An untrusted source of TUF metadata files.
 pub trait MetadataSource {
     /// Returns the requested file, or `None` if it does not exist.
     fn read(&self, request: MetadataRequest<'_>) -> Result<Option<Bytes>, TrustError>;
 }
 
-/// Metadata files in memory, by [`MetadataRequest::file_name`].
+/// TUF metadata files in memory, keyed by [`MetadataRequest::file_name`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MetadataFiles(pub BTreeMap<String, Bytes>);
 
 impl MetadataFiles {
-    /// Returns the name under which a version of the root is stored.
+    /// Returns the file name under which one version of the TUF root metadata is stored.
     pub fn root_name(version: u64) -> String {
         format!("{version}.{}", role::ROOT)
     }
@@ -53,7 +56,7 @@ impl MetadataSource for MetadataFiles {
     }
 }
 
-/// A pair is read from its first source, and from the second if the first lacks the file.
+/// Combines two sources of TUF metadata. A file is read from the second source only if the first lacks it.
 impl<A: MetadataSource + ?Sized, B: MetadataSource + ?Sized> MetadataSource for (&A, &B) {
     fn read(&self, request: MetadataRequest<'_>) -> Result<Option<Bytes>, TrustError> {
         match self.0.read(request)? {

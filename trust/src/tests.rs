@@ -1,4 +1,4 @@
-//! Tests of a repository's life cycle, from its creation to threshold signing.
+//! Tests of a TUF repository's life cycle, from its creation to threshold signing.
 
 mod attacks;
 
@@ -20,7 +20,7 @@ pub(crate) fn signers(numbers: &[u8], threshold: usize) -> RoleSigners {
     RoleSigners { keys, threshold }
 }
 
-/// The files of a repository whose managers hold key 0.
+/// The metadata files of a TUF repository for tests. The managers sign with test key 0.
 #[derive(Clone)]
 pub(crate) struct TestRepository {
     pub(crate) files: MetadataFiles,
@@ -35,7 +35,7 @@ impl TestRepository {
         }
     }
 
-    /// Returns a client that has pinned the first root and is up to date.
+    /// Returns a TUF client that has pinned the first root metadata and is up to date.
     pub(crate) fn client(&self) -> TrustedRepository {
         let root = self.files.0["1.root"].clone();
         let mut client = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a valid root");
@@ -77,7 +77,8 @@ impl TestRepository {
         self.publish(&self.prepare(keys, edit))
     }
 
-    /// Moves the root, `targets` and `cluster` to keys 1 to 3, of which two must sign.
+    /// Transfers the TUF roles `root`, `targets` and `cluster` from the managers' key to the test keys 1 to
+    /// 3, with a threshold of two.
     pub(crate) fn move_to_key_holders(&mut self) {
         let people = signers(&[1, 2, 3], 2);
         let moved = self.change(&[0, 1, 2], |editor| {

@@ -99,8 +99,8 @@ pub(crate) struct ControlService {
     pub(crate) ca: ClusterCa,
     /// The other managers, for reaching the workers connected to them.
     pub(crate) peers: PeerManagers,
-    /// Held while a request checks its images, and until it has committed the trust metadata that it signed. Such commits
-    /// conflict with each other, so they take turns.
+    /// A lock that a request holds while it checks its images and commits the TUF metadata that it signed for
+    /// them. Concurrent commits of TUF metadata would conflict with each other.
     pub(crate) signing_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -128,7 +128,7 @@ impl ControlService {
         self.context.replica.state()
     }
 
-    /// Returns the part of the state that `caller` may read.
+    /// Returns the part of the cluster state that `caller` may read.
     fn view(&self, caller: &Principal) -> State {
         visibility::view(self.state(), &caller.access)
     }

@@ -31,8 +31,9 @@ const SUPPRESSION_PERIOD: Duration = Duration::from_secs(600);
 /// Maximum number of distinct denied requests that are buffered for each class of clients (authenticated or
 /// unauthenticated). Further denials share one counter.
 const MAX_DISTINCT_NOTES: usize = 64;
-/// Maximum number of distinct denied requests that are buffered for one authenticated client, so that it cannot fill
-/// the buffer and thereby remove the names from the denials of others.
+/// Maximum number of distinct denied requests that are buffered for one authenticated client. Without this
+/// limit, one client could fill the buffer, and the denials of other clients would be counted without their
+/// names.
 const MAX_DISTINCT_NOTES_PER_ACTOR: usize = 8;
 /// Rate limit on the denials that one manager writes to the audit log. Authenticated and unauthenticated
 /// clients are limited separately, to 288 records a day each. Unauthenticated clients that attack three

@@ -133,7 +133,7 @@ pub(crate) fn stale_replica_error() -> Status {
     )
 }
 
-/// Returns the error for a caller that has exceeded its budget for a method. The request had no effect.
+/// Returns the error for a caller that has exceeded its rate limit for a method. The request had no effect.
 fn over_budget_error(path: &str) -> Status {
     Code::Busy.to_status(
         format!("this client has sent too many requests to {path}, or has too many of them open"),

@@ -1,7 +1,8 @@
 //! Stack ownership: which stack an object belongs to, who may change it, and which services may use it.
 //!
-//! `check_changes` checks every transaction of every user before it is committed, whichever request planned it.
-//! `withheld_object` lets the scheduler stop the tasks of a service whose stack has lost an owner's consent.
+//! `check_changes` checks every transaction of every user before it is committed, whichever request planned
+//! it. `withheld_object` lets the scheduler stop the tasks that use an object which is no longer shared with
+//! their stack.
 
 mod changes;
 mod consent;
@@ -23,7 +24,8 @@ pub fn owner_stack<'a>(state: &'a State, object: &'a Any) -> Option<&'a str> {
     }
 }
 
-/// Like [`owner_stack`], for the kinds whose objects record their owner. Tasks do not.
+/// Returns the stack that owns `object`, like [`owner_stack`], but only for objects that store their owner
+/// themselves. Tasks do not store it.
 fn recorded_owner(object: &Any) -> Option<&str> {
     match object {
         Any::Service(service) => Some(service_stack(service)),
@@ -58,13 +60,13 @@ fn is_shared_with(object: &Any, stack: &str) -> bool {
     shared_with(object).iter().any(|shared| shared == stack)
 }
 
-/// Returns the stack for which `name` is reserved: the one that its prefix names, if that stack exists. A name such as
-/// `db_password` is an ordinary name for as long as there is no stack `db`.
+/// Returns the stack that reserves the object name `name`. An existing stack `db` reserves all names that
+/// start with `db_`. If there is no such stack, `db_password` is an ordinary name.
 pub(crate) fn reserving_stack<'a>(state: &State, name: &'a str) -> Option<&'a str> {
     stack_name::prefix(name).filter(|stack| stack_exists(state.unrestricted(), stack))
 }
 
-/// Returns whether a stack owns an object, has limits, or has a user.
+/// Returns whether a stack exists: it owns an object, has limits, or is named in a user's role binding.
 fn stack_exists(state: &State, stack: &str) -> bool {
     const OWNED: [Kind; 6] = [
         Kind::Service,
@@ -82,7 +84,8 @@ fn stack_exists(state: &State, stack: &str) -> bool {
         || owners.any(|owner| owner == stack)
 }
 
-/// Returns the owner of a new secret, config or volume: the stack `requested`, or else the one that reserves `name`.
+/// Returns the stack that owns a new secret, config or volume: the stack `requested` if one is given, and
+/// otherwise the existing stack that the prefix of `name` refers to.
 pub(crate) fn new_owner(state: &State, requested: &str, name: &str) -> String {
     match requested {
         "" => reserving_stack(state, name).unwrap_or_default().to_owned(),

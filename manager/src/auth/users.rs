@@ -92,8 +92,8 @@ pub(crate) fn access(user: &User) -> UserAccess {
     UserAccess::new(&user.name, &user.bindings)
 }
 
-/// Returns whether a join token or a login token with these issuers may still be used. A token is only valid
-/// while the user that created it could create it again.
+/// Returns whether the user that created a join token or login token is still an admin. A token is valid only
+/// as long as its creator could create it again.
 pub(crate) fn is_issuer_still_admin(state: &State, issued_by: &[Vec<u8>], now_ms: i64) -> bool {
     let is_admin = |user: &User| now_ms < expiry(user) && access(user).allows(Permission::Admin, "");
     issued_by

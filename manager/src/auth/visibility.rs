@@ -19,7 +19,8 @@ pub(crate) fn view(state: State, access: &UserAccess) -> State {
     }
 }
 
-/// Like [`view`], for responses that contain only counters. With the permission `metrics`, they cover all stacks.
+/// Returns the part of `state` for which a user may read metrics. This is the same as [`view`], except that a
+/// user with the `metrics` permission sees all stacks.
 pub(crate) fn metrics_view(state: State, access: &UserAccess) -> State {
     if access.allows(Permission::Metrics, "") && !access.allows(Permission::Read, "") {
         let viewer = [RoleBinding::new(UserRole::Viewer, "")];
@@ -54,7 +55,7 @@ pub(crate) fn public_node(node: &Node) -> Node {
     }
 }
 
-/// The filter for a user who is not an administrator.
+/// The filter that hides from a non-admin user the objects and fields that the user may not read.
 #[derive(Debug)]
 struct UserVisibilityFilter(UserAccess);
 

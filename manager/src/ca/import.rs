@@ -189,7 +189,8 @@ mod tests {
         }
     }
 
-    /// Returns the parameters of the openssl command in docs/how-to/rotate-root-ca.md.
+    /// Returns valid root CA parameters, equal to those of the openssl command in
+    /// docs/how-to/rotate-root-ca.md.
     fn good() -> CertificateParams {
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();

@@ -1,4 +1,4 @@
-//! The login with a login token, as a pure decision: which user a key becomes a credential of.
+//! Decides, without I/O, whether a login token is valid and for which user it registers a key.
 
 use bulkhead_identity::enrollment::join_token::JoinTokenSecret;
 use bulkhead_proto::wire::{User, UserCredential};
@@ -12,16 +12,16 @@ use crate::plan::AtomicChangeSet;
 /// The reason why a login is denied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LoginError {
-    /// No login token has this secret. The error does not reveal whether one ever had.
+    /// No login token has this secret. The error does not reveal whether such a token ever existed.
     #[error("unknown login token: it is mistyped, was revoked, or has expired")]
     Unknown,
-    /// The token has registered another key.
+    /// The login token has already been used to register a different key.
     #[error("the login token has already been used")]
     Used,
-    /// The token has expired.
+    /// The login token has expired.
     #[error("the login token has expired")]
     Expired,
-    /// The token's user has expired.
+    /// The user that the login token was created for has expired.
     #[error(transparent)]
     User(#[from] AuthenticateError),
 }
@@ -114,7 +114,8 @@ mod tests {
         JoinTokenSecret::new(Zeroizing::new([byte; 16]))
     }
 
-    /// Returns a state with a user that expires at 2,000, and its login token that expires at 1,000.
+    /// Returns a cluster state with a user that expires at the time 2,000, and a login token for it that
+    /// expires at 1,000.
     fn state_with_token(issued_by: Vec<Vec<u8>>) -> State {
         state([create(User {
             id: vec![1; 16],

@@ -121,7 +121,8 @@ pub(crate) fn next_step(
     Ok(Some((AtomicChangeSet::replacing(cluster, new), what)))
 }
 
-/// Re-encrypts one batch of values: first those in the cluster object, then as many secrets as fit.
+/// Re-encrypts one batch of values with the newest encryption key: first those in the cluster object, then as
+/// many secrets as fit.
 fn reseal_batch(ring: &KeyRing, state: &State, cluster: &Cluster) -> Result<AtomicChangeSet, KeyRingError> {
     let newest = ring.newest(cluster)?;
     let mut new = cluster.clone();

@@ -30,8 +30,8 @@ use crate::ticker::Ticker;
 
 /// Interval at which a manager checks for changed addresses.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Time that a manager keeps its old listener after it has committed a new address, so that its workers
-/// receive that address.
+/// Time for which a manager keeps listening on its old address after it has committed a new one, so that its
+/// workers can still receive the new address.
 const WORKER_NOTICE: Duration = Duration::from_secs(1);
 
 /// Returns the listen and advertise addresses that a manager has after a requested change. An empty `listen`

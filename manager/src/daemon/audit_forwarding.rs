@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use super::member::ActiveManager;
 use super::read_text;
 
-/// The file in the data directory that holds the number and hash of the last forwarded record.
+/// The file in the data directory that holds the sequence number and hash of the last forwarded audit record.
 const CHECKPOINT_FILE: &str = "sent-audit";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_BATCH_RECORDS: usize = 256;
@@ -33,28 +33,30 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(500),
     max: Duration::from_secs(30),
 };
-/// The application name in syslog, and the service name in OpenTelemetry.
+/// The name under which audit records appear in the log sink: the application name in syslog, and the service
+/// name in OpenTelemetry.
 const SOURCE_NAME: &str = "bulkhead-audit";
 
-/// The destination of the audit log.
+/// The log sink to which the audit log is forwarded.
 #[derive(Debug, Clone)]
 pub struct AuditSinkConfig {
     pub sink: LogSink,
-    /// The CAs that verify the sink's certificate.
+    /// The CAs that verify the log sink's TLS certificate.
     pub anchor: TrustAnchor,
 }
 
-/// An entry for the sink.
+/// An entry that is forwarded to the audit log sink: an audit record, or a notice about missing records.
 #[derive(Debug, PartialEq)]
 enum AuditEntry {
     Record(Arc<AuditRecord>),
-    /// A notice that the log dropped the records `first` to `last` before they were forwarded.
+    /// A notice that the audit records `first` to `last` were evicted before they could be forwarded.
     Gap {
         at: i64,
         first: u64,
         last: u64,
     },
-    /// A notice that the log no longer contains the record that was forwarded last, and is forwarded again.
+    /// A notice that the audit log no longer contains the last forwarded record, so that forwarding starts
+    /// over.
     Reset {
         at: i64,
         forwarded: AuditChainHead,
@@ -100,9 +102,9 @@ impl LogEntry for AuditEntry {
     }
 }
 
-/// Returns the entries that follow the record `forwarded`, and the checkpoint to save once the sink has them.
-/// `is_fresh` says whether `log` has all committed records. A replica that is still catching up may be behind the
-/// checkpoint.
+/// Returns the audit entries that follow the last forwarded record `forwarded`, and the checkpoint to save
+/// once the sink has accepted them. `is_fresh` says whether `log` has all committed records. The log of a
+/// replica that is still catching up may end before the checkpoint.
 fn next_batch(
     log: &AuditLog,
     forwarded: AuditChainHead,
@@ -192,7 +194,8 @@ async fn forward_forever(config: AuditSinkConfig, member: &ActiveManager) {
     }
 }
 
-/// Returns the last forwarded record. Without a usable checkpoint, forwarding starts at the oldest record.
+/// Loads the position of the last forwarded audit record. Without a usable checkpoint file, forwarding starts
+/// at the oldest record.
 fn load_checkpoint(path: &Path) -> AuditChainHead {
     let head = read_text(path).ok().and_then(|text| text.trim().parse().ok());
     if head.is_none() && path.exists() {
@@ -210,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a state whose audit log has had `count` records with this detail.
+    /// Returns a cluster state to whose audit log `count` records with this detail text were added.
     fn state_with(count: usize, detail: &str) -> State {
         let note = AuditNote {
             action: AuditAction::Deny.into(),
@@ -234,7 +237,8 @@ mod tests {
         state
     }
 
-    /// Returns the sequence number of each record in the next batch, and the action of each notice.
+    /// Describes the next batch to forward: the sequence number of each audit record, and the action of each
+    /// notice.
     fn batch(state: &State, forwarded: AuditChainHead, is_fresh: bool) -> Vec<Value> {
         let (entries, _) = next_batch(state.audit(), forwarded, is_fresh, 1);
         let label = |json: Value| json.get("sequence").unwrap_or(&json["action"]).clone();

@@ -98,7 +98,7 @@ pub(super) async fn try_each<T, E: Into<MaintenanceError>, F: Future<Output = Re
 /// The error of a re-enrollment in which no manager issued new credentials.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ReenrollFailedError {
-    /// Delay before the next attempt.
+    /// The delay before the next re-enrollment attempt.
     wait: Duration,
     /// The most relevant error from the managers that were tried.
     pub(super) why: String,

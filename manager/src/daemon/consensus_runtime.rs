@@ -14,7 +14,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 const THREADS: usize = 2;
 
 /// A handle to the separate async runtime that runs Raft. The default value uses the caller's runtime
-/// instead, as a simulation must.
+/// instead, which simulations require.
 #[derive(Debug, Clone, Default)]
 pub struct ConsensusRuntime(Option<Handle>);
 
@@ -55,8 +55,9 @@ impl ConsensusRuntime {
         .await
     }
 
-    /// Makes the consensus runtime poll the readiness of the sockets that `listener` accepts. A socket cannot change
-    /// its runtime later, when the TLS handshake shows that the client is a manager.
+    /// Makes the Raft runtime poll the sockets that `listener` accepts. This must be decided at accept time,
+    /// because a socket cannot move to another runtime once the TLS handshake has shown that the client is a
+    /// manager.
     pub(super) fn register(&self, listener: NetworkListener) -> NetworkListener {
         let runtime = self.clone();
         NetworkListener(Box::new(ConsensusRuntimeListener { runtime, listener }))

@@ -394,7 +394,7 @@ fn check_forget_count(forget: &[String]) -> Result<(), Status> {
     Ok(())
 }
 
-/// Parses the first admin of a cluster.
+/// Parses the id, name and public key of the admin user that is created together with a cluster.
 fn first_admin(csr: &[u8], id: &[u8], name: String) -> Result<FirstAdmin, Status> {
     let hint = "send a PKCS#10 request for a P-256 key, without extensions";
     let key = csr::public_key(csr)

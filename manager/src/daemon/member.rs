@@ -65,13 +65,14 @@ pub(super) struct ActiveManager {
     pub(super) rollback_detector: LogRollbackDetector,
     /// The managers' keys against which outgoing connections to other managers are verified.
     known: PinnedKeys,
-    /// Connections of the local socket, which this member serves along with its own API.
+    /// The channel that passes connections from the local Unix socket to this manager's gRPC server.
     pub(super) local: mpsc::Sender<LocalConnection>,
-    /// Asks the supervising task to stop this member, with the reason.
+    /// The channel through which the supervising task is asked to stop this manager, with the reason.
     pub(super) end: mpsc::Sender<ManagerStopReason>,
-    /// Canceled when the member stops.
+    /// A token that is canceled when this manager stops running as a cluster member.
     pub(super) stop: CancellationToken,
-    /// The error of the last failed attempt to get a new certificate while no manager accepted this one.
+    /// The error of the last failed attempt to get a new certificate while no other manager accepted this
+    /// manager's certificate.
     pub(super) reenroll_error: watch::Sender<Option<String>>,
 }
 
@@ -267,8 +268,8 @@ async fn ensure_store(
     keys.manager.clone().ok_or_else(|| environment.not_a_manager())
 }
 
-/// Splits incoming connections into those from managers and all others. The first stream advances only while the
-/// second is polled.
+/// Splits the incoming connections into two streams: those from managers, and all others. The first stream
+/// advances only while the second is polled.
 fn split_off_managers(incoming: Incoming) -> (Incoming, Incoming) {
     let (managers, from_managers) = mpsc::channel(BACKLOG);
     let others = incoming.filter_map(move |connection| {

@@ -28,14 +28,15 @@ use crate::status_error::failed_precondition;
 /// cluster regains its quorum within two seconds, even with an election.
 const MIN_OUTAGE: Duration = Duration::from_secs(5);
 
-/// A recovery request: the actor, and the nodes and users that must not rejoin.
+/// The options of a recovery from quorum loss: the requesting user, and the nodes and users that must not
+/// rejoin.
 #[derive(Debug)]
 pub(super) struct RecoveryOptions {
     pub(super) forget: Vec<String>,
     pub(super) actor: String,
 }
 
-/// Returns the effects that a recovery would have, based on the committed state.
+/// Returns the effects that a recovery from quorum loss would have, based on the committed cluster state.
 pub(super) fn preview(member: &ActiveManager, options: &RecoveryOptions) -> Result<RecoverySummary, Status> {
     // The known leader is no evidence: a leader that lost its quorum keeps reporting itself for a while.
     if member.fresh.stale_for() < MIN_OUTAGE {

@@ -51,7 +51,7 @@ impl DaemonStage {
 }
 
 impl ManagerDaemon {
-    /// Returns the current stage.
+    /// Returns the daemon's current lifecycle stage.
     pub(super) fn stage(&self) -> DaemonStage {
         self.stage_mut().clone()
     }
@@ -81,10 +81,11 @@ impl ManagerDaemon {
     }
 }
 
-/// Guard for a stage transition. Dropping it before [`StageTransitionGuard::done`] restores the previous stage.
+/// A guard for a change of the daemon's lifecycle stage. Dropping it before [`StageTransitionGuard::done`]
+/// restores the previous stage.
 pub(super) struct StageTransitionGuard {
     daemon: Arc<ManagerDaemon>,
-    /// The stage to set when the guard is dropped.
+    /// The lifecycle stage that the daemon enters when the guard is dropped.
     next: DaemonStage,
 }
 

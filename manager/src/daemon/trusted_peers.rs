@@ -56,7 +56,7 @@ pub(super) struct TrustedPeers {
     /// The managers listed in the key file, used while the state is empty.
     from_key_file: Vec<ManagerAddress>,
     discovered: Mutex<Option<DiscoveredManagerList>>,
-    /// Signaled when a manager connects that is not in the list of trusted managers.
+    /// A notification that is signaled when a manager connects that is not in the list of trusted managers.
     unknown_peer: Notify,
 }
 

@@ -22,9 +22,10 @@ use crate::workers::revocation::task_valid_until;
 /// The rate limit on the task certificates that one worker may request. The burst covers the restart of a
 /// node with thousands of tasks, and the sustained rate costs a few percent of one CPU.
 const KEY_RATE_LIMIT: RateLimit = RateLimit::events(8_192, Duration::from_millis(5));
-/// The number of tasks from which a worker gets the whole rate limit. A worker with fewer tasks gets a proportional share.
+/// The number of assigned tasks at which a worker gets the full rate limit for task certificates. A worker
+/// with fewer tasks gets a proportionally lower limit.
 const TASKS_FOR_FULL_RATE: usize = 256;
-/// The number of tasks that a worker's share includes in addition to those that are assigned to it.
+/// The number that is added to a worker's task count when its rate limit for task certificates is computed.
 const SPARE_TASKS: usize = 16;
 /// Maximum number of requests for task certificates that a manager signs concurrently. Further requests wait
 /// in order.
@@ -48,7 +49,8 @@ impl Default for TaskCertificateIssuer {
 }
 
 impl TaskCertificateIssuer {
-    /// Issues certificates for the keys of the calling worker's own tasks, on a thread that serves no requests.
+    /// Issues certificates for the keys of the calling worker's own tasks. The signing runs on a separate
+    /// thread, so that it does not delay other requests.
     pub(super) async fn certify(
         &self,
         context: Arc<ManagerContext>,

@@ -36,7 +36,7 @@ impl ConnectedWorker {
         self.context.sessions.rate_limiter().wait(self.node, now)
     }
 
-    /// Charges `bytes` to this worker's rate limit.
+    /// Counts `bytes` against this worker's rate limit for Raft writes.
     pub(super) fn spend(&self, bytes: usize) {
         let now = self.context.clock.monotonic();
         self.context.sessions.rate_limiter().spend(self.node, bytes, now);

@@ -36,14 +36,16 @@ use crate::status_error::{contention_error, internal};
 #[derive(Debug)]
 pub(crate) struct AuthenticationService {
     enrollment: EnrollmentService,
-    /// The newest certificate that this manager has signed for each credential.
+    /// A cache of the newest certificate that this manager has signed for each user and key.
     certificates: Mutex<BTreeMap<(NodeId, KeyId), Certificate>>,
-    /// Held while a certificate is signed, so that concurrent requests for one credential share the result.
+    /// A lock that is held while a user's certificate is signed, so that concurrent requests for the same key
+    /// get the same certificate.
     signing: tokio::sync::Mutex<()>,
 }
 
 impl AuthenticationService {
-    /// Returns the gRPC server. It shares the certificate authority and the challenges with `enrollment`.
+    /// Returns the gRPC server for user logins. It shares the certificate authority and the issuer of
+    /// challenges with the service `enrollment`.
     pub(crate) fn server(enrollment: EnrollmentService) -> AuthenticationServer<Self> {
         let service = Self {
             enrollment,
@@ -117,7 +119,8 @@ impl AuthenticationService {
         user_response(&state, user, certificate.der().to_vec())
     }
 
-    /// Returns a recent certificate from the issuing root CA for a key of `user`.
+    /// Returns a certificate for a key of `user` from the current root CA. Reuses a recently signed
+    /// certificate if there is one.
     async fn certificate(&self, state: &State, user: NodeId, key: &PublicKey) -> Result<Certificate, Status> {
         let cluster = require_found(state.cluster())?;
         let now_ms = self.enrollment.context.now_ms();
@@ -153,8 +156,8 @@ impl AuthenticationService {
     }
 }
 
-/// Returns whether a cached certificate may be handed out again. Its age must be well below the half of its
-/// validity at which clients renew it.
+/// Returns whether a cached user certificate is recent enough to be returned again. Clients renew after half
+/// of the validity period, so its age must be well below that.
 fn is_reusable(certificate: &Certificate, cluster: &Cluster, now_ms: i64) -> bool {
     let age_ms = now_ms.saturating_sub(certificate.not_before_ms());
     let issuer = RootCertificate::from_der(trust::issuer(cluster).root);

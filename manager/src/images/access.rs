@@ -12,13 +12,13 @@ use bulkhead_proto::wire::Image;
 
 use super::{ImageRegistry, blobs};
 
-/// Maximum number of uploads that a manager remembers for one user. The blobs of an image are a small part of that.
+/// Maximum number of uploaded blobs that a manager remembers for one user. One image has far fewer blobs.
 const MAX_REMEMBERED_UPLOADS: usize = 4_096;
 
 /// The blobs that each user has recently sent to this manager or pulled through it, oldest first.
 pub(super) type RecentUploads = Mutex<BTreeMap<String, VecDeque<Digest>>>;
 
-/// The blobs that one user may use.
+/// The image blobs that one user may use.
 pub(super) struct UserBlobAccess {
     actor: String,
     /// The blobs of the images that the user may use.
@@ -26,7 +26,8 @@ pub(super) struct UserBlobAccess {
 }
 
 impl ImageRegistry {
-    /// Returns a handle to this store that contains only the blobs of `images`, and those that `actor` has uploaded.
+    /// Returns a handle to this blob store that hides all blobs except those of `images` and those that the
+    /// user `actor` has uploaded.
     pub(crate) fn restricted_to<'a>(&self, actor: &str, images: impl Iterator<Item = &'a Image>) -> Self {
         let access = UserBlobAccess {
             actor: actor.to_owned(),
@@ -38,7 +39,7 @@ impl ImageRegistry {
         }
     }
 
-    /// Returns whether this handle may use the stored copy of a blob.
+    /// Returns whether the user of this handle may use a blob that is already in the store.
     pub(super) fn may_use(&self, digest: Digest) -> bool {
         self.access.as_ref().is_none_or(|access| {
             let uploads = lock(&self.uploads);
@@ -49,7 +50,7 @@ impl ImageRegistry {
         })
     }
 
-    /// Records that the user of this handle has provided the whole content of a blob.
+    /// Records that the user of this handle has uploaded or pulled the whole blob, and may therefore use it.
     pub(super) fn record_upload(&self, digest: Digest) {
         let Some(access) = self.access.as_ref().filter(|_| !self.may_use(digest)) else {
             return;

@@ -33,7 +33,7 @@ pub(super) fn declared_media_type(content: &[u8], default: &str) -> String {
         .map_or_else(|_| default.to_owned(), |document| document.media_type)
 }
 
-/// Returns the index entry for a manifest.
+/// Returns the entry that lists a manifest in an OCI image index.
 pub(super) fn entry(manifest: &[u8], architecture: &str) -> IndexEntry {
     let descriptor =
         ContentDescriptor::for_content(&declared_media_type(manifest, media_type::MANIFEST), manifest);

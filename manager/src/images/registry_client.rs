@@ -86,7 +86,7 @@ pub(crate) enum RemoteRegistryError {
     /// A redirect is insecure, or there are too many.
     #[error("refused to follow an unsafe redirect from the registry to {0}")]
     Redirect(String),
-    /// The client may connect only to public addresses, and the host has none.
+    /// The registry's host has no public IP address, and this client may connect only to public addresses.
     #[error("{0} does not resolve to a public address")]
     NotPublic(String),
     /// A document exceeds the size limit.
@@ -184,8 +184,8 @@ impl RemoteRegistry {
         })
     }
 
-    /// Creates an anonymous client that connects only to public addresses, also after a redirect. A user who chooses
-    /// `registry` therefore cannot reach the manager's own host or network.
+    /// Creates an anonymous registry client that connects only to public IP addresses, even after a redirect.
+    /// A user who chooses `registry` therefore cannot reach the manager's own host or network.
     pub(crate) fn public(registry: &str) -> Self {
         let client = Self::new(registry, &[], false, None);
         Self {

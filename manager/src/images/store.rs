@@ -76,7 +76,8 @@ pub(super) struct BlobStore {
     incoming: PathBuf,
     next_file: AtomicU64,
     receiving: Arc<Semaphore>,
-    /// Prevents garbage collection from checking a blob's modification time while that time is being refreshed.
+    /// A lock that prevents garbage collection from checking a blob's modification time while that time is
+    /// being refreshed.
     mtime_lock: Mutex<()>,
     /// The CRC-32C of each blob whose digest this process has verified. Later reads check the CRC instead of
     /// the digest, which detects disk corruption at a hundredth of the cost. The node that receives the blob

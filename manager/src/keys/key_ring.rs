@@ -141,7 +141,7 @@ impl KeyRing {
         self.seal(cluster, cluster_object_key(cluster)?, value)
     }
 
-    /// Generates a random key of 32 bytes, and encrypts it for the cluster object.
+    /// Generates a random 32-byte key, and returns it encrypted for storage in the cluster object.
     pub(crate) fn seal_new_key(&self, cluster: &Cluster) -> Result<Sealed, KeyRingError> {
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         self.entropy.fill(key.as_mut())?;

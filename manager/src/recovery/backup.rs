@@ -29,8 +29,8 @@ pub(crate) enum CreateBackupError {
     Seal(#[from] BackupEncryptionError),
 }
 
-/// Creates a backup of `state`, and returns the parts of its file. The header announces the number of `volumes`
-/// that the client appends to the file.
+/// Creates a backup of `state`, and returns an iterator over the bytes of the file. The header records the
+/// number of `volumes` that the client appends to the file.
 ///
 /// # Errors
 /// See [`CreateBackupError`]. The returned iterator cannot fail.

@@ -32,7 +32,7 @@ pub(crate) struct ClusterRecoveryOptions<'a> {
     /// The id of the existing manager that recovers the cluster. That manager keeps its node id, key and
     /// name. `None` if a new manager restores the cluster.
     pub(crate) keep: Option<NodeId>,
-    /// Nodes and users that must not rejoin, by name or id.
+    /// The names or ids of the nodes and users that must not rejoin the recovered cluster.
     pub(crate) forget: &'a [String],
     /// The cluster object to use after the restore or recovery. This manager must be able to sign with its
     /// root CA and to decrypt its encryption keys. The former managers can still decrypt those keys too. The
@@ -201,7 +201,7 @@ fn id(node: &Node) -> NodeId {
     NodeId::try_from(node.id.as_slice()).expect("a stored object has a valid id")
 }
 
-/// A node or a user that must not rejoin.
+/// A node or user that is excluded from a restored or recovered cluster.
 #[derive(Clone, Copy)]
 enum ExcludedNodeOrUser<'a> {
     Node(&'a Node),

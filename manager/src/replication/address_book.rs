@@ -25,7 +25,7 @@ pub(crate) struct ManagerAddressBook(Arc<Mutex<ManagerAddresses>>);
 struct ManagerAddresses {
     /// The addresses in the managers' node objects.
     listed: BTreeMap<NodeId, String>,
-    /// For each manager, the address at which it last authenticated, and the time of that.
+    /// For each manager, the address at which it last authenticated, and the time at which it did so.
     found: BTreeMap<NodeId, (String, Duration)>,
     /// The addresses that managers have announced, which are not verified yet.
     announced: BTreeMap<NodeId, String>,

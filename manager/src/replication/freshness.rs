@@ -66,7 +66,7 @@ impl ReplicaFreshnessTracker {
         self.confirm();
     }
 
-    /// Records that the state machine has applied every entry up to `index`.
+    /// Records that the Raft state machine has applied every entry up to `index`.
     pub fn record_applied(&mut self, index: u64) {
         self.applied = self.applied.max(index);
         self.confirm();

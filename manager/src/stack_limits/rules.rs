@@ -1,4 +1,4 @@
-//! The limits that apply to each service of a stack on its own.
+//! The stack limits that are checked for each service separately.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -10,10 +10,12 @@ use bulkhead_proto::{constraint, dns};
 use super::usage::LimitedResource;
 use super::{StackLimitRule, StackLimitViolation};
 
-/// Maximum number of public addresses that the egress rules of a service may cover if egress is restricted: one /16.
+/// Maximum number of public IP addresses that a service's egress rules may cover if its stack's limits
+/// restrict egress: one /16 network.
 const MAX_PUBLIC_ADDRESSES: u64 = 1 << 16;
 
-/// Returns the limits that `spec` violates, whatever the other services of its stack are.
+/// Returns the stack limits that the service `spec` violates on its own, regardless of the stack's other
+/// services.
 pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<StackLimitViolation> {
     let mut violations = Vec::new();
     let mut add = |rule, detail: String| {
@@ -89,7 +91,8 @@ pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<StackL
     violations
 }
 
-/// Returns the settings with which a service could reach destinations that its egress rules do not name.
+/// Returns the settings in a service spec that would let the service bypass its stack's restriction on
+/// egress.
 fn unrestricted_egress(spec: &ServiceSpec) -> Vec<String> {
     let mut reasons = Vec::new();
     let mut public_networks = BTreeSet::new();

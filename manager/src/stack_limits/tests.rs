@@ -63,7 +63,7 @@ fn constraint(text: &str) -> Constraint {
     (&text.parse::<PlacementConstraint>().expect("a valid constraint")).into()
 }
 
-/// Returns the rules that a deployer of the stack violates by writing `specs`.
+/// Returns the stack limits that a user with the deployer role would violate by deploying `specs`.
 fn violated(state: &State, specs: &[ServiceSpec]) -> Vec<StackLimitRule> {
     let changes = specs.iter().map(|spec| (&*spec.name, Some(spec))).collect();
     let violations = check(state, "shop", &changes, DeployPermissionScope::Stack);

@@ -1,4 +1,5 @@
-//! The limits that apply to the total of a stack's services. All sums saturate.
+//! The stack limits that apply to the sum of all services of a stack. All sums saturate instead of
+//! overflowing.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use bulkhead_raft::state::State;
 use super::{SpecChanges, StackLimitRule, StackLimitViolation, desired_spec};
 use crate::queries::is_on_down_node;
 
-/// A resource whose total a stack's limits can restrict.
+/// A resource, such as memory or CPU, whose total use an administrator can limit for a stack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LimitedResource {
     Memory,
@@ -36,7 +37,8 @@ impl LimitedResource {
         }
     }
 
-    /// Returns the most that one task of `spec` can use, or `None` if it has no limit.
+    /// Returns the maximum amount of this resource that one task of `spec` can use, or `None` if the spec
+    /// sets no limit.
     pub(super) fn per_task(self, spec: &ServiceSpec) -> Option<u64> {
         let amount = |resources: Resources| match self {
             Self::Memory => resources.memory_bytes,
@@ -47,15 +49,15 @@ impl LimitedResource {
         limits.into_iter().map(amount).find(|amount| *amount > 0)
     }
 
-    /// Returns the most that all replicas of `spec` can use.
+    /// Returns the maximum amount of this resource that all replicas of `spec` can use together.
     pub(super) fn needed(self, state: &State, spec: &ServiceSpec) -> u64 {
         replica_count(state, spec).saturating_mul(self.per_task(spec).unwrap_or(0))
     }
 
-    /// Returns the total of a stack's `services` after `changes`.
+    /// Returns the total amount of this resource that a stack's `services` use after `changes`.
     ///
-    /// A service whose tasks still hold more than its current spec needs counts with that amount. Otherwise a paused
-    /// update or a long stop grace period would free a share of the limit that is still in use.
+    /// If a service's running tasks use more than its current spec needs, the higher amount counts. Otherwise
+    /// a paused update or a long stop grace period would free a share of the limit that is still in use.
     pub(super) fn total(
         self,
         state: &State,
@@ -76,7 +78,8 @@ impl LimitedResource {
         existing.chain(created).fold(0, u64::saturating_add)
     }
 
-    /// Returns the amount that the live tasks of `service` hold. The old and the new task of a slot count once.
+    /// Returns the amount of this resource that the live tasks of `service` hold. A replica counts once, even
+    /// while its old and its new task both exist.
     fn held(self, state: &State, service: &Service) -> u64 {
         let is_placed =
             |task: &&Task| task.is_live() && !task.node_id.is_empty() && !is_on_down_node(state, task);
@@ -91,7 +94,7 @@ impl LimitedResource {
         slots.into_values().fold(0, u64::saturating_add)
     }
 
-    /// Returns a violation if this resource has a limit, and `total` exceeds it.
+    /// Returns a violation if the stack has a limit for this resource, and `total` exceeds it.
     pub(super) fn violation(
         self,
         limits: &StackLimits,

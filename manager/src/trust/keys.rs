@@ -1,4 +1,4 @@
-//! The managers' signing keys, and the transactions that publish metadata with them.
+//! The managers' TUF signing keys, and the transactions that publish metadata signed with them.
 //!
 //! The keys are in the cluster object, encrypted with the key ring. There is normally one. When a manager leaves,
 //! a new one is added, and the old one is kept until no role lists it.
@@ -15,33 +15,34 @@ use super::{StoredTufMetadata, file, role_of_file};
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::plan::AtomicChangeSet;
 
-/// An error from signing with the managers' keys.
+/// An error from signing TUF metadata with the managers' keys.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TrustKeyError {
-    /// This manager cannot decrypt or encrypt the keys.
+    /// This manager cannot decrypt or encrypt the TUF signing keys.
     #[error(transparent)]
     KeyRing(#[from] KeyRingError),
-    /// The metadata is invalid.
+    /// The TUF metadata is invalid.
     #[error(transparent)]
     Metadata(#[from] TrustError),
 }
 
-/// The managers' decrypted signing keys.
+/// The managers' TUF signing keys, decrypted.
 #[derive(Debug)]
 pub(crate) struct ManagerSigningKeys {
-    /// The keys that a former manager knows, oldest first.
+    /// The signing keys that a removed manager knows and that must therefore be replaced, oldest first.
     exposed: Vec<Ed25519Signer>,
     newest: Ed25519Signer,
 }
 
-/// Generates a key for the managers, and adds it to the cluster object.
+/// Generates a TUF signing key for the managers, and adds it to the cluster object.
 pub(crate) fn add_key(cluster: &mut Cluster, ring: &KeyRing) -> Result<(), KeyRingError> {
     let seed = ring.seal_new_key(cluster)?;
     cluster.trust_keys.push(seed);
     Ok(())
 }
 
-/// Adds a key to `cluster`, and returns the files of a new repository in which that key holds every role.
+/// Adds a new signing key to `cluster`, and returns the metadata files of a new TUF repository in which that
+/// key signs every role.
 pub(crate) fn create_repository(
     cluster: &mut Cluster,
     ring: &KeyRing,
@@ -56,7 +57,7 @@ pub(crate) fn create_repository(
 }
 
 impl ManagerSigningKeys {
-    /// Decrypts the keys in `state`.
+    /// Decrypts the managers' TUF signing keys in the cluster state.
     ///
     /// # Errors
     /// Fails if the cluster has no repository, or this manager cannot decrypt the keys.
@@ -81,33 +82,35 @@ impl ManagerSigningKeys {
         })
     }
 
-    /// Returns the key that the managers should sign with.
+    /// Returns the managers' newest TUF signing key, which they use for new signatures.
     pub(crate) fn newest(&self) -> &Ed25519Signer {
         &self.newest
     }
 
-    /// Returns all keys, in the order of `Cluster.trust_keys`.
+    /// Returns all of the managers' TUF signing keys, in the order of `Cluster.trust_keys`.
     pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = &Ed25519Signer> {
         self.exposed.iter().chain([&self.newest])
     }
 
-    /// Returns whether `key` is one of the managers' keys.
+    /// Returns whether `key` is one of the managers' TUF signing keys.
     pub(super) fn contains(&self, key: &PublicKey) -> bool {
         self.all().any(|own| own.public_key() == key)
     }
 
-    /// Returns whether `key` is a key of the managers that a former manager knows.
+    /// Returns whether `key` is one of the managers' TUF signing keys that a removed manager knows.
     pub(super) fn is_exposed(&self, key: &PublicKey) -> bool {
         self.exposed.iter().any(|own| own.public_key() == key)
     }
 
-    /// Returns whether the managers alone can sign a role with these signers.
+    /// Returns whether the managers hold enough of these keys to meet a TUF role's signature threshold on
+    /// their own.
     pub(crate) fn can_sign(&self, signers: &RoleSigners) -> bool {
         signers.keys.iter().filter(|key| self.contains(key)).count() >= signers.threshold
     }
 
-    /// Returns the transaction that publishes an edit with the managers' signatures. `repository` must have been
-    /// opened from `state`. An empty edit renews the timestamp.
+    /// Edits the TUF repository, signs the result with the managers' keys, and returns the transaction that
+    /// publishes it. `repository` must have been loaded from `state`. An empty edit only renews the TUF
+    /// timestamp.
     ///
     /// # Errors
     /// Fails if the edit fails, or changes a role that the managers cannot sign.
@@ -127,7 +130,8 @@ impl ManagerSigningKeys {
         self.publish(state, repository, &change, now_ms)
     }
 
-    /// Signs the files for which `requirements` lists a key of the managers.
+    /// Signs each changed TUF metadata file that one of the managers' keys may sign according to
+    /// `requirements`.
     pub(super) fn sign(
         &self,
         change: &mut MetadataChange,
@@ -137,7 +141,8 @@ impl ManagerSigningKeys {
             .try_for_each(|key| change.sign(requirements, key).map(drop))
     }
 
-    /// Verifies a signed change, and returns the transaction that stores it with a new snapshot and timestamp.
+    /// Verifies a signed change to the TUF repository, and returns the transaction that stores it with a new
+    /// TUF snapshot and timestamp.
     pub(super) fn publish(
         &self,
         state: &State,
@@ -169,7 +174,7 @@ impl ManagerSigningKeys {
     }
 }
 
-/// Adds the precondition that no metadata has been published since `state`.
+/// Adds the precondition that no TUF metadata has been published since `state` was read.
 pub(super) fn unless_published(step: &mut AtomicChangeSet, state: &State) {
     if let Some(timestamp) = file(state, role::TIMESTAMP) {
         step.unless_changed(timestamp);

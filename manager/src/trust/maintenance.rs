@@ -1,5 +1,6 @@
-//! The leader's upkeep of the repository. It creates the repository, renews every role that the managers can sign,
-//! replaces a key that a former manager knows, and keeps the managers' list of images in step with the image store.
+//! The leader's maintenance of the TUF repository. It creates the repository, renews every role that the
+//! managers can sign, and replaces a key that a removed manager knows. It also keeps the list of signed
+//! images consistent with the image store.
 //!
 //! Each step is one transaction, and is computed from the state alone, so any leader can continue.
 
@@ -30,21 +31,23 @@ use crate::ticker::Ticker;
 
 /// Interval at which a manager checks whether it has become the leader, or the cluster object has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval at which the leader otherwise looks for due steps, which verifies every role that the managers sign.
+/// Interval at which the leader checks whether the TUF repository needs maintenance, if nothing else triggers
+/// a check. Each check verifies every role that the managers sign.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Size of the files above which one transaction renews no further role.
+/// Total size of renewed TUF metadata files at which the leader stops adding roles to one transaction.
 const RENEWAL_BATCH_BYTES: usize = 256 << 10;
-/// Maximum number of entries that one transaction adds or removes. Each may rewrite a file of 50 KB.
+/// Maximum number of TUF targets that one transaction adds or removes. Each target may cause a metadata file
+/// of 50 KB to be rewritten.
 const MAX_ENTRY_CHANGES: usize = 16;
-/// Time after which a change that lacks signatures is dropped.
+/// Time after which a pending change to the TUF repository is discarded if it still lacks signatures.
 const PENDING_CHANGE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
 const TOP_LEVEL_ROLES: [&str; 4] = [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP];
 
-/// A transaction, with a description for the log.
+/// A transaction that maintains the TUF repository, with a description for the log.
 type MaintenanceStep = (AtomicChangeSet, &'static str);
 
-/// Commits the due steps while this manager is the leader, until `stop` is canceled.
+/// Runs the maintenance of the TUF repository while this manager is the leader, until `stop` is canceled.
 pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
     let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
     let mut last_check = None;
@@ -62,12 +65,14 @@ pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
     }
 }
 
-/// Whether the leader has to look for a step again.
+/// The result of one attempt to maintain the TUF repository. It tells the leader whether to try again
+/// immediately.
 #[derive(Debug, PartialEq, Eq)]
 enum MaintenanceStepOutcome {
-    /// A step was proposed. It may have had a conflict, or another step may follow it.
+    /// A maintenance transaction was proposed. The leader checks again, because the transaction may have
+    /// conflicted or more work may be due.
     Proposed,
-    /// No step is due, or the due step cannot succeed now.
+    /// The TUF repository needs no maintenance, or the maintenance that is due cannot succeed now.
     NothingToCommit,
 }
 
@@ -112,7 +117,7 @@ async fn commit_next_step(context: &ManagerContext, term: u64) -> MaintenanceSte
     MaintenanceStepOutcome::Proposed
 }
 
-/// Returns the most urgent step that is due.
+/// Returns the transaction for the most urgent maintenance that the TUF repository needs.
 pub(super) fn next_step(
     state: &State,
     ring: &KeyRing,
@@ -189,7 +194,7 @@ impl TrustMaintenancePlanner<'_> {
             .map(Some)
     }
 
-    /// Returns the delegated roles that list a key of the managers, with their hash bins.
+    /// Returns the delegated TUF roles that list one of the managers' keys, including their hash bins.
     fn delegated_roles(&mut self) -> Result<BTreeMap<String, RoleStatus>, TrustError> {
         let source = StoredTufMetadata(self.state);
         let mut editor = RepositoryEditor::new(&mut self.repository, &source);
@@ -205,7 +210,7 @@ impl TrustMaintenancePlanner<'_> {
             .collect()
     }
 
-    /// Signs new versions of those `roles` that are due and that the managers can sign.
+    /// Signs new metadata for each of the TUF `roles` that is due for renewal and that the managers can sign.
     fn renew(&mut self, roles: &BTreeMap<String, RoleStatus>) -> Result<Option<AtomicChangeSet>, TrustError> {
         // Workers may have accepted later versions than a restored state has. A version is the time of its signature.
         // The root has a counter instead, and workers forget their snapshot after a restore.
@@ -232,7 +237,7 @@ impl TrustMaintenancePlanner<'_> {
         self.sign(|editor| edited.try_for_each(|name| editor.renew(name)))
     }
 
-    /// Returns as many of the roles as one transaction can hold.
+    /// Returns as many of the given TUF roles as one transaction can rewrite.
     fn batch<'r>(&self, roles: impl Iterator<Item = &'r str>) -> Vec<&'r str> {
         let mut bytes = 0;
         let has_room = |name: &&str| {
@@ -243,7 +248,8 @@ impl TrustMaintenancePlanner<'_> {
         roles.take_while(has_room).collect()
     }
 
-    /// Gives the top-level roles to the newest key, if the managers alone hold the root with an exposed key.
+    /// Replaces the key of the top-level TUF roles with the managers' newest key. This applies if a removed
+    /// manager knows the current root key, and the managers can sign the root on their own.
     fn rotate_root(&mut self, root: &RoleStatus) -> Result<Option<AtomicChangeSet>, TrustError> {
         // After a restore, a key holder may still submit the root that followed the backup. Workers that have
         // accepted that root would never accept another one with the same version.
@@ -259,9 +265,9 @@ impl TrustMaintenancePlanner<'_> {
         })
     }
 
-    /// Moves the delegated roles to the newest key, once that key holds `targets`. All hash bins together may exceed
-    /// a transaction, so each role moves in three steps: its delegator adds the key, the key signs the role, and its
-    /// delegator removes the exposed key.
+    /// Replaces the key of the delegated TUF roles with the managers' newest key, once that key signs the
+    /// `targets` role. A role's hash bins may not fit into one transaction, so there are three steps: the
+    /// parent role lists the new key, the new key signs the role, and the parent role drops the old key.
     fn rotate_delegations(
         &mut self,
         targets: &RoleStatus,
@@ -363,8 +369,8 @@ impl TrustMaintenancePlanner<'_> {
         })
     }
 
-    /// Removes the files of roles that are no longer delegated, the pending changes that are too old or outdated, and
-    /// the exposed keys that none of `signers` includes.
+    /// Removes unused TUF data: the metadata of roles that are no longer delegated, pending changes that have
+    /// expired or are outdated, and old signing keys that no role in `signers` lists.
     fn remove_unused(&mut self, signers: &[&RoleSigners]) -> Option<AtomicChangeSet> {
         let state = self.state;
         let mut step = AtomicChangeSet::default();
@@ -441,7 +447,7 @@ fn entries_in_use(state: &State, policy: &TrustPolicy) -> BTreeMap<String, Targe
     entries
 }
 
-/// Returns the roles that the stored file of `delegator` delegates to.
+/// Returns the TUF roles that the role `delegator` delegates to, according to its stored metadata.
 fn delegates_of(state: &State, delegator: &str) -> BTreeSet<String> {
     let document =
         file(state, delegator).and_then(|file| TargetsDocument::parse(delegator, &file.content).ok());

@@ -1,4 +1,5 @@
-//! Decides about a change that a user submits: it is published, stored until more key holders sign it, or rejected.
+//! Decides whether a user's change to the TUF repository is published, stored until it has enough signatures,
+//! or rejected.
 
 use std::collections::BTreeSet;
 
@@ -17,23 +18,26 @@ use tonic::Status;
 use super::{ManagerSigningKeys, StoredTufMetadata, check_may_change_role, current_file, trust_error_status};
 use crate::plan::AtomicChangeSet;
 
-/// Maximum number of files in one change. A role with two levels of hash bins has 273.
+/// Maximum number of metadata files in one change to the TUF repository. A role with two levels of hash bins
+/// has 273 files.
 const MAX_FILES: usize = 512;
-/// Maximum size of a file from a user who is not an admin. A role is split into hash bins well below it.
+/// Maximum size of a TUF metadata file from a user who is not an admin. A role is split into several files
+/// well before it reaches this size.
 const MAX_DEPLOYER_FILE_BYTES: usize = 128 << 10;
 /// Maximum number of pending changes of each role that deployers may change, and of all changes that need an admin.
 const MAX_PENDING_CHANGES: usize = 8;
 
-/// The decision about a submitted change.
+/// The decision about a change to the TUF repository that a user has submitted.
 #[derive(Debug)]
 pub(crate) struct TrustChangeDecision {
     /// The transaction to commit. It is empty if the request is a retry.
     pub(crate) step: AtomicChangeSet,
-    /// Whether the change has all signatures. Otherwise it is pending.
+    /// Whether the change has all required signatures and is published. Otherwise it is stored as pending.
     pub(crate) is_published: bool,
 }
 
-/// Decides about the change in `request`. `repository` must have been opened from `state`.
+/// Decides whether to publish, store or reject the change to the TUF repository in `request`. `repository`
+/// must have been loaded from `state`.
 pub(crate) fn decide(
     state: &State,
     repository: &mut TrustedRepository,
@@ -130,8 +134,9 @@ fn check_request(access: &UserAccess, request: &ChangeTrustRequest) -> Result<()
     Ok(())
 }
 
-/// Adds the managers' signatures to an admin's change. While the managers hold the root, they sign everything, because
-/// that is how the root passes to key holders. After that, an admin's credential must not be enough to allow anything.
+/// Adds the managers' signatures to an admin's change to the TUF repository. While the managers hold the TUF
+/// root key, they sign any such change, which is how the root is handed over to offline keys. After that,
+/// they sign only changes that allow nothing new to run, so that a stolen admin credential is not enough.
 fn cosign(
     state: &State,
     repository: &mut TrustedRepository,
@@ -152,8 +157,8 @@ fn cosign(
     keys.sign(change, &approved)
 }
 
-/// Returns whether a new version of a delegated role lists only what that role or its hash bins list now, and
-/// delegates only to the managers.
+/// Returns whether new metadata of a delegated TUF role adds no targets and delegates only to the managers'
+/// keys. Targets in the role's hash bins count as already present.
 fn allows_nothing_new(
     state: &State,
     repository: &mut TrustedRepository,
@@ -258,7 +263,7 @@ pub(super) fn from_wire(files: &[ChangedTrustFile]) -> MetadataChange {
     }
 }
 
-/// Returns whether the repository already has the documents of `change`.
+/// Returns whether the TUF repository already contains the metadata in `change`.
 fn is_published(state: &State, change: &MetadataChange) -> bool {
     let current = |role: &String| {
         let content = Bytes::copy_from_slice(&current_file(state, role)?.content);
@@ -275,7 +280,8 @@ fn is_published(state: &State, change: &MetadataChange) -> bool {
     })
 }
 
-/// Returns a role of `change` that has a newer version than the one that was edited.
+/// Returns a TUF role in `change` whose metadata has been updated since the change was prepared, if there is
+/// one.
 pub(super) fn outdated_role(
     state: &State,
     repository: &mut TrustedRepository,

@@ -1,4 +1,4 @@
-//! Tests of repository maintenance and of submitted changes, with a manual clock.
+//! Tests of the TUF repository's maintenance and of submitted changes, with a manual clock.
 
 mod maintenance;
 mod submission;
@@ -17,7 +17,7 @@ use crate::testing::InitialCluster;
 
 const START: i64 = 1_700_000_000_000;
 const DAY: i64 = 86_400_000;
-/// A path that the leader never prunes, because it is not that of an image.
+/// A TUF target path that is not an image's, so that the leader never removes it as unused.
 const PATH: &str = "services/web/@1";
 
 fn key_holder(number: u8) -> Ed25519Signer {
@@ -90,7 +90,7 @@ impl TestCluster {
         self.commit_changes(vec![replace(cluster)]);
     }
 
-    /// Commits the leader's steps until none is due, and returns their number.
+    /// Commits the leader's TUF maintenance transactions until none is due, and returns their number.
     fn maintain(&mut self) -> usize {
         for steps in 0..50 {
             let next = super::maintenance::next_step(&self.state, &self.ring, self.now_ms);
@@ -110,13 +110,13 @@ impl TestCluster {
         open(&self.state).expect("valid metadata").expect("a repository")
     }
 
-    /// Returns a client that has pinned the first root, as a worker has.
+    /// Returns a TUF client that has pinned the first root metadata, as a worker does.
     fn new_client(&self) -> TrustedRepository {
         let root = Bytes::copy_from_slice(&file(&self.state, "1.root").expect("a root").content);
         TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a valid root")
     }
 
-    /// Returns whether `client` finds `path` in unexpired metadata.
+    /// Returns whether the TUF client `client` finds a target at `path` in unexpired metadata.
     fn is_signed_for(&self, client: &mut TrustedRepository, path: &str) -> Result<bool, TrustError> {
         let (source, expiry) = (StoredTufMetadata(&self.state), ExpiryCheck::At(self.now_ms));
         client.refresh(&source, expiry)?;
@@ -134,7 +134,7 @@ impl TestCluster {
         self.commit(step.expect("the managers hold the role"));
     }
 
-    /// Returns the request for an edit that these key holders have signed.
+    /// Returns the request that submits an edit of the TUF repository, signed with these test keys.
     fn request(
         &self,
         signers: &[u8],
@@ -162,7 +162,7 @@ impl TestCluster {
         }
     }
 
-    /// Submits a change, and returns whether it was published.
+    /// Submits a change to the TUF repository, and returns whether it was published.
     fn submit(&mut self, access: &UserAccess, request: &ChangeTrustRequest) -> Result<bool, Code> {
         let (mut repository, keys) = (self.repository(), self.keys());
         let decision =
@@ -178,8 +178,9 @@ impl TestCluster {
         Ok(decision.is_published)
     }
 
-    /// Moves the root, `targets` and `cluster` to key holders 1 to 3, of whom two must sign, as `trust init` does. Key
-    /// holder 4 signs for the stack `shop`, and the managers keep `publishers`.
+    /// Transfers the TUF roles `root`, `targets` and `cluster` to the test keys 1 to 3, with a threshold of
+    /// two, as `trust init` does. Key 4 signs for the stack `shop`, and the managers keep the role
+    /// `publishers`.
     fn move_to_key_holders(&mut self) {
         let people = key_holders(&[1, 2, 3], 2);
         let managers = RoleSigners::any_of([self.keys().newest().public_key().clone()]);

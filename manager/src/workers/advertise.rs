@@ -1,4 +1,4 @@
-//! Decides at which address a worker is listed.
+//! Decides which address the cluster records for a worker.
 //!
 //! A manager cannot verify an address behind NAT. The address is therefore used only to reach the worker's own tasks,
 //! which authenticate with their certificates. It never changes another node's address or an egress rule.
@@ -18,8 +18,8 @@ pub(crate) enum AdvertiseError {
     NotRoutable(IpAddr),
 }
 
-/// Returns the address at which to list the worker `record`: the address in its new `description`, or else the
-/// `source` address of its connection.
+/// Returns the address to record for the worker `record`: the address that it advertises in its new
+/// `description`, or else the `source` address of its connection.
 pub(crate) fn validate_address(
     state: &State,
     record: &Node,
@@ -54,8 +54,8 @@ pub(crate) fn validate_address(
     Ok(Some(advertised))
 }
 
-/// Returns whether other nodes may be told to connect to this address. They connect to no address that their tasks
-/// may not reach either, such as that of a cloud's metadata service.
+/// Returns whether a worker may advertise this address to other nodes. Addresses that tasks may not connect
+/// to, such as that of a cloud metadata service, are rejected.
 fn is_routable(address: IpAddr) -> bool {
     // Some hosts deliver an IPv4-compatible address (RFC 4291 §2.5.5.1) to the IPv4 address in it.
     let embeds_ipv4 = matches!(address, IpAddr::V6(address) if address.to_ipv4().is_some());

@@ -61,7 +61,8 @@ pub struct AssignmentUpdate {
     pub drop: Vec<VolumeId>,
     /// The services that the worker's tasks connect to (their upstreams), or `None` if they are unchanged.
     pub upstreams: Option<UpstreamServices>,
-    /// The TUF metadata that the worker needs and has not been sent. [`plan`] leaves it to the session.
+    /// The TUF metadata that the worker needs and has not been sent. The worker's session fills in this
+    /// field; [`plan`] leaves it empty.
     pub trust_files: Vec<TrustMetadataFile>,
     /// The record of everything that the worker will have received once this assignment update is delivered.
     pub sent: SentAssignments,
@@ -138,7 +139,7 @@ impl AssignmentUpdate {
 /// A builder that splits a worker's assignment update into messages of limited size.
 struct AssignmentMessageSplitter {
     all: Vec<Assignments>,
-    /// Size of the last message.
+    /// The encoded size of the last message.
     bytes: usize,
 }
 
@@ -215,8 +216,8 @@ pub(crate) fn image_for_node<'a>(state: &'a State, node_id: &[u8], spec: &Servic
         .for_architecture(architecture)
 }
 
-/// Returns one platform of an image as it is sent to a worker: with the digest that is signed, which is that of the
-/// index if the image has one.
+/// Returns one platform of an image in the form that is sent to a worker. It carries the digest that
+/// signatures cover, which is the digest of the image's OCI index if it has one.
 fn to_assigned_image(state: &State, platform: &Image) -> Image {
     let whole = state.by_id::<Image>(&platform.id).unwrap_or(platform);
     Image {
@@ -290,7 +291,7 @@ fn restart_policy(state: &State, task: &Task) -> Option<RestartPolicy> {
     queries::newest_spec_of(state, task)?.restart
 }
 
-/// Returns what the worker should do with the task.
+/// Returns the desired state to send to the task's worker.
 ///
 /// A terminated or lost task is always sent as shut down, whatever its desired state. Otherwise a worker that
 /// lost its own records would start it again. A task that waits for preempted tasks is sent with the

@@ -8,7 +8,8 @@ use bulkhead_proto::policy;
 use bulkhead_proto::wire::{DeclaredPorts, Service, ServiceSpec};
 use bulkhead_raft::state::{ChangedObject, State, current_spec};
 
-/// Returns the upstreams of a service as (name, port). Older versions count, because their tasks may still run.
+/// Returns the (name, port) of each upstream service that a service declares. Older spec versions count too,
+/// because their tasks may still run.
 fn upstreams(service: Option<&Service>) -> BTreeSet<(&str, u32)> {
     let versions = service.into_iter().flat_map(|service| &service.versions);
     let specs = versions.filter_map(|version| version.spec.as_ref());
@@ -18,8 +19,8 @@ fn upstreams(service: Option<&Service>) -> BTreeSet<(&str, u32)> {
         .collect()
 }
 
-/// Returns the declared ports of the clients that `upstream` allows. Omits a client that has declared all ports or
-/// shares a network with `upstream`.
+/// Returns, for each client service that `upstream` allows, the ports of `upstream` that the client's own
+/// spec declares. Omits a client that declares all ports or shares a network with `upstream`.
 pub(super) fn of_clients(state: &State, upstream: &ServiceSpec) -> Vec<DeclaredPorts> {
     let of_client = |name: &str| {
         let client = state.named::<Service>(name);
@@ -37,7 +38,8 @@ pub(super) fn of_clients(state: &State, upstream: &ServiceSpec) -> Vec<DeclaredP
     clients.into_iter().filter_map(of_client).collect()
 }
 
-/// Returns the names of the services for which a client has declared other ports after a state change.
+/// Returns the names of the services for which a state change altered the ports that one of their clients
+/// declares.
 pub(super) fn affected_services<'a>(difference: &ChangedObject<'a>) -> Vec<&'a str> {
     let (old, new) = difference.of::<Service>().unwrap_or_default();
     let (old, new) = (upstreams(old), upstreams(new));

@@ -22,7 +22,8 @@ enum DnsNamePrecedence {
     WithStack,
     /// An alias of the client itself, or of a service in its stack.
     Alias,
-    /// The qualified name of a service in another stack. That stack chooses both parts, as it chooses an alias.
+    /// The qualified name of a service in another stack. It has a low precedence, because that stack can
+    /// choose both parts of the name freely.
     ForeignWithStack,
     ForeignAlias,
 }

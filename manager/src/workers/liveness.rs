@@ -455,8 +455,8 @@ mod tests {
         check(&liveness, 4_500, &[0]);
     }
 
-    /// After an outage of several minutes, a worker needs extra time to reconnect, because it tries the
-    /// managers one at a time, seconds apart.
+    /// Checks the extra time that a worker gets after an outage of several minutes. The worker needs it
+    /// because it tries the managers one at a time, seconds apart.
     #[test]
     fn extended_heartbeat_deadline_after_an_outage_ends_with_the_workers_first_heartbeat() {
         let mut liveness = FailureDetector::for_new_leader([id(0), id(1)], START, false, TIMEOUT);

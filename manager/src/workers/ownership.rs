@@ -63,8 +63,9 @@ pub(crate) fn validate_log(
 
 /// Keeps only the traffic statistics that involve a service with tasks on this node, up to the limit.
 ///
-/// Also clears the counters that only the node at the other end can know. `policy suggest` and the hints for denied
-/// traffic turn counters into rules, so a worker could otherwise propose rules for other nodes' services.
+/// Also clears the counters that only the node at the other end can know. Otherwise a worker could forge the
+/// rules that `bulkhead policy suggest` and the hints for denied traffic derive from the counters of other
+/// nodes' services.
 pub(crate) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<TrafficStats>) {
     let tasks = queries::tasks_of(state, node).filter(|task| queries::spec_of(state, task).is_some());
     let specs = tasks.filter_map(|task| queries::newest_spec_of(state, task));

@@ -194,10 +194,11 @@ fn entries(state: &State, service: &Service, share: usize) -> impl Iterator<Item
     })
 }
 
-/// Returns the address of a node's host, which egress reaches only on published and granted ports.
+/// Returns the verified IP address of a node's host. Tasks may connect to such an address only on published
+/// ports and on ports that an administrator has granted.
 ///
-/// Only a manager's own word counts. A worker or standby must have connected from the address, or it could block
-/// every task's connections to a host of its choice.
+/// Only a manager's self-reported address is trusted. A worker or standby must have connected from the
+/// address. Otherwise it could block every task's connections to a host of its choice.
 pub(crate) fn host_address(node: &Node) -> Option<IpAddr> {
     let verified = match &node.session {
         Some(session) => &session.address,

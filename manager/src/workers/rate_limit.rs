@@ -55,7 +55,8 @@ impl StatusReportRateLimiter {
         self.0.spend(worker, bytes as u64, now);
     }
 
-    /// Charges one commit to a worker's budget. Returns `false`, and charges nothing, if the worker must wait.
+    /// Counts one commit against a worker's rate limit. Returns `false`, and counts nothing, if the worker
+    /// must wait.
     pub(crate) fn try_charge_commit(&mut self, worker: NodeId, now: Duration) -> bool {
         let is_allowed = self.wait(worker, now).is_zero();
         if is_allowed {

@@ -1,4 +1,5 @@
-//! Decides which tasks and workers may use their mesh certificates, and sends each change to the workers.
+//! Decides which tasks and workers may use their mTLS certificates for the service mesh, and sends each
+//! change to the workers.
 //!
 //! The list follows from the replicated state and the time, so every manager computes it on its own and nothing is
 //! stored about removed tasks. A session receives the whole list once, and then only the changes.
@@ -21,16 +22,19 @@ use tokio_util::sync::CancellationToken;
 use crate::queries;
 use crate::ticker::Ticker;
 
-/// Time for which a stopping task stays valid after its stop grace period. The instruction to stop may reach its
-/// worker late.
+/// Time for which a stopping task's certificate stays valid after its stop grace period, because the
+/// instruction to stop may reach its worker late.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
-/// Minimum time between two updates, which limits the messages to each worker while many tasks change.
+/// Minimum time between two updates of the list of valid task certificates. It limits the messages to each
+/// worker while many tasks change.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval at which the deadlines of stopping tasks are checked while nothing is committed.
+/// Interval at which the manager checks whether the certificates of stopping tasks must be revoked, if no
+/// commit triggers the check.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of updates that a session may fall behind before it needs the whole list again.
+/// Number of updates to the list of valid task certificates that a worker's session may fall behind before it
+/// needs the whole list again.
 const MAX_QUEUED_UPDATES: usize = 64;
-/// The deadline of an identity that has none.
+/// The revocation time of a task or worker whose certificate is not due to be revoked.
 const NEVER: i64 = i64::MAX;
 
 fn is_valid_worker(node: &Node) -> bool {
@@ -57,18 +61,20 @@ pub(crate) fn task_valid_until(state: &State, task: &Task, now_ms: i64) -> Optio
     (now_ms < deadline).then_some(deadline)
 }
 
-/// The list of valid identities, and the data with which it is updated incrementally.
+/// The list of tasks and workers whose mTLS certificates are valid, and the data needed to update it
+/// incrementally.
 #[derive(Debug, Default)]
 struct ValidIdentityTracker {
     valid: ValidIdentities,
-    /// The state that `valid` describes.
+    /// The cluster state from which the list `valid` was computed.
     seen: State,
-    /// The times at which the stopping tasks are revoked.
+    /// The time at which the certificate of each stopping task is revoked.
     deadlines: BTreeMap<IdentityId, i64>,
 }
 
 impl ValidIdentityTracker {
-    /// Brings the list up to date. Returns the change, if there is one.
+    /// Updates the list of valid tasks and workers to a newer state and time. Returns the change to send to
+    /// the workers, if there is one.
     fn advance(&mut self, state: &State, now_ms: i64) -> Option<IdentityUpdate> {
         let (mut added, mut removed) = (Vec::new(), Vec::new());
         let changed = changed_identities(state, &self.seen);
@@ -107,7 +113,8 @@ impl ValidIdentityTracker {
     }
 }
 
-/// Returns the tasks and workers whose validity may differ between two states.
+/// Returns the tasks and workers whose certificates may have become valid or revoked between two cluster
+/// states.
 fn changed_identities(state: &State, older: &State) -> Vec<IdentityId> {
     let mut ids: Vec<&[u8]> = Vec::new();
     for difference in state.since(older) {
@@ -125,7 +132,8 @@ fn changed_identities(state: &State, older: &State) -> Vec<IdentityId> {
     ids.into_iter().filter_map(|id| id.try_into().ok()).collect()
 }
 
-/// The source of the updates that this manager's sessions send to their workers.
+/// The publisher of the list of tasks and workers whose mTLS certificates are valid. Each worker session of
+/// this manager subscribes to it.
 #[derive(Debug)]
 pub(crate) struct ValidIdentityFeed {
     tracker: Mutex<ValidIdentityTracker>,
@@ -142,7 +150,7 @@ impl Default for ValidIdentityFeed {
 }
 
 impl ValidIdentityFeed {
-    /// Returns the current list, and a receiver for all later changes.
+    /// Returns the current list of valid tasks and workers, and a receiver for all later changes.
     pub(crate) fn subscribe(
         &self,
         replica: &RaftReplica,
@@ -156,7 +164,8 @@ impl ValidIdentityFeed {
         (tracker.valid.to_wire(), self.updates.subscribe())
     }
 
-    /// Updates the list after each commit and at each deadline, until `stop` is canceled.
+    /// Updates the list of valid tasks and workers after each commit, and whenever a stopping task's
+    /// certificate is due to be revoked. Runs until `stop` is canceled.
     pub(crate) async fn run(
         self: Arc<Self>,
         replica: RaftReplica,
@@ -186,7 +195,8 @@ mod tests {
     use crate::controllers::orchestrator::removal;
     use crate::workers::endpoints::testing::{commit, node, service, task};
 
-    /// Returns a state with the workers 1 and 2, which run the tasks 21 and 22, and a tracker that has seen it.
+    /// Returns a cluster state with the workers 1 and 2, which run the tasks 21 and 22, and a revocation
+    /// tracker that is up to date with that state.
     fn fixture() -> (State, ValidIdentityTracker) {
         let state = crate::testing::state([
             create(node(1)),

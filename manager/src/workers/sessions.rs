@@ -62,9 +62,9 @@ struct SessionTableState {
 
 /// State shared between a session and the session table.
 pub(crate) struct SharedSessionState {
-    /// Signaled when the worker's assignments may have changed.
+    /// A notification that is signaled when the worker's assignments may have changed.
     pub(crate) wake: Notify,
-    /// Canceled when the worker opens another session.
+    /// A token that is canceled when the worker opens another session.
     pub(crate) replaced: CancellationToken,
     requests: mpsc::Sender<Down>,
     last_received: Mutex<Instant>,
@@ -243,7 +243,7 @@ impl WorkerSessionTable {
         &self.0.delegations
     }
 
-    /// Returns the source of the list of valid mesh identities.
+    /// Returns the publisher of the list of tasks and workers whose mTLS certificates are valid.
     pub(crate) fn identities(&self) -> Arc<ValidIdentityFeed> {
         self.0.identities.clone()
     }

@@ -17,7 +17,8 @@ use super::assignments::runnable_tasks;
 use crate::controllers::scheduler::has_volumes;
 use crate::trust;
 
-/// The delegations of each role, with the object version of the file from which they were parsed.
+/// A cache of the parsed delegations of each TUF role, with the version of the object that they were parsed
+/// from.
 #[derive(Debug, Default)]
 pub(crate) struct DelegationCache(Mutex<BTreeMap<String, (u64, Arc<UnverifiedDelegations>)>>);
 
@@ -35,12 +36,12 @@ impl DelegationCache {
     }
 }
 
-/// The metadata that one session has sent.
+/// The TUF metadata that a manager has already sent to a worker in the current session.
 #[derive(Debug, Default)]
 pub(crate) struct SentTrustMetadata {
-    /// The version of the root that the worker had when the session began, or 0 if it had none.
+    /// The version of the TUF root metadata that the worker had when the session began, or 0 if it had none.
     known_root: u64,
-    /// The object version of each file that was sent.
+    /// The object version of each TUF metadata file that was sent to the worker.
     versions: BTreeMap<String, u64>,
 }
 
@@ -52,7 +53,7 @@ impl SentTrustMetadata {
         }
     }
 
-    /// Returns the files that `node` needs and has not been sent, and records them as sent.
+    /// Returns the TUF metadata files that `node` needs and has not been sent, and records them as sent.
     pub(crate) fn next_files(
         &mut self,
         state: &State,
@@ -84,7 +85,7 @@ impl SentTrustMetadata {
     }
 }
 
-/// Returns the paths under which the images and definitions of a node's tasks must be listed.
+/// Returns the TUF target paths of the images and service definitions that a node's tasks use.
 fn signed_paths(state: &State, node: NodeId) -> BTreeSet<String> {
     let tasks = runnable_tasks(state, node);
     let specs: BTreeMap<_, _> = tasks
@@ -106,7 +107,7 @@ fn signed_paths(state: &State, node: NodeId) -> BTreeSet<String> {
     paths.chain(writers).flatten().collect()
 }
 
-/// Returns the roles that a search for `path` may visit.
+/// Returns the delegated TUF roles that a worker may visit when it searches for the target `path`.
 fn delegated_roles(state: &State, path: &str, cache: &DelegationCache) -> BTreeSet<String> {
     let (mut found, mut pending) = (BTreeSet::new(), vec![role::TARGETS.to_owned()]);
     while let Some(name) = pending.pop() {

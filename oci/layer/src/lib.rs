@@ -112,7 +112,7 @@ pub struct TarExtractOperation {
     pub implied: Vec<Vec<u8>>,
     /// The path to create. An empty path is the root, which already exists.
     pub path: Vec<u8>,
-    /// The entry that already exists at this path.
+    /// The kind of file that already exists at this path.
     pub existing: ExistingFileKind,
     /// The kind of file to create for a tar entry.
     pub kind: EntryKind,
@@ -124,7 +124,7 @@ pub struct TarExtractOperation {
     pub modified: u64,
 }
 
-/// The earlier entry at the same path, if any.
+/// The kind of file that an earlier tar entry has created at the same path, if any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingFileKind {
     /// No entry exists.

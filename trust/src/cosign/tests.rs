@@ -1,4 +1,5 @@
-//! The files in this directory were recorded from cosign 3.0.4 and docker-registry 2.8.2.
+//! Tests of cosign signature verification. The test data was recorded from cosign 3.0.4 and docker-registry
+//! 2.8.2.
 
 use super::*;
 use crate::Signer as _;

@@ -9,7 +9,7 @@ fn content() -> ContentDigests {
     }
 }
 
-/// Returns a spec that carries its definition.
+/// Returns a service spec with its own service definition embedded.
 fn signed_spec() -> ServiceSpec {
     let mut spec = ServiceSpec {
         name: "shop_web".into(),

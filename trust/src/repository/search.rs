@@ -7,45 +7,45 @@ use bulkhead_proto::limits;
 use super::{ExpiryCheck, RollbackCheck, TrustedRepository, check_keys, tuf_error};
 use crate::{MetadataSource, Target, TrustError, role};
 
-/// The entry that a verified role has for a path.
+/// A TUF target that was found in the verified metadata of a role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedTarget {
-    /// The size of the content in bytes.
+    /// The size of the TUF target in bytes.
     pub size: u64,
-    /// The hexadecimal digests of the content, by algorithm.
+    /// The hexadecimal digests of the TUF target, keyed by hash algorithm.
     pub hashes: BTreeMap<String, String>,
-    /// The role that lists the path.
+    /// The TUF role that lists the target.
     pub role: String,
-    /// The version of that role's metadata.
+    /// The metadata version of the TUF role that lists the target.
     pub version: u64,
-    /// The earliest expiry among the files that the search read, in milliseconds since the Unix epoch. Files that do not
-    /// delegate to `role` are not counted.
+    /// The earliest expiry time of the TUF metadata that the target depends on, in milliseconds since the
+    /// Unix epoch. This covers the top-level roles and the chain of delegations to `role`.
     pub expires_at_ms: i64,
-    /// The role whose metadata expires at that time.
+    /// The TUF role whose metadata expires at `expires_at_ms`.
     pub first_to_expire: String,
 }
 
 impl VerifiedTarget {
-    /// Returns the size and SHA-256 digest of the content, or `None` if the entry has no such digest.
+    /// Returns the size and SHA-256 digest of the TUF target, or `None` if it has no SHA-256 digest.
     pub fn target(&self) -> Option<Target> {
         Target::from_hashes(self.size, &self.hashes)
     }
 }
 
-/// The delegations of a targets file that has not been verified. A server uses them to choose the files that a client
-/// needs for its own search.
+/// The delegations in a TUF targets file whose signatures have not been verified. A manager uses them only to
+/// choose the metadata files to send to a client, which verifies those files itself.
 #[derive(Debug, Clone, Default)]
 pub struct UnverifiedDelegations(Vec<sigstore_tuf::DelegatedRole>);
 
 impl UnverifiedDelegations {
-    /// Reads the delegations of a targets file. A malformed file has none.
+    /// Parses the delegations in a TUF targets file. Returns no delegations if the file is malformed.
     pub fn parse(file: &[u8]) -> Self {
         let targets = sigstore_tuf::Metadata::<sigstore_tuf::Targets>::from_slice(file).ok();
         let delegations = targets.and_then(|targets| targets.into_signed().delegations);
         Self(delegations.map_or_else(Vec::new, |list| list.roles))
     }
 
-    /// Returns the roles to which `path` is delegated.
+    /// Returns the TUF roles to which the target path `path` is delegated.
     pub fn roles_for<'a>(&'a self, path: &'a str) -> impl Iterator<Item = &'a str> {
         let matching = self
             .0
@@ -55,17 +55,18 @@ impl UnverifiedDelegations {
     }
 }
 
-/// A role that the search has yet to visit.
+/// A delegated TUF role that the search for a target has yet to visit.
 struct DelegationSearchStep {
     role: String,
     delegator: String,
-    /// The earliest expiry among the delegators, and the role that it belongs to.
+    /// The earliest expiry time among the roles that delegate to this one, and the name of the role that
+    /// expires then.
     expiry: (i64, String),
 }
 
 impl TrustedRepository {
-    /// Returns the entry for `path`, or `None` if no role that may sign the path lists it. The repository must have been
-    /// refreshed. Delegated roles are read from `source` as they are needed.
+    /// Searches the TUF delegations for the target at `path`. Returns `None` if no role that may sign the
+    /// path lists it. Call `refresh` first. The metadata of delegated roles is read from `source` as needed.
     pub fn find(
         &mut self,
         path: &str,
@@ -148,7 +149,8 @@ impl TrustedRepository {
         (targets.version > self.listed_version(name)? && targets.expires >= expiry.time()).then_some(targets)
     }
 
-    /// Returns the earliest expiry among the root, the timestamp and the snapshot, and the role that it belongs to.
+    /// Returns the earliest expiry time of the TUF root, timestamp and snapshot, and the name of the role
+    /// that expires then.
     fn top_level_expiry(&self, check: ExpiryCheck) -> Result<(i64, String), TrustError> {
         let timestamp = self
             .verified

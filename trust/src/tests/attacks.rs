@@ -14,7 +14,7 @@ use crate::*;
 const MANAGERS: &[u8] = &[0];
 const KEY_HOLDERS: &[u8] = &[1, 2];
 
-/// Returns a repository in which the key holders have signed the content `good` at [`PATH`].
+/// Returns a TUF repository with a validly signed target at [`PATH`], whose content is `good`.
 fn signed_repository() -> TestRepository {
     let mut repository = TestRepository::new();
     repository.move_to_key_holders();
@@ -38,7 +38,7 @@ fn store(files: &mut MetadataFiles, name: &str, document: &Value, keys: &[u8]) {
     files.0.insert(name.to_owned(), envelope.to_bytes());
 }
 
-/// Replaces a file with an edited next version, which `keys` sign.
+/// Replaces a TUF metadata file with a modified next version that is signed by `keys`.
 fn forge(files: &mut MetadataFiles, name: &str, keys: &[u8], edit: impl FnOnce(&mut Value)) {
     let mut next = document(files, name);
     next["version"] = json!(version(&next) + 1);
@@ -46,7 +46,8 @@ fn forge(files: &mut MetadataFiles, name: &str, keys: &[u8], edit: impl FnOnce(&
     store(files, name, &next, keys);
 }
 
-/// Signs a new snapshot and timestamp that list the current file of `role`, without the checks of `publish`.
+/// Signs a new TUF snapshot and timestamp that list the current metadata of `role`. Unlike `publish`, this
+/// validates nothing.
 fn list_in_snapshot(files: &mut MetadataFiles, role: &str) {
     for (listing, listed) in [(role::SNAPSHOT, role), (role::TIMESTAMP, role::SNAPSHOT)] {
         let entry = json!({ "version": version(&document(files, listed)) });
@@ -56,7 +57,8 @@ fn list_in_snapshot(files: &mut MetadataFiles, role: &str) {
     }
 }
 
-/// Makes the role `cluster` list the content `evil` at [`PATH`], signed by `keys`.
+/// Forges metadata for the TUF role `cluster` that lists the content `evil` at [`PATH`], and signs it with
+/// `keys`.
 fn forge_evil_target(files: &mut MetadataFiles, keys: &[u8]) {
     let digest = Target::of(b"evil").digest.hex();
     forge(files, role::CLUSTER, keys, |next| {
@@ -65,7 +67,7 @@ fn forge_evil_target(files: &mut MetadataFiles, keys: &[u8]) {
     list_in_snapshot(files, role::CLUSTER);
 }
 
-/// Adds a copy of a file's first signature under the key id `id`, or under the same id.
+/// Duplicates the first signature of a TUF metadata file. The copy gets the key id `id`, if one is given.
 fn repeat_signature(files: &mut MetadataFiles, name: &str, id: Option<&str>) {
     let mut file: Value = serde_json::from_slice(&files.0[name]).expect("JSON");
     let mut copy = file["signatures"][0].clone();
@@ -76,7 +78,7 @@ fn repeat_signature(files: &mut MetadataFiles, name: &str, id: Option<&str>) {
     files.0.insert(name.to_owned(), file.to_string().into());
 }
 
-/// Returns the `delegations` field that lets `key` sign every path as `role`.
+/// Returns a TUF `delegations` field that delegates every path to `role`, with `key` as its only key.
 fn delegation_to(role: &str, key: u8) -> Value {
     let key = signer(key).public_key().clone();
     let paths = path::cluster_patterns();
@@ -103,7 +105,7 @@ fn look_up(
     look_up_path(client, source, PATH)
 }
 
-/// Returns a client that has verified the current content at [`PATH`].
+/// Returns a TUF client that has verified the current target at [`PATH`].
 fn up_to_date_client(repository: &TestRepository) -> TrustedRepository {
     let mut client = repository.client();
     look_up(&mut client, &repository.files).expect("valid metadata");
@@ -213,7 +215,7 @@ fn deeply_nested_json_is_rejected_without_exhausting_the_stack() {
     assert!(matches!(found, Err(TrustError::Malformed { .. })), "{found:?}");
 }
 
-/// A source that has a valid next root for every version.
+/// A malicious source of TUF metadata that serves an endless chain of valid root versions.
 struct EndlessRootRotationSource(Value, Cell<usize>);
 
 impl MetadataSource for EndlessRootRotationSource {

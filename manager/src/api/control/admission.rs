@@ -1,7 +1,8 @@
 //! Decides whether the services in a transaction may run their images, and signs the images that the managers may sign.
 //!
-//! At the level `pinned`, the managers sign each image in the transaction that first uses it. At the higher levels they sign
-//! only an image that a trusted publisher has signed, and key holders sign all others beforehand.
+//! At the trust level `pinned`, the managers sign each image in the transaction that first uses it. At the
+//! higher levels they sign only an image that a trusted publisher has signed, and all other images must have
+//! been signed with offline keys beforehand.
 //!
 //! Workers verify the same metadata again. This check makes a request fail at once, and not when its tasks start.
 
@@ -27,14 +28,15 @@ use crate::plan::AtomicChangeSet;
 use crate::status_error::internal;
 use crate::trust::{self, ManagerSigningKeys, StoredTufMetadata, trust_error_status};
 
-/// The decision about the images of a transaction.
+/// The result of checking the signatures of the images that a transaction starts to use.
 #[derive(Debug, Default)]
 pub(super) struct ImageAdmissionDecision {
-    /// The new metadata, which must be committed with the transaction. It is empty if all images are already signed.
+    /// The new TUF metadata, which must be committed with the transaction. It is empty if all images are
+    /// already signed.
     pub(super) signing: AtomicChangeSet,
-    /// The details that the response reports to the user.
+    /// The accepted images, as the response reports them to the user.
     pub(super) admitted: Vec<AdmittedImage>,
-    /// The services that may not run their images, by name.
+    /// The name of each service that may not run its image, with the reason.
     pub(super) denials: Vec<(String, Status)>,
 }
 
@@ -42,21 +44,23 @@ pub(super) struct ImageAdmissionDecision {
 struct ServiceImageUse<'a> {
     service: &'a str,
     image: &'a Image,
-    /// Whether no retained spec of the service has the image. A rollback or a change of other fields is not a new use.
+    /// Whether the image is new to the service: none of the service's retained specs uses it. This is false
+    /// for a rollback, or for a change of other fields.
     is_new: bool,
 }
 
-/// An entry that the managers add to the repository.
+/// A target that the managers sign and add to the cluster's TUF repository.
 struct NewTufTarget {
     role: &'static str,
     path: String,
     target: Target,
-    /// The digest that the entry had until now.
+    /// The digest that the TUF target had before, if it already existed.
     replaces: Option<Digest>,
 }
 
-/// Decides about the images that the services in `changes` start to run. A change that starts no new version of a service,
-/// such as scaling or removing it, is never denied.
+/// Checks the signatures of the images that the services in `changes` start to run, and signs those that the
+/// managers may sign. A change that starts no new version of a service, such as scaling or removing it, is
+/// never denied.
 pub(super) fn admit_images(
     state: &State,
     changes: &[Change],
@@ -113,7 +117,8 @@ pub(super) fn admit_images(
     Ok(admission)
 }
 
-/// Returns whether [`admit_images`] has anything to decide about `changes`. This verifies no signature.
+/// Returns whether `changes` make a service start to run an image, so that [`admit_images`] must check them.
+/// This function verifies no signature.
 pub(super) fn starts_images(state: &State, changes: &[Change]) -> bool {
     !image_uses(state.unrestricted(), changes).is_empty()
 }
@@ -148,7 +153,7 @@ fn image_uses<'a>(state: &'a State, changes: &'a [Change]) -> Vec<ServiceImageUs
     written(changes).filter_map(image_use).collect()
 }
 
-/// Returns the entries that the managers may add so that an image can run.
+/// Returns the TUF targets that an image lacks in order to run, and that the managers are allowed to sign.
 fn missing_entries(
     repository: &mut TrustedRepository,
     source: &dyn MetadataSource,
@@ -188,7 +193,8 @@ fn missing_entries(
     Ok(entries)
 }
 
-/// Checks an image against metadata that includes `entries`, and returns what the user should learn about it.
+/// Checks that an image may run once the TUF targets `entries` have been added, and returns the details to
+/// report to the user.
 fn decide(
     repository: &mut TrustedRepository,
     source: &dyn MetadataSource,
@@ -260,7 +266,8 @@ pub(super) fn denial_status(denial: &AdmissionDenial) -> Status {
     code.to_status(denial.to_string(), denial.hint())
 }
 
-/// Like [`denial_status`]. If a publisher's signature would have been enough, also says where the managers look for it.
+/// Converts the denial of an image to a gRPC status. If a trusted publisher's signature would have been
+/// enough, the hint says where the managers look for that signature.
 fn image_denial_status(denial: &AdmissionDenial, policy: &TrustPolicy, image: &Image) -> Status {
     let name = stack_name::split_image_name(&image.name).1;
     let rules = name
@@ -286,7 +293,8 @@ fn image_denial_status(denial: &AdmissionDenial, policy: &TrustPolicy, image: &I
     )
 }
 
-/// Returns the publishers whose signature a pull looks for, or `None` if no rule covers the image `name`.
+/// Returns the trusted publishers whose cosign signature is looked for when the image `name` is pulled, or
+/// `None` if the trust policy names none for it.
 pub(super) fn expected_publishers(state: &State, name: &str) -> Result<Option<ExpectedPublishers>, Status> {
     let policy = trust::open(state)
         .and_then(|repository| repository.map(|repository| repository.policy()).transpose());

@@ -42,7 +42,8 @@ impl ControlService {
     }
 }
 
-/// Returns whether `note` describes a read that already has a recent record. Dashboards poll logs every few seconds.
+/// Returns whether the audit log already has a recent record of the read that `note` describes. Such a read
+/// is not recorded again, because dashboards poll logs every few seconds.
 fn repeats_recent_read(state: &State, note: &AuditNote, now_ms: i64) -> bool {
     let window = 0..millis(limits::AUDIT_ACCESS_WINDOW);
     let newest_first = state.audit().records().rev();
@@ -55,8 +56,9 @@ fn repeats_recent_read(state: &State, note: &AuditNote, now_ms: i64) -> bool {
         })
 }
 
-/// Returns the precondition that keeps a user from pushing the records of others out of the audit log. An admin has
-/// no quota, because an admin can create any number of users.
+/// Returns the transaction precondition that limits how many audit records a user may cause, so that the user
+/// cannot evict the records of others. An admin has no quota, because an admin can create any number of
+/// users.
 pub(super) fn quota(access: &UserAccess) -> Option<Precondition> {
     let precondition = Some(Condition::AuditQuota(limits::AUDIT_QUOTA));
     (!access.allows(Permission::Admin, "")).then_some(Precondition { precondition })

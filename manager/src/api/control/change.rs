@@ -48,7 +48,7 @@ pub(super) fn meta<'a>(state: &'a State, kind: Kind, id: &[u8]) -> Option<&'a Me
 /// plan is empty if the request was already applied or changes nothing.
 #[derive(Debug, Default)]
 pub(super) struct PlannedTransaction {
-    /// The id of the object, for the response.
+    /// The id of the object that the request creates or changes, for the response.
     pub(super) id: Vec<u8>,
     pub(super) preconditions: Vec<Precondition>,
     pub(super) changes: Vec<Change>,

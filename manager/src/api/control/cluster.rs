@@ -28,7 +28,7 @@ pub(super) fn is_retry(cluster: &Cluster, request: &[u8]) -> bool {
     cluster.requests.iter().any(|id| id == request)
 }
 
-/// Plans to replace the cluster object with the result of `new`, unless the request is a retry.
+/// Plans to replace the cluster object with the result of the callback `new`, unless the request is a retry.
 pub(super) fn change(
     state: &State,
     request: &[u8],
@@ -42,7 +42,8 @@ pub(super) fn change(
     }
 }
 
-/// Applies a request to change the cluster's settings. `renewed` returns the autolock state with a new unlock key.
+/// Applies a request to change the cluster's settings. The callback `renewed` returns the autolock state with
+/// a new unlock key.
 pub(super) fn update(
     cluster: &Cluster,
     request: &UpdateClusterRequest,

@@ -21,7 +21,8 @@ use crate::plan::AtomicChangeSet;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::internal;
 
-/// Maximum number of attempts to commit new trust metadata. Each manager makes one attempt at a time, and one of them succeeds.
+/// Maximum number of attempts to commit newly signed TUF metadata. Attempts of different managers conflict,
+/// but one of them succeeds in each round.
 const MAX_SIGNING_ATTEMPTS: usize = 32;
 
 /// A control API request that changes the cluster state.
@@ -46,7 +47,8 @@ writes! {
 }
 
 impl ControlService {
-    /// Handles a request by committing the plan that `decide` computes from it and the latest state.
+    /// Handles a write request: the callback `decide` computes the changes from the request and the latest
+    /// cluster state, and this method commits them.
     pub(super) async fn change<R: WriteRequest>(
         &self,
         request: Request<R>,
@@ -61,8 +63,8 @@ impl ControlService {
         changed.map(Response::new)
     }
 
-    /// Like `change`, for a request that creates an object with a client-chosen `id`. A retry finds that
-    /// object and changes nothing.
+    /// Handles a request that creates an object with a client-chosen `id`, in the same way as `change`. A
+    /// retry finds that object and changes nothing.
     pub(super) async fn create<R: WriteRequest>(
         &self,
         request: Request<R>,
@@ -77,7 +79,7 @@ impl ControlService {
         self.change(request, kind, decide).await
     }
 
-    /// Like `change`, for a request that replaces the cluster object.
+    /// Handles a request that replaces the cluster object, in the same way as `change`.
     pub(super) async fn change_cluster<R: WriteRequest>(
         &self,
         request: Request<R>,
@@ -138,7 +140,8 @@ impl ControlService {
         Ok(committed.map(|(index, _)| index))
     }
 
-    /// Like [`ControlService::commit`], and also returns the images that the plan's services start to use.
+    /// Commits a plan like [`ControlService::commit`], and also returns the signed images that the plan's
+    /// services start to use.
     pub(super) async fn admit_and_commit(
         &self,
         caller: &Principal,
@@ -172,7 +175,8 @@ impl ControlService {
         }
     }
 
-    /// Proposes a plan together with the trust metadata that its images need. Signs again if other metadata is published first.
+    /// Proposes a plan to Raft together with the new TUF metadata that its images need. Signs the metadata
+    /// again if a concurrent change to the TUF repository is committed first.
     async fn propose_with_signatures(
         &self,
         caller: &Principal,
@@ -239,7 +243,7 @@ impl ControlService {
     }
 }
 
-/// Checks that the caller may change the object of a request that turned out to change nothing. Otherwise a user who may
+/// Checks the caller's write permission even though its request changes nothing. Otherwise a user who may
 /// only read a secret could test guesses of its value.
 fn check_unchanged_object(state: &State, caller: &Principal, kind: Kind, id: &[u8]) -> Result<(), Status> {
     let stored = ObjectKey::parse(kind, id).and_then(|key| state.get(key));

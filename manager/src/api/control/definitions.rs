@@ -1,5 +1,6 @@
-//! The managers' checks of service definitions. The workers do not rely on them. They exist so that a request is denied
-//! before it stops a running task for a replacement that no worker would start.
+//! The managers' checks of signed service definitions. Workers verify the signatures again and do not rely on
+//! these checks. The checks exist so that an update is denied before it stops a running task for a
+//! replacement that no worker would start.
 
 use bulkhead_proto::object::task_template;
 use bulkhead_proto::wire::change::Change as Step;
@@ -16,8 +17,9 @@ use super::object::{StateObject as _, current_spec};
 use crate::stack_limits::desired_spec;
 use crate::trust::{self, StoredTufMetadata, trust_error_status};
 
-/// Leaves a resolved spec with a definition that describes it, or with none. A spec without a new definition keeps that
-/// of `current` if no signed field has changed, so scaling needs no key, whichever client requests it.
+/// Ensures that the signed definition in a service spec matches the spec, or that the spec has no definition.
+/// A spec without a new definition keeps that of `current` if no signed field has changed. Any client can
+/// therefore scale a service without a signing key.
 pub(super) fn keep_valid(
     state: &State,
     spec: &mut ServiceSpec,
@@ -49,7 +51,8 @@ fn check_description(state: &State, spec: &ServiceSpec) -> Result<(), Definition
     })
 }
 
-/// At the level `services`, checks that key holders have signed each service for which `changes` could start a task.
+/// If the trust policy requires signed services, checks the signature of each service for which `changes`
+/// could start a task.
 pub(super) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Result<(), Status> {
     let written = changes.iter().filter_map(|change| match &change.change {
         Some(Step::Create(object) | Step::Replace(object)) => Service::of(object),
@@ -94,8 +97,9 @@ pub(super) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
     Ok(())
 }
 
-/// Returns whether a change could start a task or takes a service's definition away. A service that has no definition
-/// may get one first, so that key holders can sign what already runs.
+/// Returns whether a change to a service needs a signed definition: it could start a task, or it removes the
+/// service's definition. Adding a first definition needs no signature, so that an already running service can
+/// be signed afterward.
 fn needs_signature(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
     old.is_none_or(|old| {
         let keeps_definition = old.definition.is_empty() || old.definition == new.definition;
@@ -128,7 +132,7 @@ mod tests {
     const NOW: i64 = 1_700_000_000_000;
     const YEAR: i64 = 365 * 86_400_000;
 
-    /// Returns a spec that runs `command`, with its definition.
+    /// Returns a service spec that runs `command`, with its service definition embedded.
     fn spec(command: &str) -> ServiceSpec {
         let mut spec = ServiceSpec {
             name: "web".into(),
@@ -143,8 +147,8 @@ mod tests {
         spec
     }
 
-    /// Returns a cluster at the level `services` in which the commands `old`, `current` and `next` are signed, and a
-    /// service that was updated from `old` to `current`.
+    /// Returns a cluster that requires signed services. The specs with the commands `old`, `current` and
+    /// `next` are signed, and the service was updated from `old` to `current`.
     fn cluster() -> (State, Service) {
         let InitialCluster { mut state, ring, .. } = InitialCluster::new(NOW);
         let keys = ManagerSigningKeys::open(&state, &ring).expect("the keys can be decrypted");
@@ -171,7 +175,7 @@ mod tests {
         (state, service)
     }
 
-    /// Checks an update of the service as a request does.
+    /// Runs the signature checks for an update of the service, as the control API does.
     fn update(mut spec: ServiceSpec, now_ms: i64) -> Result<(), Status> {
         let (state, service) = cluster();
         keep_valid(&state, &mut spec, current_spec(&service))?;

@@ -73,7 +73,8 @@ fn redact_item(state: &State, listed: &mut ListItem) {
     }
 }
 
-/// Returns the state as a task sees it, or `None` unless the task runs on the calling node and its service enables the API.
+/// Returns the part of the cluster state that a task may see through the discovery API. Returns `None` unless
+/// the task runs on the calling node and its service enables the API.
 fn task_view(state: &State, node: NodeId, task: &[u8]) -> Option<State> {
     let task = state.by_id::<Task>(task);
     let task = task.filter(|task| task.node_id == node.as_bytes() && may_still_run(task))?;
@@ -86,7 +87,8 @@ fn task_view(state: &State, node: NodeId, task: &[u8]) -> Option<State> {
     })
 }
 
-/// The filter for a task of a stack, with the newest spec of the task's service.
+/// The filter that limits what a task of a stack sees through the discovery API. It holds the newest spec of
+/// the task's service.
 #[derive(Debug)]
 struct StackTaskFilter(ServiceSpec);
 
@@ -127,7 +129,7 @@ impl ObjectFilter for StackTaskFilter {
         }
     }
 
-    /// Does nothing, because [`redact_item`] applies to every task.
+    /// Does nothing, because the discovery API removes private fields later, in [`redact_item`].
     fn redact(&self, _: &State, _: &mut Any) {}
 
     fn shows_audit_log(&self) -> bool {
@@ -136,7 +138,7 @@ impl ObjectFilter for StackTaskFilter {
 }
 
 impl ControlService {
-    /// Returns the gRPC server that workers call for their tasks.
+    /// Returns the gRPC server of the discovery API, which workers call on behalf of their tasks.
     pub(crate) fn into_discovery_server(self) -> DiscoveryServer<Self> {
         DiscoveryServer::new(self).max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
     }

@@ -23,8 +23,9 @@ pub(super) fn published_ports<'a>(specs: impl IntoIterator<Item = &'a ServiceSpe
     ports.filter(is_public).map(|port| port.host).collect()
 }
 
-/// Rejects a new egress rule for a port on a cluster host that is neither published nor granted, because every
-/// connection would be denied. `stack_ports` are the ports that the same request publishes.
+/// Rejects a new egress rule for a port on a cluster host that is neither published by a service nor opened
+/// by an administrator's grant, because every connection would be denied. `stack_ports` are the ports that
+/// the same request publishes.
 pub(super) fn check(
     state: &State,
     spec: &ServiceSpec,
@@ -46,7 +47,8 @@ pub(super) fn check(
     ))
 }
 
-/// Returns each egress rule that [`check`] rejects, with the CLI command that grants access to its host port.
+/// Returns each egress rule that targets a cluster host's port without a grant, with the CLI command that
+/// creates the grant.
 pub(super) fn missing_grants(
     state: &State,
     spec: &ServiceSpec,

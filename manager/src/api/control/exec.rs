@@ -1,5 +1,5 @@
-//! Runs a user's command in a task, or copies the files of a volume. The audit log records who runs
-//! what, and where, before it starts.
+//! Runs a user's command in a task, or copies the files of a volume. Before a command starts, the audit log
+//! records the user, the command and the target.
 
 use std::time::Duration;
 

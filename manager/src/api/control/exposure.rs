@@ -58,7 +58,7 @@ fn uses(state: &State, secret: &[u8]) -> Vec<SecretUse> {
     services.collect()
 }
 
-/// Returns the latest audit record that grants the secret to the service.
+/// Returns the latest audit record of a change that gave the service access to the secret.
 fn grant(state: &State, secret: &[u8], service: &[u8]) -> Option<AuditRecord> {
     let is = |of: &Option<ObjectRef>, id: &[u8]| of.as_ref().is_some_and(|reference| reference.id == id);
     let mut records = state.audit().records().rev();

@@ -13,7 +13,7 @@ use super::check;
 use super::object::{current_spec, find_if_named};
 use crate::api::validate::is_host_path;
 
-/// Returns the grant id that the client chose.
+/// Returns the id that the client chose for a new host access grant.
 pub(super) fn id(request: &CreateGrantRequest) -> &[u8] {
     request.grant.as_ref().map_or(&[], |grant| &grant.id)
 }
@@ -78,7 +78,7 @@ fn check_resource(grant: &Grant) -> Result<(), Status> {
     }
 }
 
-/// Returns the services that use a grant.
+/// Returns the services that use a grant of host access.
 pub(super) fn services<'a>(state: &'a State, grant: &'a Grant) -> impl Iterator<Item = &'a Service> {
     let uses = |spec: &ServiceSpec| {
         covers_egress(grant, spec) || HostAccess::of(spec).any(|resource| covers(grant, spec, resource))

@@ -110,7 +110,7 @@ fn plan_store(
     })
 }
 
-/// Plans to give a staged image its name.
+/// Plans to move an image's tag to it, if the image was uploaded for a deployment without its tag.
 pub(super) fn plan_naming(state: &State, staged: &Image, now_ms: i64) -> Result<PlannedTransaction, Status> {
     let origin = if staged.pulled {
         ImageOrigin::Pulled
@@ -120,11 +120,11 @@ pub(super) fn plan_naming(state: &State, staged: &Image, now_ms: i64) -> Result<
     plan_store(state, staged, origin, ImageTagTiming::Immediate, now_ms)
 }
 
-/// The time at which a stored image gets its name.
+/// The point at which a newly stored image gets its tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ImageTagTiming {
     Immediate,
-    /// The image is stored as superseded, and gets its name in the transaction of a deployment.
+    /// The image is stored without its tag, and gets the tag in the transaction that deploys its stack.
     Staged,
 }
 
@@ -170,7 +170,8 @@ pub(super) enum ImageOrigin {
     Loaded,
 }
 
-/// Checks that the caller may store images for `stack`, and returns the name under which the image `name` is stored.
+/// Checks that the caller may store images for `stack`, and returns the name under which the cluster stores
+/// that stack's image `name`.
 pub(super) fn stored_name(caller: &Principal, stack: &str, name: &str) -> Result<String, Status> {
     if !stack.is_empty() {
         selector::validate_name(stack).map_err(|error| check::bad_name(&error))?;
@@ -179,8 +180,9 @@ pub(super) fn stored_name(caller: &Principal, stack: &str, name: &str) -> Result
     Ok(stack_name::stored_image_name(stack, &check::image_name(name)?))
 }
 
-/// Returns the id of a new image. A stack cannot choose the id, because a service that asks for a missing image such as
-/// `elasticsearch` would get the image whose id starts with that name.
+/// Returns the id for a new image. An image of a stack cannot have a client-chosen id. Otherwise a service
+/// that requests a missing image such as `elasticsearch` could get an attacker's image whose id starts with
+/// that name.
 fn stored_id(stack: &str, requested: [u8; 16]) -> Vec<u8> {
     if stack.is_empty() {
         requested.to_vec()
@@ -190,7 +192,8 @@ fn stored_id(stack: &str, requested: [u8; 16]) -> Vec<u8> {
 }
 
 impl ControlService {
-    /// Returns the blob store without the blobs that only the images of other stacks contain.
+    /// Returns the caller's view of the blob store, which hides the blobs that belong only to images of other
+    /// stacks.
     pub(super) fn blob_store(&self, caller: &Principal) -> ImageRegistry {
         let deploys_to = |stack: &String| caller.access.allows(Permission::Deploy, stack);
         if deploys_to(&String::new()) {

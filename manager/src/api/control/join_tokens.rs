@@ -118,8 +118,8 @@ pub(super) fn revoke_all(state: &State) -> (PlannedTransaction, Vec<Vec<u8>>) {
     )
 }
 
-/// Returns the text of a join token, or of a login token if `role` is that of users. Besides the secret, it holds
-/// the digest of the root CA, the cluster id, the role and the managers' addresses.
+/// Returns the text of a join token, or of a login token if `role` is the user role. Besides the secret, the
+/// text holds the digest of the root CA, the cluster id, the role and the managers' addresses.
 pub(super) fn token_text(
     state: &State,
     role: bulkhead_proto::Role,

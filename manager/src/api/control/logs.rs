@@ -97,7 +97,7 @@ pub(super) fn authorize(state: &State, access: &UserAccess, request: &LogsReques
     access.require(Permission::Logs, spec.map_or(&request.stack, |spec| &spec.stack))
 }
 
-/// Returns the object and the detail of the audit record for a request.
+/// Returns the object and the description that the audit log records for a request to read logs.
 pub(super) fn audit_target(
     state: &State,
     request: &LogsRequest,
@@ -110,7 +110,7 @@ pub(super) fn audit_target(
     })
 }
 
-/// Returns a query for each task that a request selects.
+/// Returns a log query for each task that a logs request selects.
 fn select_tasks(state: &State, request: &LogsRequest) -> Result<Vec<LogQuery>, Status> {
     let mut tasks: Vec<&Task> = match (&*request.service, &*request.task, &*request.stack) {
         (service, "", "") if !service.is_empty() => {

@@ -172,8 +172,8 @@ pub(super) fn label<T: StateObject>(object: &T) -> String {
     labelled(object.id(), object.name())
 }
 
-/// Formats an object's kind, name and short id for an error message. If the reader of `state` may not read the object, the
-/// text only gives its kind.
+/// Formats an object's kind, name and short id for an error message. If the object is hidden from the calling
+/// user, the text only gives its kind.
 pub(super) fn describe<T: StateObject>(state: &State, object: &T) -> String {
     if state.contains(object) {
         format!("{} {}", T::ABOUT.noun, label(object))
@@ -182,7 +182,7 @@ pub(super) fn describe<T: StateObject>(state: &State, object: &T) -> String {
     }
 }
 
-/// Like [`label`], from an id and an optional name.
+/// Formats an id and an optional name for an error message, like [`label`].
 pub(super) fn labelled(id: &[u8], name: Option<&str>) -> String {
     let id = id_text(id);
     let short = id.get(..SHORT_ID_CHARS).unwrap_or(&id);

@@ -1,4 +1,5 @@
-//! Tests of stack ownership. In each test, a deployer of the stack `shop` tries one route to the stack `billing`.
+//! Tests of stack ownership. In each test, a deployer of the stack `shop` tries one way to access the stack
+//! `billing`.
 
 mod over_mtls;
 mod sharing;
@@ -32,7 +33,7 @@ fn admin() -> UserAccess {
     UserAccess::admin("root")
 }
 
-/// Returns one object of each kind that `billing` can own. The service publishes port 443.
+/// Returns one object of each kind that the stack `billing` can own. The service publishes port 443.
 fn billing_objects() -> Vec<Object> {
     macro_rules! owned {
         ($kind:ident, $id:expr, $name:expr) => {
@@ -58,7 +59,8 @@ fn billing_objects() -> Vec<Object> {
     ]
 }
 
-/// Returns a state with the objects of `billing`, and an image and a secret of no stack.
+/// Returns a cluster state with the objects of the stack `billing`, and with an image and a secret that
+/// belong to no stack.
 fn cluster() -> State {
     state(
         [image(1, "web:1"), secret(2, "token")]
@@ -67,7 +69,7 @@ fn cluster() -> State {
     )
 }
 
-/// Plans a request on the view of `access`, checks it and applies it, as the control service does.
+/// Plans, checks and applies a request of a user with the permissions `access`, as the control service does.
 fn commit(
     state: &mut State,
     access: &UserAccess,
@@ -80,7 +82,7 @@ fn commit(
     Ok(())
 }
 
-/// Creates the service `shop_web` with the changes of `edit`.
+/// Creates the service `shop_web`, after the callback `edit` has modified its spec.
 fn create_service(
     state: &mut State,
     access: &UserAccess,
@@ -152,7 +154,7 @@ fn mount(spec: &mut ServiceSpec, source: &str) {
 
 type SpecEdit = fn(&mut ServiceSpec);
 
-/// Each way in which a spec can refer to an object of `billing`.
+/// Each way in which a service spec can refer to an object of the stack `billing`.
 const USES: [(&str, SpecEdit); 9] = [
     ("secret", |spec| use_secret(spec, "billing_key", &[])),
     ("secret by id", |spec| use_secret(spec, "key", &SECRET)),

@@ -71,7 +71,7 @@ pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<PlannedTran
 #[derive(Clone, Copy)]
 enum JoinRequestLookupResult<'a> {
     Pending(&'a JoinToken, &'a PendingJoin),
-    /// An already approved node.
+    /// A node whose join has already been approved.
     Node(&'a Node),
 }
 

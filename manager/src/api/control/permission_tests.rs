@@ -1,6 +1,6 @@
 //! Tests of the permissions of users, over mTLS against a real manager and its authorization layer.
 
-/// Builds a message from some of its fields.
+/// Builds a protobuf message from some of its fields. The other fields get their defaults.
 macro_rules! message {
     ($kind:ident { $($field:ident: $value:expr),* }) => {{
         let mut message = wire::$kind::default();
@@ -25,7 +25,8 @@ use tonic::transport::Channel;
 use self::fixture::{CANARY, OTHER_STACK, OWN_STACK, TestRpcRequest, TwoStackTestCluster, new_id};
 use crate::testing::wait_until;
 
-/// Returns each role for the cluster and for one stack, and a user who reads more stacks than it may change.
+/// Returns the role bindings of the test users: each role for the cluster and for one stack, and one user who
+/// may read more stacks than it may change.
 fn all_bindings() -> Vec<Vec<RoleBinding>> {
     let for_cluster = UserRole::ALL.map(|role| vec![RoleBinding::new(role, "")]);
     let stack_roles = UserRole::ALL.into_iter().filter(|role| role.binds_to_stacks());
@@ -37,7 +38,8 @@ fn all_bindings() -> Vec<Vec<RoleBinding>> {
     for_cluster.into_iter().chain(for_stack).chain([mixed]).collect()
 }
 
-/// Returns whether the table allows a request about `stack`, or a request about no stack in particular.
+/// Returns whether the authorization table allows a user's request about `stack`, or a request that names no
+/// stack.
 fn table_allows(required: RequiredPermission, bindings: &[RoleBinding], stack: Option<&str>) -> bool {
     let has = |permission: Permission, stack: Option<&str>| {
         bindings.iter().any(|binding| {
@@ -55,7 +57,8 @@ fn table_allows(required: RequiredPermission, bindings: &[RoleBinding], stack: O
     }
 }
 
-/// Sends a call, and describes how the result differs from the table, if it does.
+/// Sends an RPC, and describes the mismatch if the result differs from what the authorization table
+/// specifies.
 async fn check_call(
     cluster: &TwoStackTestCluster,
     channel: &Channel,

@@ -1,6 +1,6 @@
 //! Finds the images, secrets, configs and networks that a service spec refers to.
 //!
-//! A spec can refer to the objects in the caller's view of the state, which include those that are shared with its stacks.
+//! A spec can refer to the objects that the caller may read, including those that are shared with its stacks.
 //! Any other object is reported exactly like one that does not exist.
 
 use bulkhead_proto::selector::ObjectSelector;
@@ -14,7 +14,8 @@ use super::object::{StateObject, find_any, id_text, untagged};
 use crate::auth::ownership::{check_consent, owner_stack};
 
 /// Finds the object that a service of `stack` refers to by its name, its id or a prefix of its id. Fails with
-/// [`Code::UnknownReference`] if there is none, and with [`Code::NotShared`] if its owner has not consented.
+/// [`Code::UnknownReference`] if there is none, and with [`Code::NotShared`] if its owner has not shared it
+/// with `stack`.
 pub(super) fn find<T: StateObject>(state: &State, stack: &str, selector: &str) -> Result<T, Status> {
     let found = match find_exactly::<T>(state, selector) {
         Some(found) => found,
@@ -36,12 +37,13 @@ pub(super) fn find<T: StateObject>(state: &State, stack: &str, selector: &str) -
         .ok_or_else(|| missing_error::<T>(stack, selector))
 }
 
-/// Like [`find`], for a reference that has already been resolved to an id.
+/// Finds an object that a service refers to, like [`find`], but by its exact id.
 pub(super) fn find_by_id<T: StateObject>(state: &State, stack: &str, id: &[u8]) -> Result<T, Status> {
     find(state, stack, &id_text(id))
 }
 
-/// Like [`find`], for an image. The stack's own image comes before the cluster's image of the same name.
+/// Finds the image that a service refers to, like [`find`]. The stack's own image takes precedence over a
+/// cluster-wide image of the same name.
 pub(super) fn find_image(state: &State, stack: &str, reference: &str) -> Result<Image, Status> {
     let own_name = stack_name::stored_image_name(stack, reference);
     match find_exactly::<Image>(state, &own_name).and_then(Image::of_any) {
@@ -50,7 +52,8 @@ pub(super) fn find_image(state: &State, stack: &str, reference: &str) -> Result<
     }
 }
 
-/// Returns whether a spec's `reference` is the name of `image`, with or without the image's stack.
+/// Returns whether the image reference in a service spec is the name of `image`, with or without the prefix
+/// of the image's stack.
 pub(super) fn is_image_name(image: &Image, reference: &str) -> bool {
     let names = [image.name.as_str(), stack_name::split_image_name(&image.name).1];
     names

@@ -133,8 +133,8 @@ pub(super) struct ServiceSpecResolutionContext {
 }
 
 impl ServiceSpecResolutionContext {
-    /// Returns the value of `result`. A dry run records an error and continues with `None`, so that it finds
-    /// all errors. Any other run fails.
+    /// Handles the result of one validation step. In a dry run, an error is recorded and `None` is returned,
+    /// so that validation continues and finds all errors. Otherwise the error is returned.
     pub(super) fn collect<T>(&self, result: Result<T, Status>) -> Result<Option<T>, Status> {
         match result {
             Err(status) if self.dry_run => {
@@ -145,7 +145,8 @@ impl ServiceSpecResolutionContext {
         }
     }
 
-    /// Like [`Self::collect`], for the lookup of an object that need not exist yet in a dry run.
+    /// Handles the result of looking up a referenced object, like [`Self::collect`]. A dry run accepts a
+    /// missing object, because it may not have been created yet.
     fn collect_reference<T>(&self, found: Result<T, Status>) -> Result<Option<T>, Status> {
         match found {
             Err(status) if self.dry_run && status_error::code(&status) == Some(Code::UnknownReference) => {
@@ -203,7 +204,8 @@ pub(super) fn resolve(
     Ok(spec)
 }
 
-/// Resolves the images, networks, secrets and configs of a spec to ids, and checks that their owners consent.
+/// Resolves the images, networks, secrets and configs of a spec to ids, and checks that the service's stack
+/// may use them.
 fn resolve_references(
     state: &State,
     spec: &mut ServiceSpec,

@@ -1,4 +1,4 @@
-//! Gives and withdraws an owner's consent that the services of other stacks use an object.
+//! Shares an object with other stacks, so that their services may use it, and unshares it.
 
 use bulkhead_proto::object::{KINDS, noun};
 use bulkhead_proto::wire::object::Object as Any;
@@ -15,8 +15,8 @@ use crate::auth::ownership::{is_used_by, owner_stack, shared_with};
 /// Maximum number of stacks with which one object is shared.
 const MAX_SHARING_STACKS: usize = limits::MAX_SPEC_LIST_ENTRIES;
 
-/// Plans the change of the stacks that an object is shared with. The change also applies to the object's replaced
-/// versions, which running tasks may still use.
+/// Plans to change the list of stacks that an object is shared with. The change also applies to the object's
+/// older versions, which running tasks may still use.
 pub(super) fn share(state: &State, request: &ShareObjectRequest) -> Result<PlannedTransaction, Status> {
     let what = KINDS.iter().find(|info| info.kind == request.kind());
     let object = find_any(state, *what.ok_or_else(unsupported_kind)?, &request.selector)?;
@@ -51,7 +51,8 @@ pub(super) fn share(state: &State, request: &ShareObjectRequest) -> Result<Plann
     Ok(plan)
 }
 
-/// Returns the sorted list of stacks after the request's changes.
+/// Returns the sorted list of stacks that an object is shared with after the request's additions and
+/// removals.
 fn changed_stacks(current: &[String], request: &ShareObjectRequest) -> Result<Vec<String>, Status> {
     for stack in request.stack_add.iter().chain(&request.stack_rm) {
         selector::validate_name(stack).map_err(|error| check::bad_name(&error))?;
@@ -67,7 +68,7 @@ fn changed_stacks(current: &[String], request: &ShareObjectRequest) -> Result<Ve
     Ok(stacks)
 }
 
-/// Checks that withdrawing the consent for `stack` stops no task, unless `force` accepts that.
+/// Checks that unsharing an object from `stack` would stop none of that stack's tasks, unless `force` is set.
 fn check_withdrawal(state: &State, object: &Any, stack: &str, force: bool) -> Result<(), Status> {
     // The scheduler stops no task for an object of no stack, because an administrator may use it without consent.
     let has_owner = owner_stack(state, object).is_some_and(|owner| !owner.is_empty());

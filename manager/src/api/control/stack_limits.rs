@@ -87,10 +87,11 @@ fn validate(limits: &StackLimits) -> Result<(), Status> {
     Ok(())
 }
 
-/// Fails if `plan` violates the limits of a stack. Otherwise returns it with the preconditions under which that holds.
+/// Checks that `plan` stays within the resource limits of each stack that it changes. Returns the plan with
+/// preconditions that keep this true until it is committed.
 ///
-/// A plan that changes services also rewrites their stack's object. Of two concurrent plans that each fit on their
-/// own, the second therefore conflicts, and is checked again against the result of the first.
+/// A plan that changes services also rewrites their stack's object. Two concurrent plans therefore conflict,
+/// and the second is checked again against the result of the first.
 pub(super) fn enforce(
     state: &State,
     access: &UserAccess,
@@ -116,7 +117,8 @@ pub(super) fn enforce(
     Ok(plan)
 }
 
-/// Returns an error for each limit that `changes` violate, with the name of the service if it concerns only one.
+/// Returns an error for each stack limit that `changes` violate, with the service's name if the violation
+/// concerns a single service.
 pub(super) fn violations(state: &State, access: &UserAccess, changes: &[Change]) -> Vec<(String, Status)> {
     let scope = match access.allows(Permission::Deploy, "") {
         true => DeployPermissionScope::Cluster,
@@ -131,7 +133,8 @@ pub(super) fn violations(state: &State, access: &UserAccess, changes: &[Change])
     errors
 }
 
-/// Returns the computed fields of a stack's list item: what its services use, and the limits that they exceed.
+/// Returns the computed fields of a stack in a list response: the resources that its services use, and the
+/// limits that they exceed.
 pub(super) fn summarize(state: &State, stack: &Stack) -> ListItem {
     let (usage, violations) = stack_limits::report(state.unrestricted(), stack);
     let violations = violations.iter().take(MAX_PROBLEMS);
@@ -145,7 +148,8 @@ pub(super) fn summarize(state: &State, stack: &Stack) -> ListItem {
     }
 }
 
-/// Returns the services of stacks that `changes` write, by stack.
+/// Returns the services that `changes` create or replace, grouped by stack. Services outside any stack are
+/// omitted.
 fn changes_by_stack(changes: &[Change]) -> BTreeMap<&str, SpecChanges<'_>> {
     let mut stacks: BTreeMap<&str, SpecChanges<'_>> = BTreeMap::new();
     for change in changes {
@@ -170,7 +174,8 @@ fn violation_error(stack: &str, violation: &StackLimitViolation) -> Status {
     )
 }
 
-/// Returns the key of a stack's object. It depends only on the name, so that a plan can require its absence.
+/// Returns the key of the object that stores a stack's limits. The key depends only on the stack's name, so
+/// that a transaction can require that the object does not exist.
 fn stack_key(stack: &str) -> ObjectKey {
     ObjectKey::new(Kind::Stack, derived_id(b"limits", stack))
 }

@@ -35,7 +35,8 @@ const MAX_STACK_SERVICES: usize = 256;
 /// Maximum number of problems that a dry run reports.
 pub(super) const MAX_PROBLEMS: usize = 200;
 
-/// Maximum size of a deployment's changes. The rest of a transaction is left for its header and the stack's limits.
+/// Maximum size of the changes in one stack deployment. The rest of the transaction size limit is reserved
+/// for the transaction's header and the object with the stack's limits.
 const MAX_PLAN_BYTES: usize = limits::MAX_TRANSACTION_BYTES - (16 << 10);
 
 /// The changes needed to deploy a stack.
@@ -49,7 +50,7 @@ struct StackDeploymentPlan {
     problems: Vec<StackProblem>,
 }
 
-/// The inputs of a deployment besides the state and the request.
+/// The inputs of a stack deployment, other than the cluster state and the request.
 #[derive(Debug)]
 struct DeployContext<'a> {
     access: &'a UserAccess,
@@ -170,7 +171,7 @@ fn services_of<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a
     state.services().filter(of_stack)
 }
 
-/// A service as it is stored, if it exists, and as the deployment writes it.
+/// A service before a stack deployment (`None` if it is new) and after it.
 type WrittenService<'a> = (Option<&'a Service>, Service);
 
 /// Plans the services of a deployment, and adds the problems of a dry run to `problems`. `state` must contain the
@@ -303,7 +304,8 @@ fn take_problems(with: &ServiceSpecResolutionContext, service: &str) -> Vec<Stac
     errors.iter().map(|status| to_problem(service, status)).collect()
 }
 
-/// Converts an error to a problem of `service`, or of the whole stack if `service` is empty.
+/// Converts an error to an entry in a dry run's list of problems. The entry concerns `service`, or the whole
+/// stack if `service` is empty.
 pub(super) fn to_problem(service: &str, status: &Status) -> StackProblem {
     let hint = status.metadata().get_bin(HINT_KEY);
     let hint = hint.and_then(|hint| hint.to_bytes().ok()).unwrap_or_default();
@@ -350,7 +352,7 @@ fn check_size(plan: &PlannedTransaction) -> Result<(), Status> {
     }
 }
 
-/// Returns an upper bound of the size of a plan in a transaction.
+/// Returns an upper bound on the encoded size of a plan's changes in a transaction.
 fn encoded_len(plan: &PlannedTransaction) -> usize {
     const FRAMING_BYTES: usize = 4;
     let changes = plan.changes.iter().map(|change| change.encoded_len());

@@ -55,8 +55,8 @@ pub(super) fn list_details(state: &State, task: &Task) -> ListItem {
     }
 }
 
-/// Checks the upstreams of a service. A service that the caller may not read is reported as missing, unless it allows
-/// connections from this one.
+/// Checks whether a service can connect to each of its upstream services. An upstream that the caller may not
+/// read is reported as missing, unless it allows connections from this service.
 fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> {
     let mut checks = endpoints::check_upstreams(state, spec);
     let actual = endpoints::check_upstreams(state.unrestricted(), spec);

@@ -95,7 +95,8 @@ pub(super) fn state(objects: impl IntoIterator<Item = Object>) -> State {
     state
 }
 
-/// Returns what a viewer of `stack` sees of `state`. The empty name stands for a viewer of the cluster.
+/// Returns the part of `state` that a user with the viewer role for `stack` may read. An empty `stack` gives
+/// the role for the whole cluster.
 pub(super) fn viewer_of(stack: &str, state: &State) -> State {
     let access = UserAccess::new("viewer", &[RoleBinding::new(UserRole::Viewer, stack)]);
     crate::auth::visibility::view(state.clone(), &access)

@@ -105,7 +105,8 @@ pub(super) async fn list(
     })
 }
 
-/// Returns whether the reader of `state` may see an entry: it is the traffic from or to a service that the reader may read.
+/// Returns whether the calling user may see an entry of the traffic statistics. The user must be allowed to
+/// read its source or destination service.
 fn is_readable(state: &State, stats: &TrafficStats) -> bool {
     let exists = |name: &str| state.named::<Service>(name).is_some();
     // The counters of a removed service no longer have a stack.

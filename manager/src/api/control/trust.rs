@@ -18,12 +18,14 @@ use crate::status_error::internal;
 use crate::trust::submission::{self, TrustChangeDecision};
 use crate::trust::{self, ManagerSigningKeys, trust_error_status};
 
-/// Maximum number of delegated roles in one request.
+/// Maximum number of delegated TUF roles whose metadata one request may ask for.
 const MAX_REQUESTED_ROLES: usize = 1_024;
-/// Size above which a response gets no further file. The client requests the remaining ones again.
+/// Size above which no further TUF metadata file is added to a response. The client requests the remaining
+/// files separately.
 const MAX_RESPONSE_BYTES: usize = limits::MAX_MESSAGE_BYTES - 2 * limits::MAX_TRUST_METADATA_BYTES;
 
-/// Returns the top-level roles, and those of the requested roles that exist and that the user may read.
+/// Returns the metadata of the top-level TUF roles, and of each requested role that exists and that the user
+/// may read.
 pub(super) fn metadata(
     state: &State,
     ring: &KeyRing,
@@ -61,7 +63,7 @@ pub(super) fn metadata(
 }
 
 impl ControlService {
-    /// Publishes a change, or stores it as pending.
+    /// Publishes a change to the TUF repository, or stores it as pending if it lacks signatures.
     pub(super) async fn submit_trust_change(
         &self,
         caller: &Principal,
@@ -95,7 +97,8 @@ impl ControlService {
     }
 }
 
-/// Plans to delete the repository. The leader then creates a new one, in which the managers hold every role.
+/// Plans to delete the cluster's TUF repository. The leader then creates a new one, in which the managers
+/// hold the key of every role.
 pub(super) fn reset(state: &State) -> PlannedTransaction {
     let mut plan = PlannedTransaction::default();
     for file in state.all::<TrustFile>() {

@@ -29,9 +29,11 @@ use super::object::{StateObject as _, find};
 use crate::auth::authz::Principal;
 use crate::auth::users::{self, AuthenticateError};
 
-/// Maximum number of transactions in which the removal of a user revokes what the first transaction left.
+/// Maximum number of transactions for revoking the users and tokens that a removed user created, if they do
+/// not fit into one.
 const MAX_REVOCATION_PASSES: usize = 64;
-/// Maximum number of entries in the list of what a user issued, so that the response stays within its size limit.
+/// Maximum number of entries in the list of users, tokens and nodes that a removed user created, so that the
+/// response stays within its size limit.
 const MAX_LISTED_ISSUED: usize = 16_384;
 /// Maximum number of users whose expiry the cluster status reports.
 const MAX_EXPIRING_USERS: usize = 100;
@@ -59,7 +61,8 @@ impl ControlService {
         .await
     }
 
-    /// Commits a plan that stores the hash of a new secret in a user, and returns the login token.
+    /// Generates the secret of a login token, commits the plan that stores its hash in a user, and returns
+    /// the token.
     async fn issue_login_token(
         &self,
         caller: &Principal,
@@ -112,7 +115,7 @@ impl ControlService {
             .await
     }
 
-    /// Removes a user and revokes what it issued, normally in one transaction.
+    /// Removes a user and revokes the access that it gave to others, normally in one transaction.
     pub(super) async fn revoke_user(
         &self,
         caller: &Principal,
@@ -163,7 +166,7 @@ impl ControlService {
     }
 }
 
-/// Returns the caller's own user. Root on a manager is an admin without an id.
+/// Returns the calling user. Root on a manager's local socket is reported as an admin without an id.
 pub(super) fn current_user(state: &State, caller: &Principal) -> Result<User, Status> {
     let Some(certificate) = &caller.certificate else {
         return Ok(User {
@@ -177,7 +180,8 @@ pub(super) fn current_user(state: &State, caller: &Principal) -> Result<User, St
         .ok_or_else(|| AuthenticateError::Unknown.status())
 }
 
-/// Adds the caller's expiry to the status. For an admin, also adds the users that expire soon or expired recently.
+/// Adds the calling user's expiry time to the cluster status. For an admin, also adds the users that expire
+/// soon or expired recently.
 pub(super) fn with_expiries(
     status: ClusterStatus,
     state: &State,

@@ -37,8 +37,8 @@ pub(super) fn store<T: StateObject>(
     Ok(plan.unless_changed(old).replace(replaced).create(new))
 }
 
-/// Returns the owner of the secret or config `name` that a request for `stack` stores. `old_owner` is the owner of the value
-/// that it replaces, which never changes.
+/// Returns the stack that will own the secret or config `name`, which a request stores for `stack`. If the
+/// request replaces an existing value, `old_owner` is that value's owner, which never changes.
 pub(super) fn owner(
     state: &State,
     kind: Kind,

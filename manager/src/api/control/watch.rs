@@ -79,8 +79,8 @@ fn compacted_error(error: &EventsCompactedError) -> Status {
     )
 }
 
-/// Returns the events of the given kinds that the reader of `state` may see, without the fields that it may not see.
-/// `events` must end at the index of `state`.
+/// Returns the events of the given kinds that the calling user may see, with hidden fields removed. `state`
+/// is the user's view of the cluster state, and `events` must end at its index.
 fn readable_events(
     state: &State,
     access: &UserAccess,

@@ -192,7 +192,7 @@ async fn leader_rejects_a_forwarded_transaction_that_arrives_after_its_sender_wa
     );
 }
 
-/// In this test, two other managers agree that the leader's clock is a minute behind.
+/// Checks a leader whose clock is a minute behind, according to the two other managers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_skewed_clock_refuses_requests_that_depend_on_expiry_times() {
     let manager = TestManager::start().await;

@@ -421,8 +421,7 @@ fn service_spec_size_and_number_of_reported_validation_errors_are_limited() {
     assert_eq!(validate_spec(&invalid).expect_err("wrong").len(), MAX_ERRORS);
 }
 
-/// A port is bound to the worker's configured address unless the spec gives one valid address. Malformed
-/// addresses are rejected.
+/// Checks that a published port's bind address is either unset or one valid address in canonical form.
 #[test]
 fn bind_address_of_a_published_port_must_be_in_canonical_form_if_set() {
     let accepted = |address_v6: &[u8], address: u32| {

@@ -14,29 +14,30 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::method::RpcRateLimit;
 use bulkhead_proto::{KeyId, Method, NodeId};
 
-/// Maximum number of callers outside the cluster that have their own token bucket for one method. Further ones share a
-/// bucket.
+/// Maximum number of unregistered callers that get their own rate limit for one RPC method. All further
+/// unregistered callers share one token bucket.
 const MAX_UNLISTED_CALLERS: usize = 4_096;
 
-/// The caller whose budget a call is charged to.
+/// The identity under which a caller's RPCs are rate-limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RateLimitKey {
-    /// A node or a user whose key the cluster state lists. All of its keys share one budget.
+    /// A node or user whose key is registered in the cluster state. All of its keys share one rate limit.
     Listed(NodeId),
-    /// The local socket.
+    /// A caller on the manager's local Unix socket.
     Local,
-    /// A key that the cluster state does not list. A revoked key must not use up the budget of its former owner.
+    /// A caller whose key is not registered in the cluster state. It gets its own rate limit, so that a
+    /// revoked key cannot use up the limit of its former owner.
     Unlisted(KeyId),
-    /// The source of a client without a certificate.
+    /// A client without a certificate, identified by its source address.
     Anonymous(Option<IpAddr>),
 }
 
 /// The rate limiter for the calls to one manager.
 #[derive(Debug)]
 pub(crate) struct RpcRateLimiter {
-    /// The limiter of each method, in the order of [`Method::ALL`].
+    /// The rate limiter of each RPC method, in the order of [`Method::ALL`].
     methods: Vec<Arc<Mutex<RpcMethodRateLimiter>>>,
-    /// The limiter of all paths that are not a method.
+    /// The rate limiter that all requests to unknown RPC methods share.
     other: Arc<Mutex<RpcMethodRateLimiter>>,
 }
 
@@ -54,7 +55,8 @@ impl Default for RpcRateLimiter {
 }
 
 impl RpcRateLimiter {
-    /// Charges a call to the budget of `owner`. Returns `None`, and charges nothing, if the call must be rejected.
+    /// Counts an RPC against the rate limit of the caller `owner`. Returns `None`, and counts nothing, if the
+    /// RPC must be rejected.
     pub(super) fn admit(
         &self,
         method: Option<Method>,
@@ -72,10 +74,10 @@ impl RpcRateLimiter {
     }
 }
 
-/// An admitted call. It counts as open until this value is dropped.
+/// An RPC that the rate limiter has admitted. It counts as in progress until this value is dropped.
 #[derive(Debug)]
 pub(super) struct RpcPermit {
-    /// How long the call must wait before it starts.
+    /// The time for which the RPC must be delayed to stay within the rate limit.
     pub(super) delay: Duration,
     limiter: Arc<Mutex<RpcMethodRateLimiter>>,
     owner: RateLimitKey,
@@ -95,10 +97,11 @@ impl Drop for RpcPermit {
 #[derive(Debug)]
 struct RpcMethodRateLimiter {
     budget: RpcRateLimit,
-    /// The token buckets of the cluster's nodes and users. They never share a bucket, and their number bounds the keys.
+    /// The token buckets of registered nodes and users. Each has its own bucket, and memory is bounded
+    /// because their number is limited.
     listed: KeyedRateLimiter<RateLimitKey>,
     unlisted: KeyedRateLimiter<RateLimitKey>,
-    /// The number of open calls of each caller that has any.
+    /// The number of RPCs in progress for each caller that has any.
     open: BTreeMap<RateLimitKey, u32>,
 }
 
@@ -115,7 +118,8 @@ impl RpcMethodRateLimiter {
         }
     }
 
-    /// Counts a call as open and returns its delay, or returns `None` if the call must be rejected.
+    /// Counts an RPC as in progress, and returns how long to delay it. Returns `None` if the RPC must be
+    /// rejected.
     fn admit(&mut self, owner: RateLimitKey, is_admin: bool, now: Duration) -> Option<Duration> {
         let (max_open, cost) = if is_admin {
             (self.budget.max_open * self.budget.admin_factor, 1)

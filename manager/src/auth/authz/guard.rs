@@ -42,7 +42,7 @@ pub(super) struct AuthorizedResponseBody {
     /// Whether part of the response has been sent.
     started: bool,
     closed: bool,
-    /// Counts the call as open until the response has ended.
+    /// The rate limiter's permit, which counts the RPC as in progress until the response has ended.
     permit: Option<RpcPermit>,
 }
 
@@ -171,7 +171,7 @@ pub(super) struct StreamAuthorization {
 }
 
 impl StreamAuthorization {
-    /// Returns the reason why the authorization has ended, if it has.
+    /// Returns the reason why the caller is no longer authorized, or `None` if it still is.
     fn end_reason(&self) -> Option<Status> {
         if let Some(reason) = self.revocation_reason() {
             return Some(reason);
@@ -199,8 +199,8 @@ impl StreamAuthorization {
         }
     }
 
-    /// Returns the reason if a commit revoked the authorization: the key is no longer listed, the user lost a role
-    /// binding, or the certificate's root CA was rotated out.
+    /// Returns the reason if a change to the cluster state revoked the caller's authorization: its key was
+    /// removed, its user lost a role binding, or its certificate's root CA was retired.
     fn revocation_reason(&self) -> Option<Status> {
         let certificate = self.principal.certificate.as_ref()?; // the kernel authenticates callers on the local socket
         if self.authorizer.key(&self.principal) != CallerKeyStatus::Listed {

@@ -49,7 +49,7 @@ pub(crate) struct RpcAuthorizer {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) notes: AuditBuffer,
     pub(crate) limiter: RpcRateLimiter,
-    /// Closes all open streams when cancelled.
+    /// A token that closes all open streams when it is cancelled.
     pub(crate) stop: CancellationToken,
 }
 
@@ -144,7 +144,8 @@ fn may_remove_callers_key(method: Method) -> bool {
     )
 }
 
-/// Returns the path of a method for logs and errors. The caller controls all other paths, so they are not repeated.
+/// Returns the request's path for use in logs and errors, if it names a known RPC method. Any other path is
+/// untrusted input and is replaced by a fixed text.
 fn known_path(method: Option<Method>) -> &'static str {
     method.map_or("unknown method", Method::path)
 }
@@ -176,7 +177,7 @@ impl RpcAuthorizer {
         Ok(permit)
     }
 
-    /// Charges a call to the caller's budget for the method.
+    /// Counts an RPC against the caller's rate limit for that method.
     fn charge(&self, method: Option<Method>, principal: &Principal) -> Result<RpcPermit, Status> {
         let (owner, is_admin) = match &principal.certificate {
             Some(certificate) if self.key(principal) == CallerKeyStatus::Listed => {
@@ -349,7 +350,8 @@ impl RpcAuthorizer {
         }
     }
 
-    /// Calls `read` with the caller's user in the current state. Returns `None` if the caller is not a user.
+    /// Calls the callback `read` with the calling user's object from the current cluster state. Returns
+    /// `None` if the caller is not a user.
     pub(super) fn read_user<T>(&self, principal: &Principal, read: impl FnOnce(&User) -> T) -> Option<T> {
         let certificate = principal
             .certificate

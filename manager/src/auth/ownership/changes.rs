@@ -1,4 +1,4 @@
-//! Checks the changes of a transaction against the access of the user who requested them.
+//! Checks that the user who requested a transaction has permission for each of its changes.
 //!
 //! The errors never name an object that the user may not read, and do not reveal whether such an object exists.
 
@@ -20,7 +20,7 @@ use crate::controllers::scheduler::SLOT_PLACEHOLDER;
 use crate::queries::find_foreign_port;
 use crate::trust::check_may_change_role;
 
-/// Checks that the user with `access` may make these changes to `state`:
+/// Checks that a user with the permissions `access` may make these changes to `state`:
 ///
 /// - The user may deploy to the stack of every changed object. Only administrators change the cluster's objects.
 /// - No object changes its owner, and no new object has a name that is reserved for another stack.
@@ -42,7 +42,7 @@ pub(crate) fn check_changes(state: &State, access: &UserAccess, changes: &[Chang
     steps().try_for_each(|step| check.check_step(step))
 }
 
-/// Checks that the user with `access` may change or remove `object`.
+/// Checks that a user with the permissions `access` may change or remove `object`.
 fn check_may_change(state: &State, access: &UserAccess, object: &Any) -> Result<(), Status> {
     match (object, owner_stack(state, object)) {
         (Any::TrustFile(file), _) => check_may_change_role(access, &file.name),
@@ -55,7 +55,8 @@ fn check_may_change(state: &State, access: &UserAccess, object: &Any) -> Result<
     }
 }
 
-/// Returns the error for an attempt of `stack` to change or replace an object whose owner is `owner`.
+/// Returns the error for a request of `stack` that would change or replace an object which belongs to
+/// `owner`.
 pub(crate) fn other_owner_error(kind: Kind, name: &str, owner: &str, stack: &str) -> Status {
     let describe = |stack: &str| match stack {
         "" => "no stack".to_owned(),
@@ -76,7 +77,7 @@ pub(crate) fn other_owner_error(kind: Kind, name: &str, owner: &str, stack: &str
     )
 }
 
-/// The check of one transaction.
+/// The state for checking that a user may make all changes in one transaction.
 struct TransactionOwnershipCheck<'a> {
     state: &'a State,
     access: &'a UserAccess,
@@ -159,8 +160,8 @@ impl TransactionOwnershipCheck<'_> {
         self.check_service(old, new)
     }
 
-    /// Checks that `stack` may give a new object this name. A name without the stack's prefix is taken from the whole
-    /// cluster, unless the stack already has it.
+    /// Checks that `stack` may give a new object this name. Names are unique across the cluster, so a name
+    /// without the stack's prefix needs cluster-wide permission, unless the stack already uses that name.
     fn check_new_name(&self, kind: Kind, name: &str, stack: &str) -> Result<(), Status> {
         let holder = self.state.by_name(kind, name);
         let holder = holder.and_then(|stored| recorded_owner(stored.object.as_ref()?));
@@ -183,7 +184,8 @@ impl TransactionOwnershipCheck<'_> {
         }
     }
 
-    /// Checks what a service uses, if `new` is a service of a stack and its spec changes.
+    /// Checks that a service may use the objects and ports in its spec. Does nothing unless `new` is a
+    /// service of a stack and its spec changes.
     fn check_service(&self, old: Option<&Any>, new: &Any) -> Result<(), Status> {
         let old = old.and_then(spec_of);
         let Some(spec) = spec_of(new).filter(|spec| old != Some(*spec)) else {

@@ -1,7 +1,7 @@
 //! Decides which objects the services of a stack may use: the stack's own, and those that their owner shares with it.
 //!
-//! A service of no stack needs no consent. It cannot come from a stack file, and only a user who may change every
-//! stack can create it.
+//! A service outside any stack may use every object. It cannot come from a stack file, and only a user who
+//! may change every stack can create it.
 
 use bulkhead_proto::object::noun;
 use bulkhead_proto::stack_name::share_command;
@@ -15,8 +15,8 @@ use super::{is_shared_with, recorded_owner, reserving_stack};
 use crate::controllers::scheduler::{SLOT_PLACEHOLDER, may_use};
 use crate::queries::active_specs;
 
-/// Returns the images, secrets and configs that `spec` refers to, and the networks of `networks`. Each has the name by
-/// which the spec refers to it.
+/// Returns the images, secrets and configs that `spec` refers to, and the networks listed in `networks`. Each
+/// comes with the name that the spec uses for it.
 pub(super) fn references<'a>(
     spec: &'a ServiceSpec,
     networks: &'a [NetworkMember],
@@ -70,7 +70,7 @@ fn is_withheld(object: &Any, stack: &str) -> bool {
     !stack.is_empty() && is_foreign && !is_shared_with(object, stack)
 }
 
-/// Checks that the services of `stack` may use `object`, as far as its owner decides that.
+/// Checks that `object` is not private to another stack, so that the services of `stack` may use it.
 pub(crate) fn check_consent(object: &Any, stack: &str) -> Result<(), Status> {
     if is_withheld(object, stack) {
         Err(not_shared_error(
@@ -83,7 +83,8 @@ pub(crate) fn check_consent(object: &Any, stack: &str) -> Result<(), Status> {
     }
 }
 
-/// Returns the kind and name of an object of another stack that a task with `spec` would use without consent.
+/// Returns the kind and name of an object that a task with `spec` would use, but that belongs to another
+/// stack and is not shared with the task's stack.
 pub(crate) fn withheld_object(
     state: &State,
     service_id: &[u8],
@@ -110,7 +111,7 @@ pub(crate) fn withheld_object(
     reserved.map(|name| (Kind::Volume, name.clone()))
 }
 
-/// Returns whether a service of `stack` uses `object`, or may return to it by an automatic rollback.
+/// Returns whether a service of `stack` uses `object`, or would use it again after an automatic rollback.
 pub(crate) fn is_used_by(state: &State, object: &Any, stack: &str) -> bool {
     let uses_object = |service: &Service| {
         let newest = current_spec(service).filter(|spec| spec.stack == stack);
@@ -122,7 +123,8 @@ pub(crate) fn is_used_by(state: &State, object: &Any, stack: &str) -> bool {
     state.services().any(uses_object)
 }
 
-/// Returns the error for an object that `stack` may not use. It does not reveal whether the object exists.
+/// Returns the error for an object that is not shared with `stack`. The error does not reveal whether the
+/// object exists.
 pub(super) fn not_shared_error(kind: Kind, name: &str, stack: &str) -> Status {
     Code::NotShared.to_status(
         format!(

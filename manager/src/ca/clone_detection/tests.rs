@@ -12,7 +12,7 @@ const AT: i64 = 1_700_000_000_000;
 const HOUR: i64 = 3_600_000;
 const NODE: NodeId = NodeId::from_bytes([5; 16]);
 
-/// Returns keys of one node, with certificates for these roles.
+/// Returns test keys of one node, with certificates for these roles.
 fn keys(roles: &[Role]) -> Vec<NodeKey> {
     let cluster = ClusterId::from_bytes([9; 16]);
     let authority = CertificateAuthority::generate(cluster, 0).expect("a root");
@@ -133,7 +133,7 @@ fn use_of_a_replaced_node_key_raises_a_clone_alarm_only_after_the_grace_period()
     }
 }
 
-/// Returns a node whose key was superseded at `AT`, and a report of that key's use well after that.
+/// Returns a node that replaced its key at the time `AT`, and a report that the old key was used much later.
 fn cloned(role: WireRole) -> (State, ClonedNodeReport) {
     let listed = keys(&[Role::Worker; 2]);
     let mut record = Node {

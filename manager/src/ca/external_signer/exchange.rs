@@ -35,7 +35,7 @@ struct SignRequestBody {
     /// The id of the root CA's key: SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
     root: String,
     serial: String,
-    /// Seconds since 1970.
+    /// The start of the certificate's validity, in seconds since 1970.
     not_before: i64,
     not_after: i64,
     #[serde(flatten)]

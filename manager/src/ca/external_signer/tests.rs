@@ -227,8 +227,8 @@ async fn external_signer_request_follows_protocol_and_returned_certificate_is_ac
     assert!(signers.is_healthy(id));
 }
 
-/// Tests attack S21, in which an external signer returns a certificate other than the requested one. The
-/// manager rejects each such certificate and marks the signer as failing.
+/// Checks the case in which an external signer returns a certificate other than the requested one (attack S21
+/// in the threat model). The manager rejects each such certificate and marks the signer as failing.
 #[tokio::test]
 async fn external_signer_certificate_that_differs_from_request_is_rejected_with_reason() {
     use CertificateTemplateMismatchError as D;

@@ -53,7 +53,8 @@ struct UnprocessedStateChanges {
     capacity_changed: bool,
     /// Whether a network may have lost its last service, so that unused networks must be looked for.
     networks_changed: bool,
-    /// Whether a secret or config from a stack file may have lost its last user.
+    /// Whether a service may have stopped using a secret or config from a stack file, so that the leader must
+    /// look for unused ones.
     values_released: bool,
     /// Whether a grant (a service's permission to use a host resource) was added or removed since the last
     /// plan.
@@ -216,7 +217,7 @@ impl UnprocessedStateChanges {
         }
     }
 
-    /// Marks the services of each stack that has gained or lost the consent to use an object.
+    /// Marks for reconciliation the services of each stack with which an object was newly shared or unshared.
     fn track_sharing(&mut self, state: &State, difference: &ChangedObject<'_>) {
         let [old, new] = [difference.old, difference.new].map(|stored| {
             stored
@@ -421,7 +422,7 @@ mod tests {
         Change { change }
     }
 
-    /// Returns the services that are dirty after `changes`, and whether the scheduler must run.
+    /// Returns the services that need reconciliation after `changes`, and whether the scheduler must run.
     fn work_after(changes: Vec<Change>) -> (Vec<u8>, bool) {
         let mut state = fixture();
         let mut queue = WorkQueue::new(&state);

@@ -36,7 +36,8 @@ pub(crate) fn delete_unused_networks(state: &State) -> ControllerPlan {
 /// Deletes the secrets and configs from stack files that no service uses anymore. The next deployment would store them
 /// again.
 pub(crate) fn delete_unused_values(state: &State) -> ControllerPlan {
-    /// Plans the deletion of a current value, unless a service or an older value refers to it.
+    /// Plans the deletion of a secret or config, unless a service or an older version of that secret or
+    /// config still refers to it.
     fn delete_if_unused<T: StateObject>(state: &State, value: &T) -> Option<AtomicChangeSet> {
         let is_used =
             state.users_of::<Service>(value).next().is_some() || state.users_of::<T>(value).next().is_some();

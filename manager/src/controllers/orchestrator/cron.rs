@@ -74,7 +74,7 @@ fn latest(cron_schedule: &CronSchedule, now_ms: i64) -> Option<i64> {
 /// The runs that are due for a service with a cron schedule, and the time of its next run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct DueCronRuns {
-    /// Time of the latest run that should have started.
+    /// The time of the latest scheduled run that should have started.
     run_at: Option<i64>,
     /// Spec version and time of a manually requested run.
     manual_run: Option<(u64, i64)>,

@@ -55,7 +55,7 @@ impl DesiredReplicaSlots {
         }
     }
 
-    /// Removes and returns the next desired slot that must be reconciled.
+    /// Removes and returns the next slot (replica position) that should have a task and needs reconciliation.
     pub(super) fn next(&mut self, dirty: &mut ReplicaSlotsToReconcile) -> Option<u32> {
         match self {
             DesiredReplicaSlots::Replicated(count) => dirty.next(*count),

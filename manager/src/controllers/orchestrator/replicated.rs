@@ -219,8 +219,8 @@ impl<'a> ReconcilePass<'a> {
         plan
     }
 
-    /// Returns the spec to roll back to. Fails if there is none, if it would exceed a limit of its stack, or if
-    /// another service now publishes one of its ports.
+    /// Returns the spec to roll back to. Fails if there is none, if it would exceed a resource limit of the
+    /// service's stack, or if another service now publishes one of its ports.
     fn rollback_spec(&self) -> Result<wire::ServiceSpec, String> {
         let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
         let older = older.ok_or("there is no previous spec")?;
@@ -350,8 +350,9 @@ impl<'a> ReconcilePass<'a> {
         step.if_any()
     }
 
-    /// Returns the desired state for a replacement that is created while the old task still runs: running for
-    /// start-first, and ready for stop-first. Returns `None` if the old task must stop before it is replaced.
+    /// Returns the desired state of a replacement task that is created while the old task still runs:
+    /// `running` in a start-first update, and `ready` in a stop-first update. Returns `None` if the old task
+    /// must stop before its replacement is created.
     fn replacement_state(&self, is_update: bool) -> Option<DesiredState> {
         if starts_first(self.spec, &self.policy) && (is_update || can_overlap_when_moved(self.spec)) {
             return Some(DesiredState::Running);
@@ -360,8 +361,8 @@ impl<'a> ReconcilePass<'a> {
         (!runs_once && self.spec.schedule.is_none()).then_some(DesiredState::Ready)
     }
 
-    /// Returns whether and how a task must leave its node. A task does not wait for a stop-first replacement
-    /// that no other node could run.
+    /// Returns whether and how a task must leave its node. A task that must stop before its replacement
+    /// starts does not wait for that replacement if no other node could run it.
     fn eviction(&self, task: &wire::Task) -> EvictionDecision {
         match self.rules.eviction(self.state, task) {
             EvictionDecision::Graceful => match self.replacement_state(false) {

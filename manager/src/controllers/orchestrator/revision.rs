@@ -83,8 +83,8 @@ pub fn revise(
     Ok(service)
 }
 
-/// Gives the definition of `spec` to the older versions with the same task template, which tasks may still use after a
-/// rollback.
+/// Copies the signed service definition in `spec` to the older spec versions that have the same task
+/// template, because tasks may still use those versions after a rollback.
 fn share_definition(service: &mut wire::Service, spec: &wire::ServiceSpec) {
     let specs = service.versions.iter_mut().flat_map(|version| &mut version.spec);
     for older in specs.filter(|older| older.definition != spec.definition) {

@@ -125,8 +125,8 @@ fn with_new_value(
     (updated != *service).then_some(updated)
 }
 
-/// Replaces every reference to the old value with the new one. A spec with a definition keeps its configs, because their
-/// content is signed.
+/// Replaces every reference to the old secret or config in a spec with the new one. A signed spec keeps its
+/// old configs, because the signature covers their content.
 fn replace_references(spec: &mut ServiceSpec, old: &[u8], new: &[u8]) {
     let secrets = spec.secrets.iter_mut().map(|secret| &mut secret.secret_id);
     let is_signed = !spec.definition.is_empty();
@@ -205,7 +205,8 @@ mod tests {
         }
     }
 
-    /// Commits the plan. Returns each version of the service with the first byte of its secret's id.
+    /// Plans and commits the switch to replaced secrets. Returns each spec version of the service, with the
+    /// first byte of the id of the secret that it uses.
     fn pass(state: &mut State) -> Vec<(u64, u8)> {
         let keys: Vec<ObjectKey> = state.secrets().filter_map(|secret| secret.key()).collect();
         let plan = plan(state, keys, 2_000);

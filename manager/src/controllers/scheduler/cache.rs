@@ -29,7 +29,7 @@ pub(crate) struct SchedulerCache {
     pending: BTreeMap<PendingTask, Arc<Object>>,
     /// Assigned tasks that wait for preempted tasks on their node to stop.
     preempting: BTreeMap<Id, Arc<Object>>,
-    /// The tasks of a service by slot and attempt.
+    /// An index of all tasks by service, slot (replica position) and attempt.
     slots: OrdMap<(Id, u32, u32), Id>,
 }
 

@@ -29,7 +29,8 @@ pub(crate) struct PlacementRequest<'a> {
     conditions: Vec<ParsedConstraint>,
     secret_exposure: TaskSecretAccess,
     host_access: Vec<HostAccessRequest<'a>>,
-    /// Set if the task uses an object of another stack without the owner's consent, so that no node may run it.
+    /// The rejection reason that applies to every node if the task uses an object that another stack has not
+    /// shared with its stack.
     missing_consent: Option<NodeRejectionReason>,
 }
 
@@ -92,8 +93,8 @@ impl<'a> PlacementRequest<'a> {
         static_reasons(node, self).next().is_none()
     }
 
-    /// Returns whether the service's platform, placement constraints and host access grants allow its tasks on the node,
-    /// and the owners of the objects that it uses consent.
+    /// Returns whether the service's tasks are allowed on the node: the platform, placement constraints and
+    /// host access grants match, and every object that the service uses is available to its stack.
     pub(crate) fn allows(&self, node: &wire::Node) -> bool {
         let mut conditions = self.conditions.iter();
         conditions.all(|condition| condition.check(node, self.secret_exposure).is_none())

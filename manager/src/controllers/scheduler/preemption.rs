@@ -224,8 +224,9 @@ impl<'a> PreemptionPlanner<'a> {
     }
 }
 
-/// Returns whether the tasks of `spec` outrank those of `victim`. A service of a stack needs a positive priority to
-/// preempt tasks outside its stack, because every deployer may use the default priority.
+/// Returns whether the tasks of `spec` may preempt those of `victim`, which requires a higher priority. To
+/// preempt tasks outside its own stack, a stack's service also needs a positive priority, because every
+/// deployer may use the default priority.
 fn may_preempt(spec: &ServiceSpec, victim: &ServiceSpec) -> bool {
     let may_reach = spec.stack.is_empty() || spec.stack == victim.stack || spec.priority > 0;
     victim.priority < spec.priority && may_reach

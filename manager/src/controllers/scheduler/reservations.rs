@@ -23,7 +23,8 @@ pub(super) struct UncommittedReservations<'a> {
     by_id: BTreeMap<Id, NodeIndex>,
     /// The workers that this scheduling pass has already read from the cache, ordered by current load.
     visited: BinaryHeap<Reverse<(Load, NodeIndex)>>,
-    /// The workers returned since the last [`UncommittedReservations::restart`].
+    /// The workers that have been returned in order of load since the last
+    /// [`UncommittedReservations::restart`].
     yielded: Vec<NodeIndex>,
     /// The (service, worker) pairs for which this pass placed tasks.
     placed: BTreeSet<(Id, NodeIndex)>,

@@ -71,7 +71,7 @@ pub(super) fn pending(service: u8, slot: u8) -> wire::Task {
     }
 }
 
-/// A rootless node is rejected only for unsupported features that the service requests.
+/// Checks that a rootless node is rejected only if the service requests a feature that the node lacks.
 #[test]
 fn scheduler_skips_rootless_nodes_for_tasks_that_need_privileged_ports_or_resource_limits() {
     let mut rootless = node(1, 1_000);
@@ -594,7 +594,7 @@ fn scheduler_picks_node_with_repeated_task_failures_last() {
     );
 }
 
-/// Returns one of many pending tasks of service 9.
+/// Returns a pending task of the test service 9, with an id that is derived from its number.
 fn numbered(number: usize) -> wire::Task {
     let slot = u16::try_from(number).expect("the number fits in u16");
     let mut task = pending(9, 0);
@@ -619,7 +619,8 @@ fn scheduling_pass_places_limited_number_of_tasks_and_next_pass_continues() {
     );
 }
 
-/// Many older unschedulable tasks do not delay a task that fits, and all of them eventually get reasons.
+/// Checks that many older unschedulable tasks do not delay a task that fits, and that each of them eventually
+/// gets an explanation.
 #[test]
 fn scheduler_spreads_status_updates_for_many_unschedulable_tasks_over_several_passes() {
     const WAITING: usize = PLACEMENTS_PER_PASS + 5;

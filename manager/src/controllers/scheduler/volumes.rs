@@ -305,7 +305,8 @@ mod tests {
         assert!(state.volumes().all(|volume| volume.replacement.is_empty()));
     }
 
-    /// The transactions of a plan are proposed concurrently, and each may be rejected.
+    /// Checks that a task and its volume stay together, although the transactions of a plan are proposed
+    /// concurrently and each may be rejected.
     #[test]
     fn task_and_its_volume_get_the_same_node_even_if_scheduling_is_split_across_transactions() {
         let mut state = cluster_with_pending_tasks(&["data"], 3);

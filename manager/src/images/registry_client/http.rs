@@ -32,17 +32,17 @@ const MAX_HEADER_BYTES: usize = 64 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const MALFORMED: RemoteRegistryError = RemoteRegistryError::Format("a malformed address");
 
-/// The IP addresses that a client may connect to.
+/// The IP addresses that a registry client may connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AllowedAddresses {
-    /// No loopback, link-local or private address.
+    /// Only public addresses: loopback, link-local and private addresses are denied.
     Public,
     Any,
 }
 
 impl AllowedAddresses {
-    /// Returns the allowed addresses of `host:port`. The caller connects to exactly these, so a second DNS response cannot
-    /// redirect it.
+    /// Resolves `host:port` and returns the IP addresses that the client may connect to. The caller must
+    /// connect to exactly these addresses, which prevents DNS rebinding.
     async fn resolve(self, address: &str) -> Result<Vec<SocketAddr>, RemoteRegistryError> {
         let found = dial::resolve(address).await;
         if self == Self::Any {
@@ -160,7 +160,7 @@ impl RequestOptions<'_> {
 pub(super) enum RequestBody {
     /// A media type and its bytes.
     Document(String, Bytes),
-    /// A stored blob with its size, and the progress tracker to update.
+    /// A stored blob to upload, with its size and the progress tracker to update.
     Blob(Arc<BlobStore>, Digest, u64, TransferProgress),
 }
 
@@ -194,7 +194,7 @@ impl RequestBody {
 /// A response whose body has not been read yet.
 pub(super) struct RegistryResponse {
     pub(super) response: Response<Incoming>,
-    /// Keeps the connection's task alive.
+    /// A handle that keeps the async task of the HTTP connection alive.
     _connection: AbortOnDropHandle<()>,
 }
 

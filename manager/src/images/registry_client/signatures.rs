@@ -16,12 +16,12 @@ use tokio::time::timeout;
 use super::http::RequestOptions;
 use super::{ImageTransfer, RemoteRegistryError};
 
-/// Timeout for finding all signatures of one image.
+/// Timeout for finding all cosign signatures of one image in its registry.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of manifests that are read from one list of referrers.
+/// Maximum number of manifests that are read from one response of a registry's referrers API.
 const MAX_REFERRERS: usize = 32;
 
-/// The publishers whose signature an image needs.
+/// The trusted publishers whose cosign signature an image needs.
 pub(crate) struct ExpectedPublishers {
     /// The name under which the cluster stores the image.
     pub(crate) name: ImageReference,
@@ -29,8 +29,9 @@ pub(crate) struct ExpectedPublishers {
 }
 
 impl ImageTransfer {
-    /// Returns the manifest or index to store for `root`, with the verified signatures that cover all of it. There are no
-    /// signatures if no expected publisher has signed the image.
+    /// Looks for a trusted publisher's cosign signatures on the manifest or index `root`. Returns the
+    /// manifest or index to store, with the verified signatures that cover all of it. The list of signatures
+    /// is empty if no trusted publisher has signed the image.
     ///
     /// If only one platform of an index is signed, the result is the manifest of that platform, so that the others never run.
     pub(crate) async fn signed_root(
@@ -74,7 +75,7 @@ impl ImageTransfer {
         })
     }
 
-    /// Returns the first valid signature of a manifest or index, in either format.
+    /// Returns the first valid cosign signature of a manifest or index, in either of cosign's formats.
     async fn find_signature(
         &self,
         digest: Digest,
@@ -120,8 +121,9 @@ impl ImageTransfer {
         Ok(None)
     }
 
-    /// Downloads a document of the image's repository. Returns `None` if it is missing or too large. Registries reject an API
-    /// that they lack with various client errors.
+    /// Downloads a manifest or blob from the image's repository. Returns `None` if it is missing or too
+    /// large. Any 4xx status counts as missing, because registries report an unsupported API with various
+    /// statuses.
     async fn read_if_present(
         &self,
         path: &str,

@@ -147,7 +147,8 @@ async fn image_pull_by_a_deployer_does_not_reuse_a_cached_blob_of_another_stack(
     );
 }
 
-/// Returns the files with which a registry serves a simple signing signature of `digest` for `a/web`, by their paths.
+/// Returns the files, by URL path, with which a registry serves a cosign signature of `digest` in the
+/// repository `a/web`.
 fn signature_files(signer: &dyn Signer, digest: Digest) -> [(String, Vec<u8>); 2] {
     let payload = serde_json::json!({ "critical": {
         "type": "cosign container image signature",
@@ -171,7 +172,8 @@ fn signature_files(signer: &dyn Signer, digest: Digest) -> [(String, Vec<u8>); 2
     ]
 }
 
-/// Looks for a signature of `root` by `signer` in a registry that has `files`.
+/// Looks for a cosign signature by `signer` on the manifest or index `root`, in a test registry that serves
+/// `files`.
 async fn signed_root(root: &[u8], files: Vec<(String, Vec<u8>)>, signer: &dyn Signer) -> (Vec<u8>, usize) {
     let (remote, _serving) = serve(move |_, request| {
         match files

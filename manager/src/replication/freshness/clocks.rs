@@ -333,7 +333,8 @@ mod tests {
             .collect()
     }
 
-    /// A cluster in which the clocks `0..wrong` are `step` ms ahead and the rest agree.
+    /// A test cluster in which the clocks of the first `wrong` managers are `step` ms ahead, and all other
+    /// clocks agree.
     #[derive(Debug)]
     struct SkewTestCluster {
         managers: usize,

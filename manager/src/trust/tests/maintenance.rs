@@ -1,4 +1,4 @@
-//! Tests of the leader's upkeep.
+//! Tests of the leader's maintenance of the TUF repository.
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{Service, ServiceSpec, ServiceVersion};

@@ -1,4 +1,4 @@
-//! Tests of the changes that users submit.
+//! Tests of the changes to the TUF repository that users submit.
 
 use bulkhead_proto::wire::PendingTrustChange;
 

@@ -54,7 +54,8 @@ impl AdmissionTestCluster {
         commit(&mut self.state, step.expect("signed").changes);
     }
 
-    /// Sets the level `images`, with a publisher for `registry.example/acme/*`.
+    /// Sets a trust policy that requires signed images, with a trusted publisher for
+    /// `registry.example/acme/*`.
     fn require_signatures(&mut self, revoked: &[u8]) {
         let repositories = "registry.example/acme/*";
         let policy = TrustPolicy {
@@ -79,7 +80,7 @@ impl AdmissionTestCluster {
         });
     }
 
-    /// Stores an image, and moves its name to it.
+    /// Stores an image, and moves the image's tag to it.
     fn store(&mut self, image: Image) {
         let old = self.state.named::<Image>(&image.name).map(|old| Image {
             superseded: true,
@@ -91,7 +92,7 @@ impl AdmissionTestCluster {
         );
     }
 
-    /// Creates or updates the service, if the managers admit its image.
+    /// Creates or updates the service, if the managers accept the signature of its image.
     fn update(&mut self, edit: impl FnOnce(&mut ServiceSpec)) -> Result<Vec<AdmittedImage>, Status> {
         let old = self.state.named::<Service>("web");
         let mut spec = old.and_then(current_spec).cloned().unwrap_or_default();
@@ -119,7 +120,7 @@ impl AdmissionTestCluster {
     }
 }
 
-/// Returns whether a worker would accept the image.
+/// Returns whether the TUF metadata lists the image, so that a worker would run it.
 fn is_listed(state: &State, image: &Image) -> bool {
     let mut repository = trust::open(state).expect("valid").expect("a repository");
     check_image(

@@ -1,4 +1,4 @@
-//! Tests of the routes that need a running manager: blobs, registries and encrypted values.
+//! Tests of stack isolation that need a running manager: blobs, registries and encrypted values.
 
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{CreateImageRequest, CreateSecretRequest, PullImageRequest, Registry};

@@ -1,4 +1,4 @@
-//! Tests of giving and withdrawing consent.
+//! Tests of sharing objects with other stacks, and of unsharing them.
 
 use bulkhead_proto::wire::{Kind, Node, ShareObjectRequest};
 
@@ -16,7 +16,7 @@ fn share_request(kind: Kind, selector: &str) -> ShareObjectRequest {
     }
 }
 
-/// Shares all objects of `billing` with `shop`.
+/// Shares all objects of the stack `billing` with the stack `shop`.
 fn share_all(state: &mut State) {
     change_all(state, |_| {}).expect("the owner may share");
 }

@@ -19,24 +19,25 @@ use tower::ServiceExt as _;
 use crate::plan::AtomicChangeSet;
 use crate::testing::TestManager;
 
-/// The stack of the users whose bindings name a stack.
+/// The stack to which the test users' stack-scoped roles apply.
 pub(super) const OWN_STACK: &str = "shop";
 pub(super) const OTHER_STACK: &str = "billing";
-/// A word that is in everything that the users of [`OWN_STACK`] must not learn. No request contains it.
+/// A marker string in all data that the users of [`OWN_STACK`] must not see. No request contains it, so
+/// finding it in a response proves a leak.
 pub(super) const CANARY: &str = "canary";
 /// The name of the image that belongs to no stack.
 pub(super) const PUBLIC_IMAGE: &str = "base:1";
-/// The stack, name and published port of each group of objects. A group has one object of each kind, all with the same name
-/// and id. The ids of all groups start with the same characters.
+/// The stack, name and published port of each group of test objects. A group has one object of each kind, all
+/// with the same name and id. The ids of all groups share a prefix.
 pub(super) const GROUPS: [(&str, &str, u32); 4] = [
     (OWN_STACK, "shop_db", 8_000),
     (OTHER_STACK, "billing_db", 8_001),
     (OTHER_STACK, "billing_db-canary", 8_002),
     ("", "db-canary", 8_003),
 ];
-/// The number of the id of the public image and of the objects named `billing_shared`.
+/// The argument to [`object_id`] for the public image and for the objects named `billing_shared`.
 const SHARED: usize = GROUPS.len();
-/// The number of ids that [`object_id`] has given to objects.
+/// The number of distinct object ids that the test fixture uses.
 pub(super) const ID_COUNT: usize = SHARED + 2;
 
 pub(super) fn object_id(number: usize) -> Vec<u8> {
@@ -49,7 +50,8 @@ pub(super) fn new_id() -> Vec<u8> {
     random::<16>(&SystemEntropy).expect("random").to_vec()
 }
 
-/// A manager without control loops, so that only requests change its objects.
+/// A test manager with the objects of two stacks. It runs no control loops, so that only requests change its
+/// objects.
 pub(super) struct TwoStackTestCluster {
     pub(super) manager: TestManager,
     /// The commit index at which all objects of the fixture were in place.
@@ -112,7 +114,8 @@ impl TwoStackTestCluster {
         self.manager.channel(&self.manager.add_user(name, bindings).await)
     }
 
-    /// Returns the channel of a new deployer of [`OWN_STACK`].
+    /// Creates a user that may deploy to [`OWN_STACK`], and returns a gRPC channel that authenticates as that
+    /// user.
     pub(super) async fn deployer(&self) -> Channel {
         self.user("ci", vec![RoleBinding::new(UserRole::Deployer, OWN_STACK)])
             .await
@@ -234,8 +237,8 @@ fn group(id: Vec<u8>, stack: &str, name: &str, port: u32, node: &[u8]) -> Vec<Ch
     changes
 }
 
-/// Returns a spec that uses the objects that the two stacks share with each other. Those of [`OWN_STACK`] are in the first
-/// group.
+/// Returns a service spec that uses the objects that the two test stacks share with each other. The objects
+/// of [`OWN_STACK`] are those of the first entry of [`GROUPS`].
 fn spec_with_shared_objects(stack: &str, name: &str, port: u32) -> ServiceSpec {
     let shared = [(object_id(0), "shop_db"), (object_id(SHARED), "billing_shared")];
     let secret = |(id, name): &(Vec<u8>, &str)| SecretReference {

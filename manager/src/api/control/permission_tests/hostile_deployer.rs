@@ -22,7 +22,7 @@ use super::requests;
 use crate::auth::ownership::owner_stack;
 
 const CALLS_PER_CASE: usize = 400;
-/// Names of the attacker's stack, and names that exist in the other stack or resemble those that do.
+/// Object names in the attacker's own stack, and names that exist in the victim's stack or resemble them.
 const OWN_NAMES: &[&str] = &["shop_db", "shop_web", "shop_new"];
 const HOSTILE_NAMES: &[&str] = &[
     "billing_db",
@@ -41,7 +41,8 @@ const IMAGE_NAMES: &[&str] = &[
     "app:1",
 ];
 
-/// A generator of requests. Most of their arguments are valid, so that a hostile one is not hidden by an unrelated error.
+/// A generator of random requests from a hostile user. Most arguments are valid, so that an unrelated error
+/// does not mask the effect of a hostile argument.
 struct HostileRequestGenerator {
     rng: StdRng,
     /// A request for an image whose blobs the attacker has pushed.
@@ -103,7 +104,7 @@ impl HostileRequestGenerator {
         self.pick(stacks).into()
     }
 
-    /// Returns a name, an id or a prefix of an id.
+    /// Returns a random object name, id or id prefix.
     fn selector(&mut self) -> String {
         if self.flag() {
             return self.name();
@@ -125,7 +126,7 @@ impl HostileRequestGenerator {
         self.pick(KINDS).kind
     }
 
-    /// Returns a spec with up to two references to other objects.
+    /// Returns a random service spec with up to two references to other objects.
     fn spec(&mut self, name: String) -> ServiceSpec {
         let mut spec = message!(ServiceSpec {
             name: name,
@@ -378,8 +379,8 @@ impl HostileRequestGenerator {
     }
 }
 
-/// Returns all objects that do not belong to the attacker's stack. Omits the trust metadata, in which the managers pin
-/// each image at its first use.
+/// Returns all objects that do not belong to the attacker's stack. Omits the TUF metadata, which legitimately
+/// changes when the attacker first uses an image.
 fn foreign_objects(state: &State) -> BTreeMap<ObjectKey, Object> {
     let kinds = KINDS.iter().filter(|about| about.kind != Kind::TrustFile);
     let all = kinds.flat_map(|about| state.list(about.kind));
@@ -390,7 +391,7 @@ fn foreign_objects(state: &State) -> BTreeMap<ObjectKey, Object> {
     foreign.collect()
 }
 
-/// Replays all retained events as the attacker, and checks that none is about another stack.
+/// Watches all retained events as the attacker, and checks that none is about another stack.
 async fn check_events(cluster: &TwoStackTestCluster, channel: Channel) {
     let request = WatchRequest {
         oldest: true,

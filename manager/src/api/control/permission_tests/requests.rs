@@ -1,4 +1,4 @@
-//! A valid request about one stack for each method that has one.
+//! Builds a valid request for each RPC method that acts on a single stack.
 
 use bulkhead_proto::Method;
 use bulkhead_proto::method::RequiredPermission;
@@ -11,8 +11,8 @@ use super::super::object::id_text;
 use super::super::tests::try_push_image;
 use super::fixture::{PUBLIC_IMAGE, TestRpcRequest, TwoStackTestCluster, new_id};
 
-/// Returns a call that only a missing permission can make fail with "denied" or "not found". Returns `None` for a method whose
-/// requests are not about one stack.
+/// Returns a valid request for a method that acts on one stack, so that a "denied" or "not found" error can
+/// only come from a missing permission. Returns `None` for any other method.
 pub(super) async fn about_stack(
     cluster: &TwoStackTestCluster,
     channel: &Channel,

@@ -24,7 +24,8 @@ pub(super) fn uses(spec: &ServiceSpec, key: ObjectKey) -> bool {
             .any(|network| is_it(Kind::Network, &network.network_id))
 }
 
-/// Returns the networks of `stack`, and the secrets and configs from its stack file, that no service uses after `changes`.
+/// Returns the networks of `stack`, and the secrets and configs from its stack file, that no service uses
+/// after `changes`, and that the leader will therefore delete.
 pub(super) fn removals(state: &State, stack: &str, changes: &[StackChange]) -> Vec<StackObjectChange> {
     let networks = state
         .all::<Network>()
@@ -41,7 +42,7 @@ pub(super) fn removals(state: &State, stack: &str, changes: &[StackChange]) -> V
     networks.chain(secrets).chain(configs).collect()
 }
 
-/// Describes the removal of `object`, if `changes` take it from all services that use it.
+/// Returns the entry that reports the deletion of `object`, if no service uses it anymore after `changes`.
 fn removal<T: StateObject>(state: &State, object: &T, changes: &[StackChange]) -> Option<StackObjectChange> {
     let (key, name) = (object.key()?, object.name()?);
     let users = state

@@ -30,7 +30,8 @@ const MAX_STACK_OBJECTS: usize = 1_024;
 
 /// The planned changes to the objects of a stack other than its services.
 pub(super) struct PlannedStackObjects<'a> {
-    /// The caller's view of the state with these changes applied. The services are resolved against it.
+    /// The part of the cluster state that the caller may read, with these changes applied. The references in
+    /// the stack's services are resolved against it.
     pub(super) state: State,
     pub(super) plan: PlannedTransaction,
     /// A description of each change, for the response.
@@ -39,7 +40,8 @@ pub(super) struct PlannedStackObjects<'a> {
     access: &'a UserAccess,
 }
 
-/// Plans the objects of a deployment. In a dry run, `with` collects the errors.
+/// Plans the secrets, configs, networks, volumes and image tags of a stack deployment. In a dry run, errors
+/// are collected in the context `with`.
 pub(super) fn plan<'a>(
     state: &State,
     request: &'a DeployStackRequest,
@@ -120,7 +122,8 @@ impl PlannedStackObjects<'_> {
         derived_id(&self.request.request_id, &format!("{noun} {name}")).to_vec()
     }
 
-    /// Adds `step`, which stores the object `name`, unless the caller or the state machine would reject it.
+    /// Adds `step`, the changes that store the object `name`, to the deployment. Fails if the caller may not
+    /// make these changes, or if the state machine would reject them.
     fn add<T: StateObject>(
         &mut self,
         name: &str,
@@ -153,7 +156,8 @@ impl PlannedStackObjects<'_> {
         Ok(())
     }
 
-    /// Applies `step` to the planned state, and appends it to the plan.
+    /// Applies the changes in `step` to the deployment's working copy of the cluster state, and appends them
+    /// to the plan.
     fn apply(&mut self, step: PlannedTransaction) -> Result<(), Status> {
         ownership::check_changes(&self.state, self.access, &step.changes)?;
         let transaction = Transaction {
@@ -173,7 +177,8 @@ impl PlannedStackObjects<'_> {
         Ok(())
     }
 
-    /// Adds to `change` the services that use the object `replaced`, except for those in the request.
+    /// Adds to `change` the services that will restart because the secret or config `replaced` gets a new
+    /// value. Services in the deployment itself are omitted.
     fn list_restarts(&self, replaced: Option<ObjectKey>, change: &mut StackObjectChange) {
         let Some(replaced) = replaced else { return };
         for service in self.state.unrestricted().users::<Service>(replaced) {
@@ -197,7 +202,7 @@ impl PlannedStackObjects<'_> {
         }
     }
 
-    /// Gives a staged image its name.
+    /// Moves an image's tag to the image that was uploaded for this deployment.
     fn name_image(&mut self, id: &[u8], now_ms: i64) -> Result<(), Status> {
         let is_for_stack = |image: &&Image| image.stack.is_empty() || image.stack == self.request.stack;
         let Some(image) = self.state.by_id::<Image>(id).filter(is_for_stack).cloned() else {
@@ -211,8 +216,9 @@ impl PlannedStackObjects<'_> {
         self.add::<Image>(&image.name, step)
     }
 
-    /// Keeps the secrets and configs that an earlier stack file provided, and that the stack now uses as external. No
-    /// file has their values anymore, so they must outlive the stack.
+    /// Protects secrets and configs from automatic deletion if an earlier stack file provided them and the
+    /// current one declares them `external`. No file holds their values anymore, so they must outlive the
+    /// stack.
     fn keep_external_values(&mut self, state: &State) -> Result<(), Status> {
         let request = self.request;
         let is_external =
@@ -256,7 +262,8 @@ fn check_unique(field: &str, values: &[StackValue]) -> Result<(), Status> {
     }
 }
 
-/// Marks the secret or config that `step` creates, so that the leader deletes it once no service uses it.
+/// Marks the secret or config that `step` creates as coming from a stack file, so that the leader deletes it
+/// once no service uses it.
 fn mark_as_from_stack_file(mut step: PlannedTransaction) -> PlannedTransaction {
     for change in &mut step.changes {
         if let Some(Step::Create(object)) = &mut change.change {
@@ -282,8 +289,8 @@ fn missing_networks<'a>(state: &State, request: &'a DeployStackRequest) -> BTree
         .collect()
 }
 
-/// Returns the named volumes to create. The scheduler creates those of single replicas, and the validation of a service
-/// reports an invalid name.
+/// Returns the named volumes that a deployment must create. Per-replica volumes are omitted, because the
+/// scheduler creates them. Invalid names are omitted too, because the validation of the service reports them.
 fn missing_volumes<'a>(state: &State, request: &'a DeployStackRequest) -> BTreeSet<&'a str> {
     let mounts = request.services.iter().flat_map(|spec| &spec.volumes);
     let is_missing = |name: &&str| {

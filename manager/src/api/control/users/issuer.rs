@@ -1,4 +1,5 @@
-//! The limits on the access that a caller may issue: never more rights or a longer life than its own.
+//! Ensures that an admin cannot create a user or token with more permissions or a longer lifetime than its
+//! own.
 
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::User;
@@ -10,8 +11,9 @@ use super::super::change::PlannedTransaction;
 use crate::auth::authz::Principal;
 use crate::auth::users;
 
-/// An admin that creates or extends a user, a login token or a join token. An admin has every permission, so
-/// only the lifetime of what it issues needs further checks. The default is root on a manager.
+/// An admin that creates a user, a login token or a join token, or extends a user's expiry. An admin has
+/// every permission, so only the lifetime of the new access needs checking. The default value stands for root
+/// on a manager's local socket.
 #[derive(Debug, Default)]
 pub(in crate::api::control) struct IssuingUser<'a> {
     /// The calling user, or `None` on the local socket.
@@ -39,7 +41,8 @@ impl<'a> IssuingUser<'a> {
         Self::of_user(user, &credential.issued_by)
     }
 
-    /// Returns the issuer for a user whose credential was issued by `credential_issuers`.
+    /// Returns `user` as the creator of new users and tokens. `credential_issuers` lists the users from which
+    /// its current credential came.
     pub(in crate::api::control) fn of_user(
         user: &'a User,
         credential_issuers: &[Vec<u8>],
@@ -57,7 +60,7 @@ impl<'a> IssuingUser<'a> {
         })
     }
 
-    /// Returns the value of `issued_by` for what this caller issues.
+    /// Returns the chain of user ids to store as `issued_by` in a user or token that this caller creates.
     pub(in crate::api::control) fn issued_by(&self) -> Result<Vec<Vec<u8>>, Status> {
         if self.chain.len() > limits::MAX_ISSUERS {
             return Err(Code::OverLimit.to_status(
@@ -76,7 +79,8 @@ impl<'a> IssuingUser<'a> {
         self.user.map_or(i64::MAX, users::expiry)
     }
 
-    /// Checks that `what`, which lasts until `expiry`, does not outlive the caller.
+    /// Checks that a new user or token, which lasts until `expiry`, does not outlive the calling user. `what`
+    /// is used in the error message.
     pub(in crate::api::control) fn check_expiry(&self, what: &str, expiry: i64) -> Result<(), Status> {
         match self.user {
             Some(user) if expiry > users::expiry(user) => Err(Code::OutlivesIssuer.to_status(
@@ -91,7 +95,8 @@ impl<'a> IssuingUser<'a> {
         }
     }
 
-    /// Makes the plan conditional on the caller's user, so that nothing is issued after its removal.
+    /// Adds a precondition that the calling user is unchanged, so that a concurrently removed user cannot
+    /// create users or tokens.
     pub(in crate::api::control) fn guard(&self, plan: PlannedTransaction) -> PlannedTransaction {
         self.user
             .into_iter()

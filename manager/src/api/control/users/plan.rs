@@ -60,7 +60,7 @@ pub(super) fn create(
     Ok(issuer.guard(PlannedTransaction::about(&id).create(user)))
 }
 
-/// Plans a further login token for a user.
+/// Plans the creation of an additional login token for an existing user.
 pub(super) fn create_login_token(
     state: &State,
     issuer: &IssuingUser<'_>,
@@ -73,8 +73,8 @@ pub(super) fn create_login_token(
     add_login_token(user, issuer, token, now_ms)
 }
 
-/// Plans a change of a user's role bindings, expiry or credentials. Any admin may take access away. Only an admin
-/// that outlives the user may add to it.
+/// Plans a change of a user's role bindings, expiry or credentials. Any admin may reduce the user's access.
+/// Only an admin that does not expire before the user may increase it.
 pub(super) fn update(
     state: &State,
     issuer: &IssuingUser<'_>,
@@ -165,8 +165,8 @@ fn new_login_token(
     })
 }
 
-/// Plans to add a login token to an existing user. The issuer could use the token itself, so the user must not
-/// outlive it.
+/// Plans to add a login token to an existing user. The calling admin could log in with the token itself, so
+/// the user must not expire later than that admin.
 fn add_login_token(
     user: &User,
     issuer: &IssuingUser<'_>,
@@ -181,7 +181,8 @@ fn add_login_token(
     )))
 }
 
-/// Returns the user with `token`, and without expired tokens or an earlier token of the same request.
+/// Returns a copy of the user with the login token `token` added. Expired tokens, and any token from an
+/// earlier attempt of the same request, are removed.
 fn with_login_token(user: &User, mut token: LoginToken, now_ms: i64) -> Result<User, Status> {
     let mut user = user.clone();
     user.login_tokens
@@ -198,7 +199,8 @@ fn with_login_token(user: &User, mut token: LoginToken, now_ms: i64) -> Result<U
     Ok(user)
 }
 
-/// Converts a time from [`expiry`] back to the value of `User.expires_at`.
+/// Converts an expiry time from [`expiry`], where `i64::MAX` means never, to the value stored in
+/// `User.expires_at`.
 fn stored_expiry(expiry: i64) -> i64 {
     if expiry == i64::MAX { 0 } else { expiry }
 }

@@ -10,19 +10,21 @@ use prost::Message as _;
 
 use super::super::change::PlannedTransaction;
 
-/// Maximum size of the changes in one plan. The rest of a transaction's limit is left for its preconditions.
+/// Maximum size of the changes in one transaction that revokes a user's access. The rest of the transaction
+/// size limit is reserved for preconditions.
 const MAX_PLAN_BYTES: usize = limits::MAX_TRANSACTION_BYTES / 2;
 
-/// How much of the access that a user issued is revoked when the user is removed.
+/// The extent to which removing a user also revokes the users and tokens that it created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::api::control) enum RevocationScope {
-    /// The unused tokens that the user created itself.
+    /// Revoke only the unused tokens that the removed user created itself.
     OwnTokens,
-    /// All users, credentials and tokens that the user issued, directly or through others.
+    /// Revoke all users, credentials and tokens that the removed user created, directly or through other
+    /// users.
     Everything,
 }
 
-/// The removal of a user, and of the access that it has issued.
+/// The removal of a user, together with the revocation of the access that it gave to others.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::api::control) struct UserRevocation<'a> {
     pub(in crate::api::control) user_id: &'a [u8],
@@ -30,7 +32,8 @@ pub(in crate::api::control) struct UserRevocation<'a> {
 }
 
 impl UserRevocation<'_> {
-    /// Returns everything that the user has issued, and for each entry whether it is revoked.
+    /// Returns the users, credentials, tokens and nodes that got their access from the removed user, and
+    /// whether each is revoked.
     pub(super) fn list(self, state: &State) -> Vec<IssuedAccess> {
         let mut issued = Vec::new();
         let mut add = |kind: IssuedKind, id: &[u8], name: &str, issued_by: &[Vec<u8>]| {
@@ -97,8 +100,8 @@ impl UserRevocation<'_> {
         plan
     }
 
-    /// Returns the change that revokes another user or some of its credentials and tokens, and the object that
-    /// must be unchanged for it.
+    /// Returns the change that removes another user, or some of its credentials and tokens, because they came
+    /// from the removed user. Also returns the object that must be unchanged when the change is committed.
     fn revoke_from(self, user: &User) -> Option<(Change, Option<&User>)> {
         if self.revokes(IssuedKind::User, &user.issued_by) {
             return Some((delete(user), None));

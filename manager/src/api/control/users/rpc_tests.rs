@@ -34,7 +34,7 @@ fn new_request_id(manager: &TestManager) -> Vec<u8> {
     manager.request_id().expect("random").to_wire()
 }
 
-/// Creates a user as `issuer`, and returns its login token.
+/// Creates a user on behalf of the admin `issuer`, and returns the new user's login token.
 async fn create_user(manager: &TestManager, issuer: &Identity, name: &str, role: UserRole) -> JoinToken {
     let request = CreateUserRequest {
         request_id: new_request_id(manager),

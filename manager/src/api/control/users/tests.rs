@@ -1,4 +1,5 @@
-//! Tests of the plans for users: what an admin may issue, and what the removal of a user revokes.
+//! Tests of user management: which users and tokens an admin may create, and what the removal of a user
+//! revokes.
 
 use bulkhead_proto::Code;
 use bulkhead_proto::status_error::code;
@@ -40,7 +41,8 @@ fn user(id: u8, name: &str, role: UserRole, expires_at: i64) -> User {
     }
 }
 
-/// Returns a state with the admin `visitor`, and the viewers `permanent` and `brief`, which expires before it.
+/// Returns a cluster state with three users: the admin `visitor`, the viewer `brief`, which expires before
+/// `visitor`, and the viewer `permanent`.
 fn fixture() -> State {
     let users = [
         user(1, "visitor", UserRole::Admin, VISITOR_EXPIRY),
@@ -288,7 +290,8 @@ fn chain_of_users_who_granted_access_lists_each_user_once() {
     assert_eq!(error_code(chain(&long)), Some(Code::OverLimit));
 }
 
-/// Returns a state in which user 1 has issued access directly, and through user 7, which no longer exists.
+/// Returns a cluster state in which user 1 has created users and tokens, both directly and through user 7,
+/// which has since been removed.
 fn state_with_issued_access() -> State {
     let credential = |key: u8, issuers: &[u8]| UserCredential {
         key_id: vec![key; 32],

@@ -31,7 +31,7 @@ const ENDED: u8 = 2;
 /// node trusts with the root CA that issued its certificate.
 const CREDENTIAL_STATES: usize = 6;
 
-/// Index of the manager role in the tables; workers are 0.
+/// The index of the manager role in the model's lookup tables. The worker role has the index 0.
 const MANAGER: usize = 1;
 
 /// A node in the root CA rotation model: its actual progress, and the progress that it has reported. The
@@ -126,12 +126,14 @@ struct RootRotationTransitionTables {
     new: Vec<u8>,
     /// The cluster object in each phase.
     clusters: [Cluster; 3],
-    /// The action that a worker or manager takes when it learns of a phase.
+    /// The rotation action that a worker or manager takes when it learns of each phase of the root CA
+    /// rotation.
     due: [[[Option<RootRotationAction>; 3]; CREDENTIAL_STATES]; 2],
     /// Whether a worker or manager can connect to a manager, separately for enrollment connections and
     /// regular mTLS connections.
     connects: [[[[bool; 2]; CREDENTIAL_STATES]; CREDENTIAL_STATES]; 2],
-    /// Whether the leader has a step to commit, by phase and reported progress.
+    /// Whether the leader can advance the root CA rotation, for each phase and each combination of the nodes'
+    /// reported progress.
     steps: BTreeMap<(u8, [NodeRotationProgress; 5]), bool>,
 }
 
@@ -381,7 +383,7 @@ impl RootRotationTransitionTables {
     }
 }
 
-/// Returns the root CAs that a node trusts after it learns of this phase.
+/// Returns the root CAs that a node trusts after it learns of this phase of the rotation.
 fn trusted(phase: u8) -> u8 {
     if phase == ENDED { NEW } else { BOTH }
 }

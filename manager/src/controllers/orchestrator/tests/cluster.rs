@@ -30,7 +30,8 @@ pub(super) struct TestCluster {
     /// Numbers of the simulated workers that are connected and run their assigned tasks.
     pub(super) reachable: BTreeSet<u8>,
     created: BTreeSet<Vec<u8>>,
-    /// The tasks whose desired state has ever been running, except pending replacements, whose IDs may be reused.
+    /// The tasks that were ever allowed to start. Pending replacement tasks are excluded, because their ids
+    /// may be reused.
     released: BTreeSet<Vec<u8>>,
 }
 
