@@ -18,7 +18,7 @@ use crate::schema::service::SERVICE;
 use crate::value::mount::SLOT;
 use crate::value::quantity::nonzero;
 
-/// Names of secrets and configs, by their ids.
+/// A map from the ids of secrets and configs to their names.
 pub type NamesById = BTreeMap<Vec<u8>, String>;
 
 /// Returns the stack file for these services, and a list of the settings that it cannot express.
@@ -61,7 +61,8 @@ fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static st
     all.into_iter().flatten()
 }
 
-/// Returns whether `links` can express an upstream: it is an alias for all ports of a service in the same stack.
+/// Returns whether the Compose key `links` can express an upstream, which requires an alias for all ports of
+/// a service in the same stack.
 fn is_link(spec: &ServiceSpec, upstream: &Upstream) -> bool {
     upstream.port == 0
         && !upstream.alias.is_empty()

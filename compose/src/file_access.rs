@@ -1,4 +1,4 @@
-//! The only way in which a stack file reaches the user's files.
+//! Controls which local files a stack file may read. All such reads go through this module.
 //!
 //! A stack file is untrusted. It may read regular files below its own directory, and below the paths that the user
 //! allows. A path is resolved first, and then opened one component at a time without following symbolic links. A link
@@ -23,18 +23,20 @@ use crate::input;
 use crate::loader::LoadOptions;
 use crate::location::SourceLocation;
 
-/// The directories that a stack file in `/` may not read.
+/// The system directories that a stack file may not read, even if the stack file itself is in `/`.
 const SYSTEM_DIRECTORIES: [&str; 8] = ["/dev", "/etc", "/home", "/proc", "/root", "/run", "/sys", "/var"];
 
-/// The local files that a stack may read, and a record of those that it has read. The default allows no file. Clones
-/// share the record.
+/// The set of local files that a stack may read, and a log of the files that it has read. The default value
+/// allows no file. Clones share the log.
 #[derive(Debug, Clone, Default)]
 pub struct LocalFileAccess {
-    /// The stack's directory and the paths that the user allows. Like all paths here, they contain no symbolic links.
+    /// The paths that the stack may read: its own directory, and those that the user allows. Like all paths
+    /// in this type, they contain no symbolic links.
     allowed: Vec<PathBuf>,
-    /// Paths such as `~/.ssh`, which are not allowed merely because a directory above them is.
+    /// Private paths such as `~/.ssh`. The stack may not read them merely because it may read a parent
+    /// directory.
     private: Vec<PathBuf>,
-    /// The directory with the CLI's own keys, which is never allowed.
+    /// The directory with the CLI's own keys, which a stack may never read.
     credentials: Option<PathBuf>,
     home: Option<PathBuf>,
     paths_read: Arc<Mutex<BTreeSet<PathBuf>>>,
@@ -56,7 +58,7 @@ pub enum LocalFileError {
 /// A file or directory that [`LocalFileAccess::walk`] has found.
 #[derive(Debug)]
 pub struct LocalDirectoryEntry {
-    /// The path below the start of the walk. It is empty for the start itself.
+    /// The entry's path, relative to the directory being walked. It is empty for that directory itself.
     pub name: PathBuf,
     pub metadata: Metadata,
     pub kind: LocalDirectoryEntryKind,
@@ -75,7 +77,8 @@ pub enum LocalDirectoryEntryKind {
 }
 
 impl LocalFileAccess {
-    /// Returns the access for a stack in `directory`. It continues the record of `self`.
+    /// Returns the file access rules for a stack in `directory`. The result shares the log of read files with
+    /// `self`.
     pub(crate) fn for_directory(&self, directory: &Path, options: &LoadOptions) -> Self {
         let directory = directory.join(".");
         let allowed = std::iter::once(&directory).chain(&options.allowed_paths);
@@ -98,7 +101,8 @@ impl LocalFileAccess {
         }
     }
 
-    /// Returns the absolute paths of the files that have been read, and of the directories that a builder reads.
+    /// Returns the absolute paths of the files that the stack has read, and of the directories that its image
+    /// builds will read.
     pub fn paths_read(&self) -> BTreeSet<PathBuf> {
         let paths = self.paths_read.lock();
         paths.unwrap_or_else(PoisonError::into_inner).clone()
@@ -159,7 +163,8 @@ impl LocalFileAccess {
         Ok(())
     }
 
-    /// Resolves the path of a file or directory that an image builder reads. Everything below it must be allowed.
+    /// Resolves the path of a file or directory that an image build reads. The stack must be allowed to read
+    /// everything below that path.
     pub(crate) fn resolve_for_builder(&self, path: &Path) -> Result<PathBuf, LocalFileError> {
         let resolved = self.resolve(path)?;
         let restricted = self.credentials.iter().chain(&self.private);
@@ -170,14 +175,15 @@ impl LocalFileAccess {
         Ok(resolved)
     }
 
-    /// Returns `path` without symbolic links, if the stack may read it.
+    /// Resolves the symbolic links in `path`, and checks that the stack may read the result.
     pub(crate) fn resolve(&self, path: &Path) -> Result<PathBuf, LocalFileError> {
         let resolved = path.canonicalize()?;
         self.check(&resolved)?;
         Ok(resolved)
     }
 
-    /// Returns whether `path` is an entry of an allowed directory, wherever it points if it is a symbolic link.
+    /// Returns whether `path` itself lies in a directory that the stack may read. If `path` is a symbolic
+    /// link, its target is not considered.
     pub(crate) fn is_in_allowed_directory(&self, path: &Path) -> bool {
         let absolute = std::path::absolute(path).unwrap_or_default();
         // The directories before a `..` need not contain the file.
@@ -213,7 +219,8 @@ impl LocalFileAccess {
 }
 
 impl LocalFileError {
-    /// Returns whether the path is denied, as opposed to missing or unreadable.
+    /// Returns whether this error means that the stack may not read the path, as opposed to the path being
+    /// missing or unreadable.
     pub fn is_denial(&self) -> bool {
         !matches!(self, Self::Io(_))
     }
@@ -234,7 +241,8 @@ impl LocalFileError {
         }
     }
 
-    /// Reports this error for the path that the stack has `written` at `location`.
+    /// Reports this file access error at `location` in the stack file. `written` is the path as the stack
+    /// file spells it.
     pub(crate) fn report(&self, written: &str, location: &SourceLocation, findings: &mut StackFileFindings) {
         let kind = match self.is_denial() {
             true => StackFileFindingKind::LocalPath,
@@ -244,7 +252,8 @@ impl LocalFileError {
     }
 }
 
-/// Returns the resolved paths of the hidden entries of `home`, except for environment files.
+/// Returns the resolved paths of the dotfiles and dot-directories in `home`, except for environment files
+/// such as `.env`.
 fn hidden_entries(home: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let is_hidden = |entry: &fs::DirEntry| {
         let name = entry.file_name();
@@ -257,7 +266,7 @@ fn hidden_entries(home: &Path) -> impl Iterator<Item = PathBuf> + use<> {
         .filter_map(|entry| entry.path().canonicalize().ok())
 }
 
-/// Returns the metadata and the type of `resolved`, and opens it if it is a regular file.
+/// Returns the metadata and the file type of the path `resolved`, and opens it if it is a regular file.
 fn open_entry(resolved: &Path) -> io::Result<(Metadata, LocalDirectoryEntryKind)> {
     // O_PATH does not open the file itself, which could block or have an effect on a device.
     let handle = File::from(open_without_links(resolved, OFlags::PATH)?);

@@ -30,12 +30,12 @@ macro_rules! kinds {
         pub enum StackFileFindingKind { $($(#[$doc])* $name,)* }
 
         impl StackFileFindingKind {
-            /// Returns the stable name.
+            /// Returns the stable name of this kind of stack file problem, for scripts.
             pub(crate) const fn name(self) -> &'static str {
                 match self { $(StackFileFindingKind::$name => $text,)* }
             }
 
-            /// Returns the severity.
+            /// Returns the severity of this kind of stack file problem.
             pub(crate) const fn severity(self) -> FindingSeverity {
                 match self { $(StackFileFindingKind::$name => FindingSeverity::$severity,)* }
             }
@@ -98,9 +98,9 @@ kinds! {
     HostFigures = "host-figures", Denied;
     /// A bind mount of a host directory or file.
     BindMount = "bind-mount", Denied;
-    /// A local path that the stack may not read, such as one outside its directory.
+    /// The stack file refers to a local path that it may not read, such as one outside its directory.
     LocalPath = "local-path", Denied;
-    /// An environment variable of the CLI itself, which may hold a credential.
+    /// The stack file reads an environment variable of the Bulkhead CLI, which may hold a credential.
     ReservedVariable = "reserved-variable", Denied;
     /// A network file system, which root would have to mount.
     NetworkFileSystem = "network-file-system", Denied;
@@ -144,7 +144,7 @@ impl Serialize for StackFileFindingKind {
 /// An error, a denied setting or a warning at one location in a stack file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StackFileFinding {
-    /// The file, if it is not the stack file itself.
+    /// The name of the file that has the problem, if it is not the main stack file.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub file: String,
     /// The 1-based line, or 0 for the file as a whole.
@@ -162,7 +162,7 @@ pub struct StackFileFinding {
 }
 
 impl StackFileFinding {
-    /// Formats the finding for display. `stack_file` is the name of the main stack file.
+    /// Formats this error or warning for display. `stack_file` is the name of the main stack file.
     pub fn render(&self, stack_file: &str) -> String {
         let file = if self.file.is_empty() {
             stack_file
@@ -263,27 +263,28 @@ impl StackFileFindings {
         }
     }
 
-    /// Returns whether any finding is an error.
+    /// Returns whether any problem in the stack file is an error.
     pub(crate) fn has_errors(&self) -> bool {
         self.0
             .iter()
             .any(|finding| finding.kind.severity() == FindingSeverity::Error)
     }
 
-    /// Returns whether a local path was denied, so that parts of the stack may be missing.
+    /// Returns whether the stack was denied access to a local path, so that parts of the stack may not have
+    /// been loaded.
     pub(crate) fn has_denied_path(&self) -> bool {
         self.0
             .iter()
             .any(|finding| finding.kind == StackFileFindingKind::LocalPath)
     }
 
-    /// Returns whether there is a finding at this location.
+    /// Returns whether a problem has already been reported at this location in the stack file.
     pub(crate) fn has(&self, location: &SourceLocation) -> bool {
         let location = (&*location.source.name, location.line, &*location.key());
         self.0.iter().any(|finding| finding.location() == location)
     }
 
-    /// Returns the findings of one severity, sorted by file and line.
+    /// Returns the stack file's problems of one severity, sorted by file and line.
     pub(crate) fn with_severity(&self, severity: FindingSeverity) -> Vec<StackFileFinding> {
         let mut all = self.0.clone();
         all.retain(|finding| finding.kind.severity() == severity);

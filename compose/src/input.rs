@@ -16,7 +16,7 @@ pub fn read_limited(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Like [`read_limited`], for an open file.
+/// Reads an open file with a size limit, like [`read_limited`].
 pub(crate) fn read_file(file: File, limit: usize) -> io::Result<Vec<u8>> {
     // Allocate once: a growing buffer would leave copies of a secret behind.
     let size = usize::try_from(file.metadata()?.len()).map_or(limit, |size| size.min(limit));

@@ -26,7 +26,8 @@ use crate::syntax::variables::InterpolationVariables;
 use crate::syntax::yaml::YamlNode;
 use crate::value::pull_policy::PullPolicy;
 
-/// The variable that sets the stack's name. Stack files can always read the name from it.
+/// The environment variable that sets the stack's name. Stack files can always interpolate it to get that
+/// name.
 const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// The inputs of [`load`]. Empty fields default to the `COMPOSE_*` environment variables, and then to Docker
@@ -131,7 +132,7 @@ pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariable
     (application, variables)
 }
 
-/// Reads a generated stack file, which has no directory and no local files.
+/// Reads a stack file that was generated in memory, and so has no directory and no local files.
 pub(crate) fn read_document(text: &str) -> ComposeApplication {
     let no_access = LocalFileAccess::default();
     let reader = StackFileReader::new(StackFileFindings::default(), Path::new(""), &no_access);

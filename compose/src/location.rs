@@ -8,7 +8,7 @@ use crate::syntax::variables::InterpolationVariables;
 /// A file that the loader reads, such as a stack file or an environment file.
 #[derive(Debug, Default)]
 pub(crate) struct SourceFile {
-    /// The name shown in findings.
+    /// The file's name as it is shown in errors and warnings.
     pub(crate) name: String,
     /// The base directory for relative paths in the file.
     pub(crate) directory: PathBuf,
@@ -48,7 +48,7 @@ pub(crate) enum YamlKeyOrIndex {
 }
 
 impl SourceLocation {
-    /// Returns the location of the file as a whole.
+    /// Returns the source location that stands for a whole file.
     pub(crate) fn of(source: &Rc<SourceFile>) -> Self {
         Self {
             source: source.clone(),
@@ -57,7 +57,8 @@ impl SourceLocation {
         }
     }
 
-    /// Returns the location of a file that refers to no other files.
+    /// Returns the source location for a whole file, such as an environment file, that cannot refer to other
+    /// files.
     pub(crate) fn of_file(name: String) -> Self {
         Self::of(&Rc::new(SourceFile {
             name,
@@ -79,7 +80,7 @@ impl SourceLocation {
         Self { line, ..self.clone() }
     }
 
-    /// Returns the location of a key below this one.
+    /// Returns the source location of a key that is nested below this location.
     pub(crate) fn at(&self, key: &str, line: usize) -> Self {
         self.step(YamlKeyOrIndex::Key(key.into()), line)
     }
@@ -89,7 +90,7 @@ impl SourceLocation {
         self.path.as_deref().map(YamlPathSegment::key).unwrap_or_default()
     }
 
-    /// Returns the last key of the path.
+    /// Returns the last key in this location's key path, such as `ports` in `services.web.ports`.
     pub(crate) fn name(&self) -> &str {
         match self.path.as_ref().map(|segment| &segment.name) {
             Some(YamlKeyOrIndex::Key(name)) => name,

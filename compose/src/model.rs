@@ -91,7 +91,7 @@ impl ComposeApplication {
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct ServiceDefinition {
     pub name: String,
-    /// The values that `stack config` shows.
+    /// The service's settings as `bulkhead stack config` prints them.
     #[serde(flatten)]
     pub(crate) shown: Map<String, Value>,
     /// The service's spec. It still refers to networks, volumes, secrets and configs by their keys in the
@@ -125,7 +125,7 @@ pub(crate) struct LocalFile {
     pub(crate) excluded: Vec<String>,
 }
 
-/// A local path that services mount, and the volume for its data.
+/// A local directory that services mount, and the volume that holds its data in the cluster.
 #[derive(Debug, Clone)]
 pub struct LocalDirectory {
     /// The path relative to the stack file's directory, such as `./data`.
@@ -141,10 +141,10 @@ pub struct LocalDirectory {
 /// The inputs for building an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct BuildDefinition {
-    /// An absolute path or a URL.
+    /// The build context: an absolute path or a URL.
     #[serde(serialize_with = "serialize_path")]
     pub context: PathBuf,
-    /// An absolute path, or a path within a remote context.
+    /// The Dockerfile: an absolute path, or a path within a remote build context.
     #[serde(skip)]
     pub dockerfile: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -190,10 +190,10 @@ pub struct ResourceDefinition {
     pub driver_opts: StringMap,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: StringMap,
-    /// The path of the file with the content, as written.
+    /// The path of the file with the secret's or config's content, as the stack file spells it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
-    /// The environment variable with the content.
+    /// The environment variable that holds the secret's or config's content.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub environment: Option<String>,
     /// Whether placeholders in the content are expanded for each task.

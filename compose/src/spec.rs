@@ -74,7 +74,8 @@ pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackServic
     all
 }
 
-/// Returns an error if an earlier service builds an image of the same name from different inputs.
+/// Returns an error if an earlier service in the stack file builds an image of the same name from different
+/// inputs.
 fn conflicting_build(application: &ComposeApplication, service: &ServiceDefinition) -> Option<String> {
     let image = &service.spec.image_name;
     let mut built = application.services.iter().filter(|other| other.build.is_some());

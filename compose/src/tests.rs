@@ -23,7 +23,7 @@ fn config(files: &[(&str, &str)], options: LoadOptions) -> Value {
     serde_json::to_value(application.into_config()).expect("all keys are strings")
 }
 
-/// Returns `kind file:line key` for each finding in a list.
+/// Formats each error or warning in a list as `kind file:line key`.
 fn findings(config: &Value, list: &str) -> Vec<String> {
     let all = config[list].as_array().expect("a list");
     let one = |finding: &Value| {

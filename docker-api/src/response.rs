@@ -620,7 +620,7 @@ pub struct SwarmConfig {
 pub struct ConfigSpec {
     pub name: String,
     pub labels: Labels,
-    /// The content in base64. Empty in lists.
+    /// The config's content in base64. It is empty in list responses.
     pub data: String,
 }
 
@@ -652,7 +652,7 @@ pub struct ImageSummary {
     pub id: String,
     pub repo_tags: Vec<String>,
     pub repo_digests: Vec<String>,
-    /// Seconds since the Unix epoch.
+    /// The image's creation time, in seconds since the Unix epoch.
     pub created: i64,
     pub size: u64,
     pub shared_size: i64,
@@ -692,7 +692,7 @@ pub struct EventMessage {
     pub actor: EventActor,
     #[serde(rename = "scope")]
     pub scope: &'static str,
-    /// Seconds since the Unix epoch.
+    /// The time of the event, in seconds since the Unix epoch.
     #[serde(rename = "time")]
     pub time: i64,
     #[serde(rename = "timeNano")]

@@ -37,15 +37,15 @@ pub enum InvalidImageError {
     /// A manifest, index or config exceeds the size limit.
     #[error("the {what} has {size} bytes; the limit is {}", limits::MAX_MANIFEST_BYTES)]
     TooLarge {
-        /// The kind of document.
+        /// The kind of document: manifest, index or config.
         what: &'static str,
         /// The size in bytes.
         size: u64,
     },
-    /// A document cannot be parsed.
+    /// A manifest, index or config cannot be parsed.
     #[error("the {what} is not valid: {reason}")]
     Malformed {
-        /// The kind of document.
+        /// The kind of document: manifest, index or config.
         what: &'static str,
         /// The parser's error message.
         reason: String,
@@ -59,7 +59,7 @@ fn unsupported(reason: impl Into<String>) -> InvalidImageError {
     InvalidImageError::Unsupported(reason.into())
 }
 
-/// Rejects a document that exceeds the size limit.
+/// Rejects a manifest, index or config that exceeds the size limit.
 pub fn check_size(what: &'static str, size: u64) -> Result<(), InvalidImageError> {
     if size > limits::MAX_MANIFEST_BYTES as u64 {
         Err(InvalidImageError::TooLarge { what, size })

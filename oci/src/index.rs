@@ -114,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the entry for `architecture`, from an index whose entries have these platforms.
+    /// Returns the entry for `architecture` from an OCI image index whose entries have these platforms.
     fn select(platforms: &[&str], architecture: &str) -> Option<String> {
         let entry = |name: &&str| {
             let parts: Vec<&str> = name.split('/').collect();

@@ -8,7 +8,8 @@ use tempfile::TempDir;
 use super::*;
 use crate::{ComposeApplication, InterpolationVariables, build_layer, load};
 
-/// The content of every private file. It is valid as a stack file and as an environment file.
+/// The content of every private file in these tests. It is valid both as a stack file and as an environment
+/// file.
 const PRIVATE: &str = "services: {canary: {image: 'canary:1'}}\n";
 
 /// A home directory with private files, and a stack in its subdirectory `app` with symbolic links to them.
@@ -46,7 +47,7 @@ impl TestHomeDirectory {
         symlink(target, self.path(name)).expect("create the link");
     }
 
-    /// Returns the options of a command that runs in `directory`.
+    /// Returns the loader options for a CLI command that runs in `directory`.
     fn options(&self, directory: &str) -> LoadOptions {
         let home = self.path("").display().to_string();
         let variables = [("HOME", &*home), ("TAG", "1"), ("BULKHEAD_CREDENTIAL", "canary")];
@@ -58,7 +59,8 @@ impl TestHomeDirectory {
         }
     }
 
-    /// Loads a stack in `directory` whose service has the keys `service`, and whose file ends with `rest`.
+    /// Loads a test stack in `directory`. `service` is the YAML of its only service, and `rest` is appended
+    /// to the stack file.
     fn load(
         &self,
         directory: &str,
@@ -78,7 +80,8 @@ fn is_denied(application: &ComposeApplication) -> bool {
     application.ungrantable_denials().next().is_some()
 }
 
-/// Each key that names a file, as keys of the service and as top-level keys.
+/// Each Compose key that names a local file, as a pair of YAML snippets: one for the service and one for the
+/// top level.
 const FILE_KEYS: [(&str, &str); 10] = [
     ("configs: [x]", "configs: {x: {file: PATH}}"),
     ("secrets: [x]", "secrets: {x: {file: PATH}}"),
@@ -92,7 +95,7 @@ const FILE_KEYS: [(&str, &str); 10] = [
     ("", "include: [{path: own/key, env_file: PATH}]"),
 ];
 
-/// Each key that names a directory.
+/// Each Compose key that names a local directory.
 const DIRECTORY_KEYS: [(&str, &str); 5] = [
     ("build: {context: PATH, dockerfile_inline: FROM scratch}", ""),
     ("build: {additional_contexts: {x: PATH}}", ""),

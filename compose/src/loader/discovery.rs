@@ -34,7 +34,8 @@ const FILE_VARIABLE: &str = "COMPOSE_FILE";
 pub(super) struct StackSources {
     /// The stack files in the order in which they are merged. There are none if the search fails.
     pub(super) files: Vec<PathBuf>,
-    /// Whether the command line or the user's environment names the files. Otherwise the stack's author chose them.
+    /// Whether the user chose the stack files, on the command line or in the environment. Otherwise the
+    /// stack's author chose them, and they are less trusted.
     pub(super) are_named_by_user: bool,
     pub(super) variables: InterpolationVariables,
     pub(super) file_access: LocalFileAccess,
@@ -150,7 +151,7 @@ fn first_existing(directory: &Path, names: &[&str], findings: &mut StackFileFind
     Some(directory.join(first))
 }
 
-/// Like [`with_env_files`], for the `.env` file of a directory if it has one.
+/// Adds the variables from a directory's `.env` file, if it has one. See [`with_env_files`].
 pub(super) fn with_default_env_file(
     known: &InterpolationVariables,
     directory: &Path,
@@ -163,8 +164,8 @@ pub(super) fn with_default_env_file(
     with_env_files(known, path.as_slice(), directory, read, findings)
 }
 
-/// Returns the variables in `known` and those in the environment files. `known` takes precedence, followed by the
-/// last file. Findings name the files relative to `directory`.
+/// Returns the variables in `known` and those in the environment files. `known` takes precedence, followed by
+/// the last file. Error messages name the files relative to `directory`.
 pub(super) fn with_env_files(
     known: &InterpolationVariables,
     files: &[PathBuf],

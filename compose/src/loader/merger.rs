@@ -47,7 +47,7 @@ pub(super) struct ComposeFileMerger<'r, 'a> {
     referenced_files: usize,
     /// The canonical paths of the files that are being included, outermost first.
     including: Vec<PathBuf>,
-    /// The files that `extends` has read.
+    /// A cache of the files that `extends` has read.
     extended_files: Vec<(PathBuf, YamlNode)>,
 }
 
@@ -61,7 +61,7 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
         }
     }
 
-    /// Merges the documents of a file into `merged`.
+    /// Merges the YAML documents of a stack file into `merged`.
     pub(super) fn add_file(&mut self, merged: &mut Option<YamlNode>, text: &str, source: &Rc<SourceFile>) {
         for document in self.parse(text, source) {
             let document = self.with_includes(document);
@@ -70,7 +70,7 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
         }
     }
 
-    /// Returns the documents of a file that are not empty.
+    /// Parses a stack file, and returns those of its YAML documents that are not empty.
     fn parse(&mut self, text: &str, source: &Rc<SourceFile>) -> Vec<YamlNode> {
         let mut documents = yaml::load(text, source, &mut self.reader.findings);
         documents.retain(|document| match document.value {
@@ -114,7 +114,8 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
         None
     }
 
-    /// Merges the files that a document includes into it. The document takes precedence.
+    /// Merges the files in a Compose document's `include` key into that document. The document's own values
+    /// take precedence.
     fn with_includes(&mut self, document: YamlNode) -> YamlNode {
         let Some(list) = document.get("include").cloned() else {
             return document;

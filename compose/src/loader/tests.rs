@@ -26,7 +26,8 @@ impl TestComposeProject {
         self.0.path().join("My_App").join(name)
     }
 
-    /// Returns the options of a command that runs in `directory` with these variables in its environment.
+    /// Returns the loader options for a CLI command that runs in `directory` with these environment
+    /// variables.
     fn options(&self, directory: &str, variables: &[(&str, &str)]) -> LoadOptions {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
         LoadOptions {

@@ -9,12 +9,12 @@ use std::path::{Component, Path, PathBuf};
 use super::purpose::LocalPathContent;
 use crate::schema::reader::StackFileReader;
 
-/// Files that only keep an empty directory in version control.
+/// The names of files that exist only to keep an empty directory in version control.
 const PLACEHOLDERS: [&str; 4] = [".DS_Store", ".gitignore", ".gitkeep", ".keep"];
-/// Maximum number of directory entries that are inspected.
+/// Maximum number of entries of a mounted local directory that are inspected to infer its purpose.
 const MAX_INSPECTED_ENTRIES: usize = 10_000;
 
-/// A local path that a stack file mounts. Either the stack may read it, or it does not exist.
+/// A local path that a stack file mounts. The path is either one that the stack may read, or does not exist.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalPath {
     /// The normalized path relative to the stack file's directory. A missing path outside it may start with `~/`.

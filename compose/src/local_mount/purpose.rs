@@ -51,7 +51,7 @@ pub(super) enum LocalPathContent {
     EmptyDirectory,
     /// A directory with these entries.
     Directory(Vec<String>),
-    /// A directory that the user cannot list, such as one that a database container has taken over.
+    /// A directory that the user cannot list, for example because a database container has changed its owner.
     UnreadableDirectory,
     /// A file without content.
     EmptyFile,

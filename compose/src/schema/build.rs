@@ -20,9 +20,10 @@ use crate::value::{is_remote, quantity};
 
 const BUILD_YOURSELF: &str =
     "build the image yourself, load it with 'bulkhead image load', and deploy with --no-build";
-/// The URLs that both builders accept as a build context. They would read any other URL as a local path.
+/// The URL schemes that both Docker and Buildah accept as a build context. They would treat any other URL as
+/// a local path.
 const CONTEXT_SCHEMES: &[&str] = &["https://", "http://", "git://"];
-/// Like [`CONTEXT_SCHEMES`], for an additional context.
+/// The URL schemes that are accepted in a build's `additional_contexts`. See [`CONTEXT_SCHEMES`].
 const ADDITIONAL_CONTEXT_SCHEMES: &[&str] = &["https://", "http://", "docker-image://"];
 
 pub(crate) const BUILD: &[SchemaKey<BuildDefinition>] = &[
@@ -115,8 +116,8 @@ pub(crate) const BUILD: &[SchemaKey<BuildDefinition>] = &[
 ];
 
 impl BuildDefinition {
-    /// Adds an option and its value as one argument, so that the builder cannot read the value as another
-    /// option. An empty value selects the builder's default.
+    /// Adds an option and its value to the build command as one argument, so that Docker or Buildah cannot
+    /// mistake the value for another option. An empty value selects the option's default.
     fn add_option(&mut self, name: &'static str, value: &str) {
         if !value.is_empty() {
             self.options.push(format!("--{name}={value}"));
@@ -203,8 +204,8 @@ pub(crate) fn read(
     service.build = Some(build);
 }
 
-/// Returns a URL unchanged, and any other context as an absolute path, which a builder cannot mistake for an
-/// option or a URL.
+/// Resolves a build context. A URL is returned unchanged. A local path is made absolute, so that Docker or
+/// Buildah cannot mistake it for an option or a URL.
 ///
 /// An SSH URL is denied. The builder would clone it with the user's keys, and Docker would also give the user's SSH
 /// agent to the Dockerfile.
@@ -234,7 +235,8 @@ fn resolve_context(
     resolve_local(reader, written, path, location)
 }
 
-/// Returns the absolute form of a path that the builder reads, and reports it if the stack may not read it.
+/// Returns the absolute form of a local path that an image build reads. Reports an error if the stack may not
+/// read it.
 fn resolve_local(
     reader: &mut StackFileReader<'_>,
     written: &str,

@@ -96,8 +96,8 @@ pub(crate) fn label_file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: 
     reader.show("labels", json!(to.labels));
 }
 
-/// Resolves a service's variables, records them for `stack config`, warns about suspicious ones, and returns
-/// them as `NAME=value`.
+/// Resolves a service's environment variables and returns them as `NAME=value`. Also records them for `stack
+/// config`, and warns about those that look like passwords.
 pub(crate) fn finish(
     reader: &mut StackFileReader<'_>,
     written: Vec<KeyValueEntry>,

@@ -1,4 +1,4 @@
-//! Findings for services that request access to their host.
+//! Reports the stack file settings with which a service requests access to its host.
 
 use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;

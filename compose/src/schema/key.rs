@@ -39,7 +39,7 @@ pub(crate) struct SchemaKey<T: 'static> {
     /// The key's name. Several keys with the same handling are separated by spaces.
     pub(crate) names: &'static str,
     pub(crate) support: ComposeKeySupportLevel,
-    /// An explanation, used in findings and in the documentation.
+    /// An explanation of the stack file key, used in warnings and in the documentation.
     pub(crate) note: &'static str,
     handler: ComposeKeyHandler<T>,
     export: Option<fn(&mut T) -> Json>,
@@ -82,7 +82,8 @@ impl<T> SchemaKey<T> {
         Self::new(names, ComposeKeyHandler::Unread)
     }
 
-    /// Defines an alias. The note must be "as " followed by the path of the target key.
+    /// Defines a stack file key that is an alias of another key. The note must be "as " followed by the path
+    /// of that key.
     pub(crate) const fn alias(name: &'static str, note: &'static str) -> Self {
         Self::new(name, ComposeKeyHandler::Alias).note(note)
     }
@@ -126,7 +127,7 @@ impl<T> SchemaKey<T> {
     }
 }
 
-/// Converts the value `of` to a stack file map that has the given keys.
+/// Converts the value `of` to a YAML map for `stack export`, with the given keys.
 pub(crate) fn exported<T>(keys: &[SchemaKey<T>], of: &mut T) -> Json {
     let entry = |key: &SchemaKey<T>| match (key.export, &key.handler) {
         (Some(write), _) => (key.names, write(of)),
@@ -205,7 +206,7 @@ impl StackFileReader<'_> {
         }
     }
 
-    /// Reads a nested section of a service, which `stack config` shows under `name`.
+    /// Reads a nested section of a service's definition, which `stack config` prints under `name`.
     pub(crate) fn part<T>(&mut self, name: &str, node: &YamlNode, keys: &[SchemaKey<T>], into: &mut T) {
         let known = match self.service.shown.remove(name) {
             Some(Json::Object(known)) => known,

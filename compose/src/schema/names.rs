@@ -98,7 +98,7 @@ pub(super) fn extra_hosts(reader: &mut StackFileReader<'_>, node: &YamlNode, to:
     reader.show("extra_hosts", json!(shown));
 }
 
-/// Completes a service's DNS settings: adds `container_name` as an alias, and tells the user about DNS
+/// Completes a service's DNS settings: adds `container_name` as a DNS alias, and tells the user about DNS
 /// settings that have no effect without an egress rule.
 pub(super) fn finish(
     reader: &mut StackFileReader<'_>,
@@ -138,7 +138,7 @@ pub(super) fn finish(
     }
 }
 
-/// Returns a note if the service cannot connect to an entry of `extra_hosts`.
+/// Returns a note for the user if the service cannot connect to the address of an `extra_hosts` entry.
 fn unreachable_host_note(spec: &ServiceSpec, ExtraHost { name, address }: &ExtraHost) -> Option<String> {
     let rules = spec
         .egress

@@ -29,7 +29,7 @@ const PERMISSION: &[SchemaKey<Permission>] = &[
     }),
 ];
 
-/// Reads a list of permissions.
+/// Reads the list of permissions in a service's `x-policy`.
 pub(super) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let mut shown = Vec::new();
     for item in reader.items(node, "write each permission on a line that begins with '- '") {
@@ -63,7 +63,8 @@ pub(crate) fn export(spec: &ServiceSpec) -> Option<Value> {
     })
 }
 
-/// Returns a permission as in a stack file, without `prefix` in the names of its clients.
+/// Returns a permission of an access policy in stack file syntax, with the stack `prefix` removed from the
+/// names of its client services.
 fn permission_json(permission: &Permission, prefix: &str) -> Value {
     let clients = permission.allow.iter();
     let clients: Vec<&str> = clients

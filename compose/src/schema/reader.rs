@@ -16,7 +16,7 @@ use crate::syntax::merge::keyed;
 use crate::syntax::yaml::{YamlNode, YamlValue};
 use crate::value::keyword::KeywordToEnumMap;
 
-/// A name, its optional value, and its location.
+/// A `NAME=value` entry of a stack file: the name, the optional value, and the source location.
 pub(crate) type KeyValueEntry = (String, Option<String>, SourceLocation);
 
 /// The state that is shared while a stack file is read. It collects errors and warnings, references to

@@ -265,7 +265,7 @@ pub(crate) const HEALTH: &[SchemaKey<HealthCheck>] = &[
     SchemaKey::field("start_interval", Time(|object| &mut object.start_interval_ms)),
 ];
 
-/// Reads a command line, and records it for the output of `stack config` even if it is empty.
+/// Reads a service's command line. It is recorded for the output of `stack config` even if it is empty.
 fn words(reader: &mut StackFileReader<'_>, name: &str, node: &YamlNode) -> Option<Vec<String>> {
     let words = reader.command(node);
     let shown = words.as_ref().map(|words| (name.to_owned(), json!(words)));

@@ -5,7 +5,8 @@ use std::rc::Rc;
 
 use crate::syntax::yaml::{Map, YamlMergeMode, YamlNode, YamlValue};
 
-/// Keys that are replaced as a whole, because concatenating two commands makes no sense.
+/// The stack file keys whose lists an override file replaces instead of extending, because concatenating two
+/// commands makes no sense.
 const REPLACED_LISTS: &[&str] = &["command", "entrypoint", "test"];
 /// The stack file keys whose value can be written as either a list or a map.
 const MAP_LIKE_LISTS: &[&str] = &[
@@ -18,7 +19,7 @@ const MAP_LIKE_LISTS: &[&str] = &[
     "additional_contexts",
 ];
 
-/// Lists that may be written as a single item.
+/// The stack file keys whose list may be written as a single item.
 const SCALAR_OR_LIST_KEYS: &[&str] = &["env_file", "label_file", "tmpfs", "dns", "dns_search", "dns_opt"];
 
 /// Merges `over` into `base`: maps are merged, lists are concatenated, and otherwise `over` takes precedence.
@@ -79,8 +80,8 @@ fn listed(node: &YamlNode) -> YamlNode {
     }
 }
 
-/// Converts a map of `extra_hosts` to a list of `NAME=ADDRESS`. A host can have several addresses, so an override
-/// adds to them.
+/// Converts a map of `extra_hosts` to a list of `NAME=ADDRESS`. A host can have several addresses, so an
+/// override file adds addresses instead of replacing them.
 fn host_list(node: &YamlNode) -> YamlNode {
     let YamlValue::Map(hosts) = &node.value else {
         return node.clone();
@@ -119,8 +120,8 @@ fn merge_maps(base: &YamlNode, over: &YamlNode, combine: fn(&YamlNode, &YamlNode
     over.with_entries(entries)
 }
 
-/// Drops the values that `!reset` marks as removed. Until this runs, the mark also removes the value from
-/// each earlier file that is merged.
+/// Drops the YAML values that are tagged `!reset`. Until this function runs, such a value stays in the tree,
+/// so that it also removes the key from each earlier file that is merged.
 pub(crate) fn without_removed(node: &YamlNode) -> YamlNode {
     let is_kept = |node: &YamlNode| node.merge != YamlMergeMode::Remove;
     let value = match &node.value {

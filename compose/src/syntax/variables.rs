@@ -15,12 +15,13 @@ const MAX_EXPANDED_BYTES: usize = 4 << 20;
 /// The prefix of the CLI's own environment variables. Stack files cannot read them, because they hold credentials.
 const RESERVED_PREFIX: &str = "BULKHEAD_";
 
-/// Variables with their values, and a record of those that were read from the user's environment. Clones share the
-/// record.
+/// The variables that a stack file can interpolate, and a log of those that it has read from the user's
+/// environment. Clones share the log.
 #[derive(Debug, Clone, Default)]
 pub struct InterpolationVariables {
     environment: Arc<BTreeMap<String, String>>,
-    /// The variables from environment files and from the loader. They hide those in `environment`.
+    /// The variables from environment files and from the loader. They take precedence over those in
+    /// `environment`.
     defined: BTreeMap<String, String>,
     names_read: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -74,7 +75,7 @@ impl InterpolationError {
 }
 
 impl InterpolationVariables {
-    /// Creates a set from the user's environment variables.
+    /// Creates the set of interpolation variables from the user's environment.
     pub(crate) fn new(environment: impl IntoIterator<Item = (String, String)>) -> Self {
         Self {
             environment: Arc::new(environment.into_iter().collect()),
@@ -82,7 +83,8 @@ impl InterpolationVariables {
         }
     }
 
-    /// Returns a variable's value. The CLI's own variables have none.
+    /// Returns a variable's value. The Bulkhead CLI's own environment variables appear unset, because they
+    /// may hold credentials.
     pub fn get(&self, name: &str) -> Option<&str> {
         if let Some(value) = self.defined.get(name) {
             return Some(value.as_str());
@@ -93,7 +95,7 @@ impl InterpolationVariables {
         (!name.starts_with(RESERVED_PREFIX)).then_some(value.as_str())
     }
 
-    /// Returns whether a variable is set, without reading it.
+    /// Returns whether a variable is set, without logging it as read.
     fn contains(&self, name: &str) -> bool {
         self.defined.contains_key(name) || self.environment.contains_key(name)
     }
@@ -109,7 +111,7 @@ impl InterpolationVariables {
         names.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Reports the CLI's own variables that the stack has tried to read.
+    /// Reports each environment variable of the Bulkhead CLI that the stack file has tried to read.
     pub(crate) fn report_reserved(&self, findings: &mut StackFileFindings) {
         let mut names = Vec::from_iter(self.names_read());
         names.retain(|name| name.starts_with(RESERVED_PREFIX));
@@ -228,8 +230,8 @@ fn name(text: &str) -> &str {
     }
 }
 
-/// Returns the position of the brace that closes an expression. Braces in a default value count in pairs. If they
-/// are not balanced, the last one closes the expression.
+/// Returns the position of the brace that closes a `${…}` expression. Pairs of braces in a default value are
+/// skipped. If the braces are not balanced, the last one closes the expression.
 fn closing(text: &str) -> Option<usize> {
     let mut open = 0;
     for (at, c) in text.char_indices() {

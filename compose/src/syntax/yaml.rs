@@ -42,7 +42,7 @@ pub(crate) type Map = Vec<(Rc<str>, YamlNode)>;
 /// The rule for merging a value with the same key in an earlier file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum YamlMergeMode {
-    /// Both values are merged.
+    /// The value is merged with the one from the earlier file.
     #[default]
     Add,
     /// `!override`: this value replaces the earlier one.
@@ -85,7 +85,7 @@ impl YamlNode {
         }
     }
 
-    /// Returns a map with this node's location and merge mode.
+    /// Returns a YAML map with these entries, and with this node's source location and merge mode.
     pub(crate) fn with_entries(&self, entries: Map) -> Self {
         self.with(YamlValue::Map(Rc::new(entries)))
     }
@@ -146,7 +146,7 @@ struct YamlLoader<'a> {
     text: &'a str,
     root: SourceLocation,
     findings: &'a mut StackFileFindings,
-    /// The anchored nodes, each with the number of values in it.
+    /// The YAML nodes that have an anchor, each with the number of values in it.
     anchors: BTreeMap<usize, (YamlNode, usize)>,
     values: usize,
 }
@@ -163,7 +163,7 @@ fn syntax_error<T>(location: &SourceLocation, why: impl Into<String>) -> Result<
 }
 
 impl<'a> YamlLoader<'a> {
-    /// Returns the next value event and its line.
+    /// Returns the YAML parser's next event for a value, and its line number.
     fn next(&mut self) -> Result<Option<(Event<'a>, usize)>, SyntaxError> {
         while let Some(next) = self.parser.next_event() {
             let (event, span) = next.map_err(|error| self.malformed(&error))?;
@@ -201,7 +201,7 @@ impl<'a> YamlLoader<'a> {
         Ok(documents)
     }
 
-    /// Parses the value that starts with `event`.
+    /// Parses the YAML value that starts with the parser event `event`.
     fn node(
         &mut self,
         event: Event<'a>,
@@ -240,7 +240,7 @@ impl<'a> YamlLoader<'a> {
         Ok(YamlNode { location, ..node })
     }
 
-    /// Parses the key that starts with `event`. Variables in keys are not interpolated.
+    /// Parses the YAML key that starts with the parser event `event`. Variables in keys are not interpolated.
     fn key(&mut self, event: Event<'a>, location: SourceLocation) -> Result<Rc<str>, SyntaxError> {
         let (value, anchor) = match event {
             Event::Scalar(text, _, anchor, _) => (YamlValue::Text(text.into()), anchor),
@@ -337,7 +337,8 @@ impl<'a> YamlLoader<'a> {
     }
 }
 
-/// Returns the merge mode that a tag selects. As in Compose, other tags have no effect.
+/// Returns the merge mode that a YAML tag such as `!override` selects. As in Compose, other tags have no
+/// effect.
 fn merge_mode(tag: Option<&Tag>) -> YamlMergeMode {
     match tag.map(ToString::to_string).as_deref() {
         Some("!reset") => YamlMergeMode::Remove,
@@ -346,7 +347,7 @@ fn merge_mode(tag: Option<&Tag>) -> YamlMergeMode {
     }
 }
 
-/// Returns whether a value is the `mode` of an item in a list, as in a service's `secrets` and `configs`.
+/// Returns whether a YAML value is the file `mode` of a list item, as in a service's `secrets` and `configs`.
 fn is_file_mode(location: &SourceLocation) -> bool {
     location.name() == "mode" && location.key().ends_with("].mode")
 }

@@ -31,7 +31,7 @@ pub fn file_mode(text: &str) -> Option<u32> {
     u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777)
 }
 
-/// Returns root ownership with the given mode.
+/// Returns the settings for a mounted file that root owns and that has the given mode.
 pub fn owned_by_root(mode: u32) -> FileOwner {
     FileOwner {
         mode,

@@ -11,21 +11,21 @@ const DAY: Duration = Duration::from_secs(86_400);
 pub enum PullPolicy {
     /// Pull at every deployment.
     Always,
-    /// Pull if the last pull was at least this long ago.
+    /// Pull the image if the last pull was at least this long ago.
     Every(Duration),
     /// Pull only if the cluster does not have the image.
     Missing,
     /// Never pull. The cluster must have the image.
     Never,
-    /// Never pull. The image is built.
+    /// Never pull the image, because the deployment builds it.
     Build,
 }
 
 impl PullPolicy {
-    /// The valid values, for error messages.
+    /// The valid values of `pull_policy`, for error messages.
     pub const EXPECTED: &str = "always, missing, never, build, daily, weekly or every_DURATION";
 
-    /// Parses a policy as Compose writes it.
+    /// Parses a `pull_policy` value of a Compose file.
     pub fn parse(text: &str) -> Option<Self> {
         Some(match text {
             "always" | "refresh" => Self::Always,

@@ -103,7 +103,8 @@ fn invalid_archive<T>(reason: impl Into<String>) -> io::Result<T> {
     Err(io::Error::other(reason.into()))
 }
 
-/// A file from which at most [`MAX_HEADER_BYTES`] can be read. Seeking over an entry's content does not count.
+/// A reader for the headers of a tar file, which reads at most [`MAX_HEADER_BYTES`]. Seeking over an entry's
+/// content does not count.
 struct TarHeaderReader<'a>(io::Take<&'a File>);
 
 impl Read for TarHeaderReader<'_> {
@@ -280,7 +281,7 @@ fn detect_media_type(layer: &ArchiveEntry) -> io::Result<&'static str> {
     })
 }
 
-/// Returns a temporary file with this content.
+/// Writes a JSON document to a temporary file, and returns it as an archive entry.
 pub(super) fn document(content: &str) -> io::Result<ArchiveEntry> {
     let mut file = tempfile::tempfile()?;
     file.write_all(content.as_bytes())?;

@@ -19,7 +19,7 @@ pub struct ImageLayoutError {
     pub kind: ImageLayoutErrorKind,
 }
 
-/// The reason for a [`ImageLayoutError`].
+/// The reason for an [`ImageLayoutError`].
 #[derive(Debug, thiserror::Error)]
 pub enum ImageLayoutErrorKind {
     /// The directory or archive cannot be opened.

@@ -35,7 +35,7 @@ pub struct BlobDescriptor {
 /// A layer of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageLayer {
-    /// The layer as stored and transferred.
+    /// The blob that holds the layer, as it is stored and transferred.
     pub blob: BlobDescriptor,
     compression: LayerCompression,
     /// The digest of the uncompressed tar, according to the config.
@@ -43,8 +43,8 @@ pub struct ImageLayer {
 }
 
 impl ImageLayer {
-    /// Returns whether the layer must be hashed while it is checked. An uncompressed layer need not be: its
-    /// diff id equals its blob digest, which the blob store verifies.
+    /// Returns whether an image layer must be hashed while it is checked. An uncompressed layer need not be:
+    /// its diff id equals its blob digest, which the blob store verifies.
     fn hash(&self) -> DigestComputationMode {
         if self.compression == LayerCompression::None && self.diff_id == self.blob.digest {
             DigestComputationMode::Skip
@@ -59,13 +59,13 @@ impl ImageLayer {
 pub struct PlatformImage {
     /// The CPU architecture, such as `amd64`.
     pub architecture: String,
-    /// The manifest.
+    /// The blob that holds the image manifest.
     pub manifest: BlobDescriptor,
     /// The blob that holds the image config.
     pub config: BlobDescriptor,
     /// The layers, lowest first.
     pub layers: Vec<ImageLayer>,
-    /// The indexes that lead to the manifest.
+    /// The OCI indexes through which the manifest was found.
     indexes: Vec<BlobDescriptor>,
 }
 

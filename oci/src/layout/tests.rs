@@ -24,7 +24,7 @@ impl ImageLayoutFixture {
         ContentDescriptor::for_content(media_type, content)
     }
 
-    /// Adds an image whose content depends on `user`, and returns its entry.
+    /// Adds a test image whose config has the given `user`, and returns its entry for the OCI index.
     fn add_image(&self, architecture: &str, user: &str, name: Option<&str>) -> IndexEntry {
         let image = SingleLayerImage::new(&[0; 1_024], architecture, &json!({ "User": user }));
         self.add_blob(media_type::LAYER, image.layer);
@@ -51,7 +51,7 @@ impl ImageLayoutFixture {
     }
 }
 
-/// Returns an entry whose blob is not in any layout.
+/// Returns an OCI index entry whose blob does not exist.
 fn absent_entry(os: &str, architecture: &str) -> IndexEntry {
     let platform = Platform {
         os: os.into(),
