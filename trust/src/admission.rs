@@ -42,7 +42,7 @@ pub enum AdmissionDenial {
     #[error("{subject} ({digest}) is revoked by the trust policy")]
     Revoked { subject: String, digest: Digest },
     /// The TUF metadata that lists the image or service definition has expired.
-    #[error("{subject} cannot be verified: the metadata of role {role} is stale since {}", format_time(*expired_at_ms))]
+    #[error("{subject} cannot be verified: the TUF metadata of role {role} is stale since {}", format_time(*expired_at_ms))]
     Stale {
         subject: String,
         role: String,

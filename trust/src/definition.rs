@@ -41,13 +41,13 @@ pub struct ServiceDefinition {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DefinitionError {
     /// The service spec includes no definition to verify.
-    #[error("it has no signed definition")]
+    #[error("the service has no signed definition")]
     Missing,
     /// The bytes are not a valid service definition, or have a field that this release does not know.
-    #[error("its definition is malformed, or was written by a newer release")]
+    #[error("the service's signed definition is malformed, or was written by a newer release")]
     Malformed,
     /// The service spec, its uploaded files or its configs differ from the signed definition.
-    #[error("its field '{field}' differs from its signed definition")]
+    #[error("the service's field '{field}' differs from its signed definition")]
     Differs {
         /// The name of the `ServiceSpec` field that differs.
         field: &'static str,

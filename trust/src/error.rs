@@ -8,23 +8,23 @@ use crate::document::format_time;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
     /// A TUF metadata file that the verification needs is missing.
-    #[error("the metadata of role {role} is missing")]
+    #[error("the TUF metadata of role {role} is missing")]
     Missing { role: String },
     /// A TUF metadata file could not be read.
-    #[error("cannot read the metadata of role {role}: {reason}")]
+    #[error("cannot read the TUF metadata of role {role}: {reason}")]
     Unreadable { role: String, reason: String },
     /// A file is not valid TUF metadata.
-    #[error("the metadata of role {role} is malformed: {reason}")]
+    #[error("the TUF metadata of role {role} is malformed: {reason}")]
     Malformed { role: String, reason: String },
     /// A TUF metadata file, or the TUF repository as a whole, exceeds a limit.
-    #[error("the metadata of role {role} exceeds the limit of {limit} {unit}")]
+    #[error("the TUF metadata of role {role} exceeds the limit of {limit} {unit}")]
     LimitExceeded {
         role: String,
         limit: usize,
         unit: &'static str,
     },
     /// Too few of the TUF role's keys have signed its metadata file.
-    #[error("the metadata of role {role} has {found} of {threshold} required signatures")]
+    #[error("the TUF metadata of role {role} has {found} of {threshold} required signatures")]
     ThresholdNotMet {
         role: String,
         found: usize,
@@ -32,29 +32,29 @@ pub enum TrustError {
     },
     /// The TUF metadata file is older than one that was accepted before, or has the same version but
     /// different content.
-    #[error("version {offered} of role {role} cannot replace the trusted version {trusted}")]
+    #[error("version {offered} of the TUF metadata of role {role} cannot replace the trusted version {trusted}")]
     Rollback {
         role: String,
         trusted: u64,
         offered: u64,
     },
     /// The metadata file does not match its entry in the TUF snapshot or timestamp.
-    #[error("the metadata of role {role} does not belong to the current snapshot: {reason}")]
+    #[error("the TUF metadata of role {role} does not belong to the current snapshot: {reason}")]
     Mismatch { role: String, reason: String },
     /// The TUF metadata file has expired.
-    #[error("the metadata of role {role} is stale since {}", format_time(*expired_at_ms))]
+    #[error("the TUF metadata of role {role} is stale since {}", format_time(*expired_at_ms))]
     Expired { role: String, expired_at_ms: i64 },
     /// Another change to the TUF role was published after this change was prepared.
-    #[error("role {role} was changed after this change was prepared")]
+    #[error("TUF role {role} was changed after this change was prepared")]
     Conflict { role: String },
     /// The TUF repository has no such role, or does not delegate the target path to that role.
-    #[error("role {role} does not exist or may not sign {path}")]
+    #[error("TUF role {role} does not exist or may not sign {path}")]
     NotDelegated { role: String, path: String },
     /// A public key has an unsupported type or encoding.
     #[error("invalid public key: {0}")]
     InvalidKey(String),
     /// Signing with a private key failed.
-    #[error("cannot sign: {0}")]
+    #[error("cannot sign the TUF metadata: {0}")]
     Signing(String),
 }
 

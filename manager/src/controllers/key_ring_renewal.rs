@@ -100,17 +100,17 @@ pub(crate) fn next_step(
             if exposed && !new.trust_keys.is_empty() {
                 crate::trust::add_key(&mut new, ring)?;
             }
-            "starting a new key ring epoch"
+            "adding a new version of the cluster's encryption key"
         }
         KeyRingRotationAction::Reseal => {
-            let what = "re-encrypting values under the latest key ring epoch";
+            let what = "re-encrypting values with the newest encryption key";
             return Ok(Some((reseal_batch(ring, state, cluster)?, what)));
         }
         KeyRingRotationAction::RemoveOldEpochs => {
             let newest = new.key_ring.pop();
             new.key_ring = newest.into_iter().collect();
             new.reseal += 1;
-            "removing old key ring epochs"
+            "removing old versions of the cluster's encryption key"
         }
         KeyRingRotationAction::RotateRoot => {
             new.rotation = Some(rotation::after_exposure(cluster, ring, now)?);
@@ -331,9 +331,9 @@ mod tests {
         assert_eq!(
             settle(&mut state, NOW + age),
             [
-                "starting a new key ring epoch",
-                "re-encrypting values under the latest key ring epoch",
-                "removing old key ring epochs"
+                "adding a new version of the cluster's encryption key",
+                "re-encrypting values with the newest encryption key",
+                "removing old versions of the cluster's encryption key"
             ]
         );
         assert_opens(&state, 2);

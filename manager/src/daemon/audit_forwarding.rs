@@ -183,7 +183,7 @@ async fn forward_forever(config: AuditSinkConfig, member: &ActiveManager) {
             continue;
         }
         if !matches!(entries[0], AuditEntry::Record(_)) {
-            tracing::error!(notice = %entries[0].json(), "the forwarded audit log is not continuous");
+            tracing::error!(notice = %entries[0].json(), "the forwarded audit log has a gap or starts over");
         }
         (forwarded, backoff) = (position, RETRY_BACKOFF.start());
         let path = path.clone();

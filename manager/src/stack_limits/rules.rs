@@ -114,7 +114,7 @@ fn unrestricted_egress(spec: &ServiceSpec) -> Vec<String> {
         .sum();
     if addresses > MAX_PUBLIC_ADDRESSES {
         reasons.push(format!(
-            "the egress rules cover {addresses} public addresses, and may cover {MAX_PUBLIC_ADDRESSES}"
+            "the egress rules cover {addresses} public addresses, but may cover at most {MAX_PUBLIC_ADDRESSES}"
         ));
     }
     if let Some(server) = dns::external_servers(spec)

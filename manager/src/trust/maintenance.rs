@@ -164,14 +164,14 @@ impl TrustMaintenancePlanner<'_> {
             return Ok(Some((step, "renewed the top-level trust metadata")));
         }
         if let Some(step) = self.rotate_root(&top_level[role::ROOT])? {
-            return Ok(Some((step, "replaced the managers' key in the trust root")));
+            return Ok(Some((step, "replaced the managers' signing key in the TUF root")));
         }
         let delegated = self.delegated_roles()?;
         if let Some(step) = self.renew(&delegated)? {
             return Ok(Some((step, "renewed the delegated trust metadata")));
         }
         if let Some(step) = self.rotate_delegations(&top_level[role::TARGETS], &delegated)? {
-            return Ok(Some((step, "replacing the managers' key in the delegated roles")));
+            return Ok(Some((step, "replacing the managers' signing key in the delegated TUF roles")));
         }
         if let Some(step) = self.update_images(&delegated)? {
             return Ok(Some((step, "updated the images that the managers have signed")));

@@ -96,7 +96,7 @@ fn check_request(access: &UserAccess, request: &ChangeTrustRequest) -> Result<()
     let roles: BTreeSet<&str> = request.files.iter().map(|file| file.role.as_str()).collect();
     if roles.len() != request.files.len() || !(1..=MAX_FILES).contains(&roles.len()) {
         return Err(invalid(&format!(
-            "a change must have one file for each of 1 to {MAX_FILES} roles"
+            "a change to the trust metadata must have 1 to {MAX_FILES} files, each for a different role"
         )));
     }
     if request.description.chars().count() > limits::MAX_REASON_CHARS || !is_printable(&request.description) {
@@ -109,7 +109,7 @@ fn check_request(access: &UserAccess, request: &ChangeTrustRequest) -> Result<()
     } in &request.files
     {
         if !role::is_valid_name(name) || matches!(name.as_str(), role::SNAPSHOT | role::TIMESTAMP) {
-            return Err(invalid("the change contains a role with an invalid name"));
+            return Err(invalid("the change contains a TUF role with an invalid name"));
         }
         check_may_change_role(access, name)?;
         let is_admin = access.allows(Permission::Admin, "");
@@ -126,7 +126,7 @@ fn check_request(access: &UserAccess, request: &ChangeTrustRequest) -> Result<()
             || !(is_admin || (bins.len() <= max_depth && bins.iter().all(is_hex_digit)))
         {
             return Err(Code::OverLimit.to_status(
-                format!("role {name} is larger than {max_bytes} bytes, or has more hash bins than allowed"),
+                format!("the metadata of TUF role {name} is larger than {max_bytes} bytes, or has more hash bins than allowed"),
                 "remove the entries of images and services that no longer exist",
             ));
         }
@@ -225,7 +225,7 @@ fn store_pending(
         >= MAX_PENDING_CHANGES
     {
         return Err(Code::OverLimit.to_status(
-            format!("{MAX_PENDING_CHANGES} changes are already waiting for signatures, which is the limit"),
+            format!("{MAX_PENDING_CHANGES} changes to the trust metadata are already waiting for signatures, which is the limit"),
             "`bulkhead trust status` lists them; approve or remove one",
         ));
     }

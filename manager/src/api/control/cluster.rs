@@ -160,7 +160,7 @@ pub(super) fn rotate_key_ring(
         ));
     }
     Ok(Cluster {
-        key_ring: with_new_epoch().map_err(|error| internal("cannot start a new key ring epoch", &error))?,
+        key_ring: with_new_epoch().map_err(|error| internal("cannot generate a new version of the cluster's encryption key", &error))?,
         ..cluster.clone()
     })
 }
@@ -207,7 +207,7 @@ fn autolock_error(error: &AutolockError) -> Status {
             Code::Unsafe,
             "start the manager that `bulkhead cluster status` shows with that key, or remove it",
         ),
-        AutolockError::KeyRing(error) => return internal("cannot use the key ring", error),
+        AutolockError::KeyRing(error) => return internal("cannot use the cluster's encryption keys", error),
     };
     failed_precondition(code, error.to_string(), hint)
 }
@@ -301,7 +301,7 @@ fn check_signer(signer: &ExternalSigner) -> Result<(), Status> {
 
 /// Returns the error for a failure to generate or cross-certify the new root CA.
 pub(super) fn root_creation_error(error: &CaError) -> Status {
-    signing_error_status("cannot create a root", error)
+    signing_error_status("cannot create a root CA", error)
 }
 
 /// Returns the error for a failure to cross-certify the new root CA, with a specific hint if the current root CA's

@@ -65,7 +65,7 @@ fn validate(limits: &StackLimits) -> Result<(), Status> {
         ));
     }
     if Sandbox::try_from(limits.sandbox).is_err() {
-        return Err(check::invalid("sandbox", "the sandbox is unknown"));
+        return Err(check::invalid("sandbox", "unknown sandbox profile"));
     }
     if limits
         .max_priority

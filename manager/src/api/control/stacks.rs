@@ -346,7 +346,7 @@ fn check_size(plan: &PlannedTransaction) -> Result<(), Status> {
     match encoded_len(plan) {
         bytes if bytes <= MAX_PLAN_BYTES => Ok(()),
         bytes => Err(Code::OverLimit.to_status(
-            format!("the changed services, secrets and configs have {bytes} bytes, and one deployment can commit {MAX_PLAN_BYTES}"),
+            format!("the changed services, secrets and configs have {bytes} bytes, but one deployment can commit at most {MAX_PLAN_BYTES}"),
             "store large values with `bulkhead secret create` or `bulkhead config create`, and declare them with 'external: true'",
         )),
     }

@@ -65,7 +65,7 @@ impl<'a> IssuingUser<'a> {
         if self.chain.len() > limits::MAX_ISSUERS {
             return Err(Code::OverLimit.to_status(
                 format!(
-                    "your access was passed on through {} users, which is the limit",
+                    "you cannot create users or tokens: your own access came through a chain of {} users, which is the limit",
                     limits::MAX_ISSUERS
                 ),
                 "run this command as root on a manager",
