@@ -128,7 +128,8 @@ pub(crate) fn check_rollback(
     if rollback.stack.is_empty() {
         return Vec::new();
     }
-    // Whoever set the older priority did so for the older replicas. A deployer of the stack may have added more since.
+    // The older priority was approved only for the older replica count. A deployer of the stack may have
+    // added replicas since.
     let current = state.named::<Service>(&rollback.name).and_then(current_spec);
     let raises_priority = current.is_none_or(|current| rollback.priority > current.priority);
     let scope = match raises_priority && replica_count(state, rollback) > replica_count(state, older) {

@@ -79,10 +79,11 @@ impl MetadataChange {
         Ok(requirements)
     }
 
-    /// Signs each file for which `requirements` lists the key of `signer`, and returns how many files it signed.
+    /// Signs each changed TUF metadata file that `signer` may sign according to `requirements`, and returns
+    /// the number of files signed.
     ///
     /// # Errors
-    /// Fails if such a file says more than its parsed document shows, or was written for another role.
+    /// Fails if such a file has content that its parsed form omits, or was written for another role.
     pub fn sign(
         &mut self,
         requirements: &[SignatureRequirement],

@@ -191,7 +191,8 @@ pub fn rules_for<'a>(policy: &'a TrustPolicy, image: &ImageReference) -> Vec<&'a
         .collect()
 }
 
-/// Returns a rule whose publisher has signed a stored image: its manifest or index, or the manifests of all its platforms.
+/// Returns the rule of a trusted publisher that has signed a stored image. The publisher must have signed the
+/// image's manifest or index, or the manifests of all its platforms.
 ///
 /// The signature of a revoked digest does not count, because a registry can wrap a signed manifest in a new index.
 pub fn publisher_of<'a>(policy: &'a TrustPolicy, image: &Image) -> Option<&'a PublisherRule> {

@@ -1,8 +1,10 @@
-//! Service definitions: the bytes that key holders sign at the level `services`.
+//! Service definitions: the encoded service specs that must be signed if the cluster's trust level is
+//! `services`.
 //!
-//! A definition has every field of a service's spec, unless the field is listed as free. It refers to the image, the
-//! uploaded files and the configs by their digests. It has the file names of secrets and the names of volumes, but not
-//! their contents. A worker builds a task from the definition, and takes only the free fields from the manager's spec.
+//! A definition has every field of a service's spec, except for the *free* fields, which may change without a
+//! signature. It refers to the image, the uploaded files and the configs by their digests. It has the file
+//! names of secrets and the names of volumes, but not their contents. A worker builds a task from the
+//! definition, and takes only the free fields from the manager's spec.
 
 #[cfg(test)]
 mod tests;
@@ -132,7 +134,8 @@ impl ServiceDefinition {
         first_difference(&self.spec, &actual).map_or(Ok(()), |field| Err(DefinitionError::Differs { field }))
     }
 
-    /// Returns the spec that has the signed fields of this definition, and only the free fields of `unsigned`.
+    /// Builds a service spec from the signed fields of this definition. Only the fields that may change
+    /// without a signature are taken from `unsigned`.
     pub fn build_spec(&self, unsigned: &ServiceSpec) -> ServiceSpec {
         let mut spec = with_free_fields(&self.spec, unsigned);
         for (secret, unsigned) in spec.secrets.iter_mut().zip(&unsigned.secrets) {
@@ -151,7 +154,8 @@ impl ServiceDefinition {
         spec
     }
 
-    /// Returns whether `spec` has the stricter sandbox, and the definition names none. The limits of a stack cause that.
+    /// Returns whether `spec` uses the stricter sandbox profile while the signed definition specifies no
+    /// profile. This happens if the stack's limits require that profile.
     fn is_tightened_by(&self, spec: &ServiceSpec) -> bool {
         self.spec.sandbox() == Sandbox::Unspecified && spec.sandbox() == Sandbox::Restricted
     }

@@ -98,8 +98,9 @@ impl SignedEnvelope {
         self.signed == other.signed
     }
 
-    /// Checks that the document is metadata of `role`, and says nothing that its parsed form omits. A signer reviews the
-    /// parsed form. Otherwise the author of a pending change could pass off a root as the renewal of another role.
+    /// Checks that a TUF metadata file belongs to `role`, and has no content that its parsed form omits. A
+    /// signer reviews the parsed form. Otherwise the author of a pending change could pass off a root as the
+    /// renewal of another role.
     pub(crate) fn check_reviewable(&self, role: &str) -> Result<(), TrustError> {
         let (parsed, header, is_for_role) = if role == role::ROOT {
             let root: RootDocument = self.document(role)?;
@@ -120,7 +121,7 @@ impl SignedEnvelope {
         ))
     }
 
-    /// Adds a signature, and replaces an earlier one of the same key.
+    /// Signs this TUF metadata file, replacing any earlier signature by the same key.
     pub(crate) fn sign(&mut self, role: &str, signer: &dyn Signer) -> Result<(), TrustError> {
         let sig = HEXLOWER.encode(&signer.sign(&self.signed_bytes(role)?)?);
         let keyid = signer.public_key().id().to_owned();
@@ -331,7 +332,7 @@ struct DelegationList {
 pub struct TargetsDocument {
     #[serde(flatten)]
     pub(crate) header: MetadataHeader,
-    /// The role for which the document was written. See [`check_role_name`].
+    /// The TUF role for which this metadata was written. See [`check_role_name`].
     #[serde(rename = "x-bulkhead-role", default, skip_serializing_if = "Option::is_none")]
     pub(crate) role: Option<String>,
     pub(crate) targets: BTreeMap<String, TargetEntry>,
@@ -420,8 +421,8 @@ impl TargetsDocument {
     }
 }
 
-/// Rejects a targets file that was written for another role. In plain TUF, a file is valid for every role that has its
-/// keys, such as a role and its hash bins. A file from another TUF tool may name no role.
+/// Rejects a TUF targets file that was written for another role. In plain TUF, a file is valid for every role
+/// that has its keys, such as a role and its hash bins. A file from another TUF tool may name no role.
 pub(crate) fn check_role_name(role: &str, file: &[u8]) -> Result<(), TrustError> {
     #[derive(Deserialize)]
     struct RoleNameEnvelope {
@@ -440,7 +441,7 @@ pub(crate) fn check_role_name(role: &str, file: &[u8]) -> Result<(), TrustError>
     Ok(())
 }
 
-/// Parses the `custom` field of the policy's entry.
+/// Parses the trust policy from the `custom` field of its TUF target.
 pub(crate) fn parse_policy(custom: Option<&Value>) -> Result<TrustPolicy, TrustError> {
     let policy = custom.ok_or_else(|| TrustError::malformed(role::TARGETS, "it has no policy"))?;
     TrustPolicy::deserialize(policy).map_err(|error| TrustError::malformed(role::TARGETS, error))

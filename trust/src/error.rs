@@ -32,7 +32,9 @@ pub enum TrustError {
     },
     /// The TUF metadata file is older than one that was accepted before, or has the same version but
     /// different content.
-    #[error("version {offered} of the TUF metadata of role {role} cannot replace the trusted version {trusted}")]
+    #[error(
+        "version {offered} of the TUF metadata of role {role} cannot replace the trusted version {trusted}"
+    )]
     Rollback {
         role: String,
         trusted: u64,

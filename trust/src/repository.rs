@@ -51,8 +51,9 @@ pub enum RollbackCheck {
     /// own keys change, so the snapshot key is not enough to roll it back. Delegated roles must follow the
     /// naming scheme in [`role`].
     EveryRole,
-    /// Like `EveryRole`, but if the snapshot lists an older version of a delegated role, a search uses the accepted file
-    /// instead of failing. That happens after a restore from a backup, until key holders sign the role again.
+    /// Check every role for a rollback, like `EveryRole`. But if the TUF snapshot lists an older version of a
+    /// delegated role, use the newer file that was accepted earlier instead of failing. This case occurs
+    /// after a restore from a backup, until the role is signed again.
     KeepNewerRole,
 }
 

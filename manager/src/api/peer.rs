@@ -163,7 +163,10 @@ impl Peer for PeerService {
         let wire::JoinRaftRequest { member_id, address } = request.into_inner();
         raft_membership::leading(&self.context)?;
         if member_id != caller.member_id {
-            let why = format!("the calling manager is Raft member {}, not {member_id}", caller.member_id);
+            let why = format!(
+                "the calling manager is Raft member {}, not {member_id}",
+                caller.member_id
+            );
             let hint = "join again with a new join token and an empty data directory";
             return Err(denied(Code::Denied, why, hint));
         }
@@ -315,7 +318,9 @@ fn check_forwarded(bytes: &[u8]) -> Result<i64, &'static str> {
         } if level == 0 || level > FEATURE_VERSION => {
             Err("this manager does not support the transaction's feature version")
         }
-        Transaction { actor, .. } if actor.is_empty() => Err("the transaction does not name the user or node that requested it"),
+        Transaction { actor, .. } if actor.is_empty() => {
+            Err("the transaction does not name the user or node that requested it")
+        }
         Transaction { request_id, .. } if request_id.len() != 16 => Err("the transaction has no request id"),
         Transaction { at, .. } => Ok(at),
     }

@@ -89,8 +89,8 @@ impl ConnectedWorker {
                 return Err(self.reject_duplicate_session());
             }
             let address = advertise::validate_address(&state, record, &description, caller.ip()).unwrap_or_else(|error| {
-                tracing::warn!(%node, %error, "listing a worker at the source address of its connection instead of its \
-                     advertised address");
+                tracing::warn!(%node, %error, "ignoring a worker's advertised address, and using the source \
+                     address of its connection");
                 context.record_denial(caller, "advertised address: belongs to another node or is not routable");
                 caller.ip()
             });

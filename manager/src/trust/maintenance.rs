@@ -171,7 +171,10 @@ impl TrustMaintenancePlanner<'_> {
             return Ok(Some((step, "renewed the delegated trust metadata")));
         }
         if let Some(step) = self.rotate_delegations(&top_level[role::TARGETS], &delegated)? {
-            return Ok(Some((step, "replacing the managers' signing key in the delegated TUF roles")));
+            return Ok(Some((
+                step,
+                "replacing the managers' signing key in the delegated TUF roles",
+            )));
         }
         if let Some(step) = self.update_images(&delegated)? {
             return Ok(Some((step, "updated the images that the managers have signed")));
@@ -248,8 +251,8 @@ impl TrustMaintenancePlanner<'_> {
         roles.take_while(has_room).collect()
     }
 
-    /// Replaces the key of the top-level TUF roles with the managers' newest key. This applies if a removed
-    /// manager knows the current root key, and the managers can sign the root on their own.
+    /// Replaces the keys of the top-level TUF roles with the managers' newest key. This applies only if every
+    /// root key is a key of the managers that a removed manager knows.
     fn rotate_root(&mut self, root: &RoleStatus) -> Result<Option<AtomicChangeSet>, TrustError> {
         // After a restore, a key holder may still submit the root that followed the backup. Workers that have
         // accepted that root would never accept another one with the same version.
@@ -305,8 +308,9 @@ impl TrustMaintenancePlanner<'_> {
         })
     }
 
-    /// Removes the entries of images that the cluster no longer stores. Also lists the images that services use and
-    /// that the managers may sign: a service may be older than the repository, or than the role `publishers`.
+    /// Removes the TUF targets of images that the cluster no longer stores. Also adds targets for the images
+    /// that services use and that the managers may sign, because a service may be older than the TUF
+    /// repository or the role `publishers`.
     fn update_images(
         &mut self,
         roles: &BTreeMap<String, RoleStatus>,
@@ -421,7 +425,7 @@ fn is_image_path(path: &str) -> bool {
     in_stack.unwrap_or(path).starts_with("images/")
 }
 
-/// Returns the entries that the managers may sign for the images of all retained specs.
+/// Returns the TUF targets that the managers may sign for the images of all retained service specs.
 fn entries_in_use(state: &State, policy: &TrustPolicy) -> BTreeMap<String, Target> {
     let is_pinned = policy.level == TrustLevel::Pinned;
     let may_sign = |image: &&Image| is_pinned || cosign::publisher_of(policy, image).is_some();

@@ -24,7 +24,8 @@ const MAX_FILES: usize = 512;
 /// Maximum size of a TUF metadata file from a user who is not an admin. A role is split into several files
 /// well before it reaches this size.
 const MAX_DEPLOYER_FILE_BYTES: usize = 128 << 10;
-/// Maximum number of pending changes of each role that deployers may change, and of all changes that need an admin.
+/// Maximum number of pending changes for each TUF role that a deployer may change. The same limit applies to
+/// all changes that need an admin.
 const MAX_PENDING_CHANGES: usize = 8;
 
 /// The decision about a change to the TUF repository that a user has submitted.
@@ -239,8 +240,9 @@ fn store_pending(
     Ok(step)
 }
 
-/// Returns the role toward whose limit a pending change counts, or `None` if the change needs an admin. A deployer can
-/// therefore not block a revocation, or the replacement of its own key.
+/// Returns the TUF role whose limit on pending changes this change counts against, or `None` if the change
+/// needs an admin. Admins have a separate limit, so that a deployer cannot block a revocation or the
+/// replacement of its own key.
 fn limiting_role(files: &[ChangedTrustFile]) -> Option<&str> {
     let mut roles = files.iter().map(|file| role::without_hash_bin(&file.role));
     let first = roles.clone().next();

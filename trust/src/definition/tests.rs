@@ -34,7 +34,7 @@ fn check(edit: SpecEdit) -> Result<(), DefinitionError> {
     ServiceDefinition::of_spec(&spec).map(drop)
 }
 
-/// Returns changes to signed fields, each with the name of its field.
+/// Returns modifications of the service spec fields that a signature covers, each with the name of its field.
 fn signed_field_edits() -> [(&'static str, SpecEdit); 13] {
     [
         ("name", |spec| spec.name = "shop_db".into()),

@@ -130,7 +130,8 @@ impl TrustedRepository {
         Ok(None)
     }
 
-    /// Returns the accepted file of a role if it is newer than the one in the snapshot, and is still valid.
+    /// Returns the metadata file of a TUF role that was accepted earlier, if it is still valid and newer than
+    /// the version that the TUF snapshot lists.
     fn newer_accepted_role(
         &self,
         step: &DelegationSearchStep,

@@ -242,7 +242,7 @@ fn decide(
     }))
 }
 
-/// Returns the digest of a platform's manifest that the policy revokes.
+/// Returns the manifest digest of one of an image's platforms, if the trust policy revokes that digest.
 fn revoked_platform(policy: &TrustPolicy, image: &Image) -> Option<Digest> {
     let manifests = image.manifests.iter();
     let mut digests = manifests.filter_map(|manifest| {

@@ -160,7 +160,12 @@ pub(super) fn rotate_key_ring(
         ));
     }
     Ok(Cluster {
-        key_ring: with_new_epoch().map_err(|error| internal("cannot generate a new version of the cluster's encryption key", &error))?,
+        key_ring: with_new_epoch().map_err(|error| {
+            internal(
+                "cannot generate a new version of the cluster's encryption key",
+                &error,
+            )
+        })?,
         ..cluster.clone()
     })
 }

@@ -122,8 +122,8 @@ impl ImageTransfer {
     }
 
     /// Downloads a manifest or blob from the image's repository. Returns `None` if it is missing or too
-    /// large. Any 4xx status counts as missing, because registries report an unsupported API with various
-    /// statuses.
+    /// large. Client errors and status 501 count as missing, because registries report an unsupported API
+    /// with various statuses.
     async fn read_if_present(
         &self,
         path: &str,

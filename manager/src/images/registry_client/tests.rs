@@ -224,7 +224,7 @@ async fn image_pull_keeps_only_the_platforms_that_the_publisher_has_signed() {
 
 #[tokio::test]
 async fn cosign_signature_is_found_through_the_referrers_api_or_the_fallback_tag() {
-    let (publisher, stranger) = (
+    let (publisher, other_signer) = (
         Ed25519Signer::from_seed(&[1; 32]),
         Ed25519Signer::from_seed(&[2; 32]),
     );
@@ -245,7 +245,7 @@ async fn cosign_signature_is_found_through_the_referrers_api_or_the_fallback_tag
             blob.clone(),
         ];
         assert_eq!(signed_root(&manifest(), files.clone(), &publisher).await.1, 1);
-        assert_eq!(signed_root(&manifest(), files, &stranger).await.1, 0);
+        assert_eq!(signed_root(&manifest(), files, &other_signer).await.1, 0);
     }
 }
 

@@ -27,7 +27,8 @@ fn publisher() -> Ed25519Signer {
     Ed25519Signer::from_seed(&[7; 32])
 }
 
-/// A cluster with one service, `web`. The managers hold all keys, so that a test can edit any role.
+/// A test cluster with one service, `web`. The managers hold all TUF keys, so that a test can edit the
+/// metadata of any role.
 struct AdmissionTestCluster {
     state: State,
     ring: KeyRing,

@@ -206,7 +206,10 @@ impl PlannedStackObjects<'_> {
     fn name_image(&mut self, id: &[u8], now_ms: i64) -> Result<(), Status> {
         let is_for_stack = |image: &&Image| image.stack.is_empty() || image.stack == self.request.stack;
         let Some(image) = self.state.by_id::<Image>(id).filter(is_for_stack).cloned() else {
-            let why = format!("the image {} that was uploaded for this deployment does not exist", id_text(id));
+            let why = format!(
+                "the image {} that was uploaded for this deployment does not exist",
+                id_text(id)
+            );
             return Err(Code::UnknownReference.to_status(why, "deploy the stack again"));
         };
         if !image.superseded {

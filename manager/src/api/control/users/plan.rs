@@ -96,7 +96,7 @@ pub(super) fn update(
         let position = new.credentials.iter().position(|held| held.key_id == *key_id);
         let missing = || not_found(old, &format!("credential {:.64}", HEXLOWER.encode(key_id)));
         new.credentials.remove(position.ok_or_else(missing)?);
-        // Whoever stole the credential may have used it to create a login token for the same user.
+        // An attacker with the credential may have used it to create a login token for the same user.
         new.login_tokens
             .retain(|token| token.issued_by.first() != Some(&old.id));
     }
