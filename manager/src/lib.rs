@@ -9,6 +9,7 @@ pub mod daemon;
 pub mod dispatcher;
 mod enrollment;
 pub mod images;
+mod keyed_semaphore;
 pub mod keys;
 pub mod plan;
 pub mod queries;

@@ -6,6 +6,7 @@ mod decide;
 mod guard;
 mod layer;
 mod listing;
+mod request_size;
 #[cfg(test)]
 mod tests;
 

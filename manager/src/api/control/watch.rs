@@ -33,7 +33,9 @@ pub(super) fn watch(
         Ok(kind) if kind != Kind::Unspecified => kind.read_permission().check(&access).map(|()| kind),
         _ => Err(check::invalid("kinds", "unknown object kind")),
     });
-    let kinds: Vec<Kind> = kinds.collect::<Result<_, _>>()?;
+    let mut kinds: Vec<Kind> = kinds.collect::<Result<_, _>>()?;
+    kinds.sort_unstable();
+    kinds.dedup();
     let from = match request.after {
         _ if request.oldest => replica.events_from(),
         0 => replica.index(),

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use bulkhead_identity::{ConnectInfo, PeerIdentity};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::net::source_prefix;
+use bulkhead_proto::method::Service as ApiService;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::User;
 use bulkhead_proto::{CODE_KEY, CallerClass, CallerKeyCheck, ClusterId, Code, Method};
@@ -20,6 +21,7 @@ use tower::{Layer, Service};
 
 use super::call_limiter::{RateLimitKey, RpcPermit, RpcRateLimiter};
 use super::guard::{AuthorizedRequestBody, AuthorizedResponseBody, StreamAuthorization};
+use super::request_size::SizeLimitedRequestBody;
 use super::{
     AuthzDecision, CallerKeyStatus, KeyRegistry, Principal, RaftReplicaFreshness, decide, denied,
     over_budget_error, root_rotated_error, stale_replica_error, unlisted_key_error,
@@ -108,6 +110,13 @@ where
                     authorizer: authorizer.clone(),
                     principal: principal.clone(),
                 });
+            // The other services that a user can call accept only small messages.
+            if let Some(method) = method.filter(|method| method.service() == ApiService::Control)
+                && principal.caller == CallerClass::User
+            {
+                let budget = authorizer.limiter.buffers.get(principal.actor.clone());
+                request = request.map(|body| Body::new(SizeLimitedRequestBody::new(body, method, budget)));
+            }
             request.extensions_mut().insert(principal);
             if let Some(authorization) = authorization.clone() {
                 request = request.map(|body| Body::new(AuthorizedRequestBody { body, authorization }));

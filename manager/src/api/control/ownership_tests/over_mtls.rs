@@ -111,3 +111,14 @@ async fn user_who_may_only_read_a_secret_cannot_test_a_guess_of_its_value() {
         assert_eq!(code(replaced), Some(Code::Denied), "{guess}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_with_too_many_list_entries_is_rejected_before_it_is_decoded() {
+    let manager = TestManager::start().await;
+    let mut viewer = client(&manager, UserRole::Viewer, &["shop"]).await;
+    let request = bulkhead_proto::wire::WatchRequest {
+        kinds: vec![bulkhead_proto::wire::Kind::Service.into(); 100_000],
+        ..Default::default()
+    };
+    assert_eq!(code(viewer.watch(request).await.map(drop)), Some(Code::OverLimit));
+}
