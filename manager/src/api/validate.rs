@@ -155,7 +155,7 @@ impl FieldValidator {
         self.at_most(&format!("{field}: entries"), list.len(), limit);
     }
 
-    /// Checks the length of a list, and returns its entries with their field paths.
+    /// Checks the length of a list, and returns its entries up to the limit, with their field paths.
     fn checked_entries<'a, T>(
         &mut self,
         field: &'a str,
@@ -163,7 +163,7 @@ impl FieldValidator {
         limit: usize,
     ) -> impl Iterator<Item = (String, &'a T)> + use<'a, T> {
         self.check_len(field, list, limit);
-        with_field_paths(field, list)
+        with_field_paths(field, list, limit)
     }
 
     /// Reports `text` as a duplicate unless `is_new` is set.
@@ -463,7 +463,7 @@ impl FieldValidator {
     /// Checks the service's upstreams and allowed clients. Those services need not exist yet.
     fn check_upstreams(&mut self, spec: &ServiceSpec) {
         let called: Vec<_> = spec.upstreams.iter().map(|upstream| &*upstream.service).collect();
-        for (field, entry) in with_field_paths("allow_from", &spec.allow_from) {
+        for (field, entry) in with_field_paths("allow_from", &spec.allow_from, MAX_LIST_ENTRIES) {
             if let Err(problem) = policy::parse_client(entry) {
                 self.add(&field, problem, "write SERVICE or SERVICE:PORT, like web:5432");
             }
@@ -483,7 +483,7 @@ impl FieldValidator {
             }
         }
         let mut known = BTreeSet::new();
-        for (field, call) in with_field_paths("upstreams", &spec.upstreams) {
+        for (field, call) in with_field_paths("upstreams", &spec.upstreams, MAX_LIST_ENTRIES) {
             self.at_most(&field, call.port, u16::MAX.into());
             self.check_unique(
                 known.insert((&call.service, call.port, &call.alias)),
@@ -510,14 +510,14 @@ impl FieldValidator {
             self.add("stack", problem, "change the service through its stack file");
         }
         let mut known = BTreeSet::new();
-        for (field, network) in with_field_paths("networks", &spec.networks) {
+        for (field, network) in with_field_paths("networks", &spec.networks, MAX_LIST_ENTRIES) {
             self.check_name(&field, &network.name);
             self.check_unique(known.insert(&network.name), &field, &network.name);
             for alias in &network.aliases {
                 self.check_alias(&field, alias);
             }
         }
-        for (field, dependency) in with_field_paths("depends_on", &spec.depends_on) {
+        for (field, dependency) in with_field_paths("depends_on", &spec.depends_on, MAX_LIST_ENTRIES) {
             self.check_name(&field, &dependency.service);
         }
         self.check_len("networks", &spec.networks, MAX_LIST_ENTRIES);
@@ -746,10 +746,15 @@ impl FieldValidator {
     }
 }
 
-/// Returns the entries of a list, each with its field path, such as `ports[1]`.
-fn with_field_paths<'a, T>(field: &'a str, list: &'a [T]) -> impl Iterator<Item = (String, &'a T)> {
+/// Returns the first `limit` entries of a list, each with its field path, such as `ports[1]`. Further entries are not
+/// checked, because some checks take quadratic time.
+fn with_field_paths<'a, T>(
+    field: &'a str,
+    list: &'a [T],
+    limit: usize,
+) -> impl Iterator<Item = (String, &'a T)> {
     let with_field = move |(number, entry)| (format!("{field}[{number}]"), entry);
-    list.iter().enumerate().map(with_field)
+    list.iter().take(limit).enumerate().map(with_field)
 }
 
 /// Returns whether `text` consists of 1 to `max_len` letters, digits, '.', '_' and '-'.

@@ -55,6 +55,10 @@ impl FieldValidator {
     /// Checks the host name that the spec's template gives the highest-numbered replica, which is the
     /// longest. The node's host name is not known yet.
     fn check_hostname(&mut self, spec: &ServiceSpec) {
+        // The managers expand the template for each replica whenever they compute DNS names.
+        if spec.hostname.len() > limits::MAX_LABEL_CHARS {
+            return self.at_most("hostname", spec.hostname.len(), limits::MAX_LABEL_CHARS);
+        }
         let values = TemplateValues {
             service_id: Some(ServiceId::from_bytes([0; 16])),
             service_name: &spec.name,

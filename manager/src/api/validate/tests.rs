@@ -444,3 +444,20 @@ fn bind_address_of_a_published_port_must_be_in_canonical_form_if_set() {
         assert!(!accepted(address_v6, address), "{address_v6:?} and {address}");
     }
 }
+
+#[test]
+fn entries_beyond_the_limit_of_a_list_are_not_examined() {
+    let port = |host| PublishedPort {
+        host,
+        target: 80,
+        ..Default::default()
+    };
+    let with_duplicate = (1..=64).chain([1]).map(port).collect();
+    check(|spec| spec.ports = with_duplicate, &["ports: entries"]);
+}
+
+#[test]
+fn long_hostname_template_is_rejected_even_if_it_expands_to_a_short_name() {
+    let template = format!("web{}", r#"{{env "UNSET"}}"#.repeat(100));
+    check(|spec| spec.hostname = template, &["hostname"]);
+}
