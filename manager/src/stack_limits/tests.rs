@@ -2,7 +2,7 @@ use bulkhead_proto::ServiceId;
 use bulkhead_proto::constraint::PlacementConstraint;
 use bulkhead_proto::egress::EgressDestination;
 use bulkhead_proto::wire::{
-    Change, Constraint, Node, PortRange, PortRanges, PublishedPort, Resources, Role, Task,
+    Change, Constraint, DesiredState, Node, PortRange, PortRanges, PublishedPort, Resources, Role, Task,
 };
 use bulkhead_raft::state::create;
 
@@ -270,5 +270,25 @@ fn automatic_rollback_cannot_exceed_the_limits_of_the_stack() {
             Vec::from_iter(violations.iter().map(|violation| violation.rule)),
             expected
         );
+    }
+}
+
+#[test]
+fn pending_task_of_an_older_spec_counts_toward_the_stack_limit() {
+    let shrunk = revision::revise(&service(1, spec("db", 1, 100)), spec("db", 1, 10), 0).expect("revised");
+    for (desired, expected) in [
+        (DesiredState::Running, &[StackLimitRule::Memory][..]),
+        (DesiredState::Shutdown, &[][..]),
+    ] {
+        let pending = Task {
+            id: vec![7; 16],
+            service_id: shrunk.id.clone(),
+            slot: 1,
+            spec_version: 1,
+            desired: desired.into(),
+            ..Task::default()
+        };
+        let state = state(memory_limit(100), [create(shrunk.clone()), create(pending)]);
+        assert_eq!(violated(&state, &[spec("web", 1, 90)]), expected);
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bulkhead_proto::constraint::{PlacementConstraint, TaskSecretAccess};
-use bulkhead_proto::wire::{Node, Resources, Service, ServiceSpec, StackLimits, Task};
+use bulkhead_proto::wire::{DesiredState, Node, Resources, Service, ServiceSpec, StackLimits, Task};
 use bulkhead_raft::state::State;
 
 use super::{SpecChanges, StackLimitRule, StackLimitViolation, desired_spec};
@@ -78,13 +78,16 @@ impl LimitedResource {
         existing.chain(created).fold(0, u64::saturating_add)
     }
 
-    /// Returns the amount of this resource that the live tasks of `service` hold. A replica counts once, even
+    /// Returns the amount of this resource that the tasks of `service` hold. A replica counts once, even
     /// while its old and its new task both exist.
+    ///
+    /// A task that is pending or has exited counts until it is told to stop, because its spec can still run.
     fn held(self, state: &State, service: &Service) -> u64 {
         let is_placed =
-            |task: &&Task| task.is_live() && !task.node_id.is_empty() && !is_on_down_node(state, task);
+            |task: &Task| task.is_live() && !task.node_id.is_empty() && !is_on_down_node(state, task);
+        let is_counted = |task: &&Task| task.desired() <= DesiredState::Running || is_placed(task);
         let mut slots: BTreeMap<u32, u64> = BTreeMap::new();
-        for task in state.users_of::<Task>(service).filter(is_placed) {
+        for task in state.users_of::<Task>(service).filter(is_counted) {
             let amount = service
                 .spec(task.spec_version)
                 .and_then(|spec| self.per_task(spec));
