@@ -11,8 +11,9 @@ mod usage;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use bulkhead_proto::constraint::{self, PlacementConstraint, TaskSecretAccess};
 use bulkhead_proto::object::{current_spec, task_template};
-use bulkhead_proto::wire::{Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage};
+use bulkhead_proto::wire::{Node, Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage};
 use bulkhead_raft::state::State;
 
 use self::usage::{LimitedResource, replica_count};
@@ -154,6 +155,23 @@ pub(crate) fn report(state: &State, stack: &Stack) -> (StackUsage, Vec<StackLimi
     let specs = services.values().copied().filter_map(desired_spec);
     let of_services = specs.flat_map(|spec| rules::violations(&limits, spec));
     (usage, totals.into_iter().flatten().chain(of_services).collect())
+}
+
+/// Returns the violation if `node` does not meet a placement constraint in the limits of `stack`.
+pub(crate) fn check_node(state: &State, stack: &str, node: &Node) -> Option<StackLimitViolation> {
+    let is_met =
+        |constraint: PlacementConstraint| constraint.is_satisfied_by(node, TaskSecretAccess::NoSecrets);
+    let mut required = limits_of(state, stack)?.constraints.iter();
+    let unmet = required.find(|required| !PlacementConstraint::try_from(*required).is_ok_and(is_met))?;
+    Some(StackLimitViolation {
+        service: String::new(),
+        rule: StackLimitRule::Constraint,
+        detail: format!(
+            "node {} does not meet the constraint {}",
+            node.name,
+            constraint::text(unmet)
+        ),
+    })
 }
 
 /// Adds to `spec` the placement constraints and the sandbox profile that the stack's limits require. A

@@ -451,3 +451,37 @@ fn stack_specific_image_overrides_a_cluster_image_only_for_that_stack() {
         assert_eq!(spec.expect("a service").image_id, expected, "{owner}");
     }
 }
+
+#[test]
+fn volume_cannot_be_created_on_a_node_that_the_limits_of_its_stack_exclude() {
+    use bulkhead_proto::constraint::PlacementConstraint;
+    use bulkhead_proto::wire::{Role, Stack, StackLimits};
+
+    let constraint: PlacementConstraint = "node.name!=vault".parse().expect("a valid constraint");
+    let stack = Stack {
+        id: vec![9; 16],
+        name: "shop".into(),
+        limits: Some(StackLimits {
+            constraints: vec![(&constraint).into()],
+            ..Default::default()
+        }),
+        meta: None,
+    };
+    let worker = |id, name| super::testing::node(id, name, Role::Worker);
+    let mut state = state([worker(1, "vault"), worker(2, "web"), stack.into_object()]);
+    for (node, expected) in [("vault", Some(Code::StackLimit)), ("web", None)] {
+        let request = CreateVolumeRequest {
+            volume_id: vec![3; 16],
+            name: "shop_data".into(),
+            stack: "shop".into(),
+            node: node.into(),
+            ..Default::default()
+        };
+        let create = |view: &State| volumes::create(view, &request, || Ok(Secret::default()));
+        assert_eq!(
+            code(commit(&mut state, &deployer("shop"), create)),
+            expected,
+            "{node}"
+        );
+    }
+}

@@ -166,7 +166,7 @@ fn changes_by_stack(changes: &[Change]) -> BTreeMap<&str, SpecChanges<'_>> {
     stacks
 }
 
-fn violation_error(stack: &str, violation: &StackLimitViolation) -> Status {
+pub(super) fn violation_error(stack: &str, violation: &StackLimitViolation) -> Status {
     let flag = violation.rule.name();
     Code::StackLimit.to_status(
         violation.to_string(),

@@ -90,6 +90,11 @@ pub(super) fn create(
     if !request.replaces.is_empty() {
         plan = volume_replacement::begin(plan, state, &mut volume, &request.replaces)?;
     }
+    if let Some(node) = state.by_id::<Node>(&volume.node_id)
+        && let Some(violation) = crate::stack_limits::check_node(state, &volume.stack, node)
+    {
+        return Err(super::stack_limits::violation_error(&volume.stack, &violation));
+    }
     if request.size_bytes > 0 {
         let mut secret = key()?;
         secret.name = stack_name::with_prefix(&volume.stack, &secret.name);
