@@ -4,6 +4,7 @@
 //! lowering a limit stops nothing. Its services may then shrink or stay as they are, but may not grow.
 
 mod rules;
+mod size;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -12,10 +13,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bulkhead_proto::constraint::{self, PlacementConstraint, TaskSecretAccess};
+use bulkhead_proto::limits::DEFAULT_STACK_REPLICAS;
 use bulkhead_proto::object::{current_spec, task_template};
 use bulkhead_proto::wire::{Node, Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage};
 use bulkhead_raft::state::State;
 
+pub(crate) use self::size::{MAX_STACK_BYTES, oversized_stack};
 use self::usage::{LimitedResource, replica_count};
 
 /// A kind of limit that an administrator can set on a stack, such as its total memory.
@@ -70,8 +73,8 @@ impl fmt::Display for StackLimitViolation {
 /// The scope of the deploy permission of the user who changes a stack: specific stacks, or the whole cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeployPermissionScope {
-    /// The user may deploy only to specific stacks. Such a user cannot set a service priority above 0, unless
-    /// the stack's limits allow it.
+    /// The user may deploy only to specific stacks. Such a user cannot set a service priority above 0 or exceed
+    /// [`DEFAULT_STACK_REPLICAS`], unless the stack's limits allow it.
     Stack,
     /// The user may deploy to every stack in the cluster.
     Cluster,
@@ -92,6 +95,7 @@ pub(crate) fn check(
     let mut limits = limits_of(state, stack).cloned().unwrap_or_default();
     if scope == DeployPermissionScope::Stack {
         limits.max_priority.get_or_insert(0);
+        limits.replicas.get_or_insert(DEFAULT_STACK_REPLICAS);
     }
     let services = services_of(state, stack);
     let updates = changes.iter().filter_map(|(name, new)| {

@@ -57,6 +57,9 @@ pub const MAX_TASK_KEYS: usize = 256;
 pub const MAX_UPSTREAM_ENDPOINTS: usize = 256;
 /// Maximum number of replicas of a service.
 pub const MAX_REPLICAS: u32 = 100_000;
+/// Number of replicas up to which a stack's deployers can grow it, unless its limits give another number. Each replica is a
+/// task in the replicated state, even if no node can run it.
+pub const DEFAULT_STACK_REPLICAS: u64 = 1_000;
 /// Maximum length of each of a service's lists of secrets, published ports, constraints and tmpfs paths.
 pub const MAX_SPEC_LIST_ENTRIES: usize = 64;
 /// Maximum number of permissions in a service's access policy.

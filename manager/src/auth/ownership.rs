@@ -15,6 +15,16 @@ use bulkhead_raft::state::{State, current_spec};
 pub(crate) use changes::{check_changes, other_owner_error};
 pub(crate) use consent::{check_consent, is_used_by, withheld_object};
 
+/// The kinds whose objects record the stack that owns them.
+pub(crate) const OWNED_KINDS: [Kind; 6] = [
+    Kind::Service,
+    Kind::Network,
+    Kind::Secret,
+    Kind::Config,
+    Kind::Volume,
+    Kind::Image,
+];
+
 /// Returns the stack that owns `object`, which is `""` for an object of no stack. Returns `None` for the kinds that
 /// belong to the cluster, such as nodes and grants. A task belongs to the stack of its service.
 pub fn owner_stack<'a>(state: &'a State, object: &'a Any) -> Option<&'a str> {
@@ -68,15 +78,7 @@ pub(crate) fn reserving_stack<'a>(state: &State, name: &'a str) -> Option<&'a st
 
 /// Returns whether a stack exists: it owns an object, has limits, or is named in a user's role binding.
 fn stack_exists(state: &State, stack: &str) -> bool {
-    const OWNED: [Kind; 6] = [
-        Kind::Service,
-        Kind::Network,
-        Kind::Secret,
-        Kind::Config,
-        Kind::Volume,
-        Kind::Image,
-    ];
-    let objects = OWNED.into_iter().flat_map(|kind| state.list(kind));
+    let objects = OWNED_KINDS.into_iter().flat_map(|kind| state.list(kind));
     let mut owners = objects.filter_map(|stored| recorded_owner(stored.object.as_ref()?));
     let mut bindings = state.all::<User>().flat_map(|user| &user.bindings);
     state.named::<Stack>(stack).is_some()

@@ -88,7 +88,11 @@ fn stack_may_reach_each_resource_limit_but_not_exceed_it() {
 #[test]
 fn integer_overflow_in_a_resource_total_counts_as_exceeding_the_limit() {
     let huge = |name| spec(name, 1 << 15, 1 << 28);
-    let state = state(memory_limit(100), []);
+    let only_memory = StackLimits {
+        replicas: Some(u64::MAX),
+        ..memory_limit(100)
+    };
+    let state = state(only_memory, []);
     assert_eq!(
         violated(&state, &[huge("a"), huge("b")]),
         [StackLimitRule::Memory]
@@ -291,4 +295,14 @@ fn pending_task_of_an_older_spec_counts_toward_the_stack_limit() {
         let state = state(memory_limit(100), [create(shrunk.clone()), create(pending)]);
         assert_eq!(violated(&state, &[spec("web", 1, 90)]), expected);
     }
+}
+
+#[test]
+fn deployer_cannot_create_more_than_the_default_number_of_replicas_unless_the_limits_allow_it() {
+    let many = [spec("web", 600, 10), spec("api", 401, 10)];
+    let unlimited = state(StackLimits::default(), []);
+    assert_eq!(violated(&unlimited, &many[..1]), []);
+    assert_eq!(violated(&unlimited, &many), [StackLimitRule::Replicas]);
+    let raised = state(limits(|limits| limits.replicas = Some(2_000)), []);
+    assert_eq!(violated(&raised, &many), []);
 }

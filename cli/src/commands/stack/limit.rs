@@ -152,7 +152,13 @@ fn describe(limits: &StackLimits, item: &ListItem) -> String {
         ("cpus", total(limits.cpu_millis, usage.cpu_millis, cpus)),
         (
             "replicas",
-            total(limits.replicas, usage.replicas, |count| count.to_string()),
+            match limits.replicas {
+                Some(_) => total(limits.replicas, usage.replicas, |count| count.to_string()),
+                None => format!(
+                    "default ({} for the stack's deployers)",
+                    bulkhead_proto::limits::DEFAULT_STACK_REPLICAS
+                ),
+            },
         ),
         ("ports", port_texts(limits).map_or(UNLIMITED.to_owned(), list)),
         ("egress", egress_word(limits).to_owned()),

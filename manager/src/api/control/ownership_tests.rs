@@ -485,3 +485,24 @@ fn volume_cannot_be_created_on_a_node_that_the_limits_of_its_stack_exclude() {
         );
     }
 }
+
+#[test]
+fn deployer_cannot_fill_the_replicated_state_but_can_clean_up_a_full_stack() {
+    let config = |id: u8, stack: &str| Config {
+        id: vec![id; 16],
+        name: format!("{stack}_{id}"),
+        stack: stack.into(),
+        value: vec![0; 1 << 20],
+        ..Default::default()
+    };
+    let web = service(1, "shop_web", 1, |spec| spec.stack = "shop".into());
+    let state = state((0..64).map(|id| config(id, "shop").into_object()).chain([web]));
+    let enforce =
+        |access: UserAccess, plan| code(super::stack_limits::enforce(&state, &access, plan).map(drop));
+    let growth = |stack| PlannedTransaction::default().create(config(99, stack));
+    assert_eq!(enforce(deployer("shop"), growth("shop")), Some(Code::OverLimit));
+    assert_eq!(enforce(deployer("billing"), growth("billing")), None);
+    assert_eq!(enforce(admin(), growth("shop")), None);
+    let removal = services::remove(state.named("shop_web").expect("the service exists"));
+    assert_eq!(enforce(deployer("shop"), removal), None);
+}

@@ -130,6 +130,18 @@ pub(super) fn violations(state: &State, access: &UserAccess, changes: &[Change])
             errors.push((violation.service.clone(), violation_error(stack, &violation)));
         }
     }
+    if scope == DeployPermissionScope::Stack
+        && let Some(stack) = stack_limits::oversized_stack(state.unrestricted(), changes)
+    {
+        let limit_mib = stack_limits::MAX_STACK_BYTES >> 20;
+        let error = Code::OverLimit.to_status(
+            format!(
+                "the objects of stack {stack} would take more than {limit_mib} MiB of the cluster's state"
+            ),
+            "remove the configs, secrets, services and images that the stack no longer needs",
+        );
+        errors.push((String::new(), error));
+    }
     errors
 }
 
