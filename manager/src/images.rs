@@ -65,6 +65,7 @@ pub struct ImageRegistry {
     /// once.
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
     uploads: Arc<access::RecentUploads>,
+    receive_shares: Arc<access::ReceiveShares>,
     /// The blobs that the user of this handle may access. `None` allows all blobs.
     access: Option<Arc<access::UserBlobAccess>>,
 }
@@ -83,6 +84,7 @@ impl ImageRegistry {
             peers,
             pulls: Arc::default(),
             uploads: Arc::default(),
+            receive_shares: Arc::default(),
             access: None,
         })
     }

@@ -9,11 +9,20 @@ use std::sync::{Arc, Mutex};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::Image;
+use tokio::sync::OwnedSemaphorePermit;
 
-use super::{ImageRegistry, blobs};
+use super::store::IncomingBlob;
+use super::{BlobError, ImageRegistry, blobs};
+use crate::keyed_semaphore::KeyedSemaphore;
 
 /// Maximum number of uploaded blobs that a manager remembers for one user. One image has far fewer blobs.
 const MAX_REMEMBERED_UPLOADS: usize = 4_096;
+/// Maximum number of blobs that the store receives from one user at once. The user can send them slowly, so this is well
+/// below the store's own limit.
+const MAX_RECEIVES_PER_USER: usize = 8;
+
+/// Each user's share of the blobs that the store receives at once.
+pub(super) type ReceiveShares = KeyedSemaphore<String, MAX_RECEIVES_PER_USER>;
 
 /// The blobs that each user has recently sent to this manager or pulled through it, oldest first.
 pub(super) type RecentUploads = Mutex<BTreeMap<String, VecDeque<Digest>>>;
@@ -48,6 +57,26 @@ impl ImageRegistry {
                     .get(&access.actor)
                     .is_some_and(|recent| recent.contains(&digest))
         })
+    }
+
+    /// Starts receiving a blob at a pace that the user of this handle controls. Waits while that user sends too many
+    /// others. The caller must hold the returned permit until the blob is complete.
+    pub(super) async fn receive_from_user(
+        &self,
+        digest: Digest,
+        size: u64,
+    ) -> Result<(IncomingBlob, Option<OwnedSemaphorePermit>), BlobError> {
+        let mut permit = None;
+        if let Some(access) = &self.access {
+            let share = self.receive_shares.get(access.actor.clone());
+            permit = Some(
+                share
+                    .acquire_owned()
+                    .await
+                    .expect("the semaphore is never closed"),
+            );
+        }
+        Ok((self.store.receive(digest, Some(size)).await?, permit))
     }
 
     /// Records that the user of this handle has uploaded or pulled the whole blob, and may therefore use it.

@@ -25,7 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::blocking;
 
 /// Maximum number of blobs received concurrently. Each holds one chunk in memory and loads the disk.
-const MAX_CONCURRENT_RECEIVES: usize = 8;
+const MAX_CONCURRENT_RECEIVES: usize = 32;
 
 /// An error from storing or reading a blob.
 #[derive(Debug, thiserror::Error)]

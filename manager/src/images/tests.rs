@@ -523,3 +523,17 @@ fn image_with_deeply_nested_json_is_rejected() {
         Err(image::InvalidImageError::Malformed { .. })
     ));
 }
+
+#[tokio::test]
+async fn stalled_uploads_of_one_deployer_do_not_block_another() {
+    let manager = manager();
+    let [attacker, victim] =
+        ["user/a", "user/b"].map(|actor| manager.registry.restricted_to(actor, std::iter::empty()));
+    let stalled = (0..64).map(|_| attacker.push(push(Digest::of(b"slow"), 4, &[]).chain(stream::pending())));
+    let mut stalled: FuturesUnordered<_> = stalled.collect();
+    tokio::select! {
+        biased;
+        timed_out = stalled.next() => panic!("the upload has waited for a stalled one: {timed_out:?}"),
+        _ = stored(&victim, b"layer") => {}
+    }
+}

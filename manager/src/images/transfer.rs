@@ -67,7 +67,7 @@ impl ImageRegistry {
             Some(_) => return Err(BlobError::Corrupt(digest).into()),
             None => {}
         }
-        let incoming = self.store.receive(digest, Some(size)).await?;
+        let (incoming, _permit) = self.receive_from_user(digest, size).await?;
         while let Some(part) = next(&mut parts).await? {
             match part {
                 Part::Data(data) => incoming.write(data).await?,

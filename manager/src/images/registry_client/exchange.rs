@@ -276,8 +276,12 @@ impl ImageTransfer {
             return Ok(());
         }
         let pull_lock = self.local.pull_lock(digest);
-        let _guard = pull_lock.lock().await;
-        let incoming = self.local.store.receive(digest, Some(size)).await?;
+        // A deployer's own registry could send a blob slowly, so other users must not wait for that download.
+        let _guard = match self.local.access {
+            None => Some(pull_lock.lock().await),
+            Some(_) => None,
+        };
+        let (incoming, _permit) = self.local.receive_from_user(digest, size).await?;
         let mut tries = 0;
         let mut before = 0;
         while let Err(error) = self.download(digest, size, &incoming).await {

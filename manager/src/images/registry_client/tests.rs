@@ -492,3 +492,27 @@ fn registry_authentication_challenge_parameters_are_parsed() {
     }
     assert_eq!(parameter("realm=\"open", "realm"), None);
 }
+
+#[tokio::test]
+async fn pull_by_a_deployer_does_not_lock_a_blob_for_other_users() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let local = ImageRegistry::open(directory.path(), Arc::new(NoPeerManagers)).expect("a store");
+    let pull_lock = local.pull_lock(Digest::of(LAYER));
+    let (remote, _serving) =
+        serve(
+            move |_, request| match request.uri().path().ends_with(&Digest::of(LAYER).hex()) {
+                true if pull_lock.try_lock().is_err() => reply(404, &[], ""),
+                true => reply(200, &[], LAYER),
+                false => reply(200, &[], CONFIG),
+            },
+        )
+        .await;
+    let transfer = ImageTransfer {
+        local: local.restricted_to("user/ci", std::iter::empty()),
+        ..transfer(remote, &directory)
+    };
+    transfer
+        .import(&manifest())
+        .await
+        .expect("the lock is free during the download");
+}
