@@ -272,7 +272,7 @@ impl Peer for PeerService {
         let state = self.context.replica.state();
         let node = &state.task(task).ok_or_else(none)?.node_id;
         let node = NodeId::try_from(node.as_slice()).map_err(|_| none())?;
-        let parts = self.context.sessions.logs(node, request);
+        let parts = self.context.sessions.logs(&state, node, request);
         Ok(Response::new(parts.ok_or_else(none)?.map(Ok).boxed()))
     }
 

@@ -34,7 +34,17 @@ pub(crate) enum ExecTarget<'a> {
     Volume(&'a Volume),
 }
 
-impl ExecTarget<'_> {
+impl<'a> ExecTarget<'a> {
+    /// Returns the stack that owns the target, which is empty if there is none.
+    pub(crate) fn stack(self, state: &'a State) -> &'a str {
+        match self {
+            ExecTarget::Task(task) => {
+                crate::queries::newest_spec_of(state, task).map_or("", |spec| &spec.stack)
+            }
+            ExecTarget::Volume(volume) => &volume.stack,
+        }
+    }
+
     /// Returns the id of the node that hosts the target.
     pub(crate) fn node_id(&self) -> &[u8] {
         match self {
@@ -113,7 +123,7 @@ impl WorkerSessionTable {
     /// input and terminates the command.
     ///
     /// # Errors
-    /// Fails if the worker has no session with this manager, or does not respond.
+    /// Fails if the worker has no session with this manager or does not respond, or if the stack has used up its share.
     pub(crate) async fn exec(
         &self,
         (state, ring): (&State, &KeyRing),
@@ -122,6 +132,7 @@ impl WorkerSessionTable {
         input: Streaming<ExecInput>,
     ) -> Result<ExecOutputStream, Status> {
         let node = NodeId::try_from(target.node_id()).map_err(|_| worker_unreachable())?;
+        let permit = self.admit_exec(node, target.stack(state))?;
         let request = build_request(state, ring, target, command).ok_or_else(worker_unreachable)?;
         let (input, input_guard) = guarded_input(input);
         let (output, opened) = oneshot::channel();
@@ -132,7 +143,7 @@ impl WorkerSessionTable {
             return Err(worker_unreachable());
         }
         match timeout(STREAM_OPEN_TIMEOUT, opened).await {
-            Ok(Ok(output)) => Ok(with_guard(output, input_guard)),
+            Ok(Ok(output)) => Ok(with_guard(output, (input_guard, permit))),
             _ => Err(worker_unreachable()),
         }
     }

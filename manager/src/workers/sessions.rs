@@ -12,14 +12,15 @@ use bulkhead_proto::wire::{
     Cluster, HasSessionRequest, LogRequest, LogUp, Managers, Node, Published, Task, TrustFile, Volume,
     session_down::Message as Down,
 };
-use bulkhead_proto::{KeyId, NodeId, TaskId};
+use bulkhead_proto::{Code, KeyId, NodeId, TaskId};
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{ChangedObject, State};
 use futures::stream::BoxStream;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 
 use super::assignments::task_intent;
 use super::endpoints;
@@ -30,6 +31,8 @@ use super::revocation::ValidIdentityFeed;
 use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
 use super::trust_metadata::DelegationCache;
 use crate::ca::{manager_addresses, trust};
+use crate::keyed_semaphore::KeyedSemaphore;
+use crate::queries::newest_spec_of;
 use crate::replication::peers::PeerManagers;
 use crate::ticker::watch_state;
 
@@ -41,6 +44,10 @@ const REQUEST_QUEUE_CAPACITY: usize = 64;
 const ACTIVITY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum number of concurrent log streams through this manager.
 const MAX_LOG_STREAMS: usize = 1_024;
+/// Maximum number of those streams for the tasks of one stack.
+const MAX_LOG_STREAMS_PER_STACK: usize = MAX_LOG_STREAMS / 2;
+/// Maximum number of commands and copies that one stack has on one worker. It is half of what a worker accepts.
+const MAX_EXECS_PER_STACK: usize = 32;
 
 /// The table of this manager's sessions. Clones share the table.
 #[derive(Clone, Default)]
@@ -51,7 +58,9 @@ struct SessionTableState {
     next: AtomicU64,
     open: Mutex<BTreeMap<NodeId, Arc<SharedSessionState>>>,
     logs: Mutex<BTreeMap<u64, LogStream>>,
+    log_shares: KeyedSemaphore<String, MAX_LOG_STREAMS_PER_STACK>,
     execs: Mutex<BTreeMap<u64, PendingExec>>,
+    exec_shares: KeyedSemaphore<(NodeId, String), MAX_EXECS_PER_STACK>,
     rate_limiter: Mutex<StatusReportRateLimiter>,
     peers: OnceLock<PeerManagers>,
     managers: Mutex<Option<Arc<Managers>>>,
@@ -183,8 +192,25 @@ impl WorkerSessionTable {
 
     /// Requests a task's log from a worker, and assigns the stream id. Returns `None` if the worker has no
     /// session here or a limit is reached. Dropping the returned stream cancels the request.
-    pub(crate) fn logs(&self, node: NodeId, request: LogRequest) -> Option<BoxStream<'static, LogUp>> {
+    pub(crate) fn logs(
+        &self,
+        state: &State,
+        node: NodeId,
+        request: LogRequest,
+    ) -> Option<BoxStream<'static, LogUp>> {
         let task = TaskId::try_from(request.task_id.as_slice()).ok()?;
+        // A request for traffic statistics is short, and names a task only to select the worker.
+        let logged_task = state.task(task).filter(|_| !request.traffic_stats);
+        let permit = match logged_task.and_then(|task| newest_spec_of(state, task)) {
+            Some(spec) if !spec.stack.is_empty() => Some(
+                self.0
+                    .log_shares
+                    .get(spec.stack.clone())
+                    .try_acquire_owned()
+                    .ok()?,
+            ),
+            Some(_) | None => None,
+        };
         let (stream, guard) = self.allocate_stream();
         let (parts, receiver) = mpsc::channel(LOG_QUEUE_CAPACITY);
         match lock(&self.0.logs) {
@@ -192,7 +218,32 @@ impl WorkerSessionTable {
             mut logs => logs.insert(stream, LogStream { node, task, parts }),
         };
         let sent = self.try_send(node, Down::Logs(LogRequest { stream, ..request }));
-        sent.then(|| with_guard(ReceiverStream::new(receiver), guard))
+        sent.then(|| with_guard(ReceiverStream::new(receiver), (guard, permit)))
+    }
+
+    /// Counts a command or a copy toward the share of `stack` on a worker, until the permit is dropped. The tasks and
+    /// volumes of no stack need no permit.
+    pub(super) fn admit_exec(
+        &self,
+        node: NodeId,
+        stack: &str,
+    ) -> Result<Option<OwnedSemaphorePermit>, Status> {
+        if stack.is_empty() {
+            return Ok(None);
+        }
+        let permit = self
+            .0
+            .exec_shares
+            .get((node, stack.to_owned()))
+            .try_acquire_owned();
+        permit.map(Some).map_err(|_| {
+            Code::Busy.to_status(
+                format!(
+                    "stack {stack} already runs {MAX_EXECS_PER_STACK} commands and copies on this worker"
+                ),
+                "wait until one of them has finished",
+            )
+        })
     }
 
     /// Allocates an id for a stream that a worker will open, and a guard that cancels the request when
@@ -335,5 +386,55 @@ impl Drop for StreamRegistrationGuard {
     fn drop(&mut self) {
         self.0.pending_execs().remove(&self.1);
         self.0.close_log(self.1); // the RPC handler sees that the reader is gone, and closes the worker's stream
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::ServiceId;
+    use bulkhead_proto::wire::ServiceSpec;
+    use bulkhead_raft::state::create;
+
+    use super::*;
+    use crate::controllers::orchestrator::revision;
+
+    #[test]
+    fn one_stack_cannot_take_all_log_streams_or_all_execs_of_a_worker() {
+        let objects = [(1, "shop"), (2, "billing")].map(|(id, stack)| {
+            let spec = ServiceSpec {
+                name: format!("{stack}_web"),
+                stack: stack.into(),
+                ..Default::default()
+            };
+            let task = Task {
+                id: vec![id; 16],
+                service_id: vec![id; 16],
+                ..Default::default()
+            };
+            [
+                create(revision::create(ServiceId::from_bytes([id; 16]), spec, 0)),
+                create(task),
+            ]
+        });
+        let state = crate::testing::state(objects.into_iter().flatten());
+        let (sessions, node) = (WorkerSessionTable::default(), NodeId::from_bytes([9; 16]));
+        let mut session = sessions.register(node);
+        let mut open_log = |task: u8| {
+            drop(session.requests.try_recv());
+            let request = LogRequest {
+                task_id: vec![task; 16],
+                ..Default::default()
+            };
+            sessions.logs(&state, node, request)
+        };
+        let logs: Vec<_> = std::iter::from_fn(|| open_log(1)).collect();
+        assert_eq!(logs.len(), MAX_LOG_STREAMS_PER_STACK);
+        assert!(open_log(2).is_some());
+
+        let mut execs: Vec<_> = (0..100).flat_map(|_| sessions.admit_exec(node, "shop")).collect();
+        assert_eq!(execs.len(), MAX_EXECS_PER_STACK);
+        assert!(sessions.admit_exec(node, "billing").is_ok());
+        execs.pop();
+        assert!(sessions.admit_exec(node, "shop").is_ok());
     }
 }

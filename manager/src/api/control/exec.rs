@@ -174,11 +174,7 @@ impl ControlService {
         let (requested, command) = start(&mut input).await?;
         let state = self.view(caller);
         let target = target(&state, &requested, &command)?;
-        let stack = match target {
-            ExecTarget::Task(task) => queries::newest_spec_of(&state, task).map_or("", |spec| &spec.stack),
-            ExecTarget::Volume(volume) => &volume.stack,
-        };
-        caller.access.require(Permission::Exec, stack)?;
+        caller.access.require(Permission::Exec, target.stack(&state))?;
         let serving = || self.session_owner(&state, target).ok_or_else(worker_unreachable);
         serving()?; // do not audit a command that cannot run
         let object = match target {

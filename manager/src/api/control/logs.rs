@@ -49,7 +49,8 @@ pub(super) trait WorkerLogClient: Clone + Send + Sync + 'static {
 
 impl WorkerLogClient for ControlService {
     async fn open(&self, node: NodeId, request: &LogRequest) -> Option<LogStream> {
-        if let Some(parts) = self.context.sessions.logs(node, request.clone()) {
+        let local = self.context.sessions.logs(&self.state(), node, request.clone());
+        if let Some(parts) = local {
             return Some(parts.map(Ok).boxed());
         }
         for (_, channel) in self.peers.others() {

@@ -11,12 +11,16 @@ async fn log_stream_is_accepted_only_from_the_requested_worker_and_ends_when_the
         ..Default::default()
     };
     assert!(
-        sessions.logs(NODE, request.clone()).is_none(),
+        sessions
+            .logs(&bulkhead_raft::state::State::default(), NODE, request.clone())
+            .is_none(),
         "the worker has no session"
     );
     let mut entry = sessions.register(NODE);
     let _other = sessions.register(OTHER);
-    let mut parts = sessions.logs(NODE, request).expect("the worker has a session");
+    let mut parts = sessions
+        .logs(&bulkhead_raft::state::State::default(), NODE, request)
+        .expect("the worker has a session");
     let Some(Down::Logs(requested)) = entry.requests.recv().await else {
         panic!("expected a log request")
     };
