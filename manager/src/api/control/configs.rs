@@ -42,7 +42,7 @@ pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Pla
         return Ok(PlannedTransaction::edit(old, |config| config.labels = new.labels));
     }
     values::check_combined_size(old.map_or(0, |config| config.value.len()), new.value.len())?;
-    values::store(state, old, new, |config| &mut config.successor)
+    Ok(values::store(old, new, |config| &mut config.successor))
 }
 
 #[cfg(test)]

@@ -28,6 +28,8 @@ pub(super) fn create(
     let old = state.named::<Secret>(&request.name).filter(|_| request.replace);
     let old_owner = old.map(|old| old.stack.as_str());
     let stack = values::owner(state, Kind::Secret, &request.name, &request.stack, old_owner)?;
+    // This comes before the comparison, so that the error does not reveal whether a guess is right.
+    old.map_or(Ok(()), |old| values::check_replaceable(state, old))?;
     if let Some(old) = old
         && has_value(old, value, cluster, ring)?
     {
@@ -40,7 +42,7 @@ pub(super) fn create(
     (new.name, new.labels) = (request.name.clone(), request.labels.clone());
     new.stack = stack;
     new.shared_with = old.map(|old| old.shared_with.clone()).unwrap_or_default();
-    values::store(state, old, new, |secret| &mut secret.successor)
+    Ok(values::store(old, new, |secret| &mut secret.successor))
 }
 
 /// Returns whether a secret already has this value.

@@ -3,7 +3,7 @@
 //! A replacement is a new object. The old object is kept for the tasks that started with it, and the leader
 //! deletes it when none remain ([`crate::controllers::orchestrator`]).
 
-use bulkhead_proto::wire::{Kind, Registry, Volume};
+use bulkhead_proto::wire::{Kind, Registry, Secret, Volume};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -16,15 +16,21 @@ use crate::status_error::failed_precondition;
 /// Plans to store the secret or config `new`, which replaces `old` if that is given. `successor` selects the
 /// field of `old` that points to its replacement.
 pub(super) fn store<T: StateObject>(
-    state: &State,
     old: Option<&T>,
     new: T,
     successor: fn(&mut T) -> &mut Vec<u8>,
-) -> Result<PlannedTransaction, Status> {
+) -> PlannedTransaction {
     let plan = PlannedTransaction::about(new.id());
     let Some(old) = old else {
-        return Ok(plan.create(new));
+        return plan.create(new);
     };
+    let mut replaced = old.clone();
+    *successor(&mut replaced) = new.id().to_vec();
+    plan.unless_changed(old).replace(replaced).create(new)
+}
+
+/// Checks that a user may give the secret `old` a new value.
+pub(super) fn check_replaceable(state: &State, old: &Secret) -> Result<(), Status> {
     let of_registry = state.unrestricted().users_of::<Registry>(old).next().is_some();
     if of_registry || state.unrestricted().users_of::<Volume>(old).next().is_some() {
         return Err(Code::InUse.to_status(
@@ -32,9 +38,7 @@ pub(super) fn store<T: StateObject>(
             "use 'bulkhead registry login' to change a registry password; a volume key cannot be changed",
         ));
     }
-    let mut replaced = old.clone();
-    *successor(&mut replaced) = new.id().to_vec();
-    Ok(plan.unless_changed(old).replace(replaced).create(new))
+    Ok(())
 }
 
 /// Returns the stack that will own the secret or config `name`, which a request stores for `stack`. If the

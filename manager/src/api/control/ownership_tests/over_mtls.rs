@@ -122,3 +122,35 @@ async fn request_with_too_many_list_entries_is_rejected_before_it_is_decoded() {
     };
     assert_eq!(code(viewer.watch(request).await.map(drop)), Some(Code::OverLimit));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn viewer_of_the_cluster_cannot_test_a_guess_of_a_registry_password() {
+    let manager = TestManager::start().await;
+    let request = |id: u8, value: &str| CreateSecretRequest {
+        request_id: vec![id; 16],
+        secret_id: vec![id; 16],
+        name: "registry-login".into(),
+        value: value.into(),
+        replace: true,
+        ..Default::default()
+    };
+    let bindings = vec![RoleBinding::new(UserRole::Deployer, "")];
+    let mut owner = ControlClient::new(manager.channel(&manager.add_user("owner", bindings).await));
+    owner.create_secret(request(1, "right")).await.expect("stored");
+    let registry = Registry {
+        id: vec![1; 16],
+        name: "registry.example".into(),
+        secret_id: vec![1; 16],
+        ..Default::default()
+    };
+    manager.commit(vec![create(registry)]).await;
+    let bindings = vec![
+        RoleBinding::new(UserRole::Deployer, "shop"),
+        RoleBinding::new(UserRole::Viewer, ""),
+    ];
+    let mut guesser = ControlClient::new(manager.channel(&manager.add_user("ci", bindings).await));
+    for guess in ["right", "wrong"] {
+        let replaced = guesser.create_secret(request(2, guess)).await.map(drop);
+        assert_eq!(code(replaced), Some(Code::InUse), "{guess}");
+    }
+}
