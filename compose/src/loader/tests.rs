@@ -430,3 +430,20 @@ fn build_section_that_requests_host_privileges_is_rejected() {
         );
     }
 }
+
+#[test]
+fn dockerfile_that_buildah_would_preprocess_is_rejected() {
+    for build in [
+        "{dockerfile: real.in}",
+        "{context: .}",
+        "{context: 'https://localhost/app.git', dockerfile: real.in/.}",
+    ] {
+        let text = format!("services: {{web: {{build: {build}}}}}");
+        let project = TestComposeProject::new(&[("compose.yaml", &text), ("real.in", "")]);
+        std::os::unix::fs::symlink("real.in", project.path("Dockerfile")).expect("the directory is writable");
+        let application = project.load();
+        let blocking = application.errors.iter().chain(application.ungrantable_denials());
+        let kinds: Vec<_> = blocking.map(|finding| finding.kind).collect();
+        assert_eq!(kinds, [StackFileFindingKind::LocalPath], "{build}");
+    }
+}

@@ -188,6 +188,13 @@ pub(crate) fn read(
         let help = "write a path within the repository";
         reader.add(StackFileFindingKind::LocalPath, &node.location, what, help);
     }
+    // Buildah runs such a file through the C preprocessor, whose #include reads any local file.
+    let file_name = build.dockerfile.as_deref().and_then(Path::file_name);
+    if let Some(name) = file_name.filter(|name| name.as_encoded_bytes().ends_with(b".in")) {
+        let what = format!("the Dockerfile {} could include any local file", name.display());
+        let help = "give the Dockerfile a name that does not end with .in";
+        reader.add(StackFileFindingKind::LocalPath, &node.location, what, help);
+    }
     match (&*service.spec.platform, &build.platforms.clone()[..]) {
         ("", []) => {}
         ("", [platform]) => build.add_option("platform", platform),
