@@ -4,6 +4,7 @@
 //! a connection of the client with the largest share. A client with a thousand connections thus yields to a client
 //! with one. The listeners set their own deadlines.
 
+mod counter;
 mod ledger;
 mod listener;
 mod permit;
@@ -14,14 +15,14 @@ pub use listener::{ACCEPT_RETRY_DELAY, LimitedListener, RemotelyClosableStream, 
 pub use permit::{ConnectionPermit, MemoryReservation};
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::{NodeId, TaskId};
 
 use crate::sync::lock;
 use ledger::{ConnectionId, ConnectionLedger, ConnectionUsage};
-use permit::ConnectionCloseSignal;
+use permit::SharedConnectionState;
 
 /// The length of the IPv6 prefix that one site may control (RFC 6177).
 const IPV6_SITE_PREFIX: u32 = 48;
@@ -117,7 +118,7 @@ pub struct ConnectionLimiter(Arc<Mutex<LimiterState>>);
 struct LimiterState {
     /// The limiter's name in the log.
     name: &'static str,
-    ledger: ConnectionLedger<Arc<ConnectionCloseSignal>>,
+    ledger: ConnectionLedger<Arc<SharedConnectionState>>,
     /// The number of connections that the limiter has rejected or closed.
     closed_total: u64,
 }
@@ -135,31 +136,31 @@ impl ConnectionLimiter {
     /// Admits a connection that uses the resources `cost`, and closes other connections if that is necessary
     /// to make room. Returns `None` if the new connection is rejected.
     pub fn admit(&self, client: Client, cost: Resources) -> Option<Arc<ConnectionPermit>> {
-        let signal = Arc::<ConnectionCloseSignal>::default();
+        let shared = Arc::<SharedConnectionState>::default();
         let usage = ConnectionUsage {
             cost,
             ..ConnectionUsage::default()
         };
-        let id = self.change(|ledger| ledger.insert(client, usage, signal.clone()));
-        let permit = ConnectionPermit::new(self.clone(), id, signal);
+        let id = self.change(|state| state.ledger.insert(client, usage, shared.clone()));
+        let permit = ConnectionPermit::new(self.clone(), id, shared);
         (!permit.is_closed()).then(|| Arc::new(permit))
     }
 
     /// Returns the resources that the open connections use.
     pub fn used(&self) -> Resources {
-        lock(&self.0).ledger.used()
+        self.lock_refreshed().ledger.used()
     }
 
     /// Closes a connection of the client that uses the largest share of the resources. Returns `false` if
     /// there is no connection.
     pub fn evict_one(&self) -> bool {
-        lock(&self.0).evict_one()
+        self.lock_refreshed().evict_one()
     }
 
     /// Closes stalled connections: those that have delivered none of their buffered data since the previous
     /// call. Each client may keep its oldest stalled connections, up to `allowance_bytes` of buffered data.
     pub fn close_stalled(&self, allowance_bytes: usize) {
-        let mut state = lock(&self.0);
+        let mut state = self.lock_refreshed();
         for id in state.ledger.stalled(allowance_bytes) {
             state.close(id, "its client has too much buffered data that is not being read");
         }
@@ -167,15 +168,47 @@ impl ConnectionLimiter {
 
     /// Applies `change` to the table of open connections, and then closes connections until the remaining
     /// ones fit within the limits.
-    fn change<R>(&self, change: impl FnOnce(&mut ConnectionLedger<Arc<ConnectionCloseSignal>>) -> R) -> R {
+    fn change<R>(&self, change: impl FnOnce(&mut LimiterState) -> R) -> R {
         let mut state = lock(&self.0);
-        let result = change(&mut state.ledger);
+        let result = change(&mut state);
+        if state.ledger.is_over_capacity() {
+            state.refresh_outdated();
+        }
         while state.ledger.is_over_capacity() && state.evict_one() {}
         result
+    }
+
+    fn lock_refreshed(&self) -> MutexGuard<'_, LimiterState> {
+        let mut state = lock(&self.0);
+        state.refresh_outdated();
+        state
     }
 }
 
 impl LimiterState {
+    /// Records the memory that a connection has reserved now.
+    fn refresh(&mut self, id: ConnectionId) {
+        let Some(shared) = self.ledger.get(id) else {
+            return;
+        };
+        let (state_bytes, _) = shared.state_memory.report();
+        let (buffered_bytes, has_delivered) = shared.buffer_memory.report();
+        self.ledger.update(id, |usage| {
+            usage.state_bytes = state_bytes;
+            usage.buffered_bytes = buffered_bytes;
+        });
+        if has_delivered {
+            self.ledger.record_delivery(id);
+        }
+    }
+
+    /// Refreshes the connections that have released memory since their last report.
+    fn refresh_outdated(&mut self) {
+        for id in self.ledger.take_outdated() {
+            self.refresh(id);
+        }
+    }
+
     fn evict_one(&mut self) -> bool {
         let Some(victim) = self.ledger.select_victim() else {
             return false;
@@ -189,8 +222,8 @@ impl LimiterState {
 
     fn close(&mut self, id: ConnectionId, reason: &'static str) {
         let used = self.ledger.used();
-        if let Some((client, _, signal)) = self.ledger.remove(id) {
-            signal.close();
+        if let Some((client, _, shared)) = self.ledger.remove(id) {
+            shared.close();
             self.closed_total += 1;
             // The `logging` module limits the rate of this line.
             tracing::warn!(

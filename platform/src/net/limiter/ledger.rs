@@ -46,6 +46,8 @@ pub(super) struct ConnectionLedger<T> {
     capacity: Resources,
     root: AccountTreeNode,
     entries: BTreeMap<ConnectionId, LedgerEntry<T>>,
+    /// The connections that may use less memory than their entries state.
+    outdated: BTreeSet<ConnectionId>,
     last_id: ConnectionId,
 }
 
@@ -55,6 +57,7 @@ impl<T> ConnectionLedger<T> {
             capacity,
             root: AccountTreeNode::default(),
             entries: BTreeMap::new(),
+            outdated: BTreeSet::new(),
             last_id: 0,
         }
     }
@@ -80,9 +83,32 @@ impl<T> ConnectionLedger<T> {
 
     pub(super) fn remove(&mut self, id: ConnectionId) -> Option<(Client, ConnectionUsage, T)> {
         let entry = self.entries.remove(&id)?;
+        self.outdated.remove(&id);
         let change = ConnectionUsageChange::new(id, Some(entry.usage), None);
         self.root.apply(&entry.client.0, &change, self.capacity);
         Some((entry.client, entry.usage, entry.value))
+    }
+
+    pub(super) fn get(&self, id: ConnectionId) -> Option<&T> {
+        self.entries.get(&id).map(|entry| &entry.value)
+    }
+
+    /// Records that a connection may use less memory than its entry states.
+    pub(super) fn mark_outdated(&mut self, id: ConnectionId) {
+        if self.entries.contains_key(&id) {
+            self.outdated.insert(id);
+        }
+    }
+
+    pub(super) fn take_outdated(&mut self) -> BTreeSet<ConnectionId> {
+        std::mem::take(&mut self.outdated)
+    }
+
+    /// Records that a connection has delivered some of its buffered data, and so is not stalled.
+    pub(super) fn record_delivery(&mut self, id: ConnectionId) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.is_stalled = false;
+        }
     }
 
     /// Changes the usage of a connection, if it is still in the ledger.
@@ -92,7 +118,6 @@ impl<T> ConnectionLedger<T> {
         };
         let before = entry.usage;
         update(&mut entry.usage);
-        entry.is_stalled &= entry.usage.buffered_bytes >= before.buffered_bytes;
         let change = ConnectionUsageChange::new(id, Some(before), Some(entry.usage));
         self.root.apply(&entry.client.0, &change, self.capacity);
     }

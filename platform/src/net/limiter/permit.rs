@@ -1,28 +1,28 @@
 //! The share of a limiter's budget that one connection holds.
 
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 
-use super::ledger::{ConnectionId, ConnectionUsage};
-use super::{Client, ConnectionLimiter, Resources};
+use super::counter::{ReservationChange, ReservationCounter};
+use super::ledger::ConnectionId;
+use super::{Client, ConnectionLimiter, LimiterState, Resources};
 use crate::sync::lock;
 
-/// The granularity with which a connection reports its reserved memory to the connection limiter. Smaller
-/// changes usually take no lock. The limiter's budget must leave room for the unreported remainder.
-const ACCOUNTING_UNIT_BYTES: usize = 64 << 10;
-
-/// The signal with which a limiter closes a connection. It wakes one async task.
+/// The state that a connection shares with its limiter.
 #[derive(Debug, Default)]
-pub(super) struct ConnectionCloseSignal {
+pub(super) struct SharedConnectionState {
     closed: AtomicBool,
+    /// The async task that is woken when the limiter closes the connection.
     task: AtomicWaker,
+    pub(super) state_memory: ReservationCounter,
+    pub(super) buffer_memory: ReservationCounter,
 }
 
-impl ConnectionCloseSignal {
+impl SharedConnectionState {
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.task.wake();
@@ -36,36 +36,32 @@ impl ConnectionCloseSignal {
 #[derive(Debug)]
 pub struct ConnectionPermit {
     registration: Mutex<(ConnectionLimiter, ConnectionId)>,
-    signal: Arc<ConnectionCloseSignal>,
+    shared: Arc<SharedConnectionState>,
     active: AtomicBool,
     established: AtomicBool,
-    state_bytes: AtomicUsize,
-    buffered_bytes: AtomicUsize,
 }
 
 impl ConnectionPermit {
     pub(super) fn new(
         limiter: ConnectionLimiter,
         id: ConnectionId,
-        signal: Arc<ConnectionCloseSignal>,
+        shared: Arc<SharedConnectionState>,
     ) -> Self {
         Self {
             registration: Mutex::new((limiter, id)),
-            signal,
+            shared,
             active: AtomicBool::default(),
             established: AtomicBool::default(),
-            state_bytes: AtomicUsize::default(),
-            buffered_bytes: AtomicUsize::default(),
         }
     }
 
     /// Tells the connection's async task to close the connection.
     pub fn close(&self) {
-        self.signal.close();
+        self.shared.close();
     }
 
     pub fn is_closed(&self) -> bool {
-        self.signal.closed.load(Ordering::Acquire)
+        self.shared.closed.load(Ordering::Acquire)
     }
 
     /// Runs the future `serving`, and cancels it when the limiter closes the connection. Only one async task
@@ -81,7 +77,7 @@ impl ConnectionPermit {
 
     pub(super) fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
         // Register the waker first, so that a concurrent close is not missed.
-        self.signal.task.register(cx.waker());
+        self.shared.task.register(cx.waker());
         if self.is_closed() {
             Poll::Ready(())
         } else {
@@ -104,8 +100,7 @@ impl ConnectionPermit {
     pub fn establish(&self) {
         if !self.established.load(Ordering::Relaxed) {
             self.established.store(true, Ordering::Relaxed);
-            let (limiter, id) = &*lock(&self.registration);
-            limiter.change(|ledger| ledger.establish(*id));
+            self.change_limiter(|state, id| state.ledger.establish(id));
         }
     }
 
@@ -113,15 +108,19 @@ impl ConnectionPermit {
     /// closes the connection if the new limiter rejects it.
     pub fn transfer(&self, to: &ConnectionLimiter, client: Client) {
         let (limiter, id) = &mut *lock(&self.registration);
-        if let Some((_, usage, signal)) = limiter.change(|ledger| ledger.remove(*id)) {
-            *id = to.change(|ledger| ledger.insert(client, usage, signal));
+        if let Some((_, usage, shared)) = limiter.change(|state| state.ledger.remove(*id)) {
+            *id = to.change(|state| {
+                let id = state.ledger.insert(client, usage, shared);
+                state.ledger.mark_outdated(id);
+                id
+            });
             *limiter = to.clone();
         }
     }
 
     /// Changes the resources that the connection uses for the rest of its life.
     pub fn change_cost(&self, change: impl FnOnce(&mut Resources)) {
-        self.update(|usage| change(&mut usage.cost));
+        self.change_limiter(|state, id| state.ledger.update(id, |usage| change(&mut usage.cost)));
     }
 
     /// Reserves memory from the connection limiter for the state of a request, such as its headers.
@@ -135,27 +134,15 @@ impl ConnectionPermit {
         MemoryReservation::new(self.clone(), MemoryPurpose::Buffer, bytes)
     }
 
-    fn update(&self, update: impl FnOnce(&mut ConnectionUsage)) {
+    fn change_limiter(&self, change: impl FnOnce(&mut LimiterState, ConnectionId)) {
         let (limiter, id) = &*lock(&self.registration);
-        limiter.change(|ledger| ledger.update(*id, update));
-    }
-
-    fn report_reservations(&self) {
-        let whole_units = |bytes: &AtomicUsize| {
-            bytes.load(Ordering::Relaxed) / ACCOUNTING_UNIT_BYTES * ACCOUNTING_UNIT_BYTES
-        };
-        // The counters are read under the limiter's lock, so the last of concurrent reports is correct.
-        self.update(|usage| {
-            usage.state_bytes = whole_units(&self.state_bytes);
-            usage.buffered_bytes = whole_units(&self.buffered_bytes);
-        });
+        limiter.change(|state| change(state, *id));
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let (limiter, id) = &*lock(&self.registration);
-        limiter.change(|ledger| ledger.remove(*id));
+        self.change_limiter(|state, id| drop(state.ledger.remove(id)));
     }
 }
 
@@ -187,18 +174,20 @@ impl MemoryReservation {
 
     /// Changes the amount of reserved memory.
     pub fn resize(&mut self, bytes: usize) {
-        // The difference wraps if the reservation shrinks, and adding it wraps back.
-        let difference = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
-        if difference == 0 {
+        let old_bytes = std::mem::replace(&mut self.bytes, bytes);
+        if old_bytes == bytes {
             return;
         }
-        let total = match self.memory_use {
-            MemoryPurpose::State => &self.permit.state_bytes,
-            MemoryPurpose::Buffer => &self.permit.buffered_bytes,
+        let counter = match self.memory_use {
+            MemoryPurpose::State => &self.permit.shared.state_memory,
+            MemoryPurpose::Buffer => &self.permit.shared.buffer_memory,
         };
-        let before = total.fetch_add(difference, Ordering::Relaxed);
-        if before / ACCOUNTING_UNIT_BYTES != before.wrapping_add(difference) / ACCOUNTING_UNIT_BYTES {
-            self.permit.report_reservations();
+        match counter.resize(old_bytes, bytes) {
+            None => {}
+            Some(ReservationChange::Grown) => self.permit.change_limiter(LimiterState::refresh),
+            Some(ReservationChange::Shrunk) => self
+                .permit
+                .change_limiter(|state, id| state.ledger.mark_outdated(id)),
         }
     }
 }

@@ -99,6 +99,27 @@ fn memory_shortage_closes_the_connection_with_the_most_buffered_data() {
 }
 
 #[test]
+fn released_memory_is_available_to_other_connections() {
+    let limiter = limiter(100, 1_000 * KIB);
+    let permits = connect(&limiter, [task(1), task(2)]);
+    for permit in [0, 1, 0, 1] {
+        drop(permits[permit].reserve_buffer(800 * KIB));
+    }
+    assert_eq!((open(&permits), limiter.used().bytes), (vec![true; 2], 2));
+}
+
+#[test]
+fn connection_whose_buffer_drains_and_fills_again_is_not_stalled() {
+    let limiter = limiter(100, 1_000 * KIB);
+    let permits = connect(&limiter, [task(1)]);
+    for _ in 0..3 {
+        let _buffer = permits[0].reserve_buffer(64 * KIB);
+        limiter.close_stalled(0);
+    }
+    assert_eq!(open(&permits), [true]);
+}
+
+#[test]
 fn stalled_connections_are_closed_only_if_their_client_exceeds_its_memory_share() {
     let limiter = limiter(100, 100_000 * KIB);
     let (hoarder, other) = (connect(&limiter, vec![task(1); 4]), connect(&limiter, [task(2)]));
