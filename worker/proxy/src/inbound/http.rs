@@ -43,10 +43,10 @@ use tokio_util::task::AbortOnDropHandle;
 /// connection.
 const MAX_HEADER_BYTES: u32 = 64 << 10;
 const MAX_STREAMS: u32 = 256;
-/// The HTTP/2 flow control window of each response. The application is on the same host, so a small window is fast.
-const RESPONSE_WINDOW: u32 = 256 << 10;
-/// Maximum size of each HTTP/2 stream's send buffer, and of the buffers of an HTTP/1 connection to the application.
-const STREAM_BUFFER_BYTES: usize = 64 << 10;
+/// The HTTP/2 flow control window of each response. It is a fraction of the connection's window, so that a few responses
+/// that the client does not read cannot block the others.
+const RESPONSE_WINDOW: u32 = meter::RESPONSE_CONNECTION_WINDOW / 4;
+/// Maximum size of the buffers of an HTTP/1 connection to the application.
 const APPLICATION_BUFFER_BYTES: usize = 256 << 10;
 /// Number of bytes that are read to detect the protocol.
 const DETECT_BYTES: usize = 24;
@@ -200,8 +200,7 @@ async fn serve(
         .http2()
         .auto_date_header(false)
         .max_header_list_size(MAX_HEADER_BYTES)
-        .initial_connection_window_size(meter::CONNECTION_WINDOW)
-        .max_send_buf_size(STREAM_BUFFER_BYTES)
+        .initial_connection_window_size(meter::REQUEST_CONNECTION_WINDOW)
         .max_concurrent_streams(MAX_STREAMS);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(client), service);
     let mut connection = pin!(connection);
@@ -485,8 +484,7 @@ impl UpstreamConnection {
         let (sender, driver) = if is_http2 {
             let (sender, connection) = http2::Builder::new(executor.clone())
                 .initial_stream_window_size(RESPONSE_WINDOW)
-                .initial_connection_window_size(meter::CONNECTION_WINDOW)
-                .max_send_buf_size(STREAM_BUFFER_BYTES)
+                .initial_connection_window_size(meter::RESPONSE_CONNECTION_WINDOW)
                 .handshake(stream)
                 .await?;
             let driver = tokio::spawn(async move { end(connection.await) });

@@ -9,6 +9,7 @@ use crate::queued_chunk;
 use bulkhead_platform::net::limiter::{ConnectionPermit, MemoryReservation};
 use bulkhead_platform::sync::lock;
 use bytes::Bytes;
+use futures::task::AtomicWaker;
 use http::Request;
 use hyper::body::{Body, Frame, SizeHint};
 use std::io;
@@ -18,21 +19,20 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::Semaphore;
-use tokio::time::{Sleep, sleep};
-use tokio_util::sync::PollSemaphore;
+use tokio::time::{Instant, Sleep, sleep};
 
 /// Time within which a client must send its first bytes, and complete the head of an HTTP/1 request once it has begun.
 /// A connection may be idle between requests for any length of time.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for which a client may accept none of the data that the proxy writes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The HTTP/2 flow control window of a connection, which limits its unread data in each direction.
-pub(super) const CONNECTION_WINDOW: u32 = 1 << 20;
-/// Maximum queued data in each direction. Without this limit, every HTTP/2 stream would fill its own send buffer.
+/// The HTTP/2 flow control windows of the client's connection and of the connection to the application. They limit the
+/// unread data.
+pub(super) const REQUEST_CONNECTION_WINDOW: u32 = 1 << 20;
+pub(super) const RESPONSE_CONNECTION_WINDOW: u32 = 2 << 20;
+/// The amount of queued data in one direction from which each body may queue only one chunk. Without this limit, every
+/// HTTP/2 stream would fill its own send buffer.
 const MAX_QUEUED_BYTES: usize = 512 << 10;
-/// The largest HTTP/2 frame that the proxy accepts.
-const MAX_FRAME_BYTES: u32 = 16 << 10;
 /// The granularity with which memory is reserved for unread data. It is large, so that a bulk transfer rarely
 /// changes the reservation.
 const UNREAD_UNIT_BYTES: usize = 64 << 10;
@@ -64,7 +64,8 @@ pub(super) enum ProxiedDataSource {
 #[derive(Debug)]
 struct DirectionMemoryMeter {
     unread: Mutex<UnreadByteCount>,
-    queue: Arc<Semaphore>,
+    max_unread_bytes: usize,
+    queued_bytes: AtomicUsize,
 }
 
 /// An upper bound on the bytes that were read from a socket, but not yet delivered as HTTP body data. The
@@ -79,16 +80,17 @@ struct UnreadByteCount {
 
 impl ConnectionMemoryMeter {
     pub(super) fn new(permit: Arc<ConnectionPermit>) -> Arc<Self> {
-        let direction = || DirectionMemoryMeter {
+        let direction = |window: u32| DirectionMemoryMeter {
             unread: Mutex::new(UnreadByteCount {
                 bytes: 0,
                 unread_bodies: 0,
                 reservation: permit.reserve_buffer(0),
             }),
-            queue: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+            max_unread_bytes: window as usize,
+            queued_bytes: AtomicUsize::new(0),
         };
         Arc::new(Self {
-            directions: [direction(), direction()],
+            directions: [REQUEST_CONNECTION_WINDOW, RESPONSE_CONNECTION_WINDOW].map(direction),
             permit,
             begun_requests: AtomicUsize::new(0),
             open_requests: AtomicUsize::new(0),
@@ -112,6 +114,7 @@ impl ConnectionMemoryMeter {
         let bytes = REQUEST_BYTES + target + headers.sum::<usize>();
         Arc::new(InFlightHttpRequest {
             meter: self.clone(),
+            queues: Default::default(),
             _state: self.permit.reserve_state(bytes),
         })
     }
@@ -123,9 +126,10 @@ impl ConnectionMemoryMeter {
     }
 
     fn update_unread(&self, side: ProxiedDataSource, update: impl FnOnce(&mut UnreadByteCount)) {
-        let mut unread = lock(&self.directions[side as usize].unread);
+        let direction = &self.directions[side as usize];
+        let mut unread = lock(&direction.unread);
         update(&mut unread);
-        unread.bytes = unread.bytes.min(CONNECTION_WINDOW as usize);
+        unread.bytes = unread.bytes.min(direction.max_unread_bytes);
         let bytes = if unread.unread_bodies > 0 { unread.bytes } else { 0 };
         unread
             .reservation
@@ -137,12 +141,67 @@ impl ConnectionMemoryMeter {
 #[derive(Debug)]
 pub(super) struct InFlightHttpRequest {
     meter: Arc<ConnectionMemoryMeter>,
+    /// The queued data of the request's body and of the response's body.
+    queues: [QueuedBodyData; 2],
     _state: MemoryReservation,
+}
+
+impl InFlightHttpRequest {
+    /// Waits until the body from `side` may queue another chunk. A body without queued data never waits, so that
+    /// streams that are not being read cannot block the others.
+    fn poll_queue_capacity(&self, cx: &Context<'_>, side: ProxiedDataSource) -> Poll<()> {
+        let (direction, body) = (&self.meter.directions[side as usize], &self.queues[side as usize]);
+        if direction.queued_bytes.load(Ordering::Relaxed) < MAX_QUEUED_BYTES {
+            return Poll::Ready(());
+        }
+        body.drained.register(cx.waker());
+        match body.bytes.load(Ordering::Acquire) {
+            0 => Poll::Ready(()),
+            _ => Poll::Pending,
+        }
+    }
 }
 
 impl Drop for InFlightHttpRequest {
     fn drop(&mut self) {
         self.meter.open_requests.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The data of one body that hyper has not written yet.
+#[derive(Debug, Default)]
+struct QueuedBodyData {
+    bytes: AtomicUsize,
+    drained: AtomicWaker,
+}
+
+/// A guard that counts a chunk of a body as queued until it is dropped.
+struct QueuedChunkGuard {
+    request: Arc<InFlightHttpRequest>,
+    side: ProxiedDataSource,
+    bytes: usize,
+}
+
+impl QueuedChunkGuard {
+    fn new(request: Arc<InFlightHttpRequest>, side: ProxiedDataSource, bytes: usize) -> Self {
+        let (direction, body) = (
+            &request.meter.directions[side as usize],
+            &request.queues[side as usize],
+        );
+        direction.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        body.bytes.fetch_add(bytes, Ordering::Relaxed);
+        Self { request, side, bytes }
+    }
+}
+
+impl Drop for QueuedChunkGuard {
+    fn drop(&mut self) {
+        let direction = &self.request.meter.directions[self.side as usize];
+        direction.queued_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        let body = &self.request.queues[self.side as usize];
+        if body.bytes.fetch_sub(self.bytes, Ordering::Release) == self.bytes {
+            body.drained.wake();
+        }
     }
 }
 
@@ -153,7 +212,6 @@ pub(super) struct MeteredBody<B> {
     body: B,
     side: ProxiedDataSource,
     request: Arc<InFlightHttpRequest>,
-    queue: PollSemaphore,
     /// Whether the HTTP library may still have buffered data for this body.
     is_unread: bool,
 }
@@ -164,7 +222,6 @@ impl<B> MeteredBody<B> {
         let mut metered = Self {
             body,
             side,
-            queue: PollSemaphore::new(request.meter.directions[side as usize].queue.clone()),
             request,
             is_unread: false,
         };
@@ -174,6 +231,9 @@ impl<B> MeteredBody<B> {
 
     fn record_read(&mut self, bytes: usize, is_unread: bool) {
         let was_unread = std::mem::replace(&mut self.is_unread, is_unread);
+        if bytes == 0 && was_unread == is_unread {
+            return;
+        }
         self.request.meter.update_unread(self.side, |unread| {
             unread.unread_bodies = unread.unread_bodies + usize::from(is_unread) - usize::from(was_unread);
             unread.bytes = unread.bytes.saturating_sub(bytes);
@@ -199,20 +259,18 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MeteredBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let this = self.get_mut();
-        let Poll::Ready(room) = this.queue.poll_acquire_many(cx, MAX_FRAME_BYTES) else {
+        if this.request.poll_queue_capacity(cx, this.side).is_pending() {
             this.record_read(0, true);
             return Poll::Pending;
-        };
-        let mut room = room.expect("the semaphore is never closed");
+        }
         let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
             this.record_read(0, false);
             return Poll::Pending;
         };
         let queue = |chunk: Bytes| {
             this.record_read(chunk.len(), true);
-            // An HTTP/1 chunk can be larger than a frame, but hyper limits the queue of an HTTP/1 connection itself.
-            let room = room.split(chunk.len().min(MAX_FRAME_BYTES as usize));
-            queued_chunk::reserve(chunk, &this.request.meter.permit, room)
+            let guard = QueuedChunkGuard::new(this.request.clone(), this.side, chunk.len());
+            queued_chunk::reserve(chunk, &this.request.meter.permit, guard)
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(queue))))
     }
@@ -240,6 +298,13 @@ pub(super) enum StreamDeadlines {
 struct LazyTimer(Option<Pin<Box<Sleep>>>);
 
 impl LazyTimer {
+    /// Restarts the timer. Postponing a timer is much cheaper than creating one.
+    fn restart(&mut self, timeout: Duration) {
+        if let Some(timer) = &mut self.0 {
+            timer.as_mut().reset(Instant::now() + timeout);
+        }
+    }
+
     fn poll_timeout<T>(&mut self, cx: &mut Context<'_>, timeout: Duration) -> Poll<io::Result<T>> {
         let timer = self.0.get_or_insert_with(|| Box::pin(sleep(timeout)));
         ready!(timer.as_mut().poll(cx));
@@ -258,7 +323,8 @@ pub(super) struct MeteredStream<S> {
     /// The read timeout for the headers of the client's latest HTTP request, with the number of requests
     /// before it.
     request_head: Option<(usize, LazyTimer)>,
-    blocked_write: Option<(MemoryReservation, LazyTimer)>,
+    blocked_write: Option<MemoryReservation>,
+    write_timer: LazyTimer,
 }
 
 impl<S> MeteredStream<S> {
@@ -276,6 +342,7 @@ impl<S> MeteredStream<S> {
             deadlines,
             request_head: None,
             blocked_write: None,
+            write_timer: LazyTimer::default(),
         }
     }
 
@@ -284,13 +351,14 @@ impl<S> MeteredStream<S> {
             self.blocked_write = None;
             return result;
         }
-        let permit = &self.meter.permit;
-        let begin = || (permit.reserve_buffer(BLOCKED_WRITE_BYTES), LazyTimer::default());
-        let (_, timer) = self.blocked_write.get_or_insert_with(begin);
+        if self.blocked_write.is_none() {
+            self.blocked_write = Some(self.meter.permit.reserve_buffer(BLOCKED_WRITE_BYTES));
+            self.write_timer.restart(WRITE_TIMEOUT);
+        }
         match self.deadlines {
             StreamDeadlines::None => Poll::Pending,
             StreamDeadlines::Write | StreamDeadlines::WriteAndRequestHead => {
-                timer.poll_timeout(cx, WRITE_TIMEOUT)
+                self.write_timer.poll_timeout(cx, WRITE_TIMEOUT)
             }
         }
     }

@@ -10,13 +10,15 @@ const RESPONSE: &str = "read GET /user None.";
 /// A duration that is longer than every timeout of the proxy. The tests use a paused clock, so they do not
 /// really wait.
 const HOUR: Duration = Duration::from_secs(3_600);
+const CHUNK: &[u8] = &[0; 16 << 10];
+const ENDLESS: usize = usize::MAX;
 
-/// Starts a server whose responses never end.
-async fn spawn_download_server() -> SocketAddr {
+/// Starts a server whose responses consist of `count` chunks.
+async fn spawn_download_server(count: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
-    let service = service_fn(async |_: Request<Incoming>| {
-        let chunks = futures::stream::repeat(Bytes::from_static(&[0; 16 << 10]));
+    let service = service_fn(move |_: Request<Incoming>| async move {
+        let chunks = futures::stream::repeat(Bytes::from_static(CHUNK)).take(count);
         let frames = chunks.map(Frame::data).map(io::Result::Ok);
         io::Result::Ok(Response::new(StreamBody::new(frames)))
     });
@@ -62,7 +64,7 @@ async fn connection_may_be_idle_between_requests_but_not_within_a_request_head()
 
 #[tokio::test(start_paused = true)]
 async fn client_that_does_not_read_its_response_is_disconnected() {
-    let mut fixture = HttpProxyFixture::new(spawn_download_server().await, false).await;
+    let mut fixture = HttpProxyFixture::new(spawn_download_server(ENDLESS).await, false).await;
     fixture.send(REQUEST).await;
     settle().await;
     assert!(fixture.budget.limiter.used().bytes > budget::BLOCKED_WRITE_BYTES);
@@ -73,7 +75,7 @@ async fn client_that_does_not_read_its_response_is_disconnected() {
 
 #[tokio::test(start_paused = true)]
 async fn unread_http2_responses_are_counted_and_limited_per_connection() {
-    let fixture = HttpProxyFixture::new(spawn_download_server().await, false).await;
+    let fixture = HttpProxyFixture::new(spawn_download_server(ENDLESS).await, false).await;
     let (mut requests, connection) = h2::client::handshake(fixture.client).await.expect("a connection");
     tokio::spawn(connection);
     let mut responses = Vec::new();
@@ -85,10 +87,44 @@ async fn unread_http2_responses_are_counted_and_limited_per_connection() {
     settle().await;
     let used = fixture.budget.limiter.used().bytes;
     // The connection and its requests account for 1 MiB, and the rest is buffered responses.
-    assert!((1_500_000..3_000_000).contains(&used), "{used}");
+    assert!((3_000_000..6_000_000).contains(&used), "{used}");
 
     drop(responses);
     settle().await;
     let idle = budget::CONNECTION.bytes + budget::HTTP2_BYTES;
     assert_eq!(fixture.budget.limiter.used().bytes, idle);
+}
+
+#[tokio::test(start_paused = true)]
+async fn http2_responses_that_the_client_does_not_read_do_not_block_another_response() {
+    const RESPONSE_BYTES: usize = 32 << 10;
+    let application = spawn_download_server(RESPONSE_BYTES / CHUNK.len()).await;
+    let fixture = HttpProxyFixture::new(application, false).await;
+    let mut client = h2::client::Builder::new();
+    client
+        .initial_window_size(1 << 10)
+        .initial_connection_window_size(1 << 20);
+    let (mut requests, connection) = client
+        .handshake::<_, Bytes>(fixture.client)
+        .await
+        .expect("a connection");
+    tokio::spawn(connection);
+    let mut responses = Vec::new();
+    for _ in 0..50 {
+        requests = requests.ready().await.expect("a free stream");
+        let request = Request::get("http://api/user").body(()).expect("a request");
+        responses.push(requests.send_request(request, true).expect("a stream").0);
+        settle().await;
+    }
+    let last = responses.pop().expect("a request");
+    let mut body = last.await.expect("a response").into_body();
+    let mut received = 0;
+    while let Some(chunk) = timeout(HOUR, body.data()).await.expect("the response continues") {
+        let length = chunk.expect("no error").len();
+        received += length;
+        body.flow_control()
+            .release_capacity(length)
+            .expect("an open stream");
+    }
+    assert_eq!(received, RESPONSE_BYTES);
 }
