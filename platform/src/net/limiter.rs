@@ -157,6 +157,15 @@ impl ConnectionLimiter {
         self.lock_refreshed().evict_one()
     }
 
+    /// Closes the connection that has reserved the most memory, if any has. Call this if the process uses more memory than
+    /// the reservations account for. Connections that only have their fixed cost stay open.
+    pub fn close_largest_reservation(&self) {
+        let mut state = self.lock_refreshed();
+        if let Some(id) = state.ledger.largest_reservation() {
+            state.close(id, "memory is short, and it has reserved the most");
+        }
+    }
+
     /// Closes stalled connections: those that have delivered none of their buffered data since the previous
     /// call. Each client may keep its oldest stalled connections, up to `allowance_bytes` of buffered data.
     pub fn close_stalled(&self, allowance_bytes: usize) {

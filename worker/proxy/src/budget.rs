@@ -47,6 +47,10 @@ const STALL_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum value of `stalled_bytes_per_client`, the unread data that the proxy buffers for a client
 /// without a time limit.
 const MIN_STALLED_BYTES: usize = 64 << 20;
+/// The fastest growth of the proxy's buffers that the proxy expects. It measures them often enough for this rate.
+const MAX_GROWTH_BYTES_PER_MS: usize = 1 << 20;
+/// Minimum time between two measurements of the buffers. A closed connection frees its buffers in this time.
+const MIN_MEASUREMENT_INTERVAL: Duration = Duration::from_millis(5);
 
 const fn cost(descriptors: usize, bytes: usize) -> Resources {
     Resources { descriptors, bytes }
@@ -58,6 +62,8 @@ pub(crate) struct ProxyBudget {
     pub(crate) limiter: ConnectionLimiter,
     /// The amount of unread data that the proxy buffers for each client without a time limit.
     stalled_bytes_per_client: usize,
+    /// The limit on the measured size of all buffers.
+    max_buffer_bytes: usize,
 }
 
 impl ProxyBudget {
@@ -73,6 +79,20 @@ impl ProxyBudget {
         Self {
             limiter: ConnectionLimiter::new("proxy", capacity),
             stalled_bytes_per_client: MIN_STALLED_BYTES.max(capacity.bytes / 16),
+            max_buffer_bytes: memory_limit_bytes / 3 * 2,
+        }
+    }
+
+    /// Keeps closing connections while the buffers, as `buffer_bytes` measures them, exceed their limit. The kernel would
+    /// otherwise kill the proxy if a client made the estimates wrong.
+    pub(crate) async fn limit_measured_buffers(&self, buffer_bytes: impl Fn() -> usize) -> Infallible {
+        loop {
+            let free_bytes = self.max_buffer_bytes.saturating_sub(buffer_bytes());
+            if free_bytes == 0 {
+                self.limiter.close_largest_reservation();
+            }
+            let time_to_fill = Duration::from_millis((free_bytes / MAX_GROWTH_BYTES_PER_MS) as u64);
+            sleep(time_to_fill.max(MIN_MEASUREMENT_INTERVAL)).await;
         }
     }
 
@@ -149,5 +169,34 @@ pub(crate) mod testing {
     pub(crate) fn permit(budget: &ProxyBudget) -> Arc<ConnectionPermit> {
         let permit = budget.limiter.admit(Client::default(), CONNECTION);
         permit.expect("the budget has room")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::testing::{large_budget, permit};
+    use std::time::Duration;
+    use tokio::time::timeout;
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_with_the_most_buffered_data_are_closed_while_the_measured_memory_is_too_high() {
+        let budget = large_budget();
+        let permits = [(); 3].map(|()| permit(&budget));
+        let _buffers = [
+            permits[1].reserve_buffer(64 << 10),
+            permits[2].reserve_buffer(1 << 20),
+        ];
+        let closed_after = async |buffer_bytes: &dyn Fn() -> usize| {
+            let _ = timeout(
+                Duration::from_secs(10),
+                budget.limit_measured_buffers(buffer_bytes),
+            )
+            .await;
+            permits.each_ref().map(|permit| permit.is_closed())
+        };
+        assert_eq!(closed_after(&|| 0).await, [false; 3]);
+        let until_closed = || if permits[2].is_closed() { 0 } else { usize::MAX };
+        assert_eq!(closed_after(&until_closed).await, [false, false, true]);
+        assert_eq!(closed_after(&|| usize::MAX).await, [false, true, true]);
     }
 }

@@ -60,6 +60,7 @@ pub enum ProxyError {
 
 /// Runs until the launcher closes its socket, a new proxy has taken over, or the node has joined another
 /// cluster. If `launcher` is a listening socket, the proxy waits for the next launcher instead of exiting.
+/// `buffer_bytes` returns the memory in the process's buffers, as a [`crate::CountingAllocator`] measures it.
 ///
 /// # Errors
 /// Fails if the launcher or the worker sends an unexpected message.
@@ -67,6 +68,7 @@ pub async fn run(
     launcher: SeqpacketConnection,
     forward_proxy: ForwardProxy,
     memory_limit_bytes: usize,
+    buffer_bytes: fn() -> usize,
 ) -> Result<(), ProxyError> {
     let budget = ProxyBudget::new(descriptor_limit(), memory_limit_bytes);
     // Events are for the worker, so the proxy ignores them.
@@ -78,6 +80,7 @@ pub async fn run(
     tokio::select! {
         result = launcher.driver => Ok(result?),
         result = run_proxy(launcher.runtime, forward_proxy, budget.clone()) => result,
+        never = budget.limit_measured_buffers(buffer_bytes) => match never {},
         never = budget.close_stalled_connections() => match never {},
     }
 }

@@ -3,14 +3,15 @@
 
 use bulkhead_launcher_client::startup;
 use bulkhead_platform::hardening::DaemonKind;
-use bulkhead_proxy::ForwardProxy;
+use bulkhead_proxy::{CountingAllocator, ForwardProxy};
 use clap::Parser;
+use std::alloc::System;
 use std::process::ExitCode;
+use zeroizing_alloc::ZeroAlloc;
 
 /// Zeroizes memory when it is freed, because it may have held task keys and plaintext traffic.
 #[global_allocator]
-static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
-    zeroizing_alloc::ZeroAlloc(std::alloc::System);
+static ALLOCATOR: CountingAllocator<ZeroAlloc<System>> = CountingAllocator::new(ZeroAlloc(System));
 
 /// Proxy for the traffic of a node's tasks and published ports; started by bulkhead-launcher
 #[derive(Debug, Parser)]
@@ -37,6 +38,7 @@ fn main() -> ExitCode {
             launcher,
             forward_proxy,
             arguments.memory_limit,
+            || ALLOCATOR.buffer_bytes(),
         ))
     })
 }

@@ -2,8 +2,8 @@
 //!
 //! The accounts form a tree, such as port, network and address. To free resources, the ledger descends from the root
 //! to the account with the largest share at each level. An account's share is its fraction of the resource that it
-//! uses most (Ghodsi et al., "Dominant Resource Fairness", 2011). No operation except [`ConnectionLedger::stalled`] visits
-//! all connections or all clients, so a flood does not make the limiter slow.
+//! uses most (Ghodsi et al., "Dominant Resource Fairness", 2011). Admitting, changing or evicting a connection never
+//! visits all connections or all clients, so a flood does not make the limiter slow.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,6 +159,13 @@ impl<T> ConnectionLedger<T> {
             _ if is_replaceable => node.connections.first().copied(),
             _ => node.connections.last().copied(),
         }
+    }
+
+    /// Returns the connection that uses the most memory in addition to its fixed cost, unless none uses any.
+    pub(super) fn largest_reservation(&self) -> Option<ConnectionId> {
+        let entries = self.entries.iter();
+        let reserved = entries.map(|(id, entry)| (entry.usage.state_bytes + entry.usage.buffered_bytes, *id));
+        reserved.max().filter(|(bytes, _)| *bytes > 0).map(|(_, id)| id)
     }
 
     /// Returns the stalled connections: those that have delivered none of their buffered data since the

@@ -172,6 +172,11 @@ impl MemoryReservation {
         reservation
     }
 
+    /// Increases the amount of reserved memory to `bytes`, unless it is larger already.
+    pub fn grow_to(&mut self, bytes: usize) {
+        self.resize(self.bytes.max(bytes));
+    }
+
     /// Changes the amount of reserved memory.
     pub fn resize(&mut self, bytes: usize) {
         let old_bytes = std::mem::replace(&mut self.bytes, bytes);

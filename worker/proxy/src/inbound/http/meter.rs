@@ -323,6 +323,8 @@ pub(super) struct MeteredStream<S> {
     /// The read timeout for the headers of the client's latest HTTP request, with the number of requests
     /// before it.
     request_head: Option<(usize, LazyTimer)>,
+    /// The largest read buffer that hyper has used. hyper keeps it while the connection is idle.
+    read_buffer: MemoryReservation,
     blocked_write: Option<MemoryReservation>,
     write_timer: LazyTimer,
 }
@@ -338,6 +340,7 @@ impl<S> MeteredStream<S> {
         Self {
             stream,
             side,
+            read_buffer: meter.permit.reserve_state(0),
             meter,
             deadlines,
             request_head: None,
@@ -373,6 +376,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         let this = self.get_mut();
         let begun = this.meter.begun_requests.load(Ordering::Relaxed);
         this.request_head.take_if(|(before, _)| *before != begun);
+        this.read_buffer.grow_to(buffer.capacity());
         let filled = buffer.filled().len();
         if Pin::new(&mut this.stream).poll_read(cx, buffer)?.is_pending() {
             return match &mut this.request_head {

@@ -91,8 +91,8 @@ async fn unread_http2_responses_are_counted_and_limited_per_connection() {
 
     drop(responses);
     settle().await;
-    let idle = budget::CONNECTION.bytes + budget::HTTP2_BYTES;
-    assert_eq!(fixture.budget.limiter.used().bytes, idle);
+    let read_buffers = fixture.budget.limiter.used().bytes - budget::CONNECTION.bytes - budget::HTTP2_BYTES;
+    assert!(read_buffers <= 128 << 10, "{read_buffers}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,4 +127,16 @@ async fn http2_responses_that_the_client_does_not_read_do_not_block_another_resp
             .expect("an open stream");
     }
     assert_eq!(received, RESPONSE_BYTES);
+}
+
+#[tokio::test]
+async fn read_buffer_of_a_large_response_is_counted_while_the_connection_is_idle() {
+    let mut fixture = HttpProxyFixture::new(spawn_download_server(256).await, false).await;
+    fixture.send(REQUEST).await;
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n0\r\n\r\n") {
+        assert_ne!(fixture.client.read_buf(&mut response).await.expect("no error"), 0);
+    }
+    let read_buffers = fixture.budget.limiter.used().bytes - budget::CONNECTION.bytes - budget::HTTP1_BYTES;
+    assert!(read_buffers >= 64 << 10, "{read_buffers}");
 }
