@@ -10,6 +10,7 @@ mod stream;
 
 use crate::address;
 use crate::budget;
+use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient};
 use crate::mesh::{ServiceMesh, accept_loop};
@@ -400,7 +401,7 @@ async fn open_inbound(
     caller: &WorkloadIdentity,
     destination: TaskId,
     mesh: &ServiceMesh,
-) -> io::Result<Either<InboundConnection<TcpStream>, InboundConnection<UdpSocket>>> {
+) -> io::Result<Either<InboundConnection<ApplicationConnection>, InboundConnection<UdpSocket>>> {
     let port = request.uri().port_u16();
     let port = port.filter(|_| request.method() == Method::CONNECT);
     let port = port.ok_or(io::ErrorKind::InvalidInput)?;

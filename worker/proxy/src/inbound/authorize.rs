@@ -1,6 +1,7 @@
 //! Opens connections to tasks on this node, and enforces the inbound policy of the task's service.
 
 use crate::budget;
+use crate::inbound::application::ApplicationConnection;
 use crate::inbound::connect::{self, ClientKind, ProxiedStreamEndpoint};
 use crate::inbound::http;
 use crate::mesh::ServiceMesh;
@@ -15,7 +16,7 @@ use bulkhead_proto::policy::{self, PortAccess};
 use futures::FutureExt as _;
 use std::io;
 use std::sync::Arc;
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
@@ -95,22 +96,27 @@ pub(crate) trait TaskSocket: Sized {
     /// Whether this is a UDP socket.
     const UDP: bool;
 
-    /// Connects to a port of a local task, so that the application sees the client's address.
-    async fn open(mesh: &ServiceMesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self>;
-}
-
-impl TaskSocket for TcpStream {
-    const UDP: bool = false;
-
-    async fn open(mesh: &ServiceMesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
-        connect::connect(|| mesh.sockets.take(&mesh.runtime, task), task, port, client).await
-    }
+    /// Connects to a port of a local task, so that the application sees the client's address. `access` is what
+    /// the task's policy allows the client to send.
+    async fn open(
+        mesh: &ServiceMesh,
+        task: TaskId,
+        port: u16,
+        client: ClientKind,
+        access: PortAccess,
+    ) -> io::Result<Self>;
 }
 
 impl TaskSocket for UdpSocket {
     const UDP: bool = true;
 
-    async fn open(mesh: &ServiceMesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
+    async fn open(
+        mesh: &ServiceMesh,
+        task: TaskId,
+        port: u16,
+        client: ClientKind,
+        _: PortAccess,
+    ) -> io::Result<Self> {
         connect::connect_udp(
             mesh.sockets.request(&mesh.runtime, task, true).await?,
             task,
@@ -148,7 +154,8 @@ impl ServiceMesh {
                 edge
             },
         };
-        match authorizer.access() {
+        let access = authorizer.access();
+        match access {
             PortAccess::Any | PortAccess::Audited => {}
             PortAccess::Requests if !S::UDP => {}
             PortAccess::Requests | PortAccess::Denied => {
@@ -163,7 +170,7 @@ impl ServiceMesh {
             ClientKind::External { port, .. } if !S::UDP => table.ingress_cert(destination_task, port)?,
             ClientKind::External { .. } | ClientKind::HealthCheck | ClientKind::Task(_) => None,
         };
-        let server = S::open(self, destination_task, port, client).await;
+        let server = S::open(self, destination_task, port, client, access).await;
         if server.is_err() && caller.is_none() {
             self.stats.record_failed(&authorizer.edge, 1);
         }
@@ -196,7 +203,7 @@ impl InboundConnection<UdpSocket> {
     }
 }
 
-impl InboundConnection<TcpStream> {
+impl InboundConnection<ApplicationConnection> {
     /// Proxies traffic between the client and the application, as far as the policy allows.
     pub(crate) async fn proxy<C: ProxiedStreamEndpoint>(self, client: C, permit: &Arc<ConnectionPermit>) {
         let Some(site) = &self.tls else {
@@ -216,15 +223,21 @@ impl InboundConnection<TcpStream> {
     }
 
     async fn proxy_plaintext<C: ProxiedStreamEndpoint>(self, mut client: C, permit: &Arc<ConnectionPermit>) {
-        let mut server = self.server;
+        let server = self.server;
         let authorizer = self.authorizer;
         match authorizer.access() {
             PortAccess::Denied => client.reset(),
             PortAccess::Any => {
+                let Ok(mut server) = server.into_stream().await else {
+                    return client.reset();
+                };
                 let _open = authorizer.stats.record_allowed(authorizer.edge.clone(), true);
                 connect::relay(&mut client, &mut server, permit, authorizer.connection_revoked()).await;
             }
             PortAccess::Audited => {
+                let Ok(server) = server.into_stream().await else {
+                    return client.reset();
+                };
                 http::proxy_audited(client, server, authorizer, permit.clone())
                     .boxed()
                     .await

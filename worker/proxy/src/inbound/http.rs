@@ -7,6 +7,7 @@
 mod meter;
 
 use crate::budget;
+use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::InboundAuthorizer;
 use crate::stats::{self, ServiceGraphEdge};
 use bulkhead_platform::environment::{SystemEntropy, random};
@@ -16,7 +17,8 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::policy::{self, PortAccess};
 use bulkhead_proto::text;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -35,6 +37,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use tokio::io::{AsyncReadExt as _, copy_bidirectional};
 use tokio::net::TcpStream;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
@@ -88,11 +91,14 @@ fn is_settings(greeting: &[u8]) -> bool {
 /// response. The returned connection replays the bytes that were read.
 async fn detect_protocol<C: DuplexIo>(
     mut client: C,
-    server: &TcpStream,
+    server: Option<&TcpStream>,
     enforced: bool,
 ) -> (impl DuplexIo + use<C>, FirstSideToSend) {
     let (mut prefix, mut greeting) = ([0; DETECT_BYTES], [0; 9]);
     let server_data = async {
+        let Some(server) = server else {
+            return std::future::pending().await;
+        };
         let read = server.peek(&mut greeting).await?;
         if is_settings(&greeting[..read]) {
             std::future::pending().await
@@ -133,11 +139,15 @@ async fn detect_protocol<C: DuplexIo>(
 /// Proxies a connection and authorizes each request, until the connection closes.
 pub(crate) async fn proxy_enforced(
     client: impl DuplexIo,
-    server: TcpStream,
+    server: ApplicationConnection,
     authorizer: InboundAuthorizer,
     permit: Arc<ConnectionPermit>,
 ) {
-    let detected = timeout(meter::READ_TIMEOUT, detect_protocol(client, &server, true)).await;
+    let detected = timeout(
+        meter::READ_TIMEOUT,
+        detect_protocol(client, server.stream(), true),
+    )
+    .await;
     if let Ok((client, FirstSideToSend::Client(prefix))) = detected {
         serve(client, &prefix, server, authorizer, permit).await; // otherwise both are closed: in HTTP the client sends first
     }
@@ -146,7 +156,7 @@ pub(crate) async fn proxy_enforced(
 async fn serve(
     client: impl DuplexIo,
     prefix: &[u8],
-    server: TcpStream,
+    mut server: ApplicationConnection,
     authorizer: InboundAuthorizer,
     permit: Arc<ConnectionPermit>,
 ) {
@@ -159,19 +169,17 @@ async fn serve(
     permit.change_cost(|cost| cost.bytes += bytes);
     let meter = ConnectionMemoryMeter::new(permit);
     let client = MeteredStream::new(client, ProxiedDataSource::Client, meter.clone(), deadlines);
-    let server = MeteredStream::new(
-        server,
-        ProxiedDataSource::Application,
-        meter.clone(),
-        StreamDeadlines::None,
-    );
-    let application = match UpstreamConnection::handshake(server, is_http2).await {
-        Ok(application) => application,
-        Err(error) => return tracing::debug!(%error, "HTTP handshake with the application failed"),
-    };
+    let (is_open, unused_permit) = (server.stream().is_some(), server.take_unused_permit());
+    let closed = CancellationToken::new();
+    let upstream = UpstreamConnection::open(server, meter.clone(), is_http2, closed.clone());
+    let upstream = upstream.boxed().shared();
+    if is_open && upstream.clone().await.is_none() {
+        return;
+    }
     let proxy = Arc::new(HttpProxy {
         authorizer,
-        upstream: application,
+        upstream,
+        unused_permit: Mutex::new(unused_permit),
         upgraded: Mutex::default(),
     });
     let serving = proxy.clone();
@@ -207,7 +215,8 @@ async fn serve(
     let result = tokio::select! {
         result = &mut connection => result,
         // The application closed an idle connection, so close the client's too.
-        () = proxy.upstream.closed.cancelled() => {
+        () = closed.cancelled() => {
+            lock(&proxy.unused_permit).take();
             connection.as_mut().graceful_shutdown();
             connection.await
         }
@@ -228,10 +237,10 @@ pub(crate) async fn proxy_audited(
     authorizer: InboundAuthorizer,
     permit: Arc<ConnectionPermit>,
 ) {
-    let (client, first) = detect_protocol(client, &server, false).await;
+    let (client, first) = detect_protocol(client, Some(&server), false).await;
     let _open = match first {
         FirstSideToSend::Client(prefix) if is_http(&prefix) => {
-            return serve(client, &prefix, server, authorizer, permit).await;
+            return serve(client, &prefix, server.into(), authorizer, permit).await;
         }
         FirstSideToSend::Client(_) | FirstSideToSend::Server => {
             let edge =
@@ -276,7 +285,10 @@ fn is_http(prefix: &[u8]) -> bool {
 /// The state of one client connection, including its connection to the application.
 struct HttpProxy {
     authorizer: InboundAuthorizer,
-    upstream: UpstreamConnection,
+    /// Completes the connection to the application when it is first awaited. The result is `None` if that fails.
+    upstream: Shared<BoxFuture<'static, Option<Arc<UpstreamConnection>>>>,
+    /// Counts the connection to the application as unused, until the first allowed request.
+    unused_permit: Mutex<Option<OwnedSemaphorePermit>>,
     /// The future that proxies the connection after a protocol upgrade, once one has happened.
     upgraded: Mutex<Option<BoxFuture<'static, ()>>>,
 }
@@ -313,7 +325,7 @@ impl HttpProxy {
         let mut response = tokio::select! {
             biased;
             () = &mut forbidden => return Err(io::Error::from(io::ErrorKind::PermissionDenied).into()),
-            response = self.upstream.send(request, wants_upgrade) => response?,
+            response = self.send(request, wants_upgrade) => response?,
         };
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             if !(wants_upgrade && is_web_socket(response.headers())) {
@@ -324,6 +336,19 @@ impl HttpProxy {
             return Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()));
         }
         Ok(response.map(|body| AuthorizedHttpResponseBody { body, forbidden }.boxed_unsync()))
+    }
+
+    /// Sends an allowed request to the application.
+    async fn send(
+        &self,
+        request: ProxyRequest,
+        wants_upgrade: bool,
+    ) -> Result<Response<Incoming>, ForwardError> {
+        lock(&self.unused_permit).take();
+        match self.upstream.clone().await {
+            Some(upstream) => upstream.send(request, wants_upgrade).await,
+            None => Err(ForwardError::RefusedStream(h2::Reason::REFUSED_STREAM.into())),
+        }
     }
 
     /// Logs a denial and returns a 403 response, with a reference that a user can find in the audit log.
@@ -443,8 +468,6 @@ struct UpstreamConnection {
     _driver: AbortOnDropHandle<()>,
     /// Stops the async tasks of an HTTP/2 connection, which would otherwise wait for an application that does not read.
     _http2_tasks: DropGuard,
-    /// Canceled when the application closes the connection.
-    closed: CancellationToken,
     /// Set while a request asks for an upgrade, in which case the connection stays open after the HTTP exchange.
     upgrading: Arc<AtomicBool>,
 }
@@ -466,17 +489,48 @@ enum UpstreamRequestSender {
 }
 
 impl UpstreamConnection {
-    async fn handshake(stream: MeteredStream<TcpStream>, is_http2: bool) -> hyper::Result<Self> {
+    /// Connects to the application, or returns `None`. Cancels `closed` if that fails, or when the connection closes.
+    async fn open(
+        server: ApplicationConnection,
+        meter: Arc<ConnectionMemoryMeter>,
+        is_http2: bool,
+        closed: CancellationToken,
+    ) -> Option<Arc<Self>> {
+        let opening = async {
+            let stream = server.into_stream().await?;
+            let stream = MeteredStream::new(
+                stream,
+                ProxiedDataSource::Application,
+                meter,
+                StreamDeadlines::None,
+            );
+            let connection = Self::handshake(stream, is_http2, closed.clone()).await;
+            connection.map_err(io::Error::other)
+        };
+        match opening.await {
+            Ok(connection) => Some(Arc::new(connection)),
+            Err(error) => {
+                tracing::debug!(%error, "could not open an HTTP connection to the application");
+                closed.cancel();
+                None
+            }
+        }
+    }
+
+    async fn handshake(
+        stream: MeteredStream<TcpStream>,
+        is_http2: bool,
+        closed: CancellationToken,
+    ) -> hyper::Result<Self> {
         let stream = TokioIo::new(stream);
-        let ended = CancellationToken::new();
         let switches = Arc::<AtomicBool>::default();
-        let (over, switched) = (ended.clone(), switches.clone());
+        let switched = switches.clone();
         let end = move |ended: hyper::Result<()>| {
             if let Err(error) = ended {
                 tracing::debug!(%error, "HTTP connection to the application failed");
             }
             if !switched.load(Ordering::Relaxed) {
-                over.cancel();
+                closed.cancel();
             }
         };
         let executor = CancellableExecutor::default();
@@ -502,7 +556,6 @@ impl UpstreamConnection {
             sender,
             _driver: AbortOnDropHandle::new(driver),
             _http2_tasks: executor.0.drop_guard(),
-            closed: ended,
             upgrading: switches,
         })
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The minimum and maximum number of sockets to request from the launcher when a task's socket pool is
 /// refilled. The number doubles with each refill, because one launcher request takes as much work as proxying
@@ -20,6 +20,8 @@ const LOW_WATERMARK: usize = 4;
 /// Maximum number of concurrent requests for single sockets of one task. The launcher serves requests in order, so a
 /// flood of connections to one task would otherwise delay the connections to all others.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
+/// Maximum number of a task's connections whose clients have not sent an allowed HTTP request yet.
+const MAX_UNUSED_CONNECTIONS: usize = 32;
 
 /// Unconnected sockets by task. Clones share the pool.
 #[derive(Debug, Clone, Default)]
@@ -33,6 +35,7 @@ struct IdleSocketList {
     /// The number of sockets that the last refill of this pool requested.
     last_refill_size: u32,
     requests: Option<Arc<Semaphore>>,
+    unused_connections: Option<Arc<Semaphore>>,
 }
 
 impl SocketPool {
@@ -67,6 +70,14 @@ impl SocketPool {
             Some(socket) => Ok(socket),
             None => self.request(runtime, task, false).await,
         }
+    }
+
+    /// Returns a permit for a connection to the task that no request has used yet, unless the task has too many.
+    pub(crate) fn admit_unused_connection(&self, task: TaskId) -> Option<OwnedSemaphorePermit> {
+        let mut tasks = lock(&self.0);
+        let limit = &mut tasks.entry(task).or_default().unused_connections;
+        let limit = limit.get_or_insert_with(|| Arc::new(Semaphore::new(MAX_UNUSED_CONNECTIONS)));
+        limit.clone().try_acquire_owned().ok()
     }
 
     /// Requests a single TCP or UDP socket from the launcher.

@@ -3,6 +3,7 @@
 use crate::address;
 use crate::balancer::{Backend, LoadBalancer};
 use crate::handshake::WaitingClientConnection;
+use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
 use crate::inbound::connect::{self, ClientKind};
 use crate::mesh::ServiceMesh;
@@ -14,7 +15,6 @@ use bulkhead_proto::port::HostPort;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The minimum and maximum number of attempts to find a service replica that accepts a connection. Within
@@ -46,7 +46,7 @@ impl ServiceMesh {
         balancer: &Mutex<LoadBalancer>,
         permit: &Arc<ConnectionPermit>,
     ) -> Result<(), io::ErrorKind> {
-        let (_lease, connection) = match self.pick_replica::<TcpStream>(from, balancer).await {
+        let (_lease, connection) = match self.pick_replica::<ApplicationConnection>(from, balancer).await {
             Ok(picked) => picked,
             Err(error) => {
                 client.refuse();

@@ -69,7 +69,7 @@ impl HttpProxyFixture {
         tokio::spawn(async move {
             match authorizer.access() {
                 PortAccess::Audited => proxy_audited(ours, server, authorizer, permit).await,
-                _ => proxy_enforced(ours, server, authorizer, permit).await,
+                _ => proxy_enforced(ours, server.into(), authorizer, permit).await,
             }
         });
         Self {
@@ -438,7 +438,7 @@ async fn traffic_that_the_policy_fully_allows_is_not_inspected_as_http() {
         edge: ServiceGraphEdge::new("", "web", 80),
     };
     let inbound = InboundConnection {
-        server,
+        server: ApplicationConnection::from(server),
         authorizer,
         tls: None,
     };

@@ -2,6 +2,11 @@
 
 use super::*;
 use crate::budget::ProxyBudget;
+use crate::routing_table::ServiceRoutes;
+use bulkhead_proto::policy::{EXTERNAL_CLIENT, InboundPolicy};
+use bulkhead_proto::wire::{AccessPolicy, Permission};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use tokio::net::TcpSocket;
 
 const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
@@ -63,4 +68,65 @@ async fn udp_flood_stays_within_the_proxy_limits_and_does_not_evict_another_clie
     }
     assert_eq!(flow_of(&client).await, flow);
     assert_eq!(proxy.mesh.limiter.used().descriptors, 12);
+}
+
+#[tokio::test]
+async fn clients_without_an_allowed_request_use_few_connections_of_the_application() {
+    const FLOOD: usize = 100;
+    let application = TcpListener::bind((ANY, 0)).await.expect("a port");
+    let application_port = application.local_addr().expect("an address").port();
+    let policy = AccessPolicy {
+        permissions: vec![Permission {
+            method: "GET".into(),
+            resource: "/".into(),
+            allow: vec![EXTERNAL_CLIENT.into()],
+            port: application_port.into(),
+        }],
+        audit: false,
+    };
+    let routes = ServiceRoutes {
+        inbound_policy: InboundPolicy::new(&[], Some(&policy)),
+        ..Default::default()
+    };
+    let (mut proxy, port) = (proxy(), free_port().await);
+    let add_policy =
+        |table: &mut Arc<RoutingTable>| Arc::make_mut(table).services = [("web".into(), routes)].into();
+    proxy.mesh.table.send_modify(add_policy);
+    proxy.publish(&[(tcp(port), vec![backend(1, application_port)])].into());
+    let serving = tokio::spawn(async move {
+        let mut unused = Vec::new();
+        loop {
+            let reads = unused
+                .iter_mut()
+                .map(|stream: &mut TcpStream| Box::pin(stream.read_u8()));
+            let mut reads: FuturesUnordered<_> = reads.collect();
+            let accepted = tokio::select! {
+                accepted = application.accept() => Some(accepted.expect("a connection").0),
+                Some(_) = reads.next() => None,
+            };
+            drop(reads);
+            match accepted {
+                Some(stream) => unused.push(stream),
+                None => return unused.len(),
+            }
+        }
+    });
+
+    let mut flood = Vec::new();
+    for _ in 0..FLOOD {
+        let mut client = connect_from(ATTACKER, port).await;
+        client
+            .write_all(b"GET /denied HTTP/1.1\r\n\r\n")
+            .await
+            .expect("a request");
+        client.read_u8().await.expect("a denial");
+        flood.push(client);
+    }
+    let mut customer = connect_from(Ipv4Addr::LOCALHOST, port).await;
+    customer
+        .write_all(b"GET / HTTP/1.1\r\n\r\n")
+        .await
+        .expect("a request");
+    let connections = serving.await.expect("the request reaches the application");
+    assert!(connections < FLOOD / 2, "{connections}");
 }
