@@ -58,6 +58,7 @@ pub(crate) struct LocalTask {
     dns_limits: DnsLimits,
     /// Limits the task's concurrent connections to the discovery API.
     discovery_permits: Arc<Semaphore>,
+    workload_certificate: workload_api::WorkloadCertificateCache,
 }
 
 impl LocalTask {
@@ -68,6 +69,7 @@ impl LocalTask {
             egress: EgressResolver::default(),
             dns_limits: DnsLimits::default(),
             discovery_permits: Arc::new(Semaphore::new(discovery_api::MAX_CONNECTIONS)),
+            workload_certificate: Arc::default(),
         })
     }
 

@@ -7,6 +7,7 @@
 use crate::budget;
 use crate::mesh::accept_loop;
 use crate::outbound::LocalTask;
+use bulkhead_identity::x509::workload::SpiffeCredentials;
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_proto::limits::WORKLOAD_RENEWAL_INTERVAL;
 use bulkhead_proto::spiffe::spiffe_workload_api_server::{SpiffeWorkloadApi, SpiffeWorkloadApiServer};
@@ -21,7 +22,9 @@ use hyper_util::service::TowerToHyperService;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream, unix};
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status};
@@ -35,6 +38,21 @@ const MAX_STREAMS: u32 = 16;
 const MAX_REQUEST_BYTES: u32 = 4 << 10;
 /// The HTTP/2 flow control window of a connection. This is the protocol's initial value.
 const CONNECTION_WINDOW: u32 = 65_535;
+/// Time for which all requests of a task get the same certificate, or the same failure. The managers limit the certificates
+/// of each node, so one task could otherwise keep the node's other tasks from getting theirs.
+const CERTIFICATE_CACHE_TTL: Duration = Duration::from_secs(60);
+const FAILURE_CACHE_TTL: Duration = Duration::from_secs(1);
+
+/// The result of a task's last certificate request. It is locked while a request is in flight.
+pub(super) type WorkloadCertificateCache = Arc<Mutex<Option<CachedWorkloadCertificate>>>;
+
+pub(super) struct CachedWorkloadCertificate {
+    /// `None` if no manager issued a certificate.
+    credentials: Option<Arc<SpiffeCredentials>>,
+    /// The generation of the key ring, from which the managers derive the issuer.
+    key_ring: u32,
+    expires_at: Instant,
+}
 
 struct WorkloadApiService(Arc<LocalTask>);
 
@@ -74,6 +92,36 @@ async fn serve_connection(client: UnixStream, task: Arc<LocalTask>) {
     }
 }
 
+/// Returns the task's cached certificate, or requests a new one from the managers.
+async fn get_certificate(task: &LocalTask, service: &str) -> Option<Arc<SpiffeCredentials>> {
+    let mut cache = task.workload_certificate.clone().lock_owned().await;
+    let key_ring = *task.mesh.key_ring.borrow();
+    if let Some(cached) = &*cache
+        && cached.key_ring == key_ring
+        && Instant::now() < cached.expires_at
+    {
+        return cached.credentials.clone();
+    }
+    let (identities, service, task) = (task.mesh.identities.clone(), service.to_owned(), task.id);
+    // The result is cached even if the application cancels its request.
+    let request = tokio::spawn(async move {
+        let (credentials, ttl) = match identities.issue_for_application(service, task).await {
+            Ok(issued) => (Some(Arc::new(issued)), CERTIFICATE_CACHE_TTL),
+            Err(error) => {
+                tracing::warn!(task.id = %task, error = %bulkhead_platform::error::error_chain(&error), "could not issue a Workload API certificate");
+                (None, FAILURE_CACHE_TTL)
+            }
+        };
+        *cache = Some(CachedWorkloadCertificate {
+            credentials: credentials.clone(),
+            key_ring,
+            expires_at: Instant::now() + ttl,
+        });
+        credentials
+    });
+    request.await.ok().flatten()
+}
+
 async fn issue_svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
     let table = task.mesh.table();
     let identities = &task.mesh.identities;
@@ -83,18 +131,15 @@ async fn issue_svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
         .filter(|routes| routes.workload_api);
     let task_routes = task_routes
         .ok_or_else(|| Status::permission_denied("the Workload API is not enabled for this task"))?;
-    let issued = identities
-        .issue_for_application(task_routes.service.clone(), task.id)
-        .await;
-    let issued = issued.map_err(|error| {
-        tracing::warn!(task.id = %task.id, error = %bulkhead_platform::error::error_chain(&error), "could not issue a Workload API certificate");
+    let issued = get_certificate(task, &task_routes.service).await;
+    let issued = issued.ok_or_else(|| {
         Status::unavailable("no manager is available to issue a certificate; try again later")
     })?;
     Ok(X509svidResponse {
         svids: vec![X509svid {
             spiffe_id: issued.workload.to_string(),
             x509_svid_key: issued.key.pkcs8().to_vec(),
-            x509_svid: issued.certificate,
+            x509_svid: issued.certificate.clone(),
             bundle: identities.bundle(),
             hint: String::new(),
         }],
@@ -290,6 +335,22 @@ mod tests {
             .expect("one")
             .bundles;
         assert_eq!(bundles[&format!("spiffe://{CLUSTER}")], svid.bundle);
+    }
+
+    #[tokio::test]
+    async fn repeated_workload_api_requests_of_a_task_get_the_same_certificate() {
+        let mut client = client(TaskId::from_bytes([1; 16]), true).await;
+        let mut fetch = async || {
+            let responses = client.fetch_x509svid(with_header(X509svidRequest {})).await;
+            let first = responses.expect("a stream").into_inner().message().await;
+            first
+                .expect("no error")
+                .expect("a response")
+                .svids
+                .remove(0)
+                .x509_svid
+        };
+        assert_eq!(fetch().await, fetch().await);
     }
 
     #[tokio::test]
