@@ -20,14 +20,14 @@ pub(crate) enum InvariantRule {
     RejectedWritesNotApplied,
     OneStatePerIndex,
     OneLeaderPerTerm,
-    /// At most one conditional write succeeds on each version of an object, and a write with no competitor is
-    /// never rejected as stale.
+    /// At most one compare-and-swap succeeds on each version of an object, and a compare-and-swap without a
+    /// concurrent writer never fails.
     OneSuccessorPerVersion,
     NoStaleReads,
     Linearizable,
     /// The leader of the latest term has applied all previously acknowledged writes.
     LeaderCompleteness,
-    /// Replacing a member never leaves too few voters.
+    /// Replacing a Raft member never leaves too few voters.
     EnoughVoters,
     /// A watch client receives every change exactly once and in order, or is told to list all objects again.
     NoMissedWatchEvents,
@@ -36,7 +36,8 @@ pub(crate) enum InvariantRule {
     NoPanic,
     /// A daemon can restart from the state on its disk after any crash.
     CrashRecovery,
-    /// With the default timeouts, no election happens and no write fails unless a fault requires it.
+    /// With the default timeouts, no election happens and no write fails unless an injected fault makes that
+    /// unavoidable.
     NoNeedlessElection,
     /// With the default timeouts, writes resume 250 ms after the leader exits, and 2 s after it goes silent.
     FastFailover,
@@ -47,13 +48,13 @@ pub(crate) enum InvariantRule {
     RootKeyDecryptable,
     /// The cluster never commits a certificate issued by a root CA that it has rotated away from.
     NoRetiredRootCertificates,
-    /// A root rotation completes by its deadline and leaves only the new root.
+    /// A root CA rotation completes by its deadline and leaves only the new root CA.
     RotationCompletes,
     /// Every disconnected node rejoins automatically.
     NodesRejoin,
     /// A task keeps running unless its worker crashes, is drained, or is silent for the node timeout.
     TasksKeepRunning,
-    /// A request to a manager or to a service fails only if a fault requires it.
+    /// A request to a manager or to a service fails only if an injected fault makes that unavoidable.
     NoNeedlessFailures,
     /// A secret's value is in no file, log or packet, and in no process that does not need it.
     NoSecretLeaks,
@@ -65,9 +66,11 @@ pub(crate) enum InvariantRule {
     DesiredTasksRunning,
     /// A task is assigned only to a node that is active, meets the constraints and has enough capacity.
     ValidPlacement,
-    /// A node is told to run a task only after the earlier tasks of its slot have terminated or were marked as lost.
+    /// A node is told to run a task only after the earlier tasks of the same replica have terminated or were
+    /// marked as lost.
     OneTaskPerSlot,
-    /// A worker's short outage restarts no task. A long one restarts no task that can run only on that worker.
+    /// A short network outage of a worker restarts no task. A long outage restarts no task that can run only
+    /// on that worker.
     TasksSurviveOutages,
     /// No manager, even a partitioned one, serves a client whose key was revoked.
     RevokedClientsDenied,

@@ -59,13 +59,13 @@ pub(crate) const START_MS: u64 = 1_767_225_600_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum SimulationScope {
-    /// Raft replicas and their log stores.
+    /// A simulation of only the Raft replicas and their log stores.
     Core,
     /// A simulation of complete manager and worker daemons, including TLS, the API and an administrator.
     Wire,
 }
 
-/// The parameters of a run. [`SimulationPlan::for_level`] derives them from a seed.
+/// The parameters of a simulation run. [`SimulationPlan::for_level`] derives them from a random seed.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct SimulationPlan {
     pub(crate) level: SimulationScope,
@@ -76,7 +76,7 @@ pub(crate) struct SimulationPlan {
     /// The number of workers. It is 0 in a simulation of only Raft replicas.
     pub(crate) workers: u64,
     pub(crate) clients: u64,
-    /// The length of the fault phase, in simulated time.
+    /// The period in which faults are injected, in simulated time.
     pub(crate) fault_phase: Duration,
     /// The number of entries between snapshots.
     pub(crate) snapshot_every: u64,
@@ -90,8 +90,8 @@ pub(crate) struct SimulationPlan {
     pub(crate) events: usize,
     /// Whether faults are injected. If not, the run applies only load.
     pub(crate) faults: bool,
-    /// Whether the cluster has the default timeouts and gets only faults that it must tolerate without an
-    /// election. Otherwise it has the shortest timeouts.
+    /// Whether the simulation injects only minor faults, which must cause no election under the default
+    /// timeouts. Otherwise, it uses the shortest timeouts and severe faults.
     pub(crate) tolerated: bool,
     /// The sequence numbers of the faults to skip. Skipping faults reduces a failing run to a minimal one.
     pub(crate) without: BTreeSet<u32>,
@@ -191,8 +191,8 @@ impl SimulationPlan {
         self.seed ^ (machine << 32) ^ (incarnation << 48)
     }
 
-    /// Returns the log store options for a process. A flush takes between 50 µs and `flush_micros`, and
-    /// blocks while `stall` is closed.
+    /// Returns the Raft log options for a simulated process. A flush takes between 50 µs and `flush_micros`,
+    /// and blocks while `stall` is in its paused state.
     pub(crate) fn log_options(&self, seed: u64, stall: AsyncTaskPauseSwitch) -> RaftStoreOptions {
         let rng = SimRng::new(seed, 4);
         let slowest = self.flush_micros;

@@ -43,14 +43,14 @@ const TICK: Duration = Duration::from_millis(2);
 /// The minimum and maximum message latency on a healthy network.
 const MIN_LATENCY: Duration = Duration::from_millis(1);
 const MAX_LATENCY: Duration = Duration::from_millis(4);
-/// The number of segments in flight per connection before the sender blocks.
+/// The number of TCP segments that may be in flight on a simulated connection before the sender blocks.
 const WINDOW: usize = 64;
 /// The limit on the simulated duration of a run.
 const MAX_RUN_DURATION: Duration = Duration::from_secs(600);
 /// The delay before a daemon that exited on its own is restarted, as a service manager would.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs a plan to completion.
+/// Runs a simulation of complete daemons to its end.
 ///
 /// # Panics
 /// Panics if no temporary directory can be created for the daemons' files.

@@ -151,7 +151,8 @@ impl<'a> CliInvocation<'a> {
             && DaemonKind::Manager.socket().exists()
     }
 
-    /// Connects to the daemon at `--socket`, or to this host's packaged manager.
+    /// Connects to the daemon at `--socket`, or else to the manager that the Bulkhead package installed on
+    /// this host.
     pub(crate) fn connect_daemon(&self) -> Result<ApiConnection, CliError> {
         let packaged = Some(DaemonKind::Manager.socket())
             .filter(|socket| self.global.context.is_none() && socket.exists());
@@ -168,7 +169,8 @@ impl<'a> CliInvocation<'a> {
         ProgressDisplay::new(self.global.progress, self.environment.stderr_terminal, self.err)
     }
 
-    /// Prints a result. Only printable text reaches the terminal or pipe. A reader that stops early, as `| head` does, is not an error.
+    /// Prints a command's result, with control characters escaped. A closed pipe, as with `| head`, is not an
+    /// error.
     pub(crate) fn print(&mut self, text: &str) -> Result<(), CliError> {
         let written = self.out.write_all(printable_lines(text).as_bytes());
         match written.and_then(|()| self.out.flush()) {

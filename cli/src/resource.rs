@@ -52,7 +52,7 @@ pub(crate) fn created_at(object: &impl StateObject) -> i64 {
     object.meta().map_or(0, |meta| meta.created_at)
 }
 
-/// Returns the actor that last changed an object.
+/// Returns the user or node that last changed an object.
 pub(crate) fn updated_by(object: &impl StateObject) -> &str {
     object.meta().map_or("", |meta| &meta.last_actor)
 }

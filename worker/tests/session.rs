@@ -25,7 +25,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-/// A running session loop. The test plays the agent's role.
+/// A worker's running loop for manager sessions. The test takes the place of the worker's agent.
 struct WorkerUnderTest {
     identity: Identity,
     managers: watch::Receiver<wire::Managers>,

@@ -95,7 +95,7 @@ impl FaultInjectionCampaign {
     ///
     /// # Errors
     /// Fails if the cluster cannot be created or reached, if the harness fails, or if a signal interrupts the
-    /// run. Every change has then been reverted or is in the journal ([`super::clean_up`]).
+    /// run. Every change has then been reverted or is recorded in the undo log ([`super::clean_up`]).
     pub(crate) async fn run(&self) -> anyhow::Result<ChaosRunVerdict> {
         // Check this first, so that the result of the run is not lost.
         let directory = self.report.display();

@@ -602,7 +602,7 @@ impl<'a> LiveFaultInjector<'a> {
         Ok(())
     }
 
-    /// Ends a fault that was fully injected.
+    /// Reverts a fault that was fully injected, at its scheduled end.
     async fn end(&mut self, mut active: ActiveFault) -> anyhow::Result<()> {
         let number = active.number;
         let action = active.fault.action;

@@ -30,7 +30,8 @@ pub(super) enum FaultAction {
     Stop,
     /// Kills the manager and deletes its Raft store. After the restart, it must rejoin as a new member.
     LoseStore,
-    /// Kills only the worker daemon, which the launcher then restarts. There is nothing to revert.
+    /// Kills only the worker daemon. Its parent process, the launcher, restarts it, so there is nothing to
+    /// revert.
     KillAgent,
     /// Pauses all processes of the node.
     Pause,
@@ -53,7 +54,7 @@ pub(super) enum FaultAction {
     SkewClock(fn(bool, u64) -> i32),
     /// Exhausts the node's file descriptors.
     ExhaustDescriptors,
-    /// Stops the node's processes for 90 of every 100 ms.
+    /// Pauses the node's processes for 90 ms out of every 100 ms.
     Starve,
     /// Starts a root CA rotation, which the cluster completes on its own. There is nothing to revert.
     RotateRoot,

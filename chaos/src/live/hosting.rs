@@ -9,7 +9,8 @@ pub(super) enum NodeDeploymentKind {
     Namespaces,
     /// The nodes are the containers of a Compose project on this machine.
     Containers,
-    /// Like `Containers`, but this tool is not root and controls them only through Docker.
+    /// Like `Containers`, but this tool is not root and can control the containers only through the Docker
+    /// CLI.
     ContainersWithoutRoot,
     /// The nodes are the processes of `bulkhead dev`, which share this machine's network.
     LocalProcesses,

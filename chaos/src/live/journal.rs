@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{compose, links};
 
-/// Returns the default directory for undo logs. A reboot clears root's directory, and also ends the injected faults.
+/// Returns the default directory for the undo logs that record injected faults. For root, a reboot clears
+/// this directory, and also ends the faults.
 pub(crate) fn default_journal_dir() -> PathBuf {
     if geteuid().is_root() {
         return "/run/bulkhead-chaos".into();
@@ -41,7 +42,7 @@ pub(super) enum UndoAction {
         words: Vec<String>,
         unless: Option<String>,
     },
-    /// Removes the harness's nftables rules from a container.
+    /// Removes this tool's nftables rules from a container.
     Rules { container: String },
     /// Restores a process to the state that it had before a fault. `started` is the process's start time,
     /// which guards against PID reuse.
@@ -155,9 +156,9 @@ fn remove(directory: &Path) -> anyhow::Result<()> {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum UndoJournalEntry {
-    /// The process that writes this journal, and its start time.
+    /// The PID and start time of the process that writes this undo log.
     Driver { pid: u32, started: u64 },
-    /// The harness is about to change the system, and `undo` reverts that change.
+    /// This tool is about to change the system, and `undo` reverts that change.
     Before { number: usize, undo: UndoAction },
     /// The change in the undo log entry with this number was reverted.
     Undone { number: usize },

@@ -31,7 +31,7 @@ pub(super) struct FaultRecord {
     /// The fault's sequence number in the run, starting at 1.
     pub(super) number: usize,
     pub(super) fault: LiveFault,
-    /// The requested target.
+    /// The target of the fault as the scenario specifies it, such as `leader`.
     pub(super) target: FaultTarget,
     /// The names of the nodes that the target resolved to. Empty for a cluster-wide fault.
     pub(super) nodes: Vec<String>,
@@ -47,8 +47,9 @@ pub(super) struct FaultRecord {
     pub(super) skipped: Option<String>,
     /// Description of how the fault was reverted.
     pub(super) undo: &'static str,
-    /// The longest time without an acknowledged write, measured from `start_us` to the first acknowledgment
-    /// after `injected_us`. `None` if no write was acknowledged after `injected_us`.
+    /// The longest time without an acknowledged write that this fault may have caused. It is measured from
+    /// the start of the fault to the first acknowledgment after its injection finished, and is `None` if
+    /// there was no such acknowledgment.
     pub(super) gap_us: Option<u64>,
 }
 
@@ -310,7 +311,7 @@ mod tests {
         }
     }
 
-    /// Checks the run and returns the violated invariants.
+    /// Evaluates a finished fault injection run, and returns the violated invariants.
     fn rules(
         run: &mut ChaosRunResult,
         history: &ClientHistoryData,

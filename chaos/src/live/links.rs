@@ -10,7 +10,7 @@ use bulkhead_harness::PORT;
 
 /// The packet loss rate of the `loss` fault.
 const LOST_PERCENT: u32 = 20;
-/// The harness's nftables table. Other tables are left unchanged.
+/// The nftables table that holds the rules for injected faults. Other tables are left unchanged.
 const TABLE: &str = "bulkhead_chaos";
 
 /// An nftables rule that redirects one node's connections to a manager, so that they pass through a TCP
@@ -134,7 +134,7 @@ pub(super) fn ring(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     })
 }
 
-/// Drops a share of the packets to each node.
+/// Drops a percentage of the packets to each node.
 pub(super) fn lose(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     NetworkFault {
         lossy: (0..layout.nodes).collect(),
@@ -156,12 +156,12 @@ pub(super) type Links = BTreeMap<usize, NetworkFault>;
 /// The command that applies a script in a node's network namespace.
 pub(super) const NFT: &str = "nft -f -";
 
-/// Returns a script that removes the harness's rules, if there are any.
+/// Returns an nftables script that removes the rules for injected faults, if there are any.
 pub(super) fn no_rules() -> String {
     format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
 }
 
-/// Returns the script that replaces all of the harness's rules in a node's namespace.
+/// Returns an nftables script that replaces the rules for injected faults in a node's network namespace.
 pub(super) fn script(links: &Links, node: usize, addresses: &[Ipv4Addr]) -> String {
     let from = |nodes: &BTreeSet<usize>, verdict: &str| {
         let list: Vec<String> = nodes.iter().map(|at| addresses[*at].to_string()).collect();

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::fault::{FaultTarget, LiveFault, ScheduledFault};
 use super::scenario::TimeoutPreset;
 
-/// The kinds of faults that a randomly generated campaign injects.
+/// The kinds of faults that a randomly generated scenario injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum RandomFaultPlan {
@@ -23,7 +23,7 @@ pub(crate) enum RandomFaultPlan {
     Leader,
     /// All kinds of network faults.
     Partition,
-    /// Repeated root rotations during crashes and partitions.
+    /// Repeated root CA rotations during crashes and partitions.
     Rotation,
     /// Managers lose their stores, run out of disk space, file descriptors or CPU, and crash.
     Disk,
@@ -76,7 +76,7 @@ const LEADER: FaultTarget = FaultTarget::Leader;
 const FOLLOWER: FaultTarget = FaultTarget::Follower;
 
 impl RandomFaultPlan {
-    /// Returns the timeouts of a cluster that is created for this plan.
+    /// Returns the election and node timeouts for a new cluster that runs this set of faults.
     pub(crate) fn timeouts(self) -> TimeoutPreset {
         match self {
             Self::Tolerated => TimeoutPreset::Production,

@@ -21,7 +21,7 @@ pub(super) struct ServiceRequestRecord {
     pub(super) answered: bool,
 }
 
-/// A task of one of the run's services, and when it was last seen running.
+/// A task of one of the deployed services, and the times at which it was seen running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ObservedTask {
     pub(super) service: String,
@@ -82,7 +82,7 @@ pub(super) struct ClusterObservations {
     /// When the latest successful request for the list of tasks was sent.
     pub(super) tasks_requested_us: u64,
     pub(super) events: Vec<ChaosRunEvent>,
-    /// The members that were reported as leader, by term.
+    /// The Raft members that were reported as leader, by term.
     pub(super) leaders: BTreeMap<u64, BTreeSet<u64>>,
     /// The hashes that managers reported, by audit log sequence number.
     pub(super) audit: BTreeMap<u64, BTreeSet<Vec<u8>>>,

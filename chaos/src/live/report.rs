@@ -22,7 +22,7 @@ use crate::report::timeline::{
 use crate::report::{self, ChaosRunVerdict, InvariantCheckResult, ReportHeader, RequiredEventCount, rank};
 use crate::rules::{InvariantRule, LIVE};
 
-/// The timeline color of a running worker.
+/// The color of a running worker in the report's timeline chart.
 const TASKS: Color = [120, 170, 120];
 /// The timeline color of failed requests.
 pub(super) const UNANSWERED: Color = [190, 80, 160];

@@ -108,7 +108,8 @@ impl<'de> Deserialize<'de> for Port {
     }
 }
 
-/// The services, faults and expectations of a run, read from a file or generated from a plan.
+/// The services, faults and expectations of a fault injection run. They are read from a file or generated at
+/// random.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ChaosScenario {
@@ -319,9 +320,9 @@ pub(crate) struct ScenarioExpectations {
     pub(super) recovery: Option<ScenarioDuration>,
     /// The maximum number of tasks that may stop during the run.
     pub(super) restarts: Option<u64>,
-    /// The maximum time for which one fault may make a stack's probes fail.
+    /// The maximum time for which one fault may make the test requests to a stack fail.
     pub(crate) downtime: Option<ScenarioDuration>,
-    /// The maximum 99th percentile of the response times of a stack's probes.
+    /// The maximum 99th percentile of the response times of the test requests to a stack.
     pub(crate) latency: Option<ScenarioDuration>,
 }
 
@@ -334,8 +335,8 @@ impl ScenarioExpectations {
 }
 
 impl ChaosScenario {
-    /// Generates a random scenario with the faults of `plan`. The scenario deploys a web server with a
-    /// published port, and a service whose secret only the first worker may hold.
+    /// Generates a random scenario with the kinds of faults that `plan` selects. The scenario deploys a web
+    /// server with a published port, and a service whose secret only the first worker may hold.
     pub(crate) fn generate(plan: RandomFaultPlan, seed: u64, length: Duration) -> Self {
         let mut vault = ScenarioService::probe("vault");
         (vault.replicas, vault.publish, vault.pinned) = (1, None, true);

@@ -70,8 +70,8 @@ impl StackChaosTest {
     /// Runs the scenario, prints its progress and its result, and writes the report.
     ///
     /// # Errors
-    /// Fails if the stack cannot be tested, or if a signal interrupts the run. Every fault has then been reverted
-    /// or is in the journal.
+    /// Fails if the stack cannot be tested, or if a signal interrupts the run. Every fault has then been
+    /// reverted or is recorded in the undo log.
     pub(crate) async fn run(&self) -> anyhow::Result<ChaosRunVerdict> {
         self.validate()?;
         let mut journal = FaultUndoJournal::begin(&default_journal_dir())?;
@@ -222,8 +222,9 @@ impl StackChaosTest {
         Ok(name.to_owned())
     }
 
-    /// Injects the scenario's faults, and waits for the stack to recover after each round. If it does not recover,
-    /// skips the remaining rounds and returns the problem.
+    /// Injects the scenario's faults, once for each target node if it has several, and waits for the stack to
+    /// recover after each round. If the stack does not recover, skips the remaining rounds and returns the
+    /// problem.
     async fn inject_faults(
         &self,
         driver: &mut LiveFaultInjector<'_>,
@@ -285,8 +286,9 @@ async fn read_specs(cluster: &LiveCluster, stack: &str) -> anyhow::Result<Vec<Se
     Ok(specs)
 }
 
-/// Starts the load balancer through which the probes reach the stack. For the user's check, it also listens on
-/// localhost, unless the cluster has its own load balancer. It runs until the returned tasks are dropped.
+/// Starts the load balancer through which the test requests reach the stack. It also listens on localhost for
+/// the user's `--check` command, unless the cluster has its own load balancer. It runs until the returned
+/// tasks are dropped.
 async fn start_load_balancer(
     cluster: &LiveCluster,
     services: &[ServiceSpec],
@@ -311,8 +313,8 @@ async fn start_load_balancer(
     (balancer, tasks)
 }
 
-/// Waits until all nodes are ready, all replicas run and the probes succeed. Returns the remaining problem if that
-/// takes too long.
+/// Waits until all nodes are ready, all replicas run and the test requests succeed. Returns the remaining
+/// problem if that takes too long.
 async fn wait_until_ready(
     driver: &LiveFaultInjector<'_>,
     stack: &str,

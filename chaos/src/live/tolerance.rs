@@ -43,7 +43,7 @@ impl NodeOutage {
     }
 }
 
-/// A change of the Raft term, as the run observed it.
+/// A change of the Raft leader and term that was observed during a run.
 #[derive(Clone, Copy, Debug)]
 struct ObservedLeaderChange {
     node: usize,
@@ -199,7 +199,7 @@ impl<'a> ExpectedFaultEffects<'a> {
         })
     }
 
-    /// Returns whether half of the managers or more had an outage in a period.
+    /// Returns whether at least half of the managers had an outage during the given period.
     fn lacks_quorum(&self, from_us: u64, to_us: u64) -> bool {
         let managers = self.run.nodes.iter().filter(|node| node.manager).count();
         let is_out = |node: &usize| {
@@ -245,7 +245,8 @@ impl<'a> ExpectedFaultEffects<'a> {
         })
     }
 
-    /// Returns whether a service that receives requests had all its tasks on the worker of an outage.
+    /// Returns whether a service that receives test requests had all of its tasks on the worker that the
+    /// outage affected.
     fn loses_all_replicas(&self, service: &ScenarioService, outage: &NodeOutage) -> bool {
         let was_running = |task: &&ObservedTask| {
             task.service == service.name

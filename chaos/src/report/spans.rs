@@ -11,7 +11,7 @@ pub(super) struct FaultTimeSpan {
     /// The fault's sequence number.
     pub(super) number: u32,
     pub(super) fault: SimFault,
-    /// The affected member, or `None` for a network or cluster-wide fault.
+    /// The Raft member that the fault affects, or `None` for a network or cluster-wide fault.
     pub(super) member: Option<u64>,
     /// The start time, in microseconds since the run began.
     pub(super) start_us: u64,

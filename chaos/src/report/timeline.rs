@@ -43,7 +43,7 @@ pub(crate) struct TimelineBar {
 pub(crate) struct TimelineRow {
     pub(crate) name: String,
     pub(crate) bars: Vec<TimelineBar>,
-    /// Thin bars below the main bars.
+    /// The thin bars that are drawn below the main bars of this timeline row.
     pub(crate) thin: Vec<TimelineBar>,
     /// Markers for point events.
     pub(crate) marks: Vec<(u64, Color)>,

@@ -51,7 +51,7 @@ pub(super) struct SimProcess {
     pub(super) incarnation: ProcessIncarnation,
     pub(super) replica: RaftReplica,
     pub(super) service: RaftService,
-    /// A gate that is closed while the process is paused. Incoming messages wait until it opens.
+    /// A switch that holds back incoming messages while the simulated process is paused.
     pub(super) gate: AsyncTaskPauseSwitch,
 }
 
@@ -74,7 +74,7 @@ impl SimProcess {
 #[derive(Clone, Default)]
 pub(super) struct SimRaftMachine {
     pub(super) disk: SimFileSystem,
-    /// A switch that stalls the simulated disk: while it is closed, no flush completes.
+    /// A switch that stalls the simulated disk: while it is in its paused state, no flush completes.
     pub(super) stall: AsyncTaskPauseSwitch,
     incarnations: u64,
     pub(super) process: Option<Arc<SimProcess>>,
@@ -165,7 +165,8 @@ impl SimRaftCluster {
             .clone()
     }
 
-    /// Resets the connections for which `is_affected(client, server)` holds. A reset does not cross a partition.
+    /// Resets the simulated connections for which `is_affected(client, server)` returns true. A reset does
+    /// not reach a peer on the other side of a partition.
     pub(super) fn reset_connections(&self, is_affected: impl Fn(u64, u64) -> bool) {
         let links = self.links();
         lock(&self.connections).retain(|&(client, server), reset| {
@@ -378,7 +379,7 @@ impl SimRaftCluster {
             && wanted.iter().all(|id| *id == leader.member() || caught_up(id))
     }
 
-    /// Continuously reconciles the voter set with the current machines, as a manager leader does.
+    /// Continuously reconciles the voter set with the current machines, as the leader of a real cluster does.
     pub(super) async fn reconcile_members(self: Arc<Self>) {
         loop {
             sleep(Duration::from_millis(100)).await;

@@ -31,7 +31,7 @@ pub(crate) enum SimFault {
     DropLeaderOutbound,
     /// Blocks network links one by one, and then unblocks them in a different order.
     Swizzle,
-    /// Holds back the messages between two sides and delivers them later.
+    /// Delays the messages between the two sides of a network partition, and delivers them later.
     DelayMessages,
     /// Repairs the network and disks, and resumes paused processes.
     Heal,
@@ -67,7 +67,7 @@ pub(crate) enum SimFault {
     TransferLeadership,
     /// A task exits on its own.
     TaskExit,
-    /// A member sends arbitrary Raft messages.
+    /// A Raft member becomes malicious and sends arbitrary messages.
     Hostile,
 }
 

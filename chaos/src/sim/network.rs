@@ -43,7 +43,8 @@ const LONG_DISTANCE_RETRANSMIT: Duration = Duration::from_millis(500);
 pub(super) struct NetworkLinkFaults {
     /// The `(from, to)` pairs between which no message passes.
     pub(super) cut: Vec<(u64, u64)>,
-    /// Additional links that are blocked in both directions. The lower ID comes first.
+    /// Network links that are blocked in both directions, in addition to the current partition. The lower
+    /// member ID of each pair comes first.
     pub(super) clogged: BTreeSet<(u64, u64)>,
     /// Whether messages are slow, and some are lost.
     pub(super) storm: bool,

@@ -120,7 +120,7 @@ pub(crate) struct LastObservedReplicaState {
     leading: Option<u64>,
 }
 
-/// A shared handle to the record of the current run.
+/// A shared handle that records the events and invariant violations of the current simulation run.
 #[derive(Clone, Debug)]
 pub(crate) struct SimRecorder {
     pub(crate) plan: Arc<SimulationPlan>,
@@ -341,7 +341,8 @@ impl SimRecorder {
         }
     }
 
-    /// Checks that the histories of the contended objects are linearizable.
+    /// Checks that the operation histories of the objects that several clients update concurrently are
+    /// linearizable.
     pub(crate) fn check_contended(&self) {
         let mut data = self.history.lock();
         let summary = data.contended.check();

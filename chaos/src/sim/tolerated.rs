@@ -16,7 +16,7 @@ use super::shape::PartitionTopology;
 use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 
-/// The first id of the random number streams for faults that the cluster must tolerate without an election.
+/// The base ID of the random number streams that choose the minor faults, which must cause no election.
 const RNG_BASE: u64 = 500_000;
 const LEADER_PAUSE: Duration = Duration::from_millis(500);
 /// The duration of each fault that must cause no election, other than a pause of the leader. It is longer
@@ -163,7 +163,8 @@ impl FaultToleranceTest<'_> {
         }
     }
 
-    /// Writes to the first leader for `length`. Checks that every write succeeds and that the term stays the same.
+    /// Sends writes to the initial leader for the duration `length`. Checks that every write succeeds and
+    /// that the Raft term stays the same.
     async fn write_for(&mut self, length: Duration) {
         let record = &self.cluster.record;
         let end = Instant::now() + length;

@@ -528,7 +528,7 @@ async fn check_desired_state(
     Ok(())
 }
 
-/// Checks that a manager can decrypt the issuing root's key, by requesting a certificate.
+/// Checks that a manager can decrypt the private key of the current root CA, by requesting a certificate.
 async fn check_can_sign(client: &mut ControlApiClient, at: usize) -> anyhow::Result<()> {
     let name = format!("user-{}", client.history.now_us());
     let request = new_user(&name, RoleBinding::new(UserRole::Viewer, ""))?;

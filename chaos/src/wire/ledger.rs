@@ -71,8 +71,8 @@ fn is_told_to_run(task: &Task) -> bool {
     !task.node_id.is_empty() && task.desired() == DesiredState::Running
 }
 
-/// Returns another task of the same slot (replica position) that has a node and has not terminated. No
-/// service in a run starts a replacement before it stops the old task.
+/// Returns another task of the same replica that is assigned to a node and has not terminated. There must be
+/// none, because the simulated services stop the old task before they start its replacement.
 fn other_task_in_slot<'a>(state: &'a State, task: &Task) -> Option<&'a Task> {
     let mut tasks = state.users::<Task>(ObjectKey::parse(Kind::Service, &task.service_id)?);
     tasks.find(|other| {

@@ -30,8 +30,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// A network outage of one worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WorkerOutage {
-    /// The worker misses heartbeats and becomes suspect, but reconnects before the default node timeout. Its
-    /// round trip to the managers is 300 ms. Every task must keep running.
+    /// The worker misses some heartbeats, but reconnects before it is marked as down. Its round-trip time to
+    /// the managers is 300 ms. Every task must keep running.
     Short,
     /// The outage lasts until the worker is marked as down. The task that can run on no other node must keep
     /// running.
@@ -117,7 +117,7 @@ impl DaemonSimulation<'_> {
         nodes.any(|node| node.name == VICTIM && node.status() == NodeStatus::Ready)
     }
 
-    /// Returns the ids of the tasks that the launchers run.
+    /// Returns the IDs of the tasks that are running on the simulated workers.
     fn running_tasks(&self) -> BTreeSet<String> {
         let machines = self.context.machines.iter();
         let tasks = machines.flat_map(|machine| machine.sandbox.running());

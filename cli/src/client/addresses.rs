@@ -28,8 +28,8 @@ pub(crate) async fn set(
 }
 
 /// Returns whether running `join` on a host that is already in a cluster should update the daemon's manager
-/// addresses instead of failing. That is the case for a worker of the same cluster that has no session, or
-/// does not know one of the `addresses`.
+/// addresses instead of failing. That is the case for a worker of the same cluster that is not connected to a
+/// manager, or does not know one of the `addresses`.
 pub(crate) fn needs_addresses(status: &LocalStatus, cluster_id: &[u8], addresses: &[String]) -> bool {
     let is_new = |address: &String| !status.managers.contains(address);
     status.role().runs_tasks()
@@ -37,7 +37,7 @@ pub(crate) fn needs_addresses(status: &LocalStatus, cluster_id: &[u8], addresses
         && (!status.ready || addresses.iter().any(is_new))
 }
 
-/// Gives a worker new manager addresses, and waits until it has a session.
+/// Gives a worker new manager addresses, and waits until it has connected to a manager.
 pub(crate) async fn reconnect_worker(worker: &ApiConnection, managers: Vec<String>) -> Result<(), CliError> {
     let request = SetAddressesRequest {
         managers,

@@ -37,7 +37,8 @@ use crate::output::text;
 /// Timeout of a status probe. A manager that does not respond in time is skipped. Connecting and probing
 /// take three round trips, and a lost packet adds a second.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after which the CLI also probes the next manager, so that a silent manager delays a command only briefly.
+/// Time after which the CLI also tries the next manager in parallel, so that an unresponsive manager delays a
+/// command only briefly.
 const NEXT_PROBE_DELAY: Duration = Duration::from_millis(250);
 /// Timeout of one attempt of an ordinary request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -106,7 +107,7 @@ struct ManagerEndpoint {
 pub(crate) enum RequestSideEffect {
     /// The request changes nothing.
     Read,
-    /// An idempotent change. It may have been applied even if no response arrived.
+    /// An idempotent request that changes the cluster. It may have been applied even if no response arrived.
     Change,
     /// A request that makes a change and is not idempotent. The CLI does not retry it if an earlier attempt
     /// may have reached the server.
@@ -434,8 +435,8 @@ impl ApiConnection {
         Ok(is_renewed)
     }
 
-    /// Probes the managers in turn, and returns the results in the order of their arrival. Stops at the first manager
-    /// that is up to date or that denies the request.
+    /// Requests the status of the managers one after another, and returns the results in the order of their
+    /// arrival. Stops at the first manager whose state is up to date or that denies the request.
     async fn probe_in_turn(&self) -> Vec<(usize, Result<ClusterStatus, Status>)> {
         let count = self.endpoints.len();
         let mut untried = (0..count).map(|step| (self.next + step) % count);

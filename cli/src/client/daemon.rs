@@ -167,7 +167,7 @@ pub(crate) async fn local_status(daemon: &ApiConnection) -> Result<LocalStatus, 
     }
 }
 
-/// Returns the name of a daemon's phase.
+/// Returns the name of a daemon's lifecycle phase, for display.
 pub(crate) fn phase_name(status: &LocalStatus) -> &'static str {
     match status.phase() {
         Phase::Unspecified => "unknown",

@@ -33,11 +33,12 @@ pub(crate) struct AuditOptions {
     /// Keep printing new records, until Ctrl-C
     #[arg(short, long, conflicts_with = "watch")]
     follow: bool,
-    /// Verify the whole log, and that every reachable manager has the same one; with -q, print only its head
+    /// Verify the log's hash chain, and that every reachable manager has the same log; with -q, print only
+    /// the newest hash (the head)
     #[arg(long, conflicts_with_all = ["since", "actor", "object", "filters", "follow"])]
     verify: bool,
-    /// Also verify that nothing was rewritten since this head was printed: the head, or a file that contains
-    /// it
+    /// Also verify that no record was rewritten since you saved this head with '--verify -q'. Takes the head,
+    /// or a file that contains it
     #[arg(long, value_name = "HEAD|FILE", requires = "verify", value_parser = verify::parse_head)]
     head: Option<AuditChainHead>,
 }

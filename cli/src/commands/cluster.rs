@@ -131,7 +131,7 @@ pub(crate) struct InitArgs {
     /// Also write join tokens to manager/token and worker/token in this directory
     #[arg(long, value_name = "DIR")]
     token_dir: Option<PathBuf>,
-    /// Number of nodes that can join with each of those tokens
+    /// Number of nodes that can join with each token in --token-dir
     #[arg(long, value_name = "COUNT", default_value_t = limits::JOIN_TOKEN_USES, requires = "token_dir",
           value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::JOIN_TOKEN_USES_MAX)))]
     token_uses: u32,

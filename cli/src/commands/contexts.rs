@@ -143,7 +143,8 @@ pub(super) async fn export(
     app.print(&format!("{}\n", *credential.to_text(addresses, trust_root)?))
 }
 
-/// Builds the row of a context. A context with an unreadable key is still listed, so that it can be removed.
+/// Builds the `context ls` row of a CLI context. A context with an unreadable key is still listed, so that it
+/// can be removed.
 fn row(context: &CliContext, current: bool) -> OutputTableRow {
     let managers = context.managers().unwrap_or_default();
     let describe = |key: KeyFileSummary| (key.subject.cluster.to_string(), key.user, key.has_passphrase);

@@ -111,7 +111,7 @@ fn start_for_task(task: &str, way: Way) -> CopyRequest {
 /// A copy from or to a task or volume. Exactly one of `task` and `volume` is non-empty.
 #[derive(Debug)]
 pub(crate) struct CopyRequest {
-    /// The task or volume, as errors name it.
+    /// The name of the task or volume, for error messages.
     subject: String,
     task: String,
     volume: String,
@@ -119,7 +119,8 @@ pub(crate) struct CopyRequest {
 }
 
 impl CopyRequest {
-    /// Returns a copy from or to the volume that `selector` matches. Errors call the volume `name`.
+    /// Returns a request to copy from or to the volume that `selector` matches. `name` is used in error
+    /// messages.
     pub(crate) fn for_volume(name: &str, selector: String, files: CopyFiles) -> Self {
         Self {
             subject: format!("volume {name}"),

@@ -17,10 +17,10 @@ pub(crate) struct EventsArgs {
     /// Show only events of these kinds: node, join token, secret, image, service, task, cluster
     #[arg(long, value_name = "KIND", value_parser = kind)]
     kind: Vec<ObjectKindInfo>,
-    /// Also show retained events after this commit index
+    /// Also show past events, starting after this Raft log index
     #[arg(long, value_name = "INDEX", default_value_t = 0)]
     after: u64,
-    /// Exit after the events up to now; without --after, print all retained events
+    /// Exit after printing the past events; without --after, print all that the cluster still stores
     #[arg(long)]
     no_follow: bool,
 }

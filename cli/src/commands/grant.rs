@@ -55,7 +55,7 @@ enum GrantKind {
     Device,
     /// The host's network
     HostNetwork,
-    /// One TCP and UDP port on a host of the cluster, for the service's egress rules
+    /// A TCP and UDP port on a host of the cluster, which the service's egress rules may then reach
     HostPort,
 }
 

@@ -73,7 +73,8 @@ pub(crate) enum NodeCommand {
         #[arg(long)]
         exposure: bool,
     },
-    /// Update a node's labels, availability or addresses, or clear a manager's clone alarm
+    /// Update a node's labels, availability or addresses, or clear the warning that a manager's old key was
+    /// used
     Update(UpdateNodeArgs),
     /// Move all tasks off nodes, schedule no new ones there, and wait until the replicas run elsewhere
     ///
@@ -83,7 +84,7 @@ pub(crate) enum NodeCommand {
     Pause(SelectorArgs<Node>),
     /// Resume scheduling tasks on nodes
     Activate(SelectorArgs<Node>),
-    /// Quarantine untrusted nodes, and list the secrets that they held
+    /// Revoke the keys of untrusted nodes, and list the secrets that they held
     Quarantine {
         #[command(flatten)]
         which: SelectorArgs<Node>,
@@ -102,7 +103,8 @@ pub(crate) enum NodeCommand {
         #[arg(long, value_name = "[USER@]HOST", value_parser = crate::commands::host::ssh::destination)]
         ssh: Option<String>,
     },
-    /// Demote a manager to a standby, and rotate the key ring and the root CA that it had access to
+    /// Demote a manager to a non-voting standby, and rotate the encryption keys and the root CA that it had
+    /// access to
     Demote {
         /// Name or ID; the first 12 characters of an ID are enough
         node: String,
@@ -147,7 +149,8 @@ pub(crate) struct NodeChangeArgs {
 /// Arguments that select machines whose join is pending approval.
 #[derive(Debug, Args)]
 pub(crate) struct PendingJoinArgs {
-    /// Names, IDs or keys that 'node ls' shows as waiting; 12 characters of an ID or key are enough
+    /// Names, IDs or keys of the nodes that 'node ls' shows as waiting for approval; 12 characters of an ID
+    /// or key are enough
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
@@ -166,8 +169,8 @@ pub(crate) struct UpdateNodeArgs {
     /// Set the availability: active, pause or drain
     #[arg(long, value_parser = availability)]
     availability: Option<Availability>,
-    /// Clear a manager's clone alarm, once the copy of its superseded key has been found or identified as an
-    /// old backup
+    /// Clear the warning that a copy of this manager connected with its old key, once you have found the copy
+    /// or identified it as an old backup
     #[arg(long)]
     clear_alarm: bool,
     #[command(flatten)]
@@ -292,7 +295,7 @@ async fn send_node_change(
     Ok(text::id(&changed.await?.id))
 }
 
-/// Approves or rejects pending joins.
+/// Approves or rejects join requests that are waiting for approval.
 async fn decide_pending_joins(
     app: &mut CliInvocation<'_>,
     nodes: Vec<String>,
@@ -353,7 +356,7 @@ async fn remove(
     Ok(())
 }
 
-/// Quarantines nodes, and reports which secrets are exposed.
+/// Revokes the keys of nodes (quarantine), and reports which secrets those nodes held.
 async fn quarantine(
     app: &mut CliInvocation<'_>,
     nodes: Vec<String>,
@@ -516,7 +519,7 @@ pub(crate) async fn fallbacks(app: &CliInvocation<'_>, name: &str) -> Result<Vec
     Ok(fallbacks.map(|feature| feature.state).collect())
 }
 
-/// Returns the warning for a node whose key has been cloned.
+/// Returns a warning if another machine has connected with an old key of this node.
 fn clone_warning(node: &Node) -> Option<String> {
     let clone = node.clone_alarm.as_ref()?;
     let (name, from) = (&node.name, or_unknown(&clone.address));

@@ -36,7 +36,7 @@ pub(crate) enum PolicyCommand {
     Set {
         /// Name or ID
         service: String,
-        /// File with the permissions, '-' for stdin [default: keep the current permissions]
+        /// File with the policy's rules, or '-' for stdin [default: keep the current rules]
         file: Option<String>,
         /// Deny no request, and count those that would be denied; see 'bulkhead traffic --denied'. Meanwhile,
         /// every client may send any request to the ports that --allow-from or its permissions name
@@ -64,16 +64,16 @@ pub(crate) enum PolicyCommand {
     },
     /// Check whether a policy file allows a request; exits with 8 if not
     Test {
-        /// The permissions, '-' for stdin
+        /// The policy file, or '-' for stdin
         file: String,
-        /// The client: a service, or @outside
+        /// The client: a service name, or @outside for clients of published ports
         caller: String,
         #[command(flatten)]
         request: PolicyRequestArgs,
     },
     /// Explain whether a service allows a client's request; exits with 8 if not
     Why {
-        /// The client: a service, or @outside
+        /// The client: a service name, or @outside for clients of published ports
         caller: String,
         /// The destination service
         service: String,
@@ -224,7 +224,7 @@ fn read(file: &str) -> Result<Vec<Permission>, CliError> {
     parse(file, &text)
 }
 
-/// Parses permissions, and reports all validation errors together.
+/// Parses the rules of an HTTP access policy, and reports all validation errors together.
 fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
     let bad = |reason: String, help: &str| CliError::new(Code::BadField, subject, reason, help);
     let syntax_hint =
@@ -521,8 +521,8 @@ fn permission_for(traffic: &TrafficStats) -> Option<(String, String)> {
     Some((method.to_owned(), resource))
 }
 
-/// Returns whether a client sent non-HTTP traffic to a port to which it also sends HTTP requests. A
-/// permission for that traffic would allow any request.
+/// Returns whether a client sent non-HTTP traffic to a port to which it also sends HTTP requests. A policy
+/// rule that allowed this traffic would allow any request.
 fn is_opaque_on_http_port<'a>(
     traffic: &TrafficStats,
     mut seen: impl Iterator<Item = &'a TrafficStats>,

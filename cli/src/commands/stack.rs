@@ -154,7 +154,7 @@ pub(crate) struct DeployOptions {
     /// Do not build images; services with a 'build' key use the image that the cluster or a registry has
     #[arg(long)]
     no_build: bool,
-    /// Fail if the stack has changed since this index, which 'plan' prints
+    /// Fail if the stack has changed since this Raft log index, which 'stack plan' prints
     #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
     if_index: u64,
     #[command(flatten)]

@@ -111,7 +111,8 @@ pub(crate) struct PauseTasksArgs {
 }
 
 impl PauseTasksArgs {
-    /// Returns the request that reads the whole volume that `selector` matches. Errors call the volume `name`.
+    /// Returns the request that reads the whole volume that `selector` matches. `name` is used in error
+    /// messages.
     pub(crate) fn export_request(&self, name: &str, selector: String) -> CopyRequest {
         let files = CopyFiles {
             way: Some(Way::Out("/".into())),
@@ -124,7 +125,8 @@ impl PauseTasksArgs {
     }
 }
 
-/// Returns the request that extracts an archive into the volume that `selector` matches. Errors call the volume `name`.
+/// Returns the request that extracts an archive into the volume that `selector` matches. `name` is used in
+/// error messages.
 fn import_request(name: &str, selector: String) -> CopyRequest {
     let files = CopyFiles {
         way: Some(Way::All(true)),

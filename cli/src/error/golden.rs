@@ -106,7 +106,8 @@ fn starts_with(tokens: &[RustSourceToken], words: &[&str]) -> bool {
         .eq(words.iter().copied())
 }
 
-/// Returns, for each token at any depth and in source order, that token and the rest of its group.
+/// Returns one slice for each token, at any depth and in source order. The slice starts with that token and
+/// extends to the end of its bracketed group.
 fn positions(tokens: &[RustSourceToken]) -> Vec<&[RustSourceToken]> {
     let mut all = Vec::new();
     for (index, token) in tokens.iter().enumerate() {
@@ -116,7 +117,7 @@ fn positions(tokens: &[RustSourceToken]) -> Vec<&[RustSourceToken]> {
     all
 }
 
-/// Returns the heading for the `Code::Variant` path that `tokens` starts with.
+/// Returns the golden file's heading for the error code (`Code::Variant`) that `tokens` starts with.
 fn code_heading(tokens: &[RustSourceToken]) -> Option<String> {
     let name = tokens
         .get(3)
@@ -166,7 +167,7 @@ fn error_helper(tokens: &[RustSourceToken]) -> Option<(&str, &[RustSourceToken])
     (is_helper && name != "new").then_some((name, tokens[end].children()))
 }
 
-/// Returns the heading of each error helper that `files` define.
+/// Returns the golden file's heading for each function in `files` that builds an error.
 fn helper_headings<'a>(files: impl Iterator<Item = &'a [RustSourceToken]>) -> BTreeMap<&'a str, String> {
     let mut headings: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (name, body) in files.flat_map(positions).filter_map(error_helper) {

@@ -6,7 +6,7 @@ use bulkhead_proto::wire::Permission;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// One permission in a policy file.
+/// One rule in the JSON file of an HTTP access policy.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PolicyFileEntry {
@@ -28,7 +28,7 @@ impl PolicyFileEntry {
     }
 }
 
-/// The requests that a permission applies to.
+/// The HTTP requests that a policy rule applies to.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct HttpRequestPattern {

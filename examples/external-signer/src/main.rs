@@ -70,14 +70,14 @@ struct SignerArgs {
     /// Private key of the server certificate (PEM)
     #[arg(long, value_name = "FILE")]
     server_key: PathBuf,
-    /// Additional cluster roots for authenticating managers (PEM): those in use before the rotation to this
-    /// root
+    /// Additional root CAs for authenticating managers (PEM): those that the cluster used before it rotated
+    /// to this root CA
     #[arg(long, value_name = "FILE")]
     trust: Vec<PathBuf>,
     /// Reject this manager, for example after its removal from the cluster
     #[arg(long, value_name = "NODE-ID")]
     refuse: Vec<NodeId>,
-    /// Allow cross-signing another root. Enable only while the cluster rotates away from this root
+    /// Allow cross-signing another root CA. Enable this only while the cluster rotates away from this root CA
     #[arg(long)]
     allow_cross: bool,
     /// Sign only for this role; can be repeated

@@ -43,11 +43,11 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// A benchmark. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum BenchmarkKind {
-    /// Startup of a cluster with 3 managers and 2 workers
+    /// The startup time of a cluster with 3 managers and 2 workers
     Up,
-    /// Memory after an idle minute
+    /// The daemons' memory use after an idle minute
     Idle,
-    /// 100 tasks on one node
+    /// The time to start 100 tasks on one node
     Tasks,
     /// Traffic between services, on one node and across two
     Calls,
@@ -61,13 +61,13 @@ pub(crate) enum BenchmarkKind {
     Silence,
     /// Graceful shutdown of the leader
     HandOver,
-    /// Node removal
+    /// The time until a removed node is denied by all managers
     Remove,
-    /// Root rotation
+    /// The duration of a root CA rotation
     Rotate,
     /// Scheduler decisions for 10 to 5,000 nodes, without a cluster
     Decide,
-    /// 1,000 simulated workers get 30 tasks each
+    /// The time to start 30 tasks on each of 1,000 simulated workers
     Growth,
     /// 1,000 simulated workers create, update and remove 30,000 tasks
     Churn,
@@ -77,7 +77,7 @@ pub(crate) enum BenchmarkKind {
     Reconnect,
     /// Durable replicated writes, compared with etcd
     Write,
-    /// The log store alone
+    /// The write performance of the Raft log store alone
     Log,
     /// Startup of one task
     Start,
@@ -98,8 +98,8 @@ impl BenchmarkKind {
     }
 }
 
-/// Starts `count` simulated workers and waits until each has a session. Each worker gets one of the lists of
-/// manager addresses, round-robin, and connects to the first manager in it.
+/// Starts `count` simulated workers and waits until each is connected to a manager. Each worker gets one of
+/// the lists of manager addresses, round-robin, and connects to the first manager in it.
 async fn fleet(
     cluster: &TestCluster,
     lists: &[Vec<String>],

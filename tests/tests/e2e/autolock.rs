@@ -8,7 +8,7 @@ use bulkhead_identity::UnlockKey;
 use bulkhead_identity::key_file::{KeyFile, KeyFileError};
 use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run};
 
-/// A value that must not appear on any manager's disk.
+/// A secret value that must not appear in plaintext on any manager's disk.
 const CANARY: &[u8] = b"canary-5f0d3c1e-of-the-locked";
 /// Number of times the manager is killed. `BULKHEAD_TEST_KILLS` overrides it.
 const KILLS: u32 = 5;

@@ -233,7 +233,7 @@ pub(crate) fn block_key_writes(cluster: &TestCluster, node: &str, held: bool) {
     std::fs::set_permissions(&directory, mode).expect("root can change the mode");
 }
 
-/// Waits until the rotation is in `phase` and is waiting for exactly these nodes.
+/// Waits until the root CA rotation is in `phase` and is waiting for exactly these nodes.
 pub(crate) fn until_lagging(cluster: &TestCluster, phase: &str, nodes: &[&str]) {
     eventually(&format!("phase {phase} waits for {nodes:?}"), || {
         let status = cluster.json("cluster ca status");
@@ -290,7 +290,7 @@ fn ca_rotation_can_be_canceled_and_can_use_a_custom_root_ca() {
     cluster.secret("after", b"value");
 }
 
-/// Rotates to a custom root and returns its ID.
+/// Rotates the cluster to the custom root CA `name`, and returns that CA's ID.
 fn rotate_to(cluster: &TestCluster, name: &str) -> String {
     cluster.ok(&format!(
         "cluster ca rotate --ca-cert {name}.pem --ca-key {name}-key.pem"

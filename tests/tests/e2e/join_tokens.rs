@@ -342,14 +342,14 @@ fn secret(join_token: &str) -> &str {
     join_token.rsplit('-').next().expect("a last part")
 }
 
-/// Returns the token with a different, well-formed secret.
+/// Returns a copy of the join token with a different, well-formed secret.
 fn with_other_secret(join_token: &str) -> String {
     let (start, secret) = join_token.rsplit_once('-').expect("a last part");
     let first = if secret.starts_with('a') { "b" } else { "a" };
     format!("{start}-{first}{}", &secret[1..])
 }
 
-/// Returns the token with the digest of a different root.
+/// Returns a copy of the join token with the digest of a different root CA.
 fn with_other_digest(join_token: &str) -> String {
     let mut parts: Vec<String> = join_token.split('-').map(str::to_owned).collect();
     let first = if parts[2].starts_with('a') { "b" } else { "a" };

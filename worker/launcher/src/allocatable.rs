@@ -14,14 +14,15 @@ const MAX_WITHHELD_MEMORY_BYTES: u64 = 4 << 30;
 /// The amount by which the kernel's memory limit for all tasks exceeds the allocatable memory. This margin
 /// gives the launcher time to kill a task of its choice before the OOM killer acts.
 const MEMORY_MARGIN_BYTES: u64 = 128 << 20;
-/// A task without its own process limit may use the node's allocatable pids divided by this number.
+/// A task without its own process limit may use the process IDs that the node provides for tasks, divided by
+/// this number.
 const PID_SHARES: u64 = 4;
 
 /// The flags that set how much memory and how many pids all tasks of this node may use together.
 #[derive(Debug, Args)]
 pub(crate) struct AllocatableResourcesArgs {
-    /// Memory that all tasks share, like 12g [default: the host's memory minus 10%, which is at least 384m and at
-    /// most 4g]
+    /// Memory that all tasks share, like 12g [default: the host's memory minus a reserve of 10%; the reserve
+    /// is at least 384m and at most 4g]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     allocatable_memory: Option<NonZeroU64>,
     /// Number of processes and threads that all tasks share [default: 75% of the host's limit]
@@ -44,7 +45,7 @@ pub(crate) struct MemoryAndPidCapacity {
 }
 
 impl AllocatableResourcesArgs {
-    /// Returns the allocatable part of the host's `total` capacity.
+    /// Returns the part of the host's `total` memory and process IDs that tasks may use.
     pub(crate) fn of(&self, total: MemoryAndPidCapacity) -> MemoryAndPidCapacity {
         let memory_bytes = total.memory_bytes - withheld_memory(total.memory_bytes);
         let pids = total.pids - total.pids / 4;

@@ -28,7 +28,7 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(900);
 /// The delay before retrying a job that could not start.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The layer or volume that a job operates on.
+/// The image layer or volume that one of the launcher's background jobs operates on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StorageJobTarget {
     Layer(DiffId),
@@ -115,7 +115,7 @@ impl JobQueue {
         self.running.iter().map(|entry| entry.deadline).chain(again).min()
     }
 
-    /// Requeues jobs that could not start.
+    /// Requeues the background jobs on layers or volumes that could not start.
     pub(crate) fn postpone(&mut self, job_requests: Vec<JobRequest>) {
         self.waiting.extend(job_requests);
     }

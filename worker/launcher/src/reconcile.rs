@@ -10,9 +10,9 @@ use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{ExitRecord, TaskState};
 use std::io;
 
-/// Returns whether a task from an earlier launcher is still running. That requires that the task has no exit
-/// record, that it started in the current boot, and that the process listening on its supervisor socket is
-/// the recorded supervisor.
+/// Returns whether a task that an earlier launcher started is still running. The task must have no exit
+/// record and must have started in the current boot, and the process that listens on its supervisor's socket
+/// must be the recorded one.
 fn is_still_running(record: &TaskRecord, boot_id: &str, has_exited: bool, peer: Option<ProcessId>) -> bool {
     // A launcher may have died between starting a supervisor and recording it. The socket in the root-only
     // directory then identifies it.

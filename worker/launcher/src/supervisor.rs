@@ -42,7 +42,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 /// The `oom_score_adj` of tasks, so that the OOM killer prefers them to host processes. The kernel adds each
-/// process's memory use to it.
+/// process's memory use to this score.
 const OOM_SCORE: &str = "500";
 /// Maximum time a supervisor waits for a task's secrets to arrive from the worker. The worker already has the
 /// secrets in memory.

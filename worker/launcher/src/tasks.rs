@@ -24,8 +24,8 @@ use std::time::Duration;
 pub(crate) struct TaskRecord {
     /// The task's id.
     pub task: TaskId,
-    /// The fencing epoch of the task's assignment, which distinguishes this run of the task from a stale
-    /// copy.
+    /// The fencing token of the task's assignment to this node. It distinguishes this run of the task from a
+    /// stale run.
     pub epoch: u64,
     /// The task's layers, base first. They must not be removed until the task has exited.
     pub layers: Vec<DiffId>,
@@ -34,7 +34,7 @@ pub(crate) struct TaskRecord {
     /// The directory names of the volumes that the task mounts, but cannot write to.
     #[serde(default)]
     pub read_only_volumes: Vec<String>,
-    /// The task's host id range.
+    /// The range of host uids and gids that is mapped into the task.
     pub range: IdRange,
     /// The task's cgroups.
     pub groups: CgroupSet,

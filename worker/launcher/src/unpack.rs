@@ -57,7 +57,7 @@ pub enum ImageLayerJob {
 /// The result of successfully unpacking, verifying or removing a layer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageLayerJobResult {
-    /// The tree digest; empty after a removal.
+    /// The digest of the unpacked directory tree. It is empty after a removal.
     pub tree_digest: String,
     /// The number of entries that were written.
     pub entries: u64,

@@ -88,8 +88,8 @@ fn memory_hog_is_killed_and_its_neighbor_survives() {
     assert!(is_alive(&mut node, &neighbor.task));
 }
 
-/// The other task has the largest process and uses the most memory, so the kernel's OOM killer would choose
-/// it.
+/// The task with a memory reservation has the largest process, so the kernel's OOM killer would choose it.
+/// The launcher must kill the task that fills the tmpfs instead.
 #[test]
 fn task_that_fills_a_tmpfs_is_killed_instead_of_a_larger_task_with_a_reservation() {
     if !is_root() {

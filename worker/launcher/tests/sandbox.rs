@@ -14,7 +14,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
 
-/// A task under a rootless launcher is isolated from the host's users in the same way.
+/// Repeats the tests in this file with a rootless launcher, whose tasks must be isolated from the host's
+/// users in the same way.
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[

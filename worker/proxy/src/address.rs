@@ -18,8 +18,8 @@ const FIRST_SERVICE_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
 /// excludes a few reserved addresses at both ends of a range.
 const RANGE_SIZE: u32 = (1 << 19) - 8;
 
-/// Returns a task's virtual IP address, which is the address of its slot (replica position). The services
-/// that the task connects to see it as the source address.
+/// Returns a task's virtual IP address, which stays the same for all tasks of one replica. The services that
+/// the task connects to see it as the source address.
 pub fn of_task(task: TaskId) -> Ipv4Addr {
     of_slot(ReplicaSlotKey::of_task(task))
 }

@@ -10,7 +10,8 @@ pub(crate) struct Backend {
     pub task: TaskId,
     /// The port in the task.
     pub port: u16,
-    /// The mesh address of the task's node, or `None` if the task is local.
+    /// The address at which the task's node accepts traffic from other nodes, or `None` if the task is on
+    /// this node.
     pub node_address: Option<SocketAddr>,
 }
 

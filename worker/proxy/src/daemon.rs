@@ -166,7 +166,7 @@ struct ProxyState {
 }
 
 impl ProxyState {
-    /// Serves one worker connection until it closes.
+    /// Serves one connection from the worker daemon to the proxy, until it closes.
     async fn serve_worker(&mut self, worker: &mut WorkerChannel) -> Result<(), ProxyError> {
         self.pending.clear();
         self.port_errors.clear(); // a new worker must be sent these errors again

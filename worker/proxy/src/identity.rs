@@ -53,14 +53,15 @@ struct CachedTaskCertificate {
 #[derive(Debug, Default)]
 struct TaskCertificateCache {
     svids: BTreeMap<SourceTask, CachedTaskCertificate>,
-    /// The tasks that the worker may restart without a manager. They keep their certificates after they exit.
+    /// The tasks that the worker may restart while no manager is reachable. They keep their certificates
+    /// after they exit.
     restartable: BTreeSet<SourceTask>,
 }
 
 /// The store of all workload identities on this node, shared by inbound and outbound connections.
 #[derive(Debug)]
 pub(crate) struct WorkloadIdentityStore {
-    /// The trust domain.
+    /// The cluster's ID, which is the SPIFFE trust domain.
     pub(crate) cluster: ClusterId,
     /// The certificates that are presented to other nodes.
     pub(crate) tasks: TaskCertResolver,
@@ -114,8 +115,8 @@ impl WorkloadIdentityStore {
         self.schedule_renewal();
     }
 
-    /// Sets the tasks that the worker may restart without a manager. They keep their certificates after they
-    /// exit, because no manager could issue new ones.
+    /// Sets the tasks that the worker may restart while no manager is reachable. They keep their certificates
+    /// after they exit, because no manager could issue new ones.
     pub(crate) fn set_restartable(&self, task_ids: &[Vec<u8>]) {
         let tasks = task_ids.iter().filter_map(|id| TaskId::try_from(&id[..]).ok());
         lock(&self.inner).restartable = tasks.map(Some).collect();

@@ -147,8 +147,8 @@ impl IngressProxy {
 }
 
 /// Returns the backends of each port on this host: local tasks, and tasks on other nodes whose service is
-/// published on every worker. A task that is stopping or on a suspect node gets new connections only if there
-/// is no other backend.
+/// published on every worker. A task that is stopping, or whose node has missed heartbeats, gets new
+/// connections only if there is no other backend.
 pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Vec<Backend>> {
     /// The name of the service that publishes a port, and the port's backends as (is avoided, backend)
     /// pairs.

@@ -39,7 +39,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::net::Listener;
 use tunnel_pool::TunnelPool;
 
-/// Maximum time to wait for the tasks' denial counters.
+/// Maximum time to wait for the launcher to report how much of each task's traffic the kernel has denied.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay after a failed `accept`. The cause is almost always descriptor exhaustion, so give connections time
 /// to close.
@@ -132,7 +132,7 @@ impl ServiceMesh {
     }
 
     /// Returns the load balancer for a destination. For a service address, the balancer chooses among all
-    /// replicas. For a slot's address, the slot's task is its only backend.
+    /// replicas. For the address of one replica, that replica's task is its only backend.
     pub(crate) fn balancer(&self, target: &VirtualIpDestination<'_>) -> Arc<Mutex<LoadBalancer>> {
         let DestinationReplicas::Slot(backend) = target.replicas else {
             return self.service_balancer(target.service);

@@ -46,7 +46,7 @@ const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, bulkhead_proto::dns::POR
 enum OutboundRoute {
     /// The traffic goes to a replica of a service, through the service's virtual address or a published port.
     Replicas(ConnectionOrigin, Arc<Mutex<LoadBalancer>>),
-    /// The traffic leaves the mesh, with this node's own address as its source.
+    /// The traffic goes to an external destination, with this node's own address as its source.
     Egress(EgressTarget),
 }
 

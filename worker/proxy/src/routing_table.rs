@@ -51,8 +51,9 @@ pub struct ServiceRoutes {
 }
 
 impl ServiceRoutes {
-    /// Returns the tasks that get new connections to the service. Tasks on suspect nodes get them only if there are
-    /// no other healthy tasks, and starting tasks only if there is no healthy task at all.
+    /// Returns the tasks that get new connections to the service. Tasks on nodes that have missed heartbeats
+    /// get them only if there are no other healthy tasks, and starting tasks only if there is no healthy task
+    /// at all.
     pub(crate) fn preferred_tasks(&self) -> impl Iterator<Item = (TaskId, SocketAddr)> {
         let best = self.tasks.keys().map(|task| self.rank(*task)).min();
         let tasks = self.tasks.iter().map(|(task, at)| (*task, *at));
@@ -122,7 +123,8 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
     message.services.iter().map(convert).collect()
 }
 
-/// Returns each task's ID, the mesh address of its node, and whether that node is suspect. Skips malformed entries.
+/// Returns each task's ID, the address of its node, and whether that node has missed heartbeats. Skips
+/// malformed entries.
 pub(crate) fn parse_endpoints(
     endpoints: &[TaskEndpoint],
 ) -> impl Iterator<Item = (TaskId, SocketAddr, bool)> {

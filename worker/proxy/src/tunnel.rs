@@ -80,7 +80,8 @@ const DATAGRAMS_HEADER: &str = "datagrams";
 /// Timeout of one attempt to connect to a service replica. The replica's node may be unreachable while others are
 /// available.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The error with which another node reports that its launcher is restarting.
+/// The error with which another node reports that it cannot accept a connection yet, because its launcher
+/// process is restarting.
 pub(crate) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
 
 /// The source of a connection.

@@ -16,7 +16,7 @@ pub struct TaskAssignment {
     pub task: TaskId,
     /// The id of the task's service.
     pub service: ServiceId,
-    /// The service's name, for the task's host name and for messages.
+    /// The name of the task's service, which is used in the task's host name and in messages.
     pub service_name: String,
     /// The id of this node, for expanding template placeholders in the service spec.
     pub node: Option<NodeId>,
@@ -30,7 +30,7 @@ pub struct TaskAssignment {
     pub desired: DesiredState,
     /// The earliest start time, in milliseconds since the Unix epoch.
     pub start_after_ms: i64,
-    /// The slot's restart count when the managers sent the assignment.
+    /// The replica's restart count at the time when the managers sent the assignment.
     pub restarts: u32,
     /// The task's image.
     pub image: ImageId,

@@ -168,14 +168,14 @@ pub fn plan(agent_state: &AgentState) -> AgentActionPlan {
     plan
 }
 
-/// Returns the assignment for a task that the launcher reports. Returns `None` if the task's fencing epoch
+/// Returns the assignment for a task that the launcher reports. Returns `None` if the task's fencing token
 /// differs from the assignment's, because the task is then a stale copy.
 fn find_assignment<'a>(assignments: &'a NodeAssignments, status: &TaskStatus) -> Option<&'a TaskAssignment> {
     let assignment = assignments.task_by_launcher_id(&status.task);
     assignment.filter(|assignment| assignment.fence == status.epoch)
 }
 
-/// Plans the restart of a terminated task if no manager is reachable.
+/// Plans to restart a terminated task on this node, which the worker does only while no manager is reachable.
 fn plan_restart(
     agent_state: &AgentState,
     assignment: &TaskAssignment,

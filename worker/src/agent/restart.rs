@@ -20,7 +20,7 @@ const MIN_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct PlannedRestart {
     /// The end of the restart delay, in milliseconds since the Unix epoch.
     pub(super) at_ms: i64,
-    /// The slot's restart count, including this restart.
+    /// The replica's restart count, including this restart.
     pub(super) restarts: u32,
 }
 

@@ -15,7 +15,7 @@ pub(crate) const TASK: [u8; 16] = [1; 16];
 
 const PASSWORD: [u8; 16] = [5; 16];
 
-/// Builds a layer that contains only the probe binary.
+/// Builds an image layer that contains only the test workload `bulkhead-probe`.
 fn layer() -> Vec<u8> {
     let probe = fs::read(binary_path("bulkhead-probe")).unwrap();
     let mut tar = tar::Builder::new(Vec::new());

@@ -119,7 +119,7 @@ pub(super) fn signed_service(name: &str, image: &TestImage) -> (ServiceSpec, Ser
     (spec, definition)
 }
 
-/// Returns the root of a repository that has no key in common with a [`AttackTufRepository`].
+/// Returns a TUF root that has no key in common with a [`AttackTufRepository`].
 pub(super) fn unrelated_root() -> anyhow::Result<String> {
     let files = create_repository(&Ed25519Signer::from_seed(&[3; 32]), now_ms())?;
     Ok(String::from_utf8(files.0[&MetadataFiles::root_name(1)].to_vec())?)

@@ -236,7 +236,8 @@ mod tests {
     use crate::live::stack::check::CheckCommandResult;
     use crate::live::stack::result::tests::{SECOND, run};
 
-    /// Adds the service `db`. Each task has a node, and the seconds at which it starts and stops.
+    /// Adds a service named `db` to a test result. Each of its tasks is given as a node name, a start time
+    /// and a stop time in seconds.
     fn add_db(
         result: &mut StackRunResult,
         replicas: u32,

@@ -93,7 +93,7 @@ pub(super) fn validate(
 /// A finished HTTP request to one of the URLs that a run probes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ProbeRequest {
-    /// The index of the probe's URL.
+    /// The index of the requested URL in the list of probed URLs.
     pub(super) probe: usize,
     /// The time at which the request was sent. Requests that are sent to all URLs together have the same
     /// value.

@@ -38,7 +38,7 @@ pub(super) struct StackRunResult {
 pub(super) struct RequestStats {
     pub(super) total: usize,
     pub(super) failed: usize,
-    /// The total time during which a new request to any of the URLs failed.
+    /// The total time during which new requests to at least one of the probed URLs failed.
     pub(super) downtime_us: u64,
     /// The median and the 99th percentile of the successful requests' latencies.
     pub(super) median_us: Option<u64>,
@@ -226,8 +226,8 @@ pub(super) mod tests {
         ["manager-1", "worker-1", "worker-2"].map(node).into()
     }
 
-    /// Returns a run of one minute with two probes. Each fault has a name, a node and a span in seconds. The requests
-    /// of both probes fail during `outage`.
+    /// Returns a test result for a run of one minute that probed two URLs. Each fault is given as a name, a
+    /// node, and a start and end in seconds. The requests to both URLs fail during `outage`.
     pub(in crate::live::stack) fn run(
         faults: &[(&str, &str, Range<u64>)],
         outage: Range<u64>,

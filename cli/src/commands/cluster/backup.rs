@@ -85,7 +85,7 @@ impl BackupSummary {
 #[derive(Default)]
 struct BackupContents {
     chunks: u64,
-    /// The manifest, with its keys zeroized.
+    /// The backup's manifest, with the encryption keys in it zeroized.
     manifest: BackupManifest,
     objects: u64,
     digest: StateDigest,

@@ -59,7 +59,8 @@ pub(crate) struct RotateCaArgs {
     /// Maximum time to wait for nodes. A node that misses the deadline can re-enroll with its key for 30 days
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(limits::ROTATION_DEADLINE_RANGE))]
     deadline: Duration,
-    /// The old root's key is compromised. The new root is not cross-signed, so offline nodes must join again
+    /// The old root CA's key is compromised. It does not cross-sign the new root CA, so offline nodes must
+    /// join again
     #[arg(long)]
     compromised: bool,
     /// Use your own root certificate (PEM) instead of generating one: P-256, O=<cluster id>, valid for at
@@ -113,11 +114,12 @@ pub(crate) struct ClusterUpdateArgs {
     /// Time for which a worker must be down before its tasks are replaced, unless their service sets its own [initially 0s]
     #[arg(long, value_name = "DURATION|never", value_parser = clap_parser(millis_or_never))]
     lost_after: Option<u64>,
-    /// Memory limit for services that set none, like 512m; 0: they share their node's memory. It applies to an
-    /// existing service when an update replaces its tasks [initially 0]
+    /// Memory limit for services that set none, like 512m. With 0, their tasks share the node's memory. An
+    /// existing service gets the limit when an update replaces its tasks [initially 0]
     #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
     default_limit_memory: Option<u64>,
-    /// Process limit for services that set none; 0: a quarter of what their node's tasks share [initially 0]
+    /// Process limit for services that set none. With 0, each task may use a quarter of the node's process
+    /// IDs for tasks [initially 0]
     #[arg(long, value_name = "COUNT")]
     default_limit_pids: Option<u32>,
 }

@@ -67,7 +67,7 @@ pub(crate) struct CreateJoinTokenArgs {
     /// its labels and volumes
     #[arg(long, value_name = "NAME")]
     for_node: Option<String>,
-    /// Add the role to this existing node, which runs only a worker or only a manager
+    /// Add a worker or a manager to this existing node, which so far runs only the other role
     #[arg(long, value_name = "NODE", conflicts_with_all = ["for_node", "uses"])]
     add_to_node: Option<String>,
     /// Require 'bulkhead node approve' for each node that joins with the token

@@ -14,8 +14,8 @@ use crate::output::text;
 /// Subcommands of `cluster key-ring`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyRingCommand {
-    /// Start a new key epoch, re-encrypt all secrets and the root CA key, and wait until the old key is gone
-    /// from every manager's disk
+    /// Generate new cluster encryption keys, re-encrypt all secrets and the root CA key, and wait until the
+    /// old keys are gone from every manager's disk
     Rotate(WaitOptions),
 }
 

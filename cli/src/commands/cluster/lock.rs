@@ -44,7 +44,7 @@ pub(crate) struct UnlockArgs {
 /// Subcommands of `cluster unlock-key`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UnlockKeyCommand {
-    /// Print the unlock key. A new key that has not been shown yet takes effect now
+    /// Print the unlock key. If a new key has not been printed before, the managers start to use it now
     Show {
         /// Print an older key, for a manager that has been down since that key was current [default: the
         /// latest]

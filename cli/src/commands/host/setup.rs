@@ -70,7 +70,8 @@ pub(crate) struct HostJoinArgs {
     node: NodeSetupArgs,
 }
 
-/// Validates a node name as a DNS label (RFC 1123), so that the cluster does not normalize it to another one.
+/// Validates a node name as a DNS label (RFC 1123), so that the cluster does not change it into a different
+/// name.
 fn node_name(text: &str) -> Result<String, String> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if (1..=MAX_NAME_CHARS).contains(&text.len())

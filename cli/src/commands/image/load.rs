@@ -114,7 +114,8 @@ pub(crate) async fn store(
     Ok(load_as(app, file.path(), destination).await?.0)
 }
 
-/// Finds the image with this name. A layout with only one image may be given any name.
+/// Finds the image with this name in an OCI layout. If the layout has only one image, returns that image
+/// whatever its name.
 fn find_as(layout: &ImageLayout, name: &str) -> Result<ImageInLayout, CliError> {
     let found = layout.find(Some(name)).or_else(|error| match error.kind {
         ImageLayoutErrorKind::AmbiguousImage { .. } => layout.find(None),

@@ -134,7 +134,8 @@ pub(crate) async fn preview(
     })
 }
 
-/// Like [`resolve`], for a caller that cannot print. A tag that could not be checked is an error.
+/// Like [`resolve`], but prints nothing. Fails if the registry could not be asked for the tag's current
+/// digest.
 pub(crate) async fn resolve_quietly(
     connection: &mut ApiConnection,
     stack: &str,

@@ -120,7 +120,8 @@ async fn update_worker(
     Ok(())
 }
 
-/// Returns the daemon at `--socket`, or else this host's packaged daemons that are in a cluster, the manager first.
+/// Returns the daemon at `--socket`. Without that flag, returns the daemons that the Bulkhead package runs on
+/// this host and that are in a cluster, the manager first.
 async fn local_daemons(app: &CliInvocation<'_>) -> Result<Vec<(ApiConnection, LocalStatus)>, CliError> {
     if let Some(path) = &app.global.socket {
         let daemon = ApiConnection::to_socket(path);

@@ -230,7 +230,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a task of slot 1. A pending task has a reason why no node can run it.
+    /// Returns a test task for replica 1. If it is pending, it includes a reason why no node can run it.
     fn task_in(attempt: u8, state: TaskState) -> Task {
         Task {
             id: vec![attempt; 16],
@@ -246,7 +246,8 @@ mod tests {
         }
     }
 
-    /// Returns the progress of a replica whose first task was serving and whose tasks are now in `states`.
+    /// Returns the drain progress of a test replica whose first task was running, and whose tasks are now in
+    /// `states`.
     fn progress_of(global: bool, states: &[TaskState]) -> ReplicaDrainProgress {
         let spec = ServiceSpec {
             replicas: 1,

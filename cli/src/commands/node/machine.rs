@@ -57,8 +57,8 @@ impl ClusterHost {
         })
     }
 
-    /// If `worker_only` is set, removes the manager's node object from this value, so that a command affects
-    /// only the machine's worker. In that case, fails if the machine has no worker.
+    /// Restricts a command to the machine's worker if `worker_only` is set, by removing the manager's node
+    /// object from this value. Fails if the machine then has no worker.
     pub(crate) fn narrow(self, worker_only: bool) -> Result<Self, CliError> {
         if worker_only && !self.node.role().runs_tasks() {
             let reason = format!("node {} has no worker", self.node.name);

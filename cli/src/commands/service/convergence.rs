@@ -52,7 +52,7 @@ enum ConvergenceState<'a> {
 struct ServiceWatcher {
     /// The time at which the command started to wait, in milliseconds since the Unix epoch.
     started_at_ms: i64,
-    /// When each running task will have stayed up for the monitor period.
+    /// For each running task, the time at which it will have run long enough to count as stable.
     stable_at: BTreeMap<Vec<u8>, Instant>,
     /// Tasks that had already exited at the first poll.
     initially_exited: Option<BTreeSet<Vec<u8>>>,
@@ -65,7 +65,8 @@ struct ServiceWatcher {
 }
 
 /// Evaluates a service's tasks. Durations use the CLI's own clock, because the nodes' clocks may differ from
-/// it. The exception is the uptime of a task that already runs at the first poll, which only its record shows.
+/// it. The exception is the uptime of a task that is already running at the first poll, which comes from the
+/// task's status.
 fn evaluate<'a>(
     summary: &ListItem,
     tasks: &'a [ListItem],

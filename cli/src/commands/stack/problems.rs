@@ -113,8 +113,8 @@ impl LoadedStack {
         connection
     }
 
-    /// Fails if the stack has problems. Otherwise prints how the deployed services will differ from the stack
-    /// file.
+    /// Fails if validation found problems in the stack. Otherwise prints how the deployed services will
+    /// behave differently from what the stack file specifies.
     fn conclude(&self, app: &mut CliInvocation<'_>, problems: &[DeploymentProblem]) -> Result<(), CliError> {
         if let Some(code) = summary_code(problems) {
             let reason = format!("the stack has {}", count(problems.len(), "problem"));
@@ -133,8 +133,7 @@ impl LoadedStack {
         Ok(())
     }
 
-    /// Returns the problems in the stack's files: errors, and settings that Bulkhead denies regardless of any
-    /// grant.
+    /// Returns the problems in the stack's files: validation errors, and settings that Bulkhead never allows.
     fn finding_problems(&self) -> Vec<DeploymentProblem> {
         let problem = |code, finding: &StackFileFinding| DeploymentProblem {
             code,

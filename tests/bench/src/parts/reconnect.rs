@@ -58,7 +58,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     ])
 }
 
-/// Starts workers whose sessions are with the leader.
+/// Starts simulated workers that are all connected to the leader.
 async fn fleet_at_leader(
     cluster: &TestCluster,
     leader: usize,

@@ -3,8 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The prefix of all mesh IPv6 addresses. It is a unique local prefix (RFC 4193), and no packet with such an
-/// address leaves the task's network.
+/// The prefix of all IPv6 addresses of services and tasks. It is a unique local prefix (RFC 4193), and no
+/// packet with such an address leaves the task's network namespace.
 const PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd62, 0x756c, 0x6b68, 0, 0, 0, 0, 0);
 
 /// Returns the mesh IPv6 address that embeds `address`.

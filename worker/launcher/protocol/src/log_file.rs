@@ -121,8 +121,8 @@ impl TaskLogDecoder {
     }
 }
 
-/// The supervisor's log writer. Write errors never reach the task: lost bytes are counted, and recorded once
-/// the disk accepts writes again.
+/// Writes a task's output to its log files. Write errors never reach the task: lost bytes are counted, and
+/// recorded once the disk accepts writes again.
 #[derive(Debug)]
 pub struct LogWriter {
     directory: OwnedFd,

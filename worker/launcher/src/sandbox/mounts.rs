@@ -100,7 +100,7 @@ pub(crate) struct TaskMounts<'a> {
     pub allowed_paths: &'a [AllowedPath],
 }
 
-/// The mounts that the supervisor has prepared for the task's process to attach.
+/// The mounts that a task's parent process has prepared, and that the task's own process attaches.
 #[derive(Debug)]
 pub(crate) struct StagedMounts {
     lower: String,

@@ -32,7 +32,8 @@ const LISTEN_BACKLOG: i32 = 1_024;
 /// The receive buffer of a raw socket, which holds a burst of about 2,000 SYNs.
 const RAW_BUFFER_BYTES: usize = 1 << 20;
 
-/// The mesh sockets and BPF state of a task, kept for as long as the task runs.
+/// The sockets and the BPF program that redirect a task's traffic to the proxy. They are kept for as long as
+/// the task runs.
 #[derive(Debug)]
 pub(crate) struct TaskNetwork {
     /// The sockets for the proxy, in order: the listener for all outbound TCP connections; the UDP socket for

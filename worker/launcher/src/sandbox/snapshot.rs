@@ -19,8 +19,9 @@ use std::path::Path;
 /// The size of each write to the temporary file.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A message from the launcher to the copy process: the number of paused tasks, or the reason why the copy has
-/// failed. The first message allows the process to read the volume. The second confirms that no task ran meanwhile.
+/// A message from the launcher to the process that exports a volume: the number of paused tasks, or the
+/// reason why the export has failed. The first message allows the process to read the volume. The second
+/// confirms that no task ran meanwhile.
 pub(crate) type PauseMessage = Result<usize, LauncherError>;
 
 /// Writes a crash-consistent archive of `path` to stdout, and reports errors on stderr. Returns the exit code.
@@ -92,7 +93,7 @@ impl<W: Write> Write for PausedVolumeExportWriter<'_, W> {
 /// A writer that buffers its data in a temporary file until the file reaches its size limit or
 /// [`TempFileBufferedWriter::drain`] is called.
 struct TempFileBufferedWriter<W> {
-    /// The file, and the number of bytes that may still be written to it.
+    /// The temporary file, and the number of bytes that may still be written to it.
     file: Option<(File, u64)>,
     output: W,
 }

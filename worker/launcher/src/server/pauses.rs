@@ -13,7 +13,7 @@ use crate::sandbox::snapshot::PauseMessage;
 use bulkhead_launcher_protocol::message::{CopyOperation, MAX_PAUSE_TIMEOUT_MS};
 use std::os::fd::BorrowedFd;
 
-/// Maximum number of concurrent copies that pause tasks.
+/// Maximum number of concurrent volume copies that pause tasks.
 const MAX_PAUSES: usize = 64;
 /// The interval for checking whether tasks are frozen. cgroup v1 has no notification for that.
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -27,9 +27,9 @@ pub(crate) struct VolumeWritePause {
     /// The time at which the paused tasks must be resumed. The time limit starts when the copy first affects
     /// a task, so the copy of an unused volume can take any time.
     deadline: Option<Duration>,
-    /// The tasks that were frozen for this copy.
+    /// The tasks that were frozen for this volume copy.
     tasks: BTreeMap<TaskId, CgroupFreezer>,
-    /// Whether all tasks are frozen and the copy process reads the volume.
+    /// Whether all tasks that use the volume are frozen, and the volume is being read.
     is_copying: bool,
 }
 
@@ -50,7 +50,8 @@ impl VolumeWritePause {
         }
     }
 
-    /// Freezes the tasks that can write to the volume. Returns whether all of them are frozen.
+    /// Freezes the tasks that can write to the volume that is being copied. Returns whether all of them are
+    /// frozen.
     fn freeze(&mut self, tasks: &mut BTreeMap<TaskId, TrackedTask>) -> Result<bool, LauncherError> {
         self.tasks
             .retain(|id, _| tasks.get(id).is_some_and(TrackedTask::is_alive));
@@ -171,7 +172,8 @@ impl LauncherServer {
         }
     }
 
-    /// Thaws the tasks of a pause that has ended, except those that another copy still needs paused.
+    /// Resumes the tasks that were frozen for a volume copy that has ended, except those that another copy
+    /// still needs frozen.
     fn resume_tasks(&mut self, ended: &VolumeWritePause) {
         for (id, freezer) in &ended.tasks {
             if self.pauses.iter().any(|pause| pause.tasks.contains_key(id)) {

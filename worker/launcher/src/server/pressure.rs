@@ -59,8 +59,8 @@ impl LauncherServer {
         self.pressure_check_at = clock::monotonic() + interval.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
     }
 
-    /// Kills a task if all tasks together use more of `resource` than is allocatable. Returns the amount that
-    /// was free.
+    /// Kills a task if all tasks together use more of `resource` (memory or pids) than the node provides for
+    /// tasks. Returns the amount that was free.
     fn relieve(&mut self, resource: SharedCgroupResource) -> u64 {
         let allocatable = resource.of(self.allocatable);
         let errors = &mut self.usage_errors;

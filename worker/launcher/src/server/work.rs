@@ -116,7 +116,7 @@ impl LauncherServer {
         }
     }
 
-    /// Completes finished jobs and starts queued ones.
+    /// Completes the finished background jobs on layers and volumes, and starts queued ones.
     pub(super) fn run_jobs(&mut self) {
         while let Some((job_request, outcome)) = self.jobs.next_finished() {
             self.finish_job(job_request, outcome);

@@ -68,7 +68,7 @@ pub fn is_root() -> bool {
     root
 }
 
-/// Returns the probe binary, building it on first use.
+/// Returns the test workload `bulkhead-probe`, and builds it on first use.
 pub fn probe() -> Vec<u8> {
     static PROBE: OnceLock<Vec<u8>> = OnceLock::new();
     let build = || {
@@ -108,7 +108,7 @@ impl LayerArchiveBuilder {
         LayerArchiveBuilder(tar::Builder::new(Vec::new()))
     }
 
-    /// Returns a layer that contains only the probe, as `/probe`.
+    /// Returns an image layer that contains only the test workload, as `/probe`.
     pub fn scratch() -> LayerArchiveBuilder {
         LayerArchiveBuilder::new().file("probe", &probe(), 0o755)
     }

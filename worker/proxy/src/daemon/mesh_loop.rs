@@ -28,14 +28,15 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay between a new proxy's attempts to obtain its first certificates.
 const CERTIFICATE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The outbound listener of one task.
+/// The listener that receives the outbound connections of one task.
 struct OutboundListener {
     serving: AbortOnDropHandle<()>,
     /// The allowed destinations that were last installed in the kernel, or `None` if unknown.
     open: Option<Vec<NetworkDestination>>,
 }
 
-/// Runs the mesh of this node. Tunnels from other nodes are accepted on `listen_address`.
+/// Runs the background loop of this node's service mesh, and accepts tunnels from other nodes on
+/// `listen_address`.
 pub(super) async fn run(mesh: Arc<ServiceMesh>, node: NodeId, listen_address: SocketAddr) -> Infallible {
     let mut table = mesh.table.subscribe();
     let mut key_ring = mesh.key_ring.subscribe();

@@ -29,7 +29,7 @@ pub(crate) struct InboundAuthorizer {
     /// The source service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`].
     pub(crate) source: String,
     pub(crate) destination: TaskId,
-    /// The port as written in permissions, for example `tcp/80`.
+    /// The port in the format of access policies, for example `tcp/80`.
     pub(crate) port_resource: String,
     /// The source and destination under which this traffic is counted in the statistics.
     pub(crate) edge: ServiceGraphEdge,

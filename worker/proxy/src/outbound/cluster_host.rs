@@ -20,7 +20,8 @@ const UNASSIGNED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 0));
 pub(super) enum EgressRoute {
     /// The destination is not a host of the cluster.
     External,
-    /// The destination is a port on a host of the cluster, and this grant allows the task to connect to it.
+    /// The destination is a port on a host of the cluster, and an administrator has allowed the task to
+    /// connect to it with this grant.
     Granted(HostPortGrant),
     /// The destination is a published port. The proxy connects to a replica itself, so that the task cannot reach
     /// another process that has the port on that host.
@@ -91,8 +92,8 @@ pub(super) fn remaining_time(grant: &HostPortGrant) -> Duration {
     Duration::from_millis(remaining_ms.try_into().unwrap_or(0))
 }
 
-/// Returns the DNS servers in the spec of a task's service. Fails if one of them is a host of the cluster
-/// that the service has no grant for.
+/// Returns the DNS servers in the spec of a task's service. Fails if one of them is a host of the cluster to
+/// which no administrator has granted the service access.
 pub(super) fn dns_servers<'a>(table: &RoutingTable, routes: &'a TaskRoutes) -> io::Result<&'a [IpAddr]> {
     let cluster = ClusterHostEgressRules {
         table,

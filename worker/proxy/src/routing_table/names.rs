@@ -152,7 +152,7 @@ mod tests {
     };
     use std::net::SocketAddrV4;
 
-    /// The slot key and the attempt of a task.
+    /// A test task, as the key of its replica and its attempt number.
     type TestTask = (u32, u8);
     const WEB: TestTask = (1, 0);
     const DB: TestTask = (11, 0);
@@ -165,7 +165,8 @@ mod tests {
         address::of_slot(ReplicaSlotKey(key))
     }
 
-    /// Returns a service that `shop_web` and `shop_db` reach. Its slots have consecutive keys from `first_key`.
+    /// Returns a test service to which `shop_web` and `shop_db` may connect. Its replicas have consecutive
+    /// keys, starting at `first_key`.
     fn service(
         name: &str,
         first_key: u32,
@@ -200,8 +201,9 @@ mod tests {
         }
     }
 
-    /// `shop_db` has a healthy task in slot 1, whose replacement is starting, a starting task in slot 2, and no task in
-    /// slot 3. A service of another stack claims names of the stack `shop`, and the address of slot 2.
+    /// Returns a test routing table. Replica 1 of `shop_db` has a healthy task and a starting replacement,
+    /// replica 2 has a starting task, and replica 3 has none. A service of another stack claims DNS names of
+    /// the stack `shop`, and the address of replica 2.
     fn table() -> RoutingTable {
         let db_tasks = [(DB, false), ((11, 1), true), ((12, 0), true)];
         let claims = ["pg1", "shop-db-1", "db", "tasks.db", "example.com", "unclaimed"];

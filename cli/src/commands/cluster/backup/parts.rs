@@ -147,7 +147,7 @@ impl BackupFile {
     }
 }
 
-/// The location of one part of a backup file.
+/// The location of one part of a backup file. A part holds either the cluster state or one volume.
 pub(crate) struct BackupPart {
     path: PathBuf,
     range: Range<u64>,
@@ -234,7 +234,7 @@ mod tests {
         RecoveryKey::from_wire(&[1; 32]).expect("32 bytes")
     }
 
-    /// Returns a part of a backup with two volumes that was created at the time `at`.
+    /// Builds one encrypted part of a test backup that has two volumes and was created at the time `at`.
     fn part(at: i64, number: u32, content: &[u8]) -> Vec<u8> {
         let header = BackupHeader {
             recovery_key: key().public().to_vec(),
@@ -252,7 +252,8 @@ mod tests {
         bytes
     }
 
-    /// Returns the name and the archive of each volume in a file with these parts.
+    /// Builds a backup file from these encrypted parts, and returns the name and the tar archive of each
+    /// volume in it.
     fn read(parts: &[&[u8]]) -> Result<Vec<(String, Vec<u8>)>, String> {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
         std::fs::write(file.path(), parts.concat()).expect("write the file");

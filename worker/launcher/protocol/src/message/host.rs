@@ -49,7 +49,8 @@ pub struct HostInfo {
     pub first_port: u16,
     /// Whether volumes can have a size limit.
     pub volume_sizes: bool,
-    /// Whether tasks can have a [`super::TaskNetworkConfig`].
+    /// Whether tasks on this host can connect to other services, which requires a
+    /// [`super::TaskNetworkConfig`].
     pub supports_mesh: bool,
     /// The host paths that tasks may mount.
     pub allowed_paths: Vec<AllowedPath>,

@@ -8,7 +8,8 @@ use std::net::{IpAddr, Ipv4Addr};
 /// and a path with a directory is not a valid authority.
 pub const WORKLOAD_API_PATH: &str = "/workload-api.sock";
 
-/// A task's mesh network configuration.
+/// A task's configuration for the service mesh: its address, its DNS names and the destinations that it may
+/// reach.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TaskNetworkConfig {
@@ -18,7 +19,7 @@ pub struct TaskNetworkConfig {
     pub dns_server: Ipv4Addr,
     /// The DNS names and addresses of the task's upstreams, which are the services that it connects to.
     pub names: Vec<(String, Ipv4Addr)>,
-    /// The destinations, in the cluster or external, that accept datagrams when the task starts.
+    /// The destinations, in the cluster or external, to which the task may send UDP datagrams from the start.
     pub open: Vec<NetworkDestination>,
     /// Whether the task needs the service mesh to start, for example because it connects to other services.
     /// The mesh needs a kernel with BPF. Without BPF, a task that does not need the mesh starts with only a

@@ -31,7 +31,7 @@ pub struct TaskSpec {
     pub volumes: Vec<TaskVolumeMount>,
     /// The bind mounts of host paths and devices.
     pub bind_mounts: Vec<BindMount>,
-    /// The paths of the image that are mounted on themselves, so that no volume or tmpfs hides them.
+    /// The paths of the image that are bind-mounted onto themselves, so that no volume or tmpfs hides them.
     #[serde(default)]
     pub image_mounts: Vec<ImageMount>,
     /// Whether the task uses the host's network namespace instead of its own.

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct TaskStatus {
     /// The task's id.
     pub task: TaskId,
-    /// The fencing epoch of the task's assignment, which distinguishes this run of the task from a stale
-    /// copy.
+    /// The fencing token of the task's assignment to this node. It distinguishes this run of the task from a
+    /// stale run.
     pub epoch: u64,
     /// The host pid of the task's main process, or 0 while it is starting.
     pub pid: u32,

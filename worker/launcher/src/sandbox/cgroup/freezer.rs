@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 /// The name of the cgroup v1 controller. In cgroup v2, every cgroup can be frozen without a controller.
 pub(super) const FREEZER_CONTROLLER: &str = "freezer";
 
-/// The freezer of one cgroup.
+/// The cgroup freezer, which pauses and resumes the processes of one cgroup.
 #[derive(Debug)]
 pub(crate) struct CgroupFreezer {
     version: CgroupVersion,

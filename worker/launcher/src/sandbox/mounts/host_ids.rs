@@ -19,7 +19,8 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 /// root can read or write `trusted.*` attributes.
 const OWNER_ATTRIBUTE: &str = "trusted.bulkhead.owner";
 
-/// The host uid and gid that own an allowlisted path, apart from changes that tasks have made.
+/// The host uid and gid that originally owned a path in the host's allowlist, before any task changed its
+/// owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct HostPathOwner(pub(super) [u32; 2]);
 

@@ -17,7 +17,7 @@ use std::net::Ipv4Addr;
 /// The mark (`SO_MARK`) of the packets that the proxy sends.
 pub(super) const PROXY_MARK: u32 = 1;
 
-/// The return values of a socket filter, which give the number of bytes to keep: the whole packet, or none.
+/// The return value with which a BPF socket filter keeps the whole packet.
 const KEEP: u32 = u32::MAX;
 const DROP: u32 = 0;
 

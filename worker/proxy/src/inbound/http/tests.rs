@@ -16,7 +16,8 @@ use tokio::sync::watch;
 
 const DESTINATION: TaskId = TaskId::from_bytes([1; 16]);
 
-/// Returns a table in which api allows web to GET /user and to access anything below /public.
+/// Returns a routing table in which the service `api` allows the service `web` to send `GET /user` and any
+/// request below `/public`.
 fn table(audit: bool) -> RoutingTable {
     let permission = |method: &str, resource: &str| Permission {
         method: method.into(),
