@@ -42,7 +42,7 @@ const JOIN_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: TOKEN_POLL_INTERVAL,
     max: Duration::from_secs(15),
 };
-/// Maximum time to finish in-flight responses on the local socket at shutdown.
+/// Maximum time to finish in-flight responses on the worker's local socket at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time to remove the tasks that remain from a cluster that this node no longer belongs to.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);

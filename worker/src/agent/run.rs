@@ -69,7 +69,7 @@ pub trait BlobFetcher: Send + Sync + 'static {
 /// A message from the manager session to the agent.
 #[derive(Debug)]
 pub enum AgentMessage {
-    /// A session started with a manager at this cluster epoch and commit index.
+    /// The worker has connected to a manager whose state is at this cluster epoch and Raft commit index.
     Welcome(EpochAndCommitIndex),
     /// An assignment update.
     Assignments(Box<wire::Assignments>),
@@ -77,7 +77,7 @@ pub enum AgentMessage {
     Published(wire::Published),
     /// The managers have committed all task status batches up to this sequence number.
     Acknowledged(u64),
-    /// The worker has had no session for longer than a failover to another manager takes.
+    /// The worker has had no connection to a manager for longer than a failover to another manager takes.
     ManagersUnreachable,
 }
 
@@ -86,7 +86,7 @@ pub enum AgentMessage {
 /// manager.
 pub type AgentOutput = Result<Up, AssignmentError>;
 
-/// The node state that is sent in the first message of a session.
+/// The node state that the worker sends when it connects to a manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentStateSummary {
     /// The highest cluster epoch and commit index received from a manager.

@@ -33,7 +33,8 @@ pub(super) fn save(config: &WorkerConfig, requested: Option<IpAddr>) -> io::Resu
     }
 }
 
-/// Returns the address to advertise, or `None` if the managers should use the source address of the session.
+/// Returns the address to advertise, or `None` if the managers should use the source address of the worker's
+/// connection.
 pub(super) fn load(config: &WorkerConfig) -> io::Result<Option<IpAddr>> {
     if config.advertise.is_some() {
         return Ok(config.advertise);

@@ -19,8 +19,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// The time without a manager session after which a node tries to re-enroll. The node's certificate may be
-/// the reason why it cannot connect.
+/// The time without a connection to a manager after which a node requests a new certificate for its existing
+/// key (re-enrolls). Its certificate may be the reason why it cannot connect.
 const REENROLL_AFTER: Duration = Duration::from_secs(5);
 /// Delay before the next re-enrollment attempt, after a manager has accepted or denied the previous one. If
 /// no manager gave a decision, the delay is [`REENROLL_AFTER`] instead.
@@ -134,7 +134,8 @@ async fn try_renew(
     Ok(member.key_store.renew(credentials?)?)
 }
 
-/// Re-enrolls with the node's key after a period without a session.
+/// Requests a new certificate for the node's existing key (re-enrolls) after a period without a connection to
+/// a manager.
 async fn reenroll_when_disconnected(member: &JoinedWorker) {
     let mut connected = member.connected.subscribe();
     let directory = KnownManagersCache::default();
@@ -229,7 +230,8 @@ mod tests {
         }
     }
 
-    /// A full disk or a temporarily unwritable directory must not stall a root CA rotation until its deadline.
+    /// Checks that a failed write of the trusted root CAs is retried. Otherwise, a full disk would stall a
+    /// root CA rotation until its deadline.
     #[tokio::test]
     async fn failed_write_of_trusted_root_cas_is_retried() {
         let directory = tempfile::tempdir().expect("a directory");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Interval between searches for the managers while the worker has no session.
+/// Interval between searches for the managers while the worker is not connected to any.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Applies new manager addresses from the host's administrator. If the worker has a session, or the managers

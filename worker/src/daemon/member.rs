@@ -35,15 +35,16 @@ use tonic::Status;
 
 /// Capacity of the node's blob store, in bytes.
 const BLOB_STORE_CAPACITY: u64 = 64 << 30;
-/// Maximum time `join` waits for the first session. The node keeps trying afterwards.
+/// Maximum time that a join waits for the worker's first connection to a manager. The worker keeps trying
+/// afterward.
 const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for a manager to acknowledge that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time an exiting worker waits for a manager to commit the notice that the worker is restarting. The
 /// wait must be short, because the launcher kills the worker after 10 s.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without a session after which the worker restarts terminated tasks itself. A failover to another
-/// manager takes less time.
+/// Time without a connection to a manager after which the worker restarts terminated tasks itself. A failover
+/// to another manager takes less time.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// Capacity of the channels between the session and the agent.
 const CHANNEL_CAPACITY: usize = 16;
@@ -277,7 +278,7 @@ async fn report_outages(member: Arc<JoinedWorker>, agent: mpsc::Sender<AgentMess
     }
 }
 
-/// Reports the last step of a join, which is establishing the first session.
+/// Reports the last step of a join, in which the worker connects to a manager for the first time.
 async fn report_first_session(member: Arc<JoinedWorker>, steps: ProgressSender) {
     let report = async |state: wire::StepState, detail: String, hint: &str| {
         let step = wire::JoinProgress {

@@ -6,8 +6,8 @@ use bulkhead_proto::Digest;
 const RESERVE_DIVISOR: u64 = 10;
 /// Upper limit of the space that the worker keeps free.
 const MAX_RESERVE_BYTES: u64 = 2 << 30;
-/// Time for which unused content is kept unless an image needs its space. The replacement of a crashed task
-/// would otherwise download the same image again.
+/// Time for which an unused blob or layer is kept, unless another image needs its space. The replacement of a
+/// crashed task would otherwise download the same image again.
 const MIN_UNUSED_MS: i64 = 60_000;
 
 /// The size and the free space of a file system.

@@ -136,7 +136,8 @@ impl ImageGarbageCollector {
     }
 }
 
-/// Returns the layers of the tasks that run or may start. A task that is kept only for its log needs none.
+/// Returns the image layers of the tasks that run or may start. A stopped task that is kept only for its log
+/// needs no layers.
 fn needed_layers(world: &AgentState) -> BTreeSet<AssignedImageLayer> {
     let tasks = world.assignments.tasks().filter(|assignment| {
         assignment.desired < DesiredState::Shutdown || world.state_of(assignment.task) < State::Complete

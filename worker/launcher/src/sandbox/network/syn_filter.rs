@@ -19,6 +19,7 @@ pub(super) const PROXY_MARK: u32 = 1;
 
 /// The return value with which a BPF socket filter keeps the whole packet.
 const KEEP: u32 = u32::MAX;
+/// The return value with which a BPF socket filter drops the packet.
 const DROP: u32 = 0;
 
 /// The offset of the flags in the TCP header, and two of those flags.
