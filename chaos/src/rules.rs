@@ -104,7 +104,10 @@ impl InvariantRule {
             Self::RejectedWritesNotApplied => (ALL, "a rejected write never takes effect"),
             Self::OneStatePerIndex => (ALL, "replicas at the same index have the same state"),
             Self::OneLeaderPerTerm => (ALL, "a term has at most one leader"),
-            Self::OneSuccessorPerVersion => (CORE, "each object version has at most one successor"),
+            Self::OneSuccessorPerVersion => (
+                CORE,
+                "at most one conditional write succeeds on each version of an object",
+            ),
             Self::NoStaleReads => (ALL, "a read sees all writes acknowledged before it began"),
             Self::Linearizable => (ALL, "the operations on each object are linearizable"),
             Self::LeaderCompleteness => (CORE, "a leader has applied all previously acknowledged writes"),

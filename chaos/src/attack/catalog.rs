@@ -479,7 +479,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
     },
     AttackCase {
         name: "writable-data-directory",
-        attack: "plants a symlink in the worker's data directory while it is writable, at first start",
+        attack: "creates a symlink in the worker's data directory while it is writable, at first start",
         capabilities: "a user account on the host",
         expected: AttackBlockReason::Ignored,
         slow: false,

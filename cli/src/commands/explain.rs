@@ -53,7 +53,7 @@ pub(crate) fn format_explanation(response: &ExplainResponse) -> String {
     let verdict = match (response.placeable, response.schedulable_when_empty) {
         (true, _) => "one more replica could be placed now",
         (false, true) => {
-            "no node can take it now; it can be placed once a node is available or resources are freed"
+            "no node can run the task now; it can be placed once a node is available or resources are freed"
         }
         (false, false) => "no current node can ever run it",
     };

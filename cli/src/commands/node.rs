@@ -534,7 +534,7 @@ fn clone_warning(node: &Node) -> Option<String> {
         ),
     };
     Some(format!(
-        "a client at {from} presented a superseded key of {name} at {at}: a clone or an old backup; {next}"
+        "a client at {from} connected with an old key of {name} at {at}, so it is a clone or an old backup of that node; {next}"
     ))
 }
 

@@ -61,7 +61,7 @@ fn reuse_of_an_old_node_key_revokes_a_worker_but_only_raises_an_alarm_for_a_mana
     assert!(listed["clone_alarm"]["at"].is_string(), "{listed}");
     cluster
         .run("node ls")
-        .assert_contains("presented a superseded key of worker-2");
+        .assert_contains("connected with an old key of worker-2");
     cluster
         .run("node update --clear-alarm worker-2")
         .assert_error(2, "BH-E0066");

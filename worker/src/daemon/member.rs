@@ -305,7 +305,7 @@ async fn report_first_session(member: Arc<JoinedWorker>, steps: ProgressSender) 
         }
         Err(_elapsed) => {
             let detail = format!(
-                "no session with a manager was established within {} s",
+                "the worker did not connect to a manager within {} s",
                 FIRST_SESSION_TIMEOUT.as_secs()
             );
             let hint = "the node is enrolled and keeps trying; see its log for the cause";

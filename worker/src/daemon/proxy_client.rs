@@ -164,7 +164,7 @@ fn membership(member: &JoinedWorker) -> Membership {
 /// Forwards a certificate or discovery request to the manager of this node's session.
 async fn forward_to_manager(connected: Option<ManagerConnection>, message: From) -> To {
     let response = async {
-        let none = || Status::unavailable("this node has no session with a manager");
+        let none = || Status::unavailable("this node is not connected to a manager");
         let channel = connected.ok_or_else(none)?.channel;
         let request = match message {
             From::Certify(request) => {

@@ -44,7 +44,7 @@ impl ManagerBlobFetcher {
     /// Starts a download from the manager of the current session.
     async fn request(&self, digest: Digest, offset: u64) -> io::Result<Streaming<wire::BlobChunk>> {
         let session = timeout(SESSION_TIMEOUT, ManagerConnection::wait(self.connected.clone())).await;
-        let session = session.map_err(|_| io::Error::other("there is no session with a manager"))?;
+        let session = session.map_err(|_| io::Error::other("the worker is not connected to a manager"))?;
         let request = wire::FetchBlobRequest {
             digest: digest.as_bytes().to_vec(),
             offset,

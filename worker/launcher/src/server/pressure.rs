@@ -82,7 +82,7 @@ impl LauncherServer {
         if let Some(index) = choose_victim(&usages, allocatable) {
             let task = &mut candidates[index];
             let (id, used) = (&task.record.task, usages[index].used);
-            tracing::warn!(task.id = %id, ?resource, used, allocatable, "killing a task, because the tasks use more than is allocatable");
+            tracing::warn!(task.id = %id, ?resource, used, allocatable, "killing a task, because the tasks together use more memory or processes than the node provides for them");
             match task.record.groups.kill() {
                 Ok(_) => task.killed_for = Some(resource),
                 Err(error) => tracing::error!(task.id = %id, %error, "could not kill a task"),

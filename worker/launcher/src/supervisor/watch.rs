@@ -157,7 +157,7 @@ impl TaskSupervisor {
             }
             Request::Sockets { count, datagrams, .. } => create_sockets(count, datagrams),
             Request::MeshSockets { .. } => {
-                let message = "the task was started without a mesh network";
+                let message = "the task was started without a network for connections between services";
                 let network =
                     network.ok_or_else(|| LauncherError::new(LauncherErrorCode::Unsupported, message));
                 network?.sockets()

@@ -114,7 +114,7 @@ impl BackupFile {
             };
             let Some(volume) = record.filter(|_| reader.decryptor.header() == Some(&expected)) else {
                 let reason =
-                    format!("the volume at byte {start} does not belong at this place of this backup");
+                    format!("the volume at byte {start} is out of order, or belongs to another backup");
                 return Err(corrupt_backup(&self.path, &reason));
             };
             start = part.range.end;
