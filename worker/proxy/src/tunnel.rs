@@ -6,6 +6,7 @@
 //! carries the client's address in a header.
 
 mod peer;
+mod receiver;
 mod stream;
 
 use crate::address;
@@ -54,6 +55,8 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 const INGRESS_WINDOWS: (u32, u32) = (64 << 10, (64 << 10) * MAX_STREAMS);
 /// Maximum frame size in bytes. Larger frames make bulk transfers cheaper but delay other streams for longer.
 const MAX_FRAME_SIZE: u32 = 64 << 10;
+/// Maximum memory that h2 may use to queue a tunnel's small frames. Its default is half of the connection's window.
+const MAX_SMALL_FRAME_BYTES: usize = 32 << 20;
 /// Maximum size of the headers of a stream in bytes.
 const MAX_HEADER_BYTES: u32 = 4 << 10;
 /// Maximum number of concurrent streams per pair of tasks.
@@ -192,6 +195,7 @@ async fn connect(
         .initial_connection_window_size(windows)
         .max_frame_size(MAX_FRAME_SIZE)
         .max_header_list_size(MAX_HEADER_BYTES)
+        .data_frame_budget(MAX_SMALL_FRAME_BYTES)
         .max_send_buffer_size(window as usize)
         .enable_push(false)
         .handshake(stream)
@@ -302,6 +306,7 @@ async fn serve_tunnel(
         .initial_connection_window_size(windows)
         .max_frame_size(MAX_FRAME_SIZE)
         .max_concurrent_streams(MAX_STREAMS)
+        .data_frame_budget(MAX_SMALL_FRAME_BYTES)
         .max_header_list_size(MAX_HEADER_BYTES)
         .max_send_buffer_size(window as usize)
         .handshake(stream);
@@ -389,9 +394,14 @@ async fn serve_stream(
     };
     let stream = TunnelStream::new(send, request.into_body(), permits.tunnel);
     match inbound {
-        Either::Left(inbound) => inbound.proxy(stream, &permits.stream).await,
+        Either::Left(inbound) => {
+            stream
+                .serve(|stream| inbound.proxy(stream, &permits.stream))
+                .await
+        }
         Either::Right(inbound) => {
-            let _ = inbound.relay(&mut frame_datagrams(stream)).await; // errors are not reported to the client
+            let relay = |stream| async move { inbound.relay(&mut frame_datagrams(stream)).await };
+            let _ = stream.serve(relay).await; // errors are not reported to the client
         }
     }
 }

@@ -58,9 +58,12 @@ impl ServiceMesh {
         };
         match connection {
             BackendConnection::Local(inbound) => inbound.proxy(client, permit).await,
-            BackendConnection::Remote(mut server) => {
+            BackendConnection::Remote(server) => {
                 permit.change_cost(|cost| cost.descriptors -= 1); // the tunnel has its own permit
-                connect::relay(&mut client, &mut server, permit, self.revoked(from)).await
+                let relay = |mut server: TunnelStream| async move {
+                    connect::relay(&mut client, &mut server, permit, self.revoked(from)).await
+                };
+                server.serve(relay).await
             }
         }
         Ok(())

@@ -1,15 +1,18 @@
 //! A TCP connection or UDP flow inside a tunnel.
 
+use super::receiver::StreamReceiver;
 use crate::inbound::connect::ProxiedStreamEndpoint;
 use crate::queued_chunk;
 use crate::udp::DatagramEndpoint;
 use bulkhead_platform::net::limiter::ConnectionPermit;
+use bulkhead_platform::sync::lock;
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use h2::{RecvStream, SendStream};
+use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
-use std::sync::Arc;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
@@ -18,7 +21,7 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 #[derive(Debug)]
 pub(crate) struct TunnelStream {
     send: SendStream<Bytes>,
-    receive: RecvStream,
+    receiver: Arc<Mutex<StreamReceiver>>,
     /// Received bytes that `poll_read` has not consumed yet.
     unread: Bytes,
     /// The size in bytes of the last chunk received on this HTTP/2 stream. That much flow control capacity is
@@ -33,11 +36,24 @@ impl TunnelStream {
     pub(super) fn new(send: SendStream<Bytes>, receive: RecvStream, tunnel: Arc<ConnectionPermit>) -> Self {
         Self {
             send,
-            receive,
+            receiver: Arc::new(Mutex::new(StreamReceiver::new(receive))),
             unread: Bytes::new(),
             unreleased: 0,
             tunnel,
         }
+    }
+
+    /// Runs the future that `serve` creates for this stream, and merges the frames that arrive while that future does not
+    /// read. The future must read from the stream in the caller's async task.
+    pub(crate) async fn serve<F: Future>(self, serve: impl FnOnce(Self) -> F) -> F::Output {
+        let receiver = self.receiver.clone();
+        let mut serving = pin!(serve(self));
+        poll_fn(|cx| {
+            let served = serving.as_mut().poll(cx);
+            lock(&receiver).drain_frames(cx);
+            served
+        })
+        .await
     }
 
     fn send_chunk(&mut self, chunk: Bytes) -> io::Result<()> {
@@ -49,17 +65,16 @@ impl TunnelStream {
     /// stays empty.
     fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.unread.is_empty() {
-            match ready!(self.receive.poll_data(cx)) {
+            match ready!(lock(&self.receiver).poll_chunk(cx))? {
                 None => break,
-                Some(part) => self.unread = part.map_err(io::Error::other)?,
+                Some(part) => self.unread = part,
             }
         }
         Poll::Ready(Ok(()))
     }
 
     fn release(&mut self, bytes: usize) -> io::Result<()> {
-        let released = self.receive.flow_control().release_capacity(bytes);
-        released.map_err(io::Error::other)
+        lock(&self.receiver).release(bytes)
     }
 
     /// Waits for send capacity and returns how many of `bytes` may be sent (at least one).
@@ -154,5 +169,52 @@ impl DatagramEndpoint for DatagramTunnel {
 
     async fn send_datagram(&mut self, datagram: Bytes) -> io::Result<()> {
         SinkExt::send(self, datagram).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::budget::testing::{large_budget, permit};
+    use std::time::Duration;
+    use tokio::io::AsyncReadExt as _;
+    use tokio::time::sleep;
+
+    #[tokio::test(start_paused = true)]
+    async fn many_small_frames_that_are_not_being_read_do_not_close_the_tunnel() {
+        let small = |number: u8| Bytes::from(vec![number]);
+        let frames: Vec<_> = (0..=255)
+            .map(small)
+            .chain([vec![7; 16 << 10].into(), small(1)])
+            .collect();
+        let expected = frames.concat();
+        let (near, far) = tokio::io::duplex(1 << 20);
+        tokio::spawn(async move {
+            let (mut requests, connection) = h2::client::handshake(far).await.expect("a connection");
+            tokio::spawn(connection);
+            let request = http::Request::connect("task:80").body(()).expect("a request");
+            let (response, mut send) = requests.send_request(request, false).expect("a stream");
+            let _response = response.await;
+            for frame in frames {
+                send.send_data(frame, false).expect("an open stream");
+                sleep(Duration::from_millis(1)).await;
+            }
+            send.send_data(Bytes::new(), true).expect("an open stream");
+            std::future::pending::<()>().await;
+        });
+        let mut connection = h2::server::handshake(near).await.expect("a connection");
+        let (request, mut respond) = connection.accept().await.expect("a stream").expect("no error");
+        tokio::spawn(async move { connection.accept().await.map(drop) });
+        let send = respond
+            .send_response(http::Response::new(()), false)
+            .expect("an open stream");
+
+        let stream = TunnelStream::new(send, request.into_body(), permit(&large_budget()));
+        let received = stream.serve(|mut stream| async move {
+            sleep(Duration::from_secs(10)).await;
+            let mut received = Vec::new();
+            stream.read_to_end(&mut received).await.map(|_| received)
+        });
+        assert_eq!(received.await.expect("the tunnel stays open"), expected);
     }
 }

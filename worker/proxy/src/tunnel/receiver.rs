@@ -1,0 +1,88 @@
+//! The receiving half of a tunnel stream.
+//!
+//! h2 queues each received frame separately, and a frame keeps its whole read buffer allocated. h2 also closes a tunnel
+//! that has too many small frames in its queue. While the application does not read, small frames are therefore taken out
+//! of that queue and merged. The flow control window still limits the data, because no capacity is released for them.
+
+use bytes::{Bytes, BytesMut};
+use h2::RecvStream;
+use std::collections::VecDeque;
+use std::io;
+use std::task::{Context, Poll};
+
+/// The size of the smallest frame that is kept without copying it.
+const MIN_UNCOPIED_BYTES: usize = 16 << 10;
+
+/// The received data of one stream. All methods must be called from the same async task.
+#[derive(Debug)]
+pub(super) struct StreamReceiver {
+    stream: RecvStream,
+    /// The chunks that were taken from h2, oldest first. `merged` follows them, and then `end`.
+    chunks: VecDeque<Bytes>,
+    merged: BytesMut,
+    end: Option<io::Result<()>>,
+    /// Whether the reader's last read found no data.
+    is_reader_waiting: bool,
+    /// Whether a read has found no data since the last call of [`Self::drain_frames`].
+    was_just_empty: bool,
+}
+
+impl StreamReceiver {
+    pub(super) fn new(stream: RecvStream) -> Self {
+        Self {
+            stream,
+            chunks: VecDeque::new(),
+            merged: BytesMut::new(),
+            end: None,
+            is_reader_waiting: false,
+            was_just_empty: false,
+        }
+    }
+
+    /// Returns the next chunk, or `None` at the end of the stream.
+    pub(super) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
+        if let Some(chunk) = self.chunks.pop_front().or_else(|| self.take_merged()) {
+            return Poll::Ready(Ok(Some(chunk)));
+        }
+        if let Some(end) = self.end.take() {
+            return Poll::Ready(end.map(|()| None));
+        }
+        let received = self.stream.poll_data(cx);
+        self.is_reader_waiting = received.is_pending();
+        self.was_just_empty = received.is_pending();
+        received.map(|chunk| chunk.transpose().map_err(io::Error::other))
+    }
+
+    /// Takes all frames from h2. The async task is woken when more arrive.
+    pub(super) fn drain_frames(&mut self, cx: &mut Context<'_>) {
+        if std::mem::take(&mut self.was_just_empty) {
+            return;
+        }
+        while self.end.is_none()
+            && let Poll::Ready(received) = self.stream.poll_data(cx)
+        {
+            if std::mem::take(&mut self.is_reader_waiting) {
+                cx.waker().wake_by_ref();
+            }
+            match received {
+                None => self.end = Some(Ok(())),
+                Some(Err(error)) => self.end = Some(Err(io::Error::other(error))),
+                Some(Ok(chunk)) if chunk.len() < MIN_UNCOPIED_BYTES => self.merged.extend_from_slice(&chunk),
+                Some(Ok(chunk)) => {
+                    let earlier = self.take_merged();
+                    self.chunks.extend(earlier.into_iter().chain([chunk]));
+                }
+            }
+        }
+    }
+
+    /// Lets the peer send `bytes` more.
+    pub(super) fn release(&mut self, bytes: usize) -> io::Result<()> {
+        let released = self.stream.flow_control().release_capacity(bytes);
+        released.map_err(io::Error::other)
+    }
+
+    fn take_merged(&mut self) -> Option<Bytes> {
+        (!self.merged.is_empty()).then(|| std::mem::take(&mut self.merged).freeze())
+    }
+}
