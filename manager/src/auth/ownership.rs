@@ -15,7 +15,7 @@ use bulkhead_raft::state::{State, current_spec};
 pub(crate) use changes::{check_changes, other_owner_error};
 pub(crate) use consent::{check_consent, is_used_by, withheld_object};
 
-/// The kinds whose objects record the stack that owns them.
+/// The kinds of objects that store the name of the stack that owns them.
 pub(crate) const OWNED_KINDS: [Kind; 6] = [
     Kind::Service,
     Kind::Network,

@@ -21,7 +21,7 @@ const MAX_REMEMBERED_UPLOADS: usize = 4_096;
 /// below the store's own limit.
 const MAX_RECEIVES_PER_USER: usize = 8;
 
-/// Each user's share of the blobs that the store receives at once.
+/// The semaphores that limit how many blobs each user may upload at once.
 pub(super) type ReceiveShares = KeyedSemaphore<String, MAX_RECEIVES_PER_USER>;
 
 /// The blobs that each user has recently sent to this manager or pulled through it, oldest first.
@@ -59,8 +59,9 @@ impl ImageRegistry {
         })
     }
 
-    /// Starts receiving a blob at a pace that the user of this handle controls. Waits while that user sends too many
-    /// others. The caller must hold the returned permit until the blob is complete.
+    /// Starts receiving a blob whose transfer speed the user of this handle controls. Waits while that user
+    /// has too many other blob transfers in progress. The caller must hold the returned permit until the blob
+    /// is complete.
     pub(super) async fn receive_from_user(
         &self,
         digest: Digest,

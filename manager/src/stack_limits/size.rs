@@ -12,10 +12,12 @@ use crate::auth::ownership::{OWNED_KINDS, owner_stack};
 
 /// Maximum encoded size of all objects of a stack, except for its tasks.
 pub(crate) const MAX_STACK_BYTES: usize = 64 << 20;
-/// The growth that is always allowed. Marking a service or a volume for removal adds a few bytes to it.
+/// The number of bytes by which a stack may always grow, even at its size limit. This is needed because
+/// marking a service or a volume for removal adds a few bytes to it.
 const FREE_GROWTH_BYTES: usize = 256;
 
-/// Returns a stack that `changes` grow beyond [`MAX_STACK_BYTES`]. `state` must not hide any object.
+/// Returns a stack whose objects would exceed [`MAX_STACK_BYTES`] because of `changes`, if there is one.
+/// `state` must be the unfiltered cluster state.
 pub(crate) fn oversized_stack<'a>(state: &'a State, changes: &'a [Change]) -> Option<&'a str> {
     let owner = |object: &'a Object| owner_stack(state, object.object.as_ref()?);
     let mut growth: BTreeMap<&str, usize> = BTreeMap::new();

@@ -35,7 +35,7 @@ pub(crate) enum ExecTarget<'a> {
 }
 
 impl<'a> ExecTarget<'a> {
-    /// Returns the stack that owns the target, which is empty if there is none.
+    /// Returns the stack that owns the task or volume, or an empty string if it belongs to no stack.
     pub(crate) fn stack(self, state: &'a State) -> &'a str {
         match self {
             ExecTarget::Task(task) => {
@@ -123,7 +123,8 @@ impl WorkerSessionTable {
     /// input and terminates the command.
     ///
     /// # Errors
-    /// Fails if the worker has no session with this manager or does not respond, or if the stack has used up its share.
+    /// Fails if the worker has no session with this manager or does not respond, or if the stack has too many
+    /// commands running on that worker.
     pub(crate) async fn exec(
         &self,
         (state, ring): (&State, &KeyRing),

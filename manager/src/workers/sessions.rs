@@ -44,9 +44,10 @@ const REQUEST_QUEUE_CAPACITY: usize = 64;
 const ACTIVITY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum number of concurrent log streams through this manager.
 const MAX_LOG_STREAMS: usize = 1_024;
-/// Maximum number of those streams for the tasks of one stack.
+/// Maximum number of concurrent log streams through this manager for the tasks of one stack.
 const MAX_LOG_STREAMS_PER_STACK: usize = MAX_LOG_STREAMS / 2;
-/// Maximum number of commands and copies that one stack has on one worker. It is half of what a worker accepts.
+/// Maximum number of concurrent exec commands and file copies that one stack may run on one worker. It is
+/// half of the worker's own limit.
 const MAX_EXECS_PER_STACK: usize = 32;
 
 /// The table of this manager's sessions. Clones share the table.
@@ -221,8 +222,8 @@ impl WorkerSessionTable {
         sent.then(|| with_guard(ReceiverStream::new(receiver), (guard, permit)))
     }
 
-    /// Counts a command or a copy toward the share of `stack` on a worker, until the permit is dropped. The tasks and
-    /// volumes of no stack need no permit.
+    /// Counts an exec command or a file copy against the limit of `stack` on a worker, until the returned
+    /// permit is dropped. Tasks and volumes outside any stack need no permit.
     pub(super) fn admit_exec(
         &self,
         node: NodeId,

@@ -411,7 +411,7 @@ fn signing_key_of_a_stack_cannot_replace_the_tuf_metadata_of_another_role() {
 }
 
 #[test]
-fn metadata_of_one_role_is_not_accepted_for_another_role_with_the_same_keys() {
+fn tuf_metadata_of_one_role_is_not_accepted_for_another_role_with_the_same_keys() {
     let mut repository = signed_repository();
     let shop = role::for_stack("shop");
     repository.now_ms += 1_000;
@@ -474,7 +474,7 @@ fn key_holder_does_not_sign_a_pending_change_that_hides_fields_from_the_review()
 }
 
 #[test]
-fn delegated_role_may_delegate_only_to_hash_bins() {
+fn delegated_tuf_role_may_delegate_only_to_its_hash_bins() {
     let publish_with = |field: &str, value: Value| {
         let mut repository = TestRepository::new();
         let mut change = repository.prepare(&[], |editor| editor.renew(role::CLUSTER));

@@ -446,7 +446,7 @@ fn bind_address_of_a_published_port_must_be_in_canonical_form_if_set() {
 }
 
 #[test]
-fn entries_beyond_the_limit_of_a_list_are_not_examined() {
+fn validation_skips_the_list_entries_beyond_the_length_limit() {
     let port = |host| PublishedPort {
         host,
         target: 80,

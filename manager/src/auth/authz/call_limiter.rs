@@ -42,7 +42,7 @@ pub(crate) struct RpcRateLimiter {
     methods: Vec<Arc<Mutex<RpcMethodRateLimiter>>>,
     /// The rate limiter that all requests to unknown RPC methods share.
     other: Arc<Mutex<RpcMethodRateLimiter>>,
-    /// The bytes that the requests of each user may buffer.
+    /// The memory budget of each user for the receive buffers of its requests, in bytes.
     pub(super) buffers: KeyedSemaphore<String, MAX_BUFFERED_BYTES>,
 }
 

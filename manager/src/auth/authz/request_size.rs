@@ -21,24 +21,27 @@ use tonic::body::Body;
 
 /// Maximum total size of the receive buffers of one user's requests.
 pub(super) const MAX_BUFFERED_BYTES: usize = 128 << 20;
-/// Maximum number of entries in all lists of one message. The largest stack can have 256 for each service.
+/// Maximum number of entries in all repeated fields of one request message. This allows 256 entries for each
+/// service of the largest stack.
 const MAX_LIST_ENTRIES: usize = 1 << 16;
-/// Maximum depth of nested messages.
+/// Maximum nesting depth of the protobuf messages in a request.
 const MAX_DEPTH: usize = 32;
 /// Size of the prefix of a gRPC message: a compression flag and a big-endian length.
 const PREFIX_BYTES: usize = 5;
 
 static SCHEMA: LazyLock<ApiSchema> = LazyLock::new(ApiSchema::load);
 
-/// A request body that fails before it completes a message with too many list entries, or exceeds its user's budget.
+/// A gRPC request body that returns an error if a message has too many list entries, or if its user exceeds
+/// the memory budget for requests.
 pub(super) struct SizeLimitedRequestBody {
     body: Body,
     method: Method,
-    /// The received part of the next message.
+    /// The bytes of the next gRPC message that have been received so far.
     incomplete: BytesMut,
-    /// The user's budget, with one permit for each byte.
+    /// The user's memory budget for requests, as a semaphore with one permit for each byte.
     budget: Arc<Semaphore>,
-    /// The permits for the largest size that the buffer has had, because a buffer does not shrink.
+    /// The part of the user's memory budget that this request holds. It covers the largest size that the
+    /// receive buffer has had, because the buffer does not shrink.
     charged: Option<OwnedSemaphorePermit>,
 }
 
@@ -190,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn list_entries_are_counted_at_any_depth_and_across_frames() {
+    fn list_entries_of_a_request_are_counted_at_any_depth_and_across_http2_frames() {
         for (arguments, expected) in [
             (MAX_LIST_ENTRIES - 1, None),
             (MAX_LIST_ENTRIES, Some(Code::OverLimit)),
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn message_that_cannot_be_counted_is_rejected() {
+    fn request_whose_list_entries_cannot_be_counted_is_rejected() {
         let (group, truncated_service) = ([0x7b, 0x7c], [0x1a, 2]);
         for message in [group, truncated_service] {
             let checked = SCHEMA.check_request(Method::ControlDeployStack, &message);
@@ -224,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_messages_of_a_user_share_one_budget() {
+    fn incomplete_requests_of_a_user_share_one_memory_budget() {
         let budget = Arc::new(Semaphore::new(100));
         let incomplete = [0x0f; 60];
         let mut first = body(&budget);

@@ -252,7 +252,7 @@ fn tuf_root_changes_are_audited_but_routine_renewals_are_not() {
 }
 
 #[test]
-fn image_of_a_running_service_is_listed_again_when_its_publisher_is_trusted_again() {
+fn image_of_a_running_service_is_signed_again_when_its_publisher_is_trusted_again() {
     let mut cluster = TestCluster::new();
     cluster.move_to_key_holders();
     let image = Image {

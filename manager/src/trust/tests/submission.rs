@@ -143,7 +143,7 @@ fn tuf_root_that_removes_the_managers_timestamp_key_is_rejected() {
 }
 
 #[test]
-fn pending_changes_of_a_deployer_do_not_block_those_of_an_admin() {
+fn pending_tuf_changes_of_a_deployer_do_not_block_those_of_an_admin() {
     let mut cluster = cluster_of_key_holders();
     let unsigned = [
         cluster.request(&[], add_shop_path),
