@@ -63,8 +63,12 @@ impl MeshClient {
     pub(super) async fn connect(&self) -> anyhow::Result<AttackerTunnel> {
         let config = workload::client_config(&self.svid, &self.issuers, self.victim);
         let stream = TcpStream::connect((&*self.host, limits::MESH_PORT)).await?;
+        stream.set_nodelay(true)?;
         let stream = TlsConnector::from(config).connect(workload::server_name(self.victim), stream);
-        let (sender, connection) = h2::client::handshake(stream.await?).await?;
+        // The attacker reads no data. By default, h2 closes a connection after 100 small frames that were not read.
+        let mut builder = h2::client::Builder::new();
+        builder.data_frame_budget(usize::MAX);
+        let (sender, connection) = builder.handshake(stream.await?).await?;
         Ok(AttackerTunnel {
             sender,
             driver: tokio::spawn(connection),
