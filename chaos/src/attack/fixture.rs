@@ -160,8 +160,10 @@ impl AttackFixture {
             self.vault_secret.clone_from(&name);
             let mut control = self.control(0)?;
             retry_unavailable(STEP_TIMEOUT, async || create(&mut control, secret.clone()).await).await?;
-            let options =
-                format!("--name vault --secret {name} -p {VAULT_PORT}:80 --allow-from {ALLOWED_CLIENT}");
+            // The attacks address the task by its ID, so it must not be replaced if a busy worker misses its heartbeats.
+            let options = format!(
+                "--name vault --secret {name} -p {VAULT_PORT}:80 --allow-from {ALLOWED_CLIENT} --lost-after never"
+            );
             let node = key_file(&self.cluster.workers[0])?.subject().node;
             self.create_service(node, &options).await?;
             let listed = ListRequest {
