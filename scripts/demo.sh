@@ -209,22 +209,31 @@ fi
 say "Only what was signed runs: the signing keys move from the managers to you, and no task restarts"
 export BULKHEAD_PASSPHRASE=demo
 before=$(running)
-run bulkhead trust init --yes
+run bulkhead trust init --yes --level images
 [ "$(running)" = "$before" ] || fail "tasks changed although only the signing keys did"
-run bulkhead image pack "$bin/bulkhead-probe" -t report:1 --entrypoint /bin/bulkhead-probe --entrypoint sleep
 
-say "An administrator without your keys cannot run the new image"
-printf '\n$ bulkhead service create --name report report:1    # on another machine\n'
-credential=$(bulkhead context export)
-code=0
-XDG_CONFIG_HOME="$work/other-machine" BULKHEAD_CREDENTIAL=$credential bulkhead service create --yes --name report report:1 || code=$?
-[ "$code" = 8 ] || fail "the exit code was $code instead of 8"
-echo "(exit code $code)"
+say "A deployer's login is not enough: the managers deny an image that nobody has signed"
+as_deployer() { XDG_CONFIG_HOME="$work/other-machine" "$@"; }
+printf '\n$ bulkhead user create deployer --role deployer --stack reports\n'
+token=$(bulkhead user create deployer --role deployer --stack reports)
+printf '\n$ bulkhead login …    # on another machine, without signing keys\n'
+as_deployer bulkhead login "$token"
+as_deployer run bulkhead image pack "$bin/bulkhead-probe" --stack reports -t report:1 --entrypoint /bin/bulkhead-probe --entrypoint sleep
+echo 'services: {daily: {image: "report:1"}}' >"$work/reports.yml"
+printf '\n$ bulkhead stack deploy -c reports.yml reports\n'
+denial=$(as_deployer bulkhead stack deploy -c "$work/reports.yml" reports 2>&1) && fail "an unsigned image was deployed"
+echo "$denial"
+# The CLI has sent the request. Only the managers' denial names the image's digest and the trust level.
+grep -q "image report:1 (sha256:.*) is not signed" <<<"$denial" || fail "the managers did not deny the image"
 
-say "With your keys, the same command signs the image and the service, and the worker verifies both"
-run bulkhead service create --yes --name report report:1
+say "With your keys, the same command signs the image, and the worker verifies that signature"
+run bulkhead stack deploy --yes -c "$work/reports.yml" reports
+run bulkhead stack ps reports
+
+say "At the highest level, you also sign each service's command, variables and files"
+run bulkhead trust level --yes services
 run bulkhead trust status
-run bulkhead service rm report
+run bulkhead stack rm reports
 
 say "Cleanup"
 if [ "${KEEP:-0}" != 1 ]; then
