@@ -290,7 +290,6 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 if self.world.host_shutting_down {
                     self.announcement = ShutdownNotificationState::Sent;
                 }
-                self.trust.start_session();
                 let is_new_epoch = seen.epoch > self.world.assignments.seen.epoch;
                 let result = self.world.assignments.start_session(seen);
                 if result.is_ok() && is_new_epoch {
@@ -304,6 +303,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     self.announcement = ShutdownNotificationState::Committed;
                 }
                 let sequence = update.sequence;
+                // Until here, the previous session's metadata explains why a task is denied.
+                if update.complete && !update.more {
+                    self.trust.start_session();
+                }
                 let result = self.world.assignments.apply(*update);
                 let files = std::mem::take(&mut self.world.assignments.trust_files);
                 self.trust.update(files, self.world.assignments.seen.epoch);

@@ -170,8 +170,8 @@ impl WorkerTrustStore {
         repository.map_or(0, TrustedRepository::root_version)
     }
 
-    /// Discards the unverified TUF metadata from the previous manager. Call this when a new manager session
-    /// starts.
+    /// Discards the unverified TUF metadata from the previous manager. Call this when the first assignments of a
+    /// new manager session arrive.
     pub(crate) fn start_session(&self) {
         if let Ok(state) = &mut *lock(&self.state) {
             (state.offered, state.rejection) = (MetadataFiles::default(), None);

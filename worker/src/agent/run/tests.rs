@@ -254,6 +254,32 @@ async fn task_with_malicious_image_layer_is_rejected_with_a_reason() {
 }
 
 #[tokio::test]
+async fn denied_task_keeps_its_reason_while_the_worker_switches_managers() {
+    run_scenario(false, async |inputs, mut outputs| {
+        let send = async |input| inputs.send(input).await.expect("the agent runs");
+        let mut invalid = update(1, wire::DesiredState::Running);
+        invalid.trust_files.retain(|file| file.name != "timestamp");
+        send(AgentMessage::Assignments(Box::new(invalid))).await;
+        let denied = wait_for_report(&mut outputs, &inputs, wire::TaskState::Preparing).await;
+        assert!(denied.message.contains("was rejected"), "{denied:?}");
+
+        send(AgentMessage::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
+        send(AgentMessage::Assignments(Box::new(update(
+            1,
+            wire::DesiredState::Shutdown,
+        ))))
+        .await;
+        let next = loop {
+            if let Ok(Up::Status(mut batch)) = outputs.recv().await.expect("the agent runs") {
+                break batch.reports.remove(0).status.expect("a status");
+            }
+        };
+        assert_eq!(next.state(), wire::TaskState::Shutdown, "{next:?}");
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn worker_closes_its_session_with_a_manager_whose_state_is_outdated() {
     run_scenario(false, async |inputs, mut outputs| {
         for index in [9, 8] {
