@@ -36,6 +36,7 @@ mod ownership_tests;
 mod pending_joins;
 #[cfg(test)]
 mod permission_tests;
+mod planning;
 mod pull;
 mod rebalance;
 mod references;
@@ -102,6 +103,8 @@ pub(crate) struct ControlService {
     /// A lock that a request holds while it checks its images and commits the TUF metadata that it signed for
     /// them. Concurrent commits of TUF metadata would conflict with each other.
     pub(crate) signing_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The queue in which the requests of each user wait to be planned.
+    pub(crate) planning: Arc<planning::PlanningQueue>,
 }
 
 impl ControlService {

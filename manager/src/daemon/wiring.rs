@@ -148,6 +148,7 @@ impl ManagerComponents {
             registry: registry.clone(),
             ca: self.ca.clone(),
             signing_turn: Arc::default(),
+            planning: Arc::default(),
             peers: self.peers.clone(),
         };
         let enrollment =

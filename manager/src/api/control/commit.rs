@@ -1,7 +1,5 @@
 //! Commits the plan of a request, and plans again when another change was committed first.
 
-use std::future::ready;
-
 use bulkhead_platform::environment::{blocking, random};
 use bulkhead_proto::RequestId;
 use bulkhead_proto::permission::Permission;
@@ -56,7 +54,8 @@ impl ControlService {
         decide: impl Fn(&State, &R) -> Result<PlannedTransaction, Status>,
     ) -> ControlResult<ChangeResponse> {
         let (caller, request) = split(request)?;
-        let decide = |state| ready(decide(&state, &request));
+        let (decide, request) = (&decide, &request);
+        let decide = |state: State| self.planning.run(&caller.access, move || decide(&state, request));
         let changed = self
             .plan_and_commit(&caller, request.request_id(), kind, decide)
             .await;

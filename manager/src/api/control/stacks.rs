@@ -73,7 +73,8 @@ impl ControlService {
                 ring: &self.context.key_ring,
                 now_ms: self.now(),
             };
-            let deployment = plan_deployment(&state, request, &context)?;
+            let plan = || plan_deployment(&state, request, &context);
+            let deployment = self.planning.run(&caller.access, plan).await?;
             let committed = if request.dry_run || deployment.plan.changes.is_empty() {
                 Some((state.index(), Vec::new()))
             } else {
