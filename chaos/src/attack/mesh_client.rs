@@ -75,6 +75,14 @@ impl MeshClient {
         })
     }
 
+    /// Trusts the issuers that the managers list now, if they still respond to the attacker's worker.
+    pub(super) async fn update_issuers(&mut self, session: &mut RogueWorkerSession) -> anyhow::Result<()> {
+        if let Ok((_, issuers)) = session.certify(Vec::new(), false, &PrivateKey::generate()?).await {
+            self.issuers = TrustedWorkloadIssuers::from_ders(issuers.iter().map(Vec::as_slice))?;
+        }
+        Ok(())
+    }
+
     /// Waits until the victim's node accepts a connection to [`OPEN_PORT`].
     pub(super) async fn wait_until_allowed(&self) -> anyhow::Result<()> {
         let is_allowed = async || match self.connect().await {
