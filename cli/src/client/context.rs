@@ -1,12 +1,13 @@
 //! Contexts: the clusters that this user can access, each with its key and the managers' addresses.
 //!
-//! A context is a directory `contexts/NAME` (0700) with a key file and a list of addresses. The file
-//! `current` names the context to use if a command specifies none.
+//! A context is a directory `contexts/NAME` (0700) with a key file, a list of addresses, and a lock file that
+//! is held while the context is being created. The file `current` names the context to use if a command specifies none.
 
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File, TryLockError};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::error::{CliError, CliResultExt as _, Code};
 
@@ -37,6 +38,8 @@ pub(crate) struct CliContext {
     /// The context's name.
     pub(crate) name: String,
     directory: PathBuf,
+    /// The lock that keeps other commands from creating the same context. Only a new context has it.
+    _creation_lock: Option<Arc<File>>,
 }
 
 impl CliContextStore {
@@ -92,21 +95,30 @@ impl CliContextStore {
         Err(CliError::new(Code::NoContext, "context", reason, help))
     }
 
-    /// Creates the directory of a new context.
+    /// Creates the directory of a new context. Reuses a directory without a key, which a killed command left behind.
     pub(crate) fn create(&self, name: &str) -> Result<CliContext, CliError> {
         let context = self.at(name);
-        let parent = self.root.join("contexts");
-        let created = DirBuilder::new().mode(0o700).recursive(true).create(&parent);
-        created.map_err(|e| unwritable(&parent, e))?;
-        match DirBuilder::new().mode(0o700).create(&context.directory) {
-            Ok(()) => Ok(context),
-            Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {
-                let reason = format!("context '{name}' already exists");
-                let help = format!("choose another name with --context, or run 'bulkhead context rm {name}'");
-                Err(CliError::new(Code::ContextExists, "context", reason, help))
-            }
-            Err(e) => Err(unwritable(&context.directory, e)),
+        let failed = |error| unwritable(&context.directory, error);
+        let created = DirBuilder::new()
+            .mode(0o700)
+            .recursive(true)
+            .create(&context.directory);
+        created.map_err(failed)?;
+        let lock = File::create(context.directory.join("lock")).map_err(failed)?;
+        let is_taken = match lock.try_lock() {
+            Ok(()) => context.key_file().try_exists().map_err(failed)?,
+            Err(TryLockError::WouldBlock) => true,
+            Err(TryLockError::Error(error)) => return Err(failed(error)),
+        };
+        if is_taken {
+            let reason = format!("context '{name}' already exists");
+            let help = format!("choose another name with --context, or run 'bulkhead context rm {name}'");
+            return Err(CliError::new(Code::ContextExists, "context", reason, help));
         }
+        Ok(CliContext {
+            _creation_lock: Some(Arc::new(lock)),
+            ..context
+        })
     }
 
     /// Removes a newly created context for which no key was stored, so that its name can be used again.
@@ -135,6 +147,7 @@ impl CliContextStore {
         CliContext {
             name: name.to_owned(),
             directory: self.root.join("contexts").join(name),
+            _creation_lock: None,
         }
     }
 }
@@ -233,6 +246,19 @@ mod tests {
         contexts.remove("a").expect("it exists");
         assert_eq!(contexts.current(), None);
         assert!(contexts.names().expect("readable").is_empty());
+    }
+
+    #[test]
+    fn directory_of_an_interrupted_login_is_reused_unless_it_has_a_key() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let contexts = CliContextStore::under(directory.path());
+        for name in ["empty", "complete"] {
+            std::fs::create_dir_all(contexts.at(name).directory).expect("the directory is writable");
+        }
+        std::fs::write(contexts.at("complete").key_file(), "key").expect("the directory is writable");
+        let create = |name| contexts.create(name).map(drop).map_err(|error| error.code());
+        assert_eq!(create("empty"), Ok(()));
+        assert_eq!(create("complete"), Err(Code::ContextExists));
     }
 
     #[test]

@@ -63,8 +63,9 @@ impl CliContext {
     ) -> Result<(), CliError> {
         let (mut file, path) = (key_file_of(login), self.key_file());
         file.lock = passphrase.map(|passphrase| passphrase.derive_key(file.subject()));
-        file.save(&path).map_err(|error| unwritable(&path, error))?;
-        self.save_managers(&addresses_in(&file))
+        // The key is written last, because a context with a key counts as complete.
+        self.save_managers(&addresses_in(&file))?;
+        file.save(&path).map_err(|error| unwritable(&path, error))
     }
 
     /// Stores a private key together with the certificate that a new cluster issued for that key.
