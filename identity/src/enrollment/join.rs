@@ -10,6 +10,7 @@
 
 mod attempts;
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use bulkhead_platform::error::error_chain;
@@ -125,6 +126,7 @@ impl JoinError {
             Self::Dial(DialError::WrongRoot { .. }) => Code::RootMismatch,
             Self::Dial(DialError::RetiredRoot { .. }) => Code::JoinTokenOutdated,
             Self::Dial(DialError::Name { .. } | DialError::Tcp { .. }) => Code::Unreachable,
+            Self::Dial(_) if self.is_interrupted_handshake() => Code::Unreachable,
             Self::Dial(DialError::Tls { .. } | DialError::Protocol { .. }) => Code::WrongPeer,
             Self::Dial(DialError::Address(_)) => Code::Invalid,
             Self::Unavailable(failure) | Self::Final(failure) => failure.code,
@@ -134,9 +136,23 @@ impl JoinError {
     /// Returns a hint on how to fix the error.
     pub fn hint(&self) -> String {
         match self {
+            Self::Dial(_) if self.is_interrupted_handshake() => {
+                "the server closed the connection: check that the manager is running, and try again"
+                    .to_owned()
+            }
             Self::Dial(error) => error.hint().to_owned(),
             Self::Unavailable(failure) | Self::Final(failure) => failure.hint.clone(),
         }
+    }
+
+    /// Returns whether the connection broke during the TLS handshake, which reveals nothing about the server's identity.
+    fn is_interrupted_handshake(&self) -> bool {
+        let closed = [
+            ErrorKind::ConnectionReset,
+            ErrorKind::BrokenPipe,
+            ErrorKind::UnexpectedEof,
+        ];
+        matches!(self, Self::Dial(DialError::Tls { source, .. }) if closed.contains(&source.kind()))
     }
 
     /// Returns whether a retry may succeed.

@@ -434,3 +434,16 @@ async fn each_join_failure_has_code_and_hint() {
         );
     }
 }
+
+#[tokio::test]
+async fn manager_that_closes_the_connection_during_the_handshake_is_reported_as_unreachable() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let _server = AbortOnDropHandle::new(tokio::spawn(async move {
+        while let Ok(connection) = listener.accept().await {
+            drop(connection);
+        }
+    }));
+    let (outcome, _) = join(&[&address], FakeManager::new(Role::Worker).join_token()).await;
+    assert_eq!(outcome.expect_err("no handshake").code(), Code::Unreachable);
+}
