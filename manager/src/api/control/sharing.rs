@@ -34,6 +34,7 @@ pub(super) fn share(state: &State, request: &ShareObjectRequest) -> Result<Plann
         .filter_map(|stored| stored.object.as_ref());
     let versions =
         all.filter(|version| stored_name(version) == Some(name) && owner_stack(state, version) == owner);
+    check_is_shared(object, request)?;
     let mut plan = PlannedTransaction::about(object.id());
     for version in versions.filter(|version| shared_with(version) != stacks) {
         let withdrawn = shared_with(version)
@@ -66,6 +67,31 @@ fn changed_stacks(current: &[String], request: &ShareObjectRequest) -> Result<Ve
     }
     stacks.retain(|stack| !request.stack_rm.contains(stack));
     Ok(stacks)
+}
+
+/// Checks that `object` is shared with each stack that the request removes. Otherwise a mistyped name would
+/// leave the object shared without an error.
+fn check_is_shared(object: &Any, request: &ShareObjectRequest) -> Result<(), Status> {
+    let is_retry = object
+        .meta()
+        .is_some_and(|meta| meta.last_request == request.request_id);
+    let unknown = request
+        .stack_rm
+        .iter()
+        .find(|stack| !shared_with(object).contains(stack));
+    match unknown {
+        Some(stack) if !is_retry => {
+            let (kind, name) = (noun(object.kind()), stored_name(object).unwrap_or_default());
+            Err(Code::NotFound.to_status(
+                format!("{kind} {name} is not shared with stack {stack}"),
+                match shared_with(object) {
+                    [] => "nothing was changed; check the name of the object".to_owned(),
+                    stacks => format!("nothing was changed; it is shared with: {}", stacks.join(", ")),
+                },
+            ))
+        }
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Checks that unsharing an object from `stack` would stop none of that stack's tasks, unless `force` is set.

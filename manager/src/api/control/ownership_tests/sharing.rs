@@ -57,11 +57,33 @@ fn unsharing_an_object_in_use_requires_force_and_stops_the_tasks_that_use_it() {
             "{route}"
         );
         assert!(may_run(&state), "{route}");
+        share_all(&mut state); // the objects that are not in use may have been withdrawn
         withdraw_all(&mut state, true).expect(route);
         assert!(!may_run(&state), "{route}");
         share_all(&mut state);
         assert!(may_run(&state), "{route}");
     }
+}
+
+#[test]
+fn unsharing_from_a_mistyped_stack_fails_but_a_retry_of_a_request_succeeds() {
+    let mut state = cluster();
+    share_all(&mut state);
+    let withdraw = |state: &mut State, stack: &str, request_id: &[u8]| {
+        let request = ShareObjectRequest {
+            request_id: request_id.to_vec(),
+            stack_add: Vec::new(),
+            stack_rm: vec![stack.to_owned()],
+            ..share_request(Kind::Config, "billing_conf")
+        };
+        code(commit(state, &deployer("billing"), |view| share(view, &request)))
+    };
+    // `commit` derives the id of each request from the index of the state.
+    let request_id = u128::from(state.index()).to_be_bytes();
+    assert_eq!(withdraw(&mut state, "shpo", &request_id), Some(Code::NotFound));
+    assert_eq!(withdraw(&mut state, "shop", &request_id), None);
+    assert_eq!(withdraw(&mut state, "shop", &request_id), None);
+    assert_eq!(withdraw(&mut state, "shop", &[0xff; 16]), Some(Code::NotFound));
 }
 
 #[test]
