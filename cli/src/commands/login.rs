@@ -93,7 +93,7 @@ pub(crate) fn parse_token(text: &str) -> Result<JoinToken, CliError> {
     let help = "copy the whole token from the output of 'bulkhead user create' or 'bulkhead user token'";
     let invalid = |_| {
         CliError::new(
-            Code::BadJoinToken,
+            Code::LoginTokenRejected,
             "login token",
             "the token is truncated or mistyped",
             help,

@@ -42,7 +42,10 @@ pub(super) fn create(
     match role {
         Role::Worker => {}
         Role::Manager | Role::Standby => {
-            issuer.check_expiry("root on a manager is an admin that never expires", i64::MAX)?;
+            issuer.check_expiry(
+                "root on the new manager would be an administrator that never expires",
+                i64::MAX,
+            )?;
         }
         Role::User | Role::Unspecified => {
             let why = "the role must be manager, standby or worker; `bulkhead user create` adds a user";

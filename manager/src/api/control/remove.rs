@@ -88,6 +88,10 @@ pub(super) fn in_use(what: &str, users: &[String]) -> Status {
     };
     Code::InUse.to_status(
         format!("{what} is used by {by}"),
-        "first change or remove the objects that use it",
+        if users.is_empty() {
+            "first change or remove the objects that use it; they may belong to a stack that it is or was shared with"
+        } else {
+            "first change or remove the objects that use it"
+        },
     )
 }

@@ -86,8 +86,8 @@ impl<'a> IssuingUser<'a> {
             Some(user) if expiry > users::expiry(user) => Err(Code::OutlivesIssuer.to_status(
                 format!("user {} cannot issue access that lasts longer than its own: {what}", user.name),
                 format!(
-                    "choose an earlier expiry (`bulkhead user inspect {}` shows yours), or ask an administrator who \
-                     expires later, or run this command as root on a manager",
+                    "ask an administrator who expires later, or run this command as root on a manager; if the command \
+                     has --expires, you can also choose a time before your own expiry (`bulkhead user inspect {}`)",
                     user.name
                 ),
             )),
