@@ -1,4 +1,4 @@
-//! A CI job deploys one stack with a credential in an environment variable.
+//! Users with limited roles, such as a CI job that deploys one stack with a credential in an environment variable.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -71,6 +71,29 @@ fn ci_credential_is_limited_to_its_stack_survives_ca_rotations_and_can_be_revoke
     ci("user rm -y ci").assert_error(8, "BH-E0045");
     cluster.ok("user rm -y ci");
     ci("stack ps shop").assert_error(8, "BH-E0046");
+}
+
+#[test]
+fn command_does_not_present_what_a_user_may_see_as_the_whole_cluster() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 0);
+    cluster.ok("stack limit billing --replicas 4");
+    let token = cluster.ok("user create nightly --role backup");
+    cluster.ok(&format!("login --context nightly {token}"));
+    assert!(!cluster.ok("cluster status").contains(" running, "));
+    assert!(cluster.run("cluster status --format json").json()["running_tasks"].is_null());
+
+    cluster.ok("--context dev user update nightly --role-add exec --stack shop");
+    assert!(cluster.ok("cluster status").contains(" running, "));
+    cluster.ok("stack limit shop");
+    cluster.run("stack limit billing").assert_error(8, "BH-E0045");
+    cluster
+        .run("cluster backup create --all-volumes -o backup")
+        .assert_error(8, "BH-E0045")
+        .assert_contains("--role-add exec`");
+    cluster.ok("context use dev");
 }
 
 /// Runs `deploy` with an image builder that records its environment and fails.

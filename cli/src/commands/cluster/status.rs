@@ -24,7 +24,17 @@ pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
     // A stale manager serves no other request, and a user with a role such as `metrics` may not list nodes.
-    let lists_nodes = !status.stale && connection.access().await?.allows_anywhere(Permission::Read);
+    let access = if status.stale {
+        None
+    } else {
+        Some(connection.access().await?)
+    };
+    let lists_nodes = access
+        .as_ref()
+        .is_some_and(|access| access.allows_anywhere(Permission::Read));
+    // A manager counts only the tasks that the user may see.
+    let counts_tasks = lists_nodes || access.is_none_or(|access| access.allows_anywhere(Permission::Metrics));
+    let tasks = counts_tasks.then(|| format_tasks(&status));
     let nodes: Vec<Node> = if lists_nodes {
         connection.all().await?
     } else {
@@ -33,11 +43,13 @@ pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let machines = ClusterHost::group(&nodes);
     let now = text::now_ms();
     app.show(
-        || format_text(&status, &machines, now),
+        || format_text(&status, &machines, tasks, now),
         || {
             let mut json = json(&status);
             json["nodes"] = json!(lists_nodes.then_some(machines.len()));
             json["nodes_ready"] = json!(lists_nodes.then_some(count_ready(&machines)));
+            json["pending_tasks"] = json!(counts_tasks.then_some(status.pending_tasks));
+            json["running_tasks"] = json!(counts_tasks.then_some(status.running_tasks));
             let versions = ClusterVersions::of(&machines);
             json["versions"] = versions.json();
             json["upgrade_in_progress"] = json!(lists_nodes.then_some(versions.is_upgrade_in_progress()));
@@ -47,7 +59,14 @@ pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     )
 }
 
-fn format_text(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> String {
+fn format_tasks(status: &ClusterStatus) -> String {
+    format!(
+        "{} running, {} pending",
+        status.running_tasks, status.pending_tasks
+    )
+}
+
+fn format_text(status: &ClusterStatus, machines: &[ClusterHost], tasks: Option<String>, now: i64) -> String {
     let fault_injection_note = status
         .allow_fault_injection
         .then_some(" (fault injection is allowed)");
@@ -71,10 +90,7 @@ fn format_text(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> St
     if let Some(summary) = ClusterVersions::of(machines).summary() {
         out.push(format!("version    {summary}"));
     }
-    out.push(format!(
-        "tasks      {} running, {} pending",
-        status.running_tasks, status.pending_tasks
-    ));
+    out.extend(tasks.map(|tasks| format!("tasks      {tasks}")));
     if status.unlock_generation != 0 {
         out.push(format!("autolock   {}", autolock(status)));
     }
@@ -363,8 +379,6 @@ fn json(status: &ClusterStatus) -> Value {
         "signers": ca::signers_json(&status.signers),
         "node_certificate_validity_ms": status.node_certificate_validity_ms,
         "oldest_certificate_not_after": text::time(status.oldest_certificate_not_after),
-        "pending_tasks": status.pending_tasks,
-        "running_tasks": status.running_tasks,
         "node_id": text::id(&status.node_id),
         "members": status.members.iter().map(|m| json!({
             "member_id": m.member_id, "node_id": text::id(&m.node_id), "name": m.name, "address": m.address,
@@ -443,15 +457,17 @@ manager-1  127.77.0.1:7443  leader
 manager-2  127.77.0.2:7443  reachable
 manager-3  127.77.0.3:7443  unreachable
 ";
-        assert_eq!(format_text(&status, &[], 0), want);
+        assert_eq!(format_text(&status, &[], Some(format_tasks(&status)), 0), want);
         let renewed = ClusterStatus {
             reseal: 2,
             key_ring_epochs: 2,
             key_ring_stale_values: 7,
             ..status.clone()
         };
-        assert!(format_text(&renewed, &[], 0).contains("on the disk of manager-1, manager-2"));
-        assert!(format_text(&renewed, &[], 0).contains("7 values are still encrypted with an older one"));
+        assert!(format_text(&renewed, &[], None, 0).contains("on the disk of manager-1, manager-2"));
+        assert!(
+            format_text(&renewed, &[], None, 0).contains("7 values are still encrypted with an older one")
+        );
         let mut locked = ClusterStatus {
             autolock: true,
             unlock_generation: 3,
@@ -473,6 +489,6 @@ manager-3  127.77.0.3:7443  unreachable
             stale: true,
             ..ClusterStatus::default()
         };
-        assert!(format_text(&stale, &[], 0).contains("NO QUORUM"));
+        assert!(format_text(&stale, &[], None, 0).contains("NO QUORUM"));
     }
 }

@@ -3,6 +3,7 @@
 use bulkhead_compose::value::keyword::SANDBOX;
 use bulkhead_compose::value::service::constraint;
 use bulkhead_proto::object::StateObject as _;
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
     Constraint, ListItem, PortRange, PortRanges, Sandbox, SetStackLimitsRequest, Stack, StackLimits,
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 use crate::app::CliInvocation;
 use crate::args::quantity;
 use crate::client::connection::{ApiConnection, Control};
-use crate::error::{CliError, Code};
+use crate::error::{CliError, Code, from_status};
 use crate::output::text;
 
 /// The flag value that removes a limit.
@@ -95,8 +96,15 @@ impl StackLimitFlags {
 pub(super) async fn run(app: &mut CliInvocation<'_>, args: StackLimitArgs) -> Result<(), CliError> {
     let StackLimitArgs { stack, changes } = args;
     let mut connection = app.connect()?;
+    let subject = format!("stack {stack}");
+    let has_changes = changes != StackLimitFlags::default();
+    if !has_changes {
+        // Without this check, a stack that the user may not read would appear to have no limits.
+        let allowed = connection.access().await?.require(Permission::Read, &stack);
+        allowed.map_err(|status| from_status(&status, &subject))?;
+    }
     let mut item = find(&mut connection, &stack).await?;
-    if changes != StackLimitFlags::default() {
+    if has_changes {
         let old = item.of::<Stack>().cloned().unwrap_or_default();
         let request = SetStackLimitsRequest {
             request_id: text::new_id().to_vec(),
@@ -104,7 +112,6 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: StackLimitArgs) -> Re
             version: old.version(),
             limits: Some(changes.apply(old.limits.unwrap_or_default())),
         };
-        let subject = format!("stack {stack}");
         connection
             .change(&subject, request, Control::set_stack_limits)
             .await?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bulkhead_identity::backup::read_header;
 use bulkhead_proto::limits;
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{BackupHeader, CreateBackupRequest, Kind, ListItem, ListRequest, Volume};
 use clap::Args;
 use tokio::time::timeout;
@@ -136,6 +137,9 @@ async fn chosen_volumes(
 ) -> Result<Vec<Volume>, CliError> {
     let mut volumes = Vec::new();
     if args.all_volumes {
+        // A list has only the volumes that the user may read, so the backup would lack those of other stacks.
+        let allowed = connection.access().await?.require(Permission::Exec, "");
+        allowed.map_err(|status| from_status(&status, "--all-volumes"))?;
         let all = connection.list(ListRequest::of(Kind::Volume)).await?;
         let has_content =
             |volume: &&Volume| !volume.node_id.is_empty() && !volume.removing && volume.replaces.is_empty();
