@@ -1,5 +1,6 @@
 //! `user`: manages the people and automated clients that may use the cluster, and their roles.
 
+mod lockout;
 mod remove;
 
 use std::ops::RangeInclusive;
@@ -202,7 +203,13 @@ async fn update(app: &mut CliInvocation<'_>, args: UpdateUserArgs) -> Result<(),
         credential_rm: credential_rm.collect::<Result<_, _>>()?,
     };
     let subject = format!("user {}", user.name);
+    let users: Vec<User> = connection.all().await?;
+    let mut revoked = request.credential_rm.clone();
+    if args.role_rm.contains(&UserRole::Admin) && !args.role_add.contains(&UserRole::Admin) {
+        revoked.push(user.id.clone());
+    }
     connection.change(&subject, request, Control::update_user).await?;
+    lockout::warn(app, &users, |id| revoked.iter().any(|revoked| revoked == id));
     app.print(&format!("{}\n", user.name))
 }
 

@@ -4,6 +4,7 @@ use bulkhead_proto::wire::{IssuedAccess, IssuedKind, RemoveUserRequest, User};
 use clap::Args;
 use serde_json::{Value, json};
 
+use super::lockout;
 use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::error::CliError;
@@ -29,6 +30,19 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Re
     for selector in &args.users {
         let user: User = connection.get(selector).await?;
         let subject = format!("user {}", user.name);
+        let users: Vec<User> = connection.all().await?;
+        let warn_of_lockout = |app: &mut CliInvocation<'_>, issued: &[IssuedAccess], revoke_issued: bool| {
+            // The ID of a login token is that of its user, who is not revoked with the token.
+            let kinds = [IssuedKind::User, IssuedKind::Credential];
+            let is_issued = |id: &[u8]| {
+                issued
+                    .iter()
+                    .any(|access| kinds.contains(&access.kind()) && access.id == id)
+            };
+            lockout::warn(app, &users, |id| {
+                user.id == id || (revoke_issued && is_issued(id))
+            });
+        };
         let mut remove = async |revoke_issued, dry_run| {
             let request = RemoveUserRequest {
                 request_id: text::new_id().to_vec(),
@@ -45,14 +59,19 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Re
             if !issued.is_empty() {
                 app.print_stderr(&format!("{subject} issued:\n{}", format_issued(&issued, true)));
             }
+            warn_of_lockout(app, &issued, revoke_issued);
             app.confirm(&format!("Revoke {subject}?"))?;
             let is_revocable = |access: &IssuedAccess| !access.revoked && access.kind() != IssuedKind::Node;
             if issued.iter().any(is_revocable) {
+                warn_of_lockout(app, &issued, true);
                 let question = "Also revoke the users, credentials and tokens in the list?";
                 revoke_issued = app.confirm(question).is_ok();
             }
         }
         let issued = remove(revoke_issued, args.dry_run).await?;
+        if args.dry_run || app.global.yes {
+            warn_of_lockout(app, &issued, revoke_issued);
+        }
         let json =
             || json!({ "name": user.name, "issued": Value::from_iter(issued.iter().map(issued_json)) });
         if args.dry_run {
