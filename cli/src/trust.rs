@@ -9,6 +9,7 @@ pub(crate) mod pin;
 pub(crate) mod remote;
 pub(crate) mod review;
 mod session;
+pub(crate) mod settings;
 
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::wire::Image;

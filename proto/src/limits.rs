@@ -325,6 +325,8 @@ pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 /// Maximum size of one TUF metadata file.
 pub const MAX_TRUST_METADATA_BYTES: usize = 512 * 1024;
+/// Maximum total size of the service definitions that accompany one change to the TUF metadata.
+pub const MAX_TRUST_CHANGE_DEFINITIONS_BYTES: usize = 256 * 1024;
 /// Maximum number of TUF root rotations that a client follows in one update.
 pub const MAX_TRUST_ROOT_VERSIONS: usize = 1024;
 /// Maximum number of keys of one TUF role.

@@ -120,7 +120,7 @@ impl RemoteTufRepository {
             if signs_targets(&change.files[role::ROOT].content, &pin) {
                 change.files.append(&mut newer);
             }
-            send(&mut connection, &text::new_id(), &change, description).await?;
+            send(&mut connection, &text::new_id(), &change, description, Vec::new()).await?;
             base_version += 1;
         }
         if !newer.is_empty() {
@@ -129,6 +129,7 @@ impl RemoteTufRepository {
                 &text::new_id(),
                 &MetadataChange { files: newer },
                 description,
+                Vec::new(),
             )
             .await?;
         }
@@ -280,11 +281,13 @@ async fn fetch(
 }
 
 /// Sends a TUF metadata change to the managers, and returns whether it had enough signatures to be published.
+/// The managers store the encoded service `definitions` with a pending change, for the other key holders to review.
 pub(super) async fn send(
     connection: &mut ApiConnection,
     id: &[u8],
     change: &MetadataChange,
     description: &str,
+    definitions: Vec<Vec<u8>>,
 ) -> Result<bool, CliError> {
     let file = |(role, file): (&String, &ChangedMetadataFile)| ChangedTrustFile {
         role: role.clone(),
@@ -296,6 +299,7 @@ pub(super) async fn send(
         change_id: id.to_vec(),
         files: change.files.iter().map(file).collect(),
         description: description.to_owned(),
+        definitions,
     };
     Ok(connection
         .change("trust metadata", request, Control::change_trust)

@@ -4,15 +4,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_proto::limits;
 use bulkhead_trust::{
-    MetadataChange, MetadataSource, PublicKey, RoleSigners, RootDocument, SignatureRequirement,
-    TargetsDocument, TrustError, TrustedRepository, path, role,
+    MetadataChange, MetadataSource, PublicKey, RoleSigners, RootDocument, ServiceDefinition,
+    SignatureRequirement, TargetsDocument, TrustError, TrustedRepository, path, role,
 };
 use serde_json::Value;
+
+use super::settings::{self, VariableValues};
 
 /// The start of the line with the trust level. The prompt shows it even if it does not change, because a manager can
 /// present an older policy as the current one.
 const LEVEL_STATEMENT: &str = "the level is";
+const UNKNOWN_SETTINGS: &str =
+    "warning: the change does not include this definition, so its settings cannot be shown";
 
 /// Whether the signing prompt lists only the differences, or also the unchanged entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +30,68 @@ pub(crate) enum SigningReviewScope {
     Everything,
 }
 
+/// What the signing prompt shows about TUF targets, in addition to their paths and digests.
+#[derive(Debug, Default)]
+pub(crate) struct TargetNotes {
+    /// A note on where the digest of each new target came from, by the target's path.
+    pub(super) origins: BTreeMap<String, String>,
+    /// Service definitions, by their paths. A path includes the digest, so a definition from an untrusted source
+    /// appears only under the target that signs it.
+    definitions: BTreeMap<String, (ServiceDefinition, VariableValues)>,
+}
+
+impl TargetNotes {
+    /// Makes the signing prompt list the settings of `definition`.
+    pub(crate) fn add_definition(&mut self, definition: ServiceDefinition, values: VariableValues) {
+        self.definitions
+            .entry(definition.path())
+            .or_insert((definition, values));
+    }
+
+    /// Adds the encoded service definitions that came with another user's change, except malformed ones.
+    pub(crate) fn add_received_definitions(&mut self, encoded: &[Vec<u8>]) {
+        for definition in encoded
+            .iter()
+            .filter_map(|bytes| ServiceDefinition::parse(bytes).ok())
+        {
+            self.add_definition(definition, VariableValues::Shown);
+        }
+    }
+
+    /// Returns the encoded service definitions of the new targets, as many as one change may have.
+    pub(super) fn definitions_to_send(&self) -> Vec<Vec<u8>> {
+        let new = self.origins.keys().filter_map(|path| self.definitions.get(path));
+        let mut total_bytes = 0;
+        new.map(|(definition, _)| definition.as_bytes().to_vec())
+            .take_while(|bytes| {
+                total_bytes += bytes.len();
+                total_bytes <= limits::MAX_TRUST_CHANGE_DEFINITIONS_BYTES
+            })
+            .collect()
+    }
+
+    /// Returns the lines for a statement that a change adds.
+    fn describe_added(&self, statement: &str) -> Vec<String> {
+        let path = statement.split(' ').next().unwrap_or_default();
+        let mut lines = vec![match self.origins.get(path) {
+            Some(origin) => format!("  + {statement} ({origin})"),
+            None => format!("  + {statement}"),
+        }];
+        let details = match self.definitions.get(path) {
+            Some((definition, values)) => settings::describe(definition, *values),
+            None if is_definition_path(path) => vec![UNKNOWN_SETTINGS.to_owned()],
+            None => Vec::new(),
+        };
+        lines.extend(details.iter().map(|line| format!("      {line}")));
+        lines
+    }
+}
+
+fn is_definition_path(path: &str) -> bool {
+    let segments = Vec::from_iter(path.split('/'));
+    matches!(segments[..], ["services", ..] | ["stacks", _, "services", ..])
+}
+
 /// The entries of one TUF role and its hash-bin delegations, before and after a change.
 #[derive(Default)]
 struct TrustRoleDiff {
@@ -34,15 +101,14 @@ struct TrustRoleDiff {
     has_other_keys: bool,
 }
 
-/// Returns the lines that describe a TUF metadata change in the signing prompt. `origins` maps the path of
-/// each new target to a note on where its digest came from.
+/// Returns the lines that describe a TUF metadata change in the signing prompt.
 pub(crate) fn describe(
     change: &MetadataChange,
     requirements: &[SignatureRequirement],
     repository: &mut TrustedRepository,
     source: &dyn MetadataSource,
     scope: SigningReviewScope,
-    origins: &BTreeMap<String, String>,
+    notes: &TargetNotes,
 ) -> Result<Vec<String>, TrustError> {
     let mut roles: BTreeMap<&str, TrustRoleDiff> = BTreeMap::new();
     for (name, file) in &change.files {
@@ -82,12 +148,8 @@ pub(crate) fn describe(
                 .difference(&role.after)
                 .map(|removed| format!("  - {removed}")),
         );
-        lines.extend(role.after.difference(&role.before).map(|added| {
-            match added.split(' ').next().and_then(|path| origins.get(path)) {
-                Some(origin) => format!("  + {added} ({origin})"),
-                None => format!("  + {added}"),
-            }
-        }));
+        let added = role.after.difference(&role.before);
+        lines.extend(added.flat_map(|added| notes.describe_added(added)));
     }
     Ok(lines)
 }
@@ -183,7 +245,11 @@ mod tests {
         let change = editor.finish(NOW);
         let requirements = change.requirements(&mut repository, &files).expect("known roles");
         let origins = [("images/a/b/1".to_owned(), "from you".to_owned())].into();
-        describe(&change, &requirements, &mut repository, &files, scope, &origins).expect("a valid change")
+        let notes = TargetNotes {
+            origins,
+            ..TargetNotes::default()
+        };
+        describe(&change, &requirements, &mut repository, &files, scope, &notes).expect("a valid change")
     }
 
     #[test]
@@ -219,6 +285,27 @@ mod tests {
         });
         assert!(lines.contains(&kept));
         assert!(lines.contains(&format!("  + targets has key {}", signers.keys[0].id())));
+    }
+
+    #[test]
+    fn signing_prompt_shows_a_received_definition_only_under_its_own_digest() {
+        let [harmless, other] = ["serve", "mine"].map(|command| {
+            let spec = bulkhead_proto::wire::ServiceSpec {
+                name: "web".into(),
+                image_digest: vec![1; 32],
+                command: vec![command.into()],
+                ..Default::default()
+            };
+            ServiceDefinition::new(&spec, Default::default(), [0; 16])
+        });
+        let mut notes = TargetNotes::default();
+        notes.add_received_definitions(&[harmless.as_bytes().to_vec()]);
+        let command = r#"      command: ["serve"]"#.to_owned();
+        assert!(notes.describe_added(&harmless.path()).contains(&command));
+        assert_eq!(
+            notes.describe_added(&other.path())[1..],
+            [format!("      {UNKNOWN_SETTINGS}")]
+        );
     }
 
     #[test]

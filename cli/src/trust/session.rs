@@ -1,7 +1,5 @@
 //! Prepares a change to the trust metadata, shows it, signs it and publishes it.
 
-use std::collections::BTreeMap;
-
 use bulkhead_trust::{
     ExpiryCheck, MetadataChange, PublicKey, RepositoryEditor, RoleSigners, RootDocument,
     SignatureRequirement, Target, TargetsDocument, TrustError, TrustPolicy, role,
@@ -10,7 +8,7 @@ use bytes::Bytes;
 
 use super::keys::SigningKeys;
 use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, send};
-use super::review::{SigningReviewScope, describe};
+use super::review::{SigningReviewScope, TargetNotes, describe};
 use crate::app::CliInvocation;
 use crate::args::environment::{CREDENTIAL_VARIABLE, SIGNING_KEY_VARIABLE};
 use crate::error::{CliError, Code};
@@ -31,8 +29,7 @@ pub(crate) struct SigningSession {
     policy: TrustPolicy,
     /// The signing keys. They are loaded on first use, because most commands sign nothing.
     keys: Option<SigningKeys>,
-    /// A note on where the digest of each new TUF target came from, by the target's path.
-    origins: BTreeMap<String, String>,
+    pub(crate) notes: TargetNotes,
     /// Whether a target lookup needed a delegated TUF role that this user may not read.
     has_hidden_roles: bool,
     /// The description of the change that the user has confirmed.
@@ -50,7 +47,7 @@ impl SigningSession {
             policy: remote.repository().policy()?,
             remote,
             keys: None,
-            origins: BTreeMap::new(),
+            notes: TargetNotes::default(),
             has_hidden_roles: false,
             confirmed: Vec::new(),
         })
@@ -199,7 +196,7 @@ impl SigningSession {
         let mut unsigned = Vec::new();
         for (path, target, origin) in targets {
             if self.find(path).await? != Some(*target) {
-                self.origins.insert(path.clone(), origin.clone());
+                self.notes.origins.insert(path.clone(), origin.clone());
                 unsigned.push((path.clone(), *target));
             }
         }
@@ -315,7 +312,7 @@ impl SigningSession {
         &mut self,
         change: &MetadataChange,
     ) -> Result<(Vec<SignatureRequirement>, Vec<String>), CliError> {
-        let origins = &self.origins;
+        let notes = &self.notes;
         let review = self.remote.read(|repository, files| {
             let requirements = change.requirements(repository, files)?;
             let review = describe(
@@ -324,7 +321,7 @@ impl SigningSession {
                 repository,
                 files,
                 SigningReviewScope::Differences,
-                origins,
+                notes,
             )?;
             Ok((requirements, review))
         });
@@ -339,7 +336,8 @@ impl SigningSession {
         change: &MetadataChange,
         description: &str,
     ) -> Result<TrustChangeOutcome, CliError> {
-        if !send(&mut self.remote.connection, id, change, description).await? {
+        let definitions = self.notes.definitions_to_send();
+        if !send(&mut self.remote.connection, id, change, description, definitions).await? {
             let id = text::short(&text::id(id));
             app.print_stderr(&format!(
                 "the change is pending, and has no effect until other key holders run 'bulkhead trust approve {id}'"

@@ -9,8 +9,8 @@ use bulkhead_proto::wire::{ChangeTrustRequest, ChangedTrustFile, PendingTrustCha
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
-    ChangedMetadataFile, MetadataChange, RepositoryEditor, SignatureRequirement, TargetsDocument, TrustError,
-    TrustedRepository, role,
+    ChangedMetadataFile, MetadataChange, RepositoryEditor, ServiceDefinition, SignatureRequirement,
+    TargetsDocument, TrustError, TrustedRepository, role,
 };
 use bytes::Bytes;
 use tonic::Status;
@@ -104,6 +104,16 @@ fn check_request(access: &UserAccess, request: &ChangeTrustRequest) -> Result<()
         return Err(invalid(
             "the description of the change is too long, or has control characters",
         ));
+    }
+    let (definitions, limit) = (&request.definitions, limits::MAX_TRUST_CHANGE_DEFINITIONS_BYTES);
+    if definitions.iter().map(Vec::len).sum::<usize>() > limit
+        || definitions
+            .iter()
+            .any(|bytes| ServiceDefinition::parse(bytes).is_err())
+    {
+        return Err(invalid(&format!(
+            "the service definitions of the change are malformed, or larger than {limit} bytes in total"
+        )));
     }
     for ChangedTrustFile {
         role: name, content, ..
@@ -236,6 +246,7 @@ fn store_pending(
         id: request.change_id.clone(),
         files,
         description: request.description.clone(),
+        definitions: request.definitions.clone(),
     });
     Ok(step)
 }

@@ -27,7 +27,9 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
     };
 
     run_as("alice", "trust init").assert_error(2, "BH-E0130");
-    run_as("alice", "trust init -y").success();
+    run_as("alice", "trust init -y")
+        .assert_contains("image: web:1")
+        .success();
     assert_eq!(cluster.json("trust status")["level"], "services");
     cluster.ok("trust check");
     run_as("mallory", "service update -y --env-add A=b web").assert_error(8, "BH-E0311");
@@ -49,12 +51,14 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
     cluster.ok("dev start worker-2");
     cluster.until("worker-2", "ready");
 
-    let create = "service create -y --name late --constraint node.hostname==worker-2 web:1";
+    let create = "service create -y --name late --env MODE=late --constraint node.hostname==worker-2 web:1";
     run_as("alice", create).assert_error(4, "BH-E0312");
     let change = pending();
     run_as("alice", &format!("trust approve -y {change}")).assert_error(8, "BH-E0311");
     cluster.ok(&format!("trust approve {change} --output change.json"));
-    run_as("carol", "trust approve -y --file change.json").success();
+    run_as("carol", "trust approve -y --file change.json")
+        .assert_contains("MODE=late")
+        .success();
     cluster.ok("trust import change.json");
     run_as("alice", create).success();
 

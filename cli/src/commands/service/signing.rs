@@ -22,6 +22,7 @@ use crate::client::connection::ApiConnection;
 use crate::commands::image;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
+use crate::trust::settings::VariableValues;
 use crate::trust::{SigningSession, image_targets};
 
 const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
@@ -110,6 +111,9 @@ impl ServiceDefinitionSigner {
         spec.definition = definition.as_bytes().to_vec();
         self.targets
             .push((definition.path(), definition.target(), origin));
+        self.session
+            .notes
+            .add_definition(definition, VariableValues::Hidden);
         Ok(())
     }
 
@@ -238,13 +242,12 @@ pub(super) fn copy_prepared(spec: &mut ServiceSpec, prepared: &ServiceSpec) {
 }
 
 /// Attaches a service definition (the signed form of a spec) to each existing service, without replacing any
-/// task. For each one, returns its stack, its TUF target path, the target to sign, and a note on where its
-/// content came from.
+/// task, and returns the definitions.
 pub(crate) async fn sign_running_services(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
-) -> Result<Vec<(String, String, Target, String)>, CliError> {
-    let mut targets = Vec::new();
+) -> Result<Vec<ServiceDefinition>, CliError> {
+    let mut definitions = Vec::new();
     for service in connection
         .all::<Service>()
         .await?
@@ -268,14 +271,9 @@ pub(crate) async fn sign_running_services(
                 spec.name
             ));
         }
-        targets.push((
-            spec.stack,
-            definition.path(),
-            definition.target(),
-            REPORTED_BY_MANAGERS.to_owned(),
-        ));
+        definitions.push(definition);
     }
-    Ok(targets)
+    Ok(definitions)
 }
 
 /// Looks up the image of `spec`, and sets its ID and digest in the spec. Also returns whether the CLI could

@@ -17,6 +17,7 @@ use crate::commands::service::signing::sign_running_services;
 use crate::commands::service::{self, newest};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::trust::settings::VariableValues;
 use crate::trust::{SigningSession, TrustChangeOutcome, image_targets};
 
 const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
@@ -118,11 +119,14 @@ pub(super) async fn running_targets(
     }
     if level >= TrustLevel::Services {
         let definitions = Box::pin(sign_running_services(app, connection)).await?;
-        targets.extend(
-            definitions
-                .into_iter()
-                .map(|(_, path, target, origin)| (path, target, origin)),
-        );
+        for definition in definitions {
+            targets.push((
+                definition.path(),
+                definition.target(),
+                REPORTED_BY_MANAGERS.to_owned(),
+            ));
+            session.notes.add_definition(definition, VariableValues::Shown);
+        }
     }
     session.unsigned(&targets).await
 }

@@ -13,6 +13,7 @@ use bulkhead_trust::{
 };
 use bytes::Bytes;
 use clap::Args;
+use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
 use crate::app::CliInvocation;
@@ -23,7 +24,7 @@ use crate::output::new_file::{create_private, parent_directory, unwritable};
 use crate::output::{lines, text};
 use crate::resource::{self, RemoveCommandOutputFormat};
 use crate::trust::keys::SigningKeys;
-use crate::trust::review::{SigningReviewScope, describe, version_of};
+use crate::trust::review::{SigningReviewScope, TargetNotes, describe, version_of};
 use crate::trust::{SigningSession, no_key};
 
 const MAX_CHANGE_FILE_BYTES: usize = 64 << 20;
@@ -61,6 +62,8 @@ struct OfflineSigningRequest {
     /// For each changed TUF role, the version that the change is based on and the new metadata.
     changed: BTreeMap<String, (u64, String)>,
     current: BTreeMap<String, String>,
+    /// The service definitions that the change signs, in base64.
+    definitions: Vec<String>,
 }
 
 impl OfflineSigningRequest {
@@ -131,6 +134,7 @@ pub(super) async fn approve(app: &mut CliInvocation<'_>, args: TrustApproveArgs)
         .get(&args.change.unwrap_or_default())
         .await?;
     let change = change_of(&pending);
+    session.notes.add_received_definitions(&pending.definitions);
     let Some(path) = &args.output else {
         return session
             .sign_and_send(app, &pending.id, change, &pending.description)
@@ -144,6 +148,11 @@ pub(super) async fn approve(app: &mut CliInvocation<'_>, args: TrustApproveArgs)
         changed: BTreeMap::new(),
         current: current
             .map(|(name, content)| (name, json_text(&content)))
+            .collect(),
+        definitions: pending
+            .definitions
+            .iter()
+            .map(|bytes| BASE64.encode(bytes))
             .collect(),
     };
     file.set_change(&change);
@@ -176,13 +185,19 @@ fn approve_offline(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliEr
     if keys.select(&requirements).is_empty() {
         return Err(no_key(&requirements, None));
     }
+    let definitions = file
+        .definitions
+        .iter()
+        .filter_map(|text| BASE64.decode(text.as_bytes()).ok());
+    let mut notes = TargetNotes::default();
+    notes.add_received_definitions(&Vec::from_iter(definitions));
     let review = describe(
         &change,
         &requirements,
         &mut repository,
         &current,
         SigningReviewScope::Everything,
-        &BTreeMap::new(),
+        &notes,
     )?;
     app.print_stderr(lines(&review).trim_end());
     app.confirm("Sign this change?")?;

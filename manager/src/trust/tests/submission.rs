@@ -41,6 +41,29 @@ fn tuf_change_is_pending_until_a_second_key_holder_signs_it() {
 }
 
 #[test]
+fn pending_tuf_change_stores_only_valid_service_definitions_of_a_limited_size() {
+    let spec = bulkhead_proto::wire::ServiceSpec {
+        image_digest: vec![1; 32],
+        arguments: vec!["a".repeat(60_000)],
+        ..Default::default()
+    };
+    let definition = bulkhead_trust::ServiceDefinition::new(&spec, Default::default(), [0; 16]);
+    let valid = definition.as_bytes().to_vec();
+    let mut cluster = cluster_of_key_holders();
+    let mut request = cluster.request(&[1], add_path);
+    for (definitions, expected) in [
+        (vec![Vec::new()], Err(Code::Invalid)),
+        (vec![valid.clone(); 5], Err(Code::Invalid)),
+        (vec![valid.clone()], Ok(false)),
+    ] {
+        request.definitions = definitions;
+        assert_eq!(cluster.submit(&admin(), &request), expected);
+    }
+    let stored = cluster.state.all::<PendingTrustChange>().next().expect("pending");
+    assert_eq!(stored.definitions, [valid]);
+}
+
+#[test]
 fn pending_tuf_change_cannot_be_replaced_with_different_content() {
     let mut cluster = cluster_of_key_holders();
     let other =
