@@ -42,6 +42,7 @@ fn stack_deploy_builds_the_image_and_restarts_tasks_only_if_the_image_changed() 
         let mut command = cluster.command(line);
         command
             .env("GREETING", greeting)
+            .env("BULKHEAD_PASSPHRASE", "correct horse")
             .env("DOCKER_HOST", "unix:///nonexistent")
             .env("CONTAINERS_STORAGE_CONF", directory.join("storage.conf"));
         CommandOutput::run(&mut command, b"")
@@ -67,4 +68,10 @@ fn stack_deploy_builds_the_image_and_restarts_tasks_only_if_the_image_changed() 
     write("compose.yaml", &STACK.replace("target: server", ""));
     run("stack deploy", "hello").assert_error(1, "BH-E0029");
     assert_eq!(cluster.pids("shop_web"), second);
+
+    // One deployment signs everything, so repeating it needs no confirmation.
+    write("compose.yaml", STACK);
+    run("trust init -y", "signed").success();
+    run("stack deploy -y", "signed").success();
+    run("stack deploy", "signed").success();
 }

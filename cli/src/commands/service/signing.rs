@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::selector::ObjectSelector;
@@ -42,6 +42,8 @@ pub(crate) struct LocallyComputedDigests {
 pub(crate) struct ServiceDefinitionSigner {
     session: SigningSession,
     targets: Vec<(String, Target, String)>,
+    /// The IDs of the images that get their tag in this deployment.
+    pub(crate) staged_image_ids: BTreeSet<Vec<u8>>,
 }
 
 impl ServiceDefinitionSigner {
@@ -51,8 +53,13 @@ impl ServiceDefinitionSigner {
             Err(error) if error.code() == Code::NotReady => return Ok(None),
             session => session?,
         };
-        let targets = Vec::new();
-        Ok((session.policy().level > TrustLevel::Pinned).then(|| Box::new(Self { session, targets })))
+        Ok((session.policy().level > TrustLevel::Pinned).then(|| {
+            Box::new(Self {
+                session,
+                targets: Vec::new(),
+                staged_image_ids: BTreeSet::new(),
+            })
+        }))
     }
 
     /// Returns whether the cluster needs a signed definition for each service.
@@ -69,7 +76,9 @@ impl ServiceDefinitionSigner {
         known: &LocallyComputedDigests,
     ) -> Result<(), CliError> {
         let connection = &mut self.session.remote.connection;
-        let (image, is_known) = pin_image(connection, spec, known.image).await?;
+        let (mut image, is_known) = pin_image(connection, spec, known.image).await?;
+        // The managers mark a staged image as superseded until the deployment gives it its tag.
+        image.superseded &= !self.staged_image_ids.contains(&image.id);
         // The managers check a publisher's signature, and their denial says where they looked for it.
         let reference = stack_name::split_image_name(&image.name)
             .1

@@ -30,6 +30,7 @@ impl LoadedStack {
                 .get(spec.image_name.trim_end_matches(":latest"));
             if let Some(staged) = staged {
                 spec.image_id.clone_from(&staged.id);
+                signer.staged_image_ids.insert(staged.id.clone());
             }
             // A stack file stores only templates as configs.
             for reference in spec
