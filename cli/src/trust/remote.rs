@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::wire::{ChangeTrustRequest, ChangedTrustFile, GetTrustMetadataRequest};
+use bulkhead_proto::wire::{
+    ChangeTrustRequest, ChangedTrustFile, GetTrustMetadataRequest, PendingTrustChange,
+};
 use bulkhead_trust::{
     ChangedMetadataFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RollbackCheck, RootDocument,
     TrustError, TrustedRepository, role,
@@ -278,6 +280,23 @@ async fn fetch(
         .into_iter()
         .map(|file| (file.name, Bytes::from(file.content)));
     Ok((MetadataFiles(files.collect()), response.manager_key))
+}
+
+/// Returns the TUF metadata files of a change that is waiting for more signatures.
+pub(crate) fn change_of(pending: &PendingTrustChange) -> MetadataChange {
+    let files = pending.files.iter().map(|file| {
+        let (content, base_version) = (Bytes::from(file.content.clone()), file.base_version);
+        (
+            file.role.clone(),
+            ChangedMetadataFile {
+                content,
+                base_version,
+            },
+        )
+    });
+    MetadataChange {
+        files: files.collect(),
+    }
 }
 
 /// Sends a TUF metadata change to the managers, and returns whether it had enough signatures to be published.

@@ -1,5 +1,6 @@
 //! Prepares a change to the trust metadata, shows it, signs it and publishes it.
 
+use bulkhead_proto::wire::PendingTrustChange;
 use bulkhead_trust::{
     ExpiryCheck, MetadataChange, PublicKey, RepositoryEditor, RoleSigners, RootDocument,
     SignatureRequirement, Target, TargetsDocument, TrustError, TrustPolicy, role,
@@ -7,7 +8,7 @@ use bulkhead_trust::{
 use bytes::Bytes;
 
 use super::keys::SigningKeys;
-use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, send};
+use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, change_of, send};
 use super::review::{SigningReviewScope, TargetNotes, describe};
 use crate::app::CliInvocation;
 use crate::args::environment::{CREDENTIAL_VARIABLE, SIGNING_KEY_VARIABLE};
@@ -259,12 +260,43 @@ impl SigningSession {
                 Ok(editor.finish(text::now_ms()))
             });
             let change = Box::pin(prepared).await?;
+            if let Some(id) = Box::pin(self.find_own_pending(app, &change)).await? {
+                return Ok(report_pending(app, &id));
+            }
             match Box::pin(self.sign_and_send(app, &text::new_id(), change, description)).await {
                 Err(error) if error.code() == Code::Conflict && attempts < MAX_ATTEMPTS => attempts += 1,
                 outcome => return outcome,
             }
             self.remote.refresh(Vec::new()).await?;
         }
+    }
+
+    /// Returns the ID of a pending change that has the same effect as `change`, and that this machine has already
+    /// signed with all of its keys.
+    async fn find_own_pending(
+        &mut self,
+        app: &CliInvocation<'_>,
+        change: &MetadataChange,
+    ) -> Result<Option<Vec<u8>>, CliError> {
+        let all: Vec<PendingTrustChange> = self.remote.connection.all().await?;
+        if all.is_empty() {
+            return Ok(None);
+        }
+        let (_, review) = self.review(change).await?;
+        for pending in all {
+            // Another user's malformed change must not block this one.
+            let Ok((requirements, pending_review)) = self.review(&change_of(&pending)).await else {
+                continue;
+            };
+            let keys = self.keys(app)?;
+            let has_signed = requirements
+                .iter()
+                .any(|requirement| keys.count_of(&requirement.signed_by) > 0);
+            if pending_review == review && has_signed && keys.select(&requirements).is_empty() {
+                return Ok(Some(pending.id));
+            }
+        }
+        Ok(None)
     }
 
     /// Shows a change, adds this machine's signatures after a confirmation, and sends it under the ID `id`.
@@ -338,11 +370,7 @@ impl SigningSession {
     ) -> Result<TrustChangeOutcome, CliError> {
         let definitions = self.notes.definitions_to_send();
         if !send(&mut self.remote.connection, id, change, description, definitions).await? {
-            let id = text::short(&text::id(id));
-            app.print_stderr(&format!(
-                "the change is pending, and has no effect until other key holders run 'bulkhead trust approve {id}'"
-            ));
-            return Ok(TrustChangeOutcome::Pending(id));
+            return Ok(report_pending(app, id));
         }
         // Pin the new versions, so that a manager cannot take the change back.
         self.remote.refresh(Vec::new()).await?;
@@ -357,6 +385,14 @@ impl SigningSession {
         app.info("the change is signed and published");
         Ok(TrustChangeOutcome::Published)
     }
+}
+
+fn report_pending(app: &mut CliInvocation<'_>, id: &[u8]) -> TrustChangeOutcome {
+    let id = text::short(&text::id(id));
+    app.print_stderr(&format!(
+        "the change is pending, and has no effect until other key holders run 'bulkhead trust approve {id}'"
+    ));
+    TrustChangeOutcome::Pending(id)
 }
 
 fn is_in_stack(path: &str, stack: &str) -> bool {

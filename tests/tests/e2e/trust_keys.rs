@@ -54,6 +54,9 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
     let create = "service create -y --name late --env MODE=late --constraint node.hostname==worker-2 web:1";
     run_as("alice", create).assert_error(4, "BH-E0312");
     let change = pending();
+    run_as("alice", create)
+        .assert_error(4, "BH-E0312")
+        .assert_contains(&change[..12]);
     run_as("alice", &format!("trust approve -y {change}")).assert_error(8, "BH-E0311");
     cluster.ok(&format!("trust approve {change} --output change.json"));
     run_as("carol", "trust approve -y --file change.json")

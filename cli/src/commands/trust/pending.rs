@@ -24,6 +24,7 @@ use crate::output::new_file::{create_private, parent_directory, unwritable};
 use crate::output::{lines, text};
 use crate::resource::{self, RemoveCommandOutputFormat};
 use crate::trust::keys::SigningKeys;
+use crate::trust::remote::change_of;
 use crate::trust::review::{SigningReviewScope, TargetNotes, describe, version_of};
 use crate::trust::{SigningSession, no_key};
 
@@ -104,23 +105,6 @@ impl OfflineSigningRequest {
 
 fn json_text(file: &[u8]) -> String {
     String::from_utf8_lossy(file).into_owned()
-}
-
-/// Returns the TUF metadata files of a change that is waiting for more signatures.
-pub(super) fn change_of(pending: &PendingTrustChange) -> MetadataChange {
-    let files = pending.files.iter().map(|file| {
-        let (content, base_version) = (Bytes::from(file.content.clone()), file.base_version);
-        (
-            file.role.clone(),
-            ChangedMetadataFile {
-                content,
-                base_version,
-            },
-        )
-    });
-    MetadataChange {
-        files: files.collect(),
-    }
 }
 
 pub(super) async fn approve(app: &mut CliInvocation<'_>, args: TrustApproveArgs) -> Result<(), CliError> {

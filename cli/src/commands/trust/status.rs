@@ -4,13 +4,13 @@ use bulkhead_proto::wire::PendingTrustChange;
 use bulkhead_trust::{RepositoryEditor, RoleSigners, TrustLevel, role};
 use serde_json::{Value, json};
 
-use super::pending::change_of;
 use crate::app::CliInvocation;
 use crate::commands::cluster::trust_warnings;
 use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 use crate::resource;
 use crate::trust::SigningSession;
+use crate::trust::remote::change_of;
 
 /// Returns a description of what a trust level guarantees.
 pub(super) fn guarantee(level: TrustLevel) -> &'static str {
