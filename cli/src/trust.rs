@@ -14,7 +14,7 @@ pub(crate) mod settings;
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::wire::Image;
 use bulkhead_proto::{Digest, stack_name};
-use bulkhead_trust::{Target, TrustError, path};
+use bulkhead_trust::{AdmissionDenial, Target, TrustError, TrustPolicy, path};
 
 use crate::error::{CliError, CliResultExt as _, Code};
 pub(crate) use session::{SigningSession, TrustChangeOutcome, no_key};
@@ -41,6 +41,25 @@ pub(crate) fn image_targets(image: &Image, origin: &str) -> Result<Vec<(String, 
         .into_iter()
         .map(|path| (path, target, origin.to_owned()))
         .collect())
+}
+
+/// Fails if `image` is revoked. A signature would not allow it to run.
+pub(crate) fn check_image_not_revoked(policy: &TrustPolicy, image: &Image) -> Result<(), CliError> {
+    let digest = image_targets(image, "")?[0].1.digest;
+    if !policy.revoked.contains(&digest.to_string()) {
+        return Ok(());
+    }
+    let subject = format!("image {}", image.name);
+    let denial = AdmissionDenial::Revoked {
+        subject: subject.clone(),
+        digest,
+    };
+    Err(CliError::new(
+        Code::TrustDenied,
+        subject,
+        denial.to_string(),
+        denial.hint(),
+    ))
 }
 
 impl From<TrustError> for CliError {

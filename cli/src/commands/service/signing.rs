@@ -23,7 +23,7 @@ use crate::commands::image;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 use crate::trust::settings::VariableValues;
-use crate::trust::{SigningSession, image_targets};
+use crate::trust::{SigningSession, check_image_not_revoked, image_targets};
 
 const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 
@@ -117,6 +117,9 @@ impl ServiceDefinitionSigner {
                 names.join(" and ")
             ),
         };
+        if current.is_none_or(|current| current.definition != definition.as_bytes()) {
+            check_image_not_revoked(self.session.policy(), &image)?;
+        }
         spec.definition = definition.as_bytes().to_vec();
         self.targets
             .push((definition.path(), definition.target(), origin));

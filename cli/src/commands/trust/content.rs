@@ -18,7 +18,7 @@ use crate::commands::service::{self, newest};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::trust::settings::VariableValues;
-use crate::trust::{SigningSession, TrustChangeOutcome, image_targets};
+use crate::trust::{SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets};
 
 const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 
@@ -64,12 +64,14 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
         );
         return session.sign_targets(app, "", &targets).await;
     }
+    let policy = session.policy().clone();
     let connection = &mut session.remote.connection;
     let stack = args.owner.image_stack(connection).await?;
     let mut targets = Vec::new();
     for name in &args.images {
         Box::pin(image::resolve(app, connection, &stack, name, None)).await?;
         let image = image::find(connection, &stack, name).await?;
+        check_image_not_revoked(&policy, &image)?;
         targets.extend(image_targets(&image, digest_origin(name, &image)?)?);
     }
     session.sign_targets(app, &stack, &targets).await?;
