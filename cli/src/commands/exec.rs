@@ -179,6 +179,13 @@ pub(crate) fn shell_exit_code(end: &ExecEnd, subject: &str) -> Result<u8, CliErr
     if let Some(code) = code.and_then(|code| u8::try_from(code).ok()) {
         return Ok(code);
     }
+    // The worker reports a denial by the trust policy as `denied: RULE; HINT`.
+    if let Some(denial) = end.error.strip_prefix("denied: ") {
+        let (rule, help) = denial
+            .split_once("; ")
+            .unwrap_or((denial, "see 'bulkhead trust status'"));
+        return Err(CliError::new(Code::TrustDenied, subject, rule, help));
+    }
     let help = "specify a command that exists in the task's image, by its path or on the image's PATH";
     let (reason, help) = match end.error.as_str() {
         "" => ("the connection closed before the command exited", "try again"),
@@ -253,5 +260,10 @@ mod tests {
             (Code::NotExecuted, "no such file")
         );
         assert!(shell_exit_code(&end(None, None, ""), "x").is_err());
+        let error = shell_exit_code(&end(None, None, "denied: rule; hint"), "x").expect_err("denied");
+        assert_eq!(
+            (error.code(), error.reason(), error.help()),
+            (Code::TrustDenied, "rule", "hint")
+        );
     }
 }
