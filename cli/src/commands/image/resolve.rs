@@ -246,13 +246,13 @@ async fn pull_missing(
     policy: Option<PullPolicy>,
 ) -> Result<ImageTagPullStatus, CliError> {
     let subject = format!("image {}", request.reference);
-    let missing = |reason: &str| {
+    let missing = |reason: &str, help: &str| {
         let reason = format!("the image is not in the cluster, and {reason}");
-        let help = "correct the image name, or load the image from an archive with 'bulkhead image load'";
         CliError::new(Code::UnknownReference, &subject, reason, help)
     };
     if matches!(policy, Some(PullPolicy::Never | PullPolicy::Build)) {
-        return Err(missing("its pull policy does not allow a pull"));
+        let help = "correct the image name, or load the image from an archive with 'bulkhead image load'";
+        return Err(missing("its pull policy does not allow a pull", help));
     }
     if request.dry_run {
         return Ok(ImageTagPullStatus::Current);
@@ -261,7 +261,7 @@ async fn pull_missing(
         "{subject} not found in the cluster; pulling it from its registry"
     ));
     match pull(progress, connection, request).await {
-        Err(error) if error.code() == Code::RegistryFailed => Err(missing(error.reason())),
+        Err(error) if error.code() == Code::RegistryFailed => Err(missing(error.reason(), error.help())),
         pulled => pulled.map(|image| ImageTagPullStatus::Pulled { image, moved: None }),
     }
 }
