@@ -73,8 +73,9 @@ impl From<TrustError> for CliError {
             | TrustError::ThresholdNotMet { .. }
             | TrustError::Mismatch { .. } => (
                 Code::UnverifiedMetadata,
-                "if the cluster was restored from a backup, run 'bulkhead trust renew'; otherwise a manager may be \
-                 compromised",
+                "after a restore from a backup, run 'bulkhead trust renew'; after a 'trust reset' that an administrator \
+                 confirms, delete ~/.config/bulkhead/trust/CLUSTER_ID or replace BULKHEAD_CREDENTIAL; otherwise a manager \
+                 may be compromised",
             ),
             TrustError::Expired { .. } => (Code::UnverifiedMetadata, "run 'bulkhead trust renew'"),
             _ => (

@@ -424,8 +424,9 @@ pub(crate) fn no_key(requirements: &[SignatureRequirement], manager_key: Option<
         Vec::from_iter(missing.map(PublicKey::to_string)).join(", ")
     );
     let help = format!(
-        "add the key to ssh-agent, set {SIGNING_KEY_VARIABLE} or pass 'trust --signing-key FILE'; a key holder can add \
-         your key with 'bulkhead trust signer add'"
+        "copy the key file to ~/.config/bulkhead/signing-keys, add the key to ssh-agent, or set {SIGNING_KEY_VARIABLE}; or \
+         ask a key holder to add your key with 'bulkhead trust signer add FILE --role {}'",
+        role::without_hash_bin(&needed.role)
     );
     CliError::new(Code::NoSigningKey, format!("role {}", needed.role), reason, help)
 }

@@ -41,6 +41,8 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
     run_as("alice", "trust signer add -y bob.pub carol.pub --threshold 2").success();
     run_as("bob", &format!("trust approve -y {}", pending())).success();
 
+    run_as("alice", "trust signer add -y --threshold 4").assert_error(2, "BH-E0002");
+
     cluster.ok("dev kill worker-2");
     for _ in 0..5 {
         let keys = run_as("alice", "trust signer ls -q --filter role=root").success();

@@ -42,7 +42,7 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
         let help =
             "see 'bulkhead trust status'; 'trust level' changes the level, and 'trust rotate' replaces a key";
         return Err(CliError::new(
-            Code::Conflict,
+            Code::Invalid,
             "trust init",
             "'trust init' has already replaced the managers' signing key in this cluster",
             help,
@@ -66,7 +66,7 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
     let (targets, cluster) = (signers(&[role::TARGETS])?, signers(&[role::CLUSTER])?);
     let running = running_targets(app, &mut session, args.level).await?;
     app.print_stderr(
-        "You are signing what runs now, as reported by the managers. Check the names and digests:",
+        "You are signing what runs now, as reported by the managers. Check the images and the settings:",
     );
     let edit = |editor: &mut RepositoryEditor<'_>| {
         // Only the managers could have added a delegation or a publisher so far, and they must not keep either.
@@ -142,7 +142,10 @@ pub(super) async fn reset(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
             Control::get_trust_metadata,
         )
         .await?;
-    app.info("next, run 'bulkhead trust init'; each worker and each user must then forget the old root");
+    app.info(
+        "next, run 'bulkhead trust init'. Then, on each worker, delete DIR/worker/records/trust, replace any \
+         /etc/bulkhead/trust with the output of 'bulkhead trust pin', and restart the launcher",
+    );
     Ok(())
 }
 

@@ -142,13 +142,18 @@ async fn change_keys(
             "add a key that a person or a pipeline holds",
         ));
     }
-    let edit = |editor: &mut RepositoryEditor<'_>| {
-        let mut signers = editor.signers(name)?.unwrap_or_else(|| RoleSigners::any_of([]));
+    let changed = |current: Option<RoleSigners>| {
+        let mut signers = current.unwrap_or_else(|| RoleSigners::any_of([]));
         signers
             .keys
             .retain(|key| !removed.contains(key) && !added.contains(key));
         signers.keys.extend_from_slice(added);
         signers.threshold = threshold.unwrap_or(signers.threshold);
+        signers
+    };
+    check_threshold(name, &changed(signers_of(session, name).ok()))?;
+    let edit = |editor: &mut RepositoryEditor<'_>| {
+        let signers = changed(editor.signers(name)?);
         match (name, role::stack_of(name)) {
             (_, Some(_)) if signers.keys.is_empty() => editor.remove_delegation(name),
             (_, Some(stack)) => editor.delegate(name, &signers, path::stack_patterns(stack)),
@@ -158,6 +163,31 @@ async fn change_keys(
     };
     Box::pin(session.submit(app, &format!("change the keys of {name}"), edit)).await?;
     Ok(())
+}
+
+/// Fails if the keys in `signers` cannot reach its threshold. A stack's role may lose its last key, which removes the role.
+fn check_threshold(name: &str, signers: &RoleSigners) -> Result<(), CliError> {
+    let (threshold, keys) = (signers.threshold, signers.keys.len());
+    let (reason, help) = match keys {
+        0 if role::stack_of(name).is_some() => return Ok(()),
+        0 => (
+            "the role would have no key".to_owned(),
+            format!("add another key first, or run 'bulkhead trust rotate {name}'"),
+        ),
+        _ if (1..=keys).contains(&threshold) => return Ok(()),
+        _ => (
+            format!(
+                "the threshold would be {threshold}, but must be between 1 and the number of keys, {keys}"
+            ),
+            format!("use --threshold {keys}, or add more keys first"),
+        ),
+    };
+    Err(CliError::new(
+        Code::BadField,
+        format!("role {name}"),
+        reason,
+        help,
+    ))
 }
 
 fn signers_of(session: &SigningSession, name: &str) -> Result<RoleSigners, CliError> {
@@ -250,7 +280,7 @@ pub(super) async fn rotate(app: &mut CliInvocation<'_>, args: TrustRotateArgs) -
                 Code::BadField,
                 "--replace",
                 reason,
-                "choose one from 'bulkhead trust signer ls'",
+                "add --replace KEY_ID; 'bulkhead trust signer ls' lists the keys",
             ));
         }
     };
@@ -294,6 +324,7 @@ async fn rotate_manager_key(
         }
     };
     Box::pin(session.submit(app, "rotate the managers' key", edit)).await?;
+    app.info("next, run 'bulkhead cluster backup create'; an older backup may lack the managers' new key");
     Ok(())
 }
 

@@ -8,7 +8,8 @@ use bulkhead_proto::wire::{Change, Config, Image, Service, ServiceSpec};
 use bulkhead_proto::{Code, Digest};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
-    ContentDigests, DefinitionError, MetadataFreshness, ServiceDefinition, SignedContent, TrustLevel,
+    AdmissionDenial, ContentDigests, DefinitionError, MetadataFreshness, ServiceDefinition, SignedContent,
+    TrustLevel,
 };
 use tonic::Status;
 
@@ -92,7 +93,17 @@ pub(super) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
             &StoredTufMetadata(state),
             freshness,
         );
-        checked.map_err(|denial| denial_status(&denial))?;
+        let is_current = old
+            .and_then(current_spec)
+            .is_some_and(|current| current.definition == spec.definition);
+        checked.map_err(|denial| match denial {
+            // The usual hint, `trust sign --running`, signs only the definitions that services already have.
+            AdmissionDenial::Unsigned { .. } if !is_current => Code::NotSigned.to_status(
+                denial.to_string(),
+                "deploy this version with a key that may sign the service; `bulkhead trust signer ls` lists the keys",
+            ),
+            denial => denial_status(&denial),
+        })?;
     }
     Ok(())
 }
@@ -187,7 +198,7 @@ mod tests {
     fn service_update_is_denied_unless_the_new_definition_is_signed() {
         update(spec("next"), NOW).expect("it is signed");
         let status = update(spec("evil"), NOW).expect_err("it is not signed");
-        assert_error(&status, Code::NotSigned, "is not signed", "trust sign");
+        assert_error(&status, Code::NotSigned, "is not signed", "trust signer ls");
         for (signed, why) in [("current", "no signed definition"), ("next", "'command' differs")] {
             let forged = ServiceSpec {
                 command: vec!["evil".into()],
