@@ -57,6 +57,31 @@ fn scaling_draining_restarting_rotating_a_secret_and_rolling_back_need_no_signat
 }
 
 #[test]
+fn revoked_image_is_neither_signed_nor_started_until_the_revocation_is_undone() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    sign(&cluster, "trust init -y");
+    sign(&cluster, "service create -y --name web web:1");
+    cluster
+        .run("exec web /bin/bulkhead-probe env")
+        .assert_error(8, "BH-E0331")
+        .assert_contains("--allow-exec");
+
+    sign(&cluster, "trust revoke -y --stop web:1");
+    cluster.until_running("web", 0);
+    // These commands have no passphrase, so they would fail with another code if they tried to sign.
+    for line in ["trust sign -y web:1", "service create -y --name other web:1"] {
+        cluster.run(line).assert_error(8, "BH-E0331");
+    }
+
+    sign(&cluster, "trust revoke -y --undo web:1");
+    cluster.ok("service scale web=1");
+}
+
+#[test]
 fn restored_cluster_fails_over_and_deploys_although_services_were_signed_after_the_backup() {
     if !may_run() {
         return;
