@@ -101,6 +101,7 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
         ),
         _ => {}
     }
+    app.info("Create a new backup of the cluster. Workers reject the trust metadata of an older one.");
     Ok(())
 }
 
