@@ -24,7 +24,7 @@ const MAX_FAILED_SEEDS: usize = 10;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct SimArgs {
-    /// What to simulate: only Raft (core), or complete daemons (wire). The default is core, or wire if
+    /// The scope of the simulation: only Raft (core), or complete daemons (wire). The default is core, or wire if
     /// --nodes includes workers.
     #[arg(long, value_enum)]
     level: Option<SimulationScope>,

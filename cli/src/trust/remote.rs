@@ -177,7 +177,8 @@ impl RemoteTufRepository {
         }
     }
 
-    /// Returns whether the credential is `BULKHEAD_CREDENTIAL` without a root, so that each command accepts any root.
+    /// Returns whether the credential comes from `BULKHEAD_CREDENTIAL` and pins no TUF root, so that each
+    /// command would accept any root.
     pub(super) fn accepts_any_root(&self) -> bool {
         let credential = self.connection.credential();
         credential.is_some_and(|credential| {

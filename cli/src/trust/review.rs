@@ -30,7 +30,7 @@ pub(crate) enum SigningReviewScope {
     Everything,
 }
 
-/// What the signing prompt shows about TUF targets, in addition to their paths and digests.
+/// The details that the signing prompt shows about TUF targets, in addition to their paths and digests.
 #[derive(Debug, Default)]
 pub(crate) struct TargetNotes {
     /// A note on where the digest of each new target came from, by the target's path.
@@ -70,7 +70,7 @@ impl TargetNotes {
             .collect()
     }
 
-    /// Returns the lines for a statement that a change adds.
+    /// Returns the lines of the signing prompt for one key, policy setting or target that a change adds.
     fn describe_added(&self, statement: &str) -> Vec<String> {
         let path = statement.split(' ').next().unwrap_or_default();
         let mut lines = vec![match self.origins.get(path) {

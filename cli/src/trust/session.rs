@@ -316,7 +316,7 @@ impl SigningSession {
         // Under a root of its own, a manager can present any entries as signed, and the new signature would cover them.
         if is_pipeline && self.remote.accepts_any_root() {
             let reason = format!(
-                "it pins no trust root, so {SIGNING_KEY_VARIABLE} could sign what a manager has made up"
+                "it pins no trust root, so {SIGNING_KEY_VARIABLE} could sign metadata that a manager has forged"
             );
             let help = "replace it with the output of 'bulkhead context export'";
             return Err(CliError::new(

@@ -1,9 +1,9 @@
 //! The worker's copy of the cluster's TUF metadata, which decides what may start on this node.
 //!
-//! The worker pins the root in the host's trust file, or else the first root that a manager sends. Until then it starts
-//! nothing. From then on it follows only signed changes. It stores the metadata before it starts anything on its word, so
-//! that it also detects a rollback after a restart. Metadata that fails verification changes nothing, and never stops a
-//! running task.
+//! The worker pins the root in the host's trust file, or else the first root that a manager sends. Until then
+//! it starts nothing. From then on it follows only signed changes. It stores the metadata before it starts
+//! anything that the metadata allows, so that it also detects a rollback after a restart. Metadata that fails
+//! verification changes nothing, and never stops a running task.
 
 mod bindings;
 mod record;
@@ -109,7 +109,8 @@ impl TrustDenial {
 #[derive(Debug, Clone)]
 pub struct WorkerTrustStore {
     state: Arc<Mutex<Result<TrustState, String>>>,
-    /// Kept apart from the metadata, so that running tasks are still recognized if the metadata is unreadable.
+    /// The record of each task's spec and each volume's name. It is separate from the TUF metadata, so that
+    /// running tasks are still recognized if the metadata is unreadable.
     bindings: Arc<Mutex<Result<TaskAndVolumeIdBindings, String>>>,
 }
 
@@ -149,9 +150,9 @@ impl WorkerTrustStore {
         }
     }
 
-    /// Returns the trust level that this node enforces. Returns `None` if the host has no trust file and the cluster has
-    /// never sent a root. The node then starts nothing, but leaves alone the tasks that an earlier release has started.
-    /// In any other case in which the level is not known, this is the highest one.
+    /// Returns the trust level that this worker enforces, or the strictest level if it is unknown. Returns
+    /// `None` if the host pins nothing and no manager has ever sent a TUF root. The worker then starts no
+    /// task, but keeps the tasks that an earlier release has started.
     fn level(&self) -> Option<TrustLevel> {
         match &*lock(&self.state) {
             Ok(state) if state.repository.is_none() && state.host == HostTrustPin::default() => None,

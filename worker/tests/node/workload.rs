@@ -43,7 +43,7 @@ pub(crate) fn image(manager: &FakeManager) -> wire::Image {
     }
 }
 
-/// Returns the files of a repository at the level `pinned` that lists `image`.
+/// Returns the metadata files of a TUF repository that allows `image`, at the default trust level.
 fn trust_files(image: &wire::Image) -> Vec<wire::TrustMetadataFile> {
     let (key, now_ms) = (Ed25519Signer::from_seed(&[1; 32]), support::now_ms());
     let mut files = create_repository(&key, now_ms).unwrap();

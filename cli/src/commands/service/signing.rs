@@ -209,7 +209,8 @@ pub(super) fn selected_spec(selector: &str, service: &Service) -> Result<Service
     ))
 }
 
-/// Fails if `base` is revoked. A change to it would get a new digest, and would allow the revoked settings again.
+/// Fails if the service definition `base` is revoked. An updated copy would have a new digest, so signing it
+/// would allow the revoked settings again.
 fn check_not_revoked(policy: &TrustPolicy, base: &ServiceDefinition) -> Result<(), CliError> {
     let digest = base.target().digest;
     if !policy.revoked.contains(&digest.to_string()) {
@@ -225,8 +226,9 @@ fn check_not_revoked(policy: &TrustPolicy, base: &ServiceDefinition) -> Result<(
     ))
 }
 
-/// Returns whether the definition of `current` names the sandbox of `spec`. A definition that names none also matches a
-/// spec with the restricted sandbox, but does not enforce it.
+/// Returns whether the signed definition in `current` explicitly sets the sandbox profile that `spec`
+/// requests. A definition without a profile also matches a spec with the restricted sandbox, but does not
+/// enforce it.
 fn has_signed_sandbox(current: &ServiceSpec, spec: &ServiceSpec) -> bool {
     ServiceDefinition::parse(&current.definition).is_ok_and(|signed| signed.spec().sandbox == spec.sandbox)
 }

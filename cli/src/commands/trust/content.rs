@@ -191,8 +191,9 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
     Ok(())
 }
 
-/// Returns the digests of the platforms' manifests of the index `digest`, if a publisher has signed it. The publisher may
-/// also have signed those manifests, and a registry could then offer them without the index.
+/// Returns the digests of the per-platform manifests in the image index `digest`, if a publisher has signed
+/// that index. The publisher may also have signed those manifests, and a registry could then offer them
+/// without the index.
 fn platform_digests(images: &[Image], digest: Digest) -> BTreeSet<Digest> {
     let is_match =
         |image: &&Image| image.manifest_digest == digest.as_bytes() && !image.signatures.is_empty();

@@ -165,7 +165,8 @@ async fn change_keys(
     Ok(())
 }
 
-/// Fails if the keys in `signers` cannot reach its threshold. A stack's role may lose its last key, which removes the role.
+/// Fails if a TUF role has fewer keys than its signature threshold. A stack's role may lose its last key,
+/// which removes the role.
 fn check_threshold(name: &str, signers: &RoleSigners) -> Result<(), CliError> {
     let (threshold, keys) = (signers.threshold, signers.keys.len());
     let (reason, help) = match keys {

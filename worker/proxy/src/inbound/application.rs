@@ -14,7 +14,8 @@ use std::io;
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// A connection to an application, or the means to open it later.
+/// The proxy's connection to the application in a task, which is either open or will be opened for the first
+/// allowed request.
 pub(crate) enum ApplicationConnection {
     /// An open connection. The permit counts it among the task's connections that no request has used yet.
     Open(TcpStream, Option<OwnedSemaphorePermit>),

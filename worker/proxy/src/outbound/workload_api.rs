@@ -47,9 +47,10 @@ const FAILURE_CACHE_TTL: Duration = Duration::from_secs(1);
 pub(super) type WorkloadCertificateCache = Arc<Mutex<Option<CachedWorkloadCertificate>>>;
 
 pub(super) struct CachedWorkloadCertificate {
-    /// `None` if no manager issued a certificate.
+    /// The certificate and its key, or `None` if no manager issued a certificate.
     credentials: Option<Arc<SpiffeCredentials>>,
-    /// The generation of the key ring, from which the managers derive the issuer.
+    /// The generation of the cluster's encryption keys, from which the managers derive the CA for task
+    /// certificates.
     key_ring: u32,
     expires_at: Instant,
 }

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// How long before its certificates expire a tunnel is reauthenticated with new ones. This is longer than the
+/// Time before the expiry of a tunnel's certificates at which it is reauthenticated. This is longer than the
 /// allowed clock skew. It is shorter than the grace period of a replaced CA, so that both ends have new
 /// certificates by then.
 const RENEW_AHEAD: Duration = Duration::from_secs(45);

@@ -76,7 +76,7 @@ impl StreamReceiver {
         }
     }
 
-    /// Lets the peer send `bytes` more.
+    /// Releases `bytes` of HTTP/2 flow control capacity, so that the peer can send that much more.
     pub(super) fn release(&mut self, bytes: usize) -> io::Result<()> {
         let released = self.stream.flow_control().release_capacity(bytes);
         released.map_err(io::Error::other)

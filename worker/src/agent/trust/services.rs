@@ -155,7 +155,7 @@ impl WorkerTrustStore {
     }
 }
 
-/// Returns the definition from which a task's spec was built.
+/// Returns the service definition (the signed form of a spec) from which a task's spec was built.
 fn definition_of(task: &TaskAssignment) -> Result<ServiceDefinition, DefinitionError> {
     let definition = ServiceDefinition::of_spec(&task.spec)?;
     // This name selects the task's identity in the mesh.

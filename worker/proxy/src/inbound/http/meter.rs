@@ -26,9 +26,9 @@ use tokio::time::{Instant, Sleep, sleep};
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for which a client may accept none of the data that the proxy writes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The HTTP/2 flow control windows of the client's connection and of the connection to the application. They limit the
-/// unread data.
+/// The HTTP/2 flow control window for the requests on a client's connection. It limits the unread data.
 pub(super) const REQUEST_CONNECTION_WINDOW: u32 = 1 << 20;
+/// The HTTP/2 flow control window for the responses on the connection to the application.
 pub(super) const RESPONSE_CONNECTION_WINDOW: u32 = 2 << 20;
 /// The amount of queued data in one direction from which each body may queue only one chunk. Without this limit, every
 /// HTTP/2 stream would fill its own send buffer.
