@@ -66,8 +66,9 @@ impl TaskSocket for ApplicationConnection {
         access: PortAccess,
     ) -> io::Result<Self> {
         let (sockets, runtime) = (mesh.sockets.clone(), mesh.runtime.clone());
-        let connecting =
-            async move { connect::connect(|| sockets.take(&runtime, task), task, port, client).await };
+        let connecting = async move {
+            connect::connect(|| sockets.take(&runtime, task, client), task, port, client).await
+        };
         let permit = match access {
             PortAccess::Any | PortAccess::Audited | PortAccess::Denied => None,
             PortAccess::Requests => match mesh.sockets.admit_unused_connection(task) {

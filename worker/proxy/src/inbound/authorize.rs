@@ -118,7 +118,7 @@ impl TaskSocket for UdpSocket {
         _: PortAccess,
     ) -> io::Result<Self> {
         connect::connect_udp(
-            mesh.sockets.request(&mesh.runtime, task, true).await?,
+            mesh.sockets.request(&mesh.runtime, task, client, true).await?,
             task,
             port,
             client,
