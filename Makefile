@@ -120,14 +120,14 @@ test-applications: setup
 		BULKHEAD_BIN="$(DEBUG)" APPLICATION_CACHE="$(TARGET_DIR)/applications" bash "tests/applications/$$application.sh"; \
 	done
 
-# Tests images produced by other tools. Except for cosign, the tools are Debian packages, which are installed with apt when run as root.
+# Tests images produced by other tools. Except for the signing tools, they are Debian packages, which are installed with apt when run as root.
 test-interop: setup
 	@missing=; for binary in umoci skopeo busybox docker-registry openssl buildah; do command -v "$$binary" >/dev/null || missing=1; done; \
 	install="apt-get install -y --no-install-recommends umoci skopeo busybox-static docker-registry openssl buildah"; \
 	if [ -n "$$missing" ]; then \
 		if [ "$$(id -u)" = 0 ]; then $$install; else echo "run: sudo $$install" >&2; exit 1; fi; \
 	fi
-	@{ command -v cosign && command -v crane; } >/dev/null || { echo "install cosign 3 and crane, for example with: micromamba install -c conda-forge cosign crane" >&2; exit 1; }
+	@{ command -v cosign && command -v crane; } >/dev/null || { echo "install cosign 3, crane and a skopeo that can sign (not the one of Debian 12), for example with: micromamba install -c conda-forge cosign crane skopeo" >&2; exit 1; }
 	cargo build --locked --workspace --bins
 	cargo test --locked --workspace --test e2e -- --nocapture interop_image:: interop_registry:: stack_build::
 	unshare --net sh -c 'ip link set lo up && cargo test --offline --locked --workspace --test e2e -- --nocapture --ignored interop_cosign::'

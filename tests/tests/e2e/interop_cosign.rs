@@ -1,7 +1,8 @@
 //! Publisher rules with images that cosign and skopeo have signed in Debian's docker-registry.
 //!
 //! `make test-interop` runs this test in a network namespace with only a loopback interface, so that cosign cannot contact
-//! the public Sigstore services.
+//! the public Sigstore services. Debian 12 builds skopeo without sigstore signatures, so another build, such as
+//! conda-forge's, must come first on the `PATH`.
 
 use std::fs;
 use std::net::TcpStream;
