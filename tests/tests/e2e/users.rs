@@ -56,6 +56,11 @@ fn ci_credential_is_limited_to_its_stack_survives_ca_rotations_and_can_be_revoke
         (8, "no: ci is a deployer of shop only")
     );
     ci("stack deploy billing").assert_error(8, "BH-E0045");
+    let unshared = "services: {web: {image: billing//api:1}}";
+    std::fs::write(cluster.directory().join("unshared.yaml"), unshared).expect("write the stack file");
+    ci("stack plan -c unshared.yaml shop")
+        .assert_error(3, "BH-E0065")
+        .assert_contains("stack share image");
     ci("exec payroll true").assert_error(3, "BH-E0060");
     ci("user create heir --role viewer").assert_error(8, "BH-E0045");
 

@@ -4,7 +4,7 @@ use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::stack_name;
 use bulkhead_proto::timeouts::as_millis;
-use bulkhead_proto::wire::{Image, PullImageRequest, ServiceSpec};
+use bulkhead_proto::wire::{Image, Kind, PullImageRequest, ServiceSpec};
 use clap::Args;
 
 use super::exchange::{ImageTransferResult, describe_move, digest, find_stored, pull};
@@ -250,6 +250,16 @@ async fn pull_missing(
         let reason = format!("the image is not in the cluster, and {reason}");
         CliError::new(Code::UnknownReference, &subject, reason, help)
     };
+    let (owner, _) = stack_name::split_image_name(&request.reference);
+    if bulkhead_proto::selector::validate_name(owner).is_ok() {
+        let share =
+            stack_name::share_command(Kind::Image, &request.reference, text::or(&request.stack, "STACK"));
+        let help = format!("correct the image name, or ask the image's owner to run `{share}`");
+        return Err(missing(
+            "a name with a stack cannot be pulled from a registry",
+            &help,
+        ));
+    }
     if matches!(policy, Some(PullPolicy::Never | PullPolicy::Build)) {
         let help = "correct the image name, or load the image from an archive with 'bulkhead image load'";
         return Err(missing("its pull policy does not allow a pull", help));

@@ -169,13 +169,19 @@ impl TransactionOwnershipCheck<'_> {
             return Ok(());
         }
         if !self.may_deploy_everywhere() {
+            let mut hint = format!("name it {stack}_{name}; in a stack file, remove its key 'name'");
+            // A service creates each volume that it cannot see, so the user may have meant another stack's volume.
+            if kind == Kind::Volume {
+                let share = stack_name::share_command(kind, name, stack);
+                hint += &format!("; if it belongs to another stack, ask its owner to run `{share}`");
+            }
             return Err(Code::OtherOwner.to_status(
                 format!(
                     "user {} cannot create {} '{name}': the names in stack {stack} start with {stack}_",
                     self.access.name(),
                     noun(kind)
                 ),
-                format!("name it {stack}_{name}; in a stack file, remove its key 'name'"),
+                hint,
             ));
         }
         match reserving_stack(self.state, name) {
