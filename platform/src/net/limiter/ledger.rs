@@ -10,6 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Account, Client, Resources};
 
+/// Among connections that have not received a response, shares below 1/512 of the capacity count as equal, and the oldest
+/// client yields. Otherwise a flood from many addresses would evict each new client that uses slightly more than they do.
+const SMALL_SHARE_DIVISOR: u128 = 512;
+
 /// A connection's number. Newer connections have higher numbers.
 pub(super) type ConnectionId = u64;
 
@@ -70,7 +74,7 @@ impl<T> ConnectionLedger<T> {
     pub(super) fn insert(&mut self, client: Client, usage: ConnectionUsage, value: T) -> ConnectionId {
         self.last_id += 1;
         let change = ConnectionUsageChange::new(self.last_id, None, Some(usage));
-        self.root.apply(&client.0, &change, self.capacity);
+        self.root.apply(&client.0, &change, self.capacity, 0);
         let entry = LedgerEntry {
             client,
             usage,
@@ -85,7 +89,7 @@ impl<T> ConnectionLedger<T> {
         let entry = self.entries.remove(&id)?;
         self.outdated.remove(&id);
         let change = ConnectionUsageChange::new(id, Some(entry.usage), None);
-        self.root.apply(&entry.client.0, &change, self.capacity);
+        self.root.apply(&entry.client.0, &change, self.capacity, 0);
         Some((entry.client, entry.usage, entry.value))
     }
 
@@ -119,7 +123,7 @@ impl<T> ConnectionLedger<T> {
         let before = entry.usage;
         update(&mut entry.usage);
         let change = ConnectionUsageChange::new(id, Some(before), Some(entry.usage));
-        self.root.apply(&entry.client.0, &change, self.capacity);
+        self.root.apply(&entry.client.0, &change, self.capacity, 0);
     }
 
     /// Marks a connection as established, so that it no longer counts among the connections that its client's
@@ -132,10 +136,10 @@ impl<T> ConnectionLedger<T> {
             return;
         };
         let removal = ConnectionUsageChange::new(id, Some(*usage), None);
-        self.root.apply(&client.0, &removal, self.capacity);
+        self.root.apply(&client.0, &removal, self.capacity, 0);
         client.0[level] = Account::Established;
         let insertion = ConnectionUsageChange::new(id, None, Some(*usage));
-        self.root.apply(&client.0, &insertion, self.capacity);
+        self.root.apply(&client.0, &insertion, self.capacity, 0);
     }
 
     pub(super) fn is_over_capacity(&self) -> bool {
@@ -216,8 +220,14 @@ struct AccountTreeNode {
 
 impl AccountTreeNode {
     /// Applies a change in a connection's resource usage to this group of connections, and to its subgroups
-    /// on `path`.
-    fn apply(&mut self, path: &[Account], change: &ConnectionUsageChange, capacity: Resources) {
+    /// on `path`. Subgroups are ranked as if they used at least `min_share`.
+    fn apply(
+        &mut self,
+        path: &[Account],
+        change: &ConnectionUsageChange,
+        capacity: Resources,
+        min_share: u128,
+    ) {
         let (before, after) = (
             change.before.unwrap_or_default(),
             change.after.unwrap_or_default(),
@@ -241,19 +251,28 @@ impl AccountTreeNode {
                 ..AccountTreeNode::default()
             })
         });
-        self.ranking.remove(&child.rank(account, capacity));
-        child.apply(rest, change, capacity);
+        self.ranking.remove(&child.rank(account, capacity, min_share));
+        let min_share_below = if account == Account::Replaceable {
+            capacity.descriptors as u128 * capacity.bytes as u128 / SMALL_SHARE_DIVISOR
+        } else {
+            min_share
+        };
+        child.apply(rest, change, capacity, min_share_below);
         if child.children.is_empty() && child.connections.is_empty() {
             self.children.remove(&account);
         } else {
-            self.ranking.insert(child.rank(account, capacity));
+            self.ranking.insert(child.rank(account, capacity, min_share));
         }
     }
 
-    fn rank(&self, account: Account, capacity: Resources) -> Rank {
+    fn rank(&self, account: Account, capacity: Resources, min_share: u128) -> Rank {
         // Both fractions are multiplied by the product of their denominators.
         let descriptors = self.used.descriptors as u128 * capacity.bytes as u128;
         let bytes = self.used.bytes as u128 * capacity.descriptors as u128;
-        (descriptors.max(bytes), Reverse(self.first_connection), account)
+        (
+            descriptors.max(bytes).max(min_share),
+            Reverse(self.first_connection),
+            account,
+        )
     }
 }

@@ -70,6 +70,16 @@ fn idle_connection_flood_does_not_evict_established_connections() {
 }
 
 #[test]
+fn flood_from_many_addresses_does_not_evict_a_new_client_that_uses_slightly_more() {
+    let limiter = limiter(2_000, 2_000);
+    let addresses = (0..2_000).map(|host| external(80, &format!("198.18.{}.{}", host / 250, host % 250)));
+    let flood = connect(&limiter, addresses);
+    let customer = connect(&limiter, vec![external(80, "192.0.2.1"); 3]);
+    assert_eq!(open(&customer), [true; 3]);
+    assert_eq!(open(&flood)[..4], [false, false, false, true]);
+}
+
+#[test]
 fn ipv6_addresses_are_grouped_by_host_prefix_and_by_site_prefix() {
     let at = |address| external(80, address);
     assert_eq!(at("2001:db8:1:2::1"), at("2001:db8:1:2:ffff::"));
