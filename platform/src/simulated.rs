@@ -18,9 +18,9 @@ pub use crate::net::{AsyncByteStream, ListeningSocket};
 
 /// A simulated operating system.
 pub trait SimulatedOs {
-    /// Listens at `IP:PORT` on the currently running machine.
+    /// Listens at `IP:PORT` on the simulated host of the calling task.
     fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn ListeningSocket>>>;
-    /// Connects from the currently running machine.
+    /// Connects from the simulated host of the calling task.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn AsyncByteStream>>>;
     /// Listens on a local socket.
     fn listen_local(&self, path: &Path) -> io::Result<mpsc::Receiver<Box<dyn AsyncByteStream>>>;

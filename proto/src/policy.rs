@@ -187,7 +187,8 @@ impl InboundPolicy {
         is_listed || (caller == EXTERNAL_CLIENT && port.is_none())
     }
 
-    /// Returns the ports on which the service `caller` is an allowed client, unless it may use all ports.
+    /// Returns the ports of this service to which the service `caller` may connect. The list is empty if `caller` may
+    /// use every port.
     pub fn listed_ports(&self, caller: &str) -> Vec<u16> {
         if self.is_listed(caller, None) && !self.has_permissions_for(caller) {
             return Vec::new();

@@ -1,10 +1,10 @@
 //! Service definitions: the encoded service specs that must be signed if the cluster's trust level is
 //! `services`.
 //!
-//! A definition has every field of a service's spec, except for the *free* fields, which may change without a
+//! A definition has every field of a service's spec, except for the *unsigned* fields, which may change without a
 //! signature. It refers to the image, the uploaded files and the configs by their digests. It has the file
 //! names of secrets and the names of volumes, but not their contents. A worker builds a task from the
-//! definition, and takes only the free fields from the manager's spec.
+//! definition, and takes only the unsigned fields from the manager's spec.
 
 #[cfg(test)]
 mod tests;
@@ -123,7 +123,7 @@ impl ServiceDefinition {
     /// # Errors
     /// The error names the first field that differs.
     pub fn check_spec(&self, spec: &ServiceSpec) -> Result<(), DefinitionError> {
-        // A spec refers to its files by an id, which is free.
+        // A spec refers to its files by an id, which is not signed.
         if spec.files_id.is_empty() != self.content.files.is_none() {
             return Err(DefinitionError::Differs { field: "files_id" });
         }
@@ -137,7 +137,7 @@ impl ServiceDefinition {
     /// Builds a service spec from the signed fields of this definition. Only the fields that may change
     /// without a signature are taken from `unsigned`.
     pub fn build_spec(&self, unsigned: &ServiceSpec) -> ServiceSpec {
-        let mut spec = with_free_fields(&self.spec, unsigned);
+        let mut spec = with_unsigned_fields(&self.spec, unsigned);
         for (secret, unsigned) in spec.secrets.iter_mut().zip(&unsigned.secrets) {
             secret.secret_id.clone_from(&unsigned.secret_id);
             secret.source.clone_from(&unsigned.source);
@@ -203,11 +203,11 @@ impl ServiceDefinition {
 /// Divides the fields of `ServiceSpec` into those that are signed and those that may change without a
 /// signature. Every field must be listed, so a new field causes a compile error until it is classified.
 macro_rules! fields {
-    (signed: [$($signed:ident),* $(,)?], free: [$($free:ident),* $(,)?] $(,)?) => {
-        fn with_free_fields(signed: &ServiceSpec, free: &ServiceSpec) -> ServiceSpec {
-            let ServiceSpec { $($signed,)* $($free: _,)* } = signed.clone();
-            let ServiceSpec { $($free,)* .. } = free.clone();
-            ServiceSpec { $($signed,)* $($free,)* }
+    (signed: [$($signed:ident),* $(,)?], unsigned: [$($unsigned:ident),* $(,)?] $(,)?) => {
+        fn with_unsigned_fields(signed: &ServiceSpec, unsigned: &ServiceSpec) -> ServiceSpec {
+            let ServiceSpec { $($signed,)* $($unsigned: _,)* } = signed.clone();
+            let ServiceSpec { $($unsigned,)* .. } = unsigned.clone();
+            ServiceSpec { $($signed,)* $($unsigned,)* }
         }
 
         fn first_difference(left: &ServiceSpec, right: &ServiceSpec) -> Option<&'static str> {
@@ -225,7 +225,7 @@ fields! {
         domainname, extra_hosts, dns, dns_search, dns_options, ports, upstreams, egress, host_network, workload_api,
         cluster_api,
     ],
-    free: [
+    unsigned: [
         // How many tasks run, where and when. A manager can stop, move and rerun a signed service in any case.
         replicas, global, max_replicas_per_node, constraints, spread, pack, priority, reservation, resources, restart,
         update, rollback, force_update, depends_on, schedule, labels,
@@ -238,7 +238,7 @@ fields! {
 
 /// Returns the fields of `spec` that a signed service definition covers.
 fn signed_fields(spec: &ServiceSpec) -> ServiceSpec {
-    let mut signed = with_free_fields(spec, &ServiceSpec::default());
+    let mut signed = with_unsigned_fields(spec, &ServiceSpec::default());
     if is_injected(Bug::SkipsSignedField) {
         signed.environment.clear();
     }

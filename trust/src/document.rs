@@ -425,7 +425,7 @@ impl TargetsDocument {
 /// that has its keys, such as a role and its hash bins. A file from another TUF tool may name no role.
 pub(crate) fn check_role_name(role: &str, file: &[u8]) -> Result<(), TrustError> {
     #[derive(Deserialize)]
-    struct RoleNameEnvelope {
+    struct RoleNameDocument {
         signed: RoleNameField,
     }
     #[derive(Deserialize)]
@@ -433,7 +433,7 @@ pub(crate) fn check_role_name(role: &str, file: &[u8]) -> Result<(), TrustError>
         #[serde(rename = "x-bulkhead-role")]
         role: Option<String>,
     }
-    let envelope: RoleNameEnvelope =
+    let envelope: RoleNameDocument =
         serde_json::from_slice(file).map_err(|error| TrustError::malformed(role, error))?;
     if envelope.signed.role.is_some_and(|named| named != role) {
         return Err(TrustError::malformed(role, "it was signed for another role"));

@@ -214,7 +214,7 @@ impl<'a> StackFileReader<'a> {
         let text = self.text(node)?;
         let words = shlex::split(&text);
         if words.is_none() {
-            let help = "close the quote, or write a list: [\"program\", \"argument\"]";
+            let help = "close the quote, or write a list: [\"command\", \"argument\"]";
             self.bad_value(&node.location, "a quote in the command is never closed", help);
         }
         words

@@ -47,7 +47,7 @@ async fn commit_alarm(context: &ManagerContext, report: &ClonedNodeReport) {
                     return;
                 }
                 Err(error) => {
-                    tracing::warn!(%node, %error, "failed to record that a node's key was copied; retrying")
+                    tracing::warn!(%node, %error, "could not record the alarm that two machines use one node's key; retrying")
                 }
             }
         }

@@ -55,7 +55,7 @@ pub(crate) struct FailureDetector {
     grace_until: Duration,
     /// When the leader last looked for suspect workers.
     last_check: Duration,
-    /// The time until which no worker becomes suspect, because the leader was stalled.
+    /// The end of the grace period after the leader has stalled. No worker becomes suspect before it.
     catching_up_until: Duration,
 }
 

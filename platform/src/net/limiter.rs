@@ -35,7 +35,7 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// Returns the resources of `count` connections, for a limiter that only counts connections.
+    /// Returns the budget or the cost of `count` connections, for a limiter that does not track their memory use.
     pub const fn connections(count: usize) -> Self {
         Self {
             descriptors: count,

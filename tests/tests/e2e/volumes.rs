@@ -4,7 +4,7 @@ use bulkhead_tests::{TestCluster, eventually, may_run, text};
 
 /// Runs `bulkhead-probe` once with a volume mounted, and returns the probe's listing of the volume's
 /// contents.
-fn keep(cluster: &TestCluster, service: &str, mount: &str, word: &str) -> String {
+fn append_and_list(cluster: &TestCluster, service: &str, mount: &str, word: &str) -> String {
     cluster.ok(&format!(
         "service create -d --name {service} --restart-condition none --volume {mount} --entrypoint /bin/bulkhead-probe web:1 keep /data {word}"
     ));
@@ -21,14 +21,14 @@ fn volume_persists_until_removed() {
     }
     let cluster = TestCluster::up(1, 2);
     cluster.pack("web:1");
-    keep(&cluster, "first", "shop_data:/data", "one");
+    append_and_list(&cluster, "first", "shop_data:/data", "one");
     let created = &cluster.list("volume ls")[0];
     let node = text(created, "node");
     assert_eq!(
         (text(created, "name"), text(created, "state")),
         ("shop_data".into(), "ready".into())
     );
-    let seen = keep(&cluster, "second", "shop_data:/data", "two");
+    let seen = append_and_list(&cluster, "second", "shop_data:/data", "two");
     assert!(seen.contains(" one two"), "{seen}");
     assert_eq!(text(&cluster.list("service ps second")[0], "node"), node);
 
@@ -58,7 +58,7 @@ fn volume_persists_until_removed() {
     cluster
         .run_with_input(&format!("volume import copied --node {other}"), &archive)
         .success();
-    let seen = keep(&cluster, "moved", "copied:/data", "three");
+    let seen = append_and_list(&cluster, "moved", "copied:/data", "three");
     assert!(seen.contains(" one two three"), "{seen}");
     assert_eq!(text(&cluster.list("service ps moved")[0], "node"), other);
     cluster.ok("service rm moved");
@@ -97,7 +97,7 @@ fn volume_persists_until_removed() {
         cluster.list("secret ls").is_empty(),
         "the key is removed with its volume"
     );
-    let fresh = keep(&cluster, "fourth", "shop_data:/data", "three");
+    let fresh = append_and_list(&cluster, "fourth", "shop_data:/data", "three");
     assert!(fresh.contains("kept ") && !fresh.contains("two"), "{fresh}");
 }
 
@@ -110,7 +110,7 @@ fn volume_with_lost_data_cannot_be_mounted_or_exported_until_it_is_restored() {
     cluster.pack("web:1");
     cluster.ok("volume create unused --node worker-1");
     cluster.ok("volume export unused");
-    keep(&cluster, "first", "data:/data", "one");
+    append_and_list(&cluster, "first", "data:/data", "one");
     eventually("the task has exited", || {
         let state = text(&cluster.list("service ps first")[0], "state");
         (state == "complete").then_some(()).ok_or(state)
@@ -145,7 +145,7 @@ fn volume_with_lost_data_cannot_be_mounted_or_exported_until_it_is_restored() {
     cluster
         .run_with_input("volume import --replace data", &archive.stdout)
         .success();
-    let seen = keep(&cluster, "third", "data:/data", "two");
+    let seen = append_and_list(&cluster, "third", "data:/data", "two");
     assert!(seen.contains(" one two"), "{seen}");
 }
 
@@ -194,7 +194,7 @@ fn volume_moves_to_another_node_with_its_data_and_is_unchanged_if_the_move_fails
     let cluster = TestCluster::up(1, 3);
     cluster.pack("web:1");
     cluster.ok("volume create data --node worker-1");
-    keep(&cluster, "first", "data:/data", "one");
+    append_and_list(&cluster, "first", "data:/data", "one");
     cluster.ok("service create --name db --volume data:/data web:1");
     cluster
         .run("volume move data worker-2")
@@ -207,7 +207,7 @@ fn volume_moves_to_another_node_with_its_data_and_is_unchanged_if_the_move_fails
     assert_eq!(text(&cluster.list("volume inspect data")[0], "node"), "worker-1");
 
     cluster.ok("volume move data worker-2");
-    let seen = keep(&cluster, "second", "data:/data", "two");
+    let seen = append_and_list(&cluster, "second", "data:/data", "two");
     assert!(seen.contains(" one two"), "{seen}");
     assert_eq!(text(&cluster.list("service ps second")[0], "node"), "worker-2");
     eventually("the old node deletes the original", || {

@@ -65,7 +65,7 @@ fn changing_a_signed_service_field_is_rejected_and_the_error_names_the_field() {
 #[test]
 fn spec_that_is_built_from_a_definition_ignores_changes_to_signed_fields() {
     let definition = ServiceDefinition::of_spec(&signed_spec()).expect("a valid definition");
-    // The id of the files is free, so only their digest can show that they are missing.
+    // The id of the files is not signed, so only their digest can show that they are missing.
     for (field, edit) in signed_field_edits()
         .into_iter()
         .filter(|(field, _)| *field != "files_id")

@@ -16,7 +16,7 @@ use crate::handover::HostListeningSockets;
 use crate::identity::WorkloadIdentityStore;
 use crate::ingress::BindAddress;
 use crate::ipc::WorkerClient;
-use crate::routing_table::{DestinationReplicas, RoutingTable, VirtualIpDestination};
+use crate::routing_table::{ReplicaSelection, RoutingTable, VirtualIpDestination};
 use crate::stats::TrafficCounters;
 use crate::tunnel::InboundTunnels;
 use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
@@ -134,7 +134,7 @@ impl ServiceMesh {
     /// Returns the load balancer for a destination. For a service address, the balancer chooses among all
     /// replicas. For the address of one replica, that replica's task is its only backend.
     pub(crate) fn balancer(&self, target: &VirtualIpDestination<'_>) -> Arc<Mutex<LoadBalancer>> {
-        let DestinationReplicas::Slot(backend) = target.replicas else {
+        let ReplicaSelection::Slot(backend) = target.replicas else {
             return self.service_balancer(target.service);
         };
         let mut balancer = LoadBalancer::default();

@@ -375,12 +375,12 @@ fn names_of(upstream: &Upstream) -> impl Iterator<Item = &str> {
 pub(crate) struct VirtualIpDestination<'a> {
     /// The destination service.
     pub(crate) service: &'a str,
-    pub(crate) replicas: DestinationReplicas,
+    pub(crate) replicas: ReplicaSelection,
 }
 
 /// The replicas of a service that receive the connections to a virtual IP address.
 #[derive(Debug, PartialEq)]
-pub(crate) enum DestinationReplicas {
+pub(crate) enum ReplicaSelection {
     All,
     /// A single slot (replica position), with its task if it has one.
     Slot(Option<Backend>),
@@ -510,9 +510,9 @@ impl RoutingTable {
         let targets = routes.upstreams.iter().filter(on_port).filter_map(|upstream| {
             let peer = routes.allowed_upstream(upstream, &self.services)?;
             let replicas = if names_of(upstream).any(|name| routes.names[name] == *to.ip()) {
-                DestinationReplicas::All
+                ReplicaSelection::All
             } else if peer.slots.contains_key(to.ip()) {
-                DestinationReplicas::Slot(peer.task_at(*to.ip()).map(|(task, at)| self.backend(task, at)))
+                ReplicaSelection::Slot(peer.task_at(*to.ip()).map(|(task, at)| self.backend(task, at)))
             } else {
                 return None;
             };

@@ -16,8 +16,8 @@ pub(super) fn hostname(assignment: &TaskAssignment) -> String {
 
 /// Returns the lowercase names that a task resolves to its own address, the canonical one first.
 ///
-/// They include the names of its service, unless the task can reach other replicas. As under Docker Compose, a single
-/// replica can then bind to the address of its service's name.
+/// If the task can reach no other replica, the list includes its service's names. As under Docker Compose, a single
+/// replica can therefore listen on the address to which its service name resolves.
 pub(super) fn own_names(assignment: &TaskAssignment, services: &Services) -> Vec<String> {
     let (service, spec) = (&assignment.service_name, &assignment.spec);
     let hostname = hostname(assignment);

@@ -44,7 +44,10 @@ pub(crate) enum TrustDenial {
     OtherVolume,
     #[error("the trust level is 'services', and the service's signed definition does not allow exec")]
     ExecNotAllowed,
-    #[error("the trust level is 'services', and no signed service that writes to this volume allows exec")]
+    #[error(
+        "writing to the volume is denied: the trust level is 'services', and no signed service that writes to this volume \
+         has --allow-exec"
+    )]
     VolumeWriteNotAllowed,
     #[error("no manager has sent the trust metadata")]
     NoMetadata,

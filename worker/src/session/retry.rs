@@ -49,9 +49,9 @@ impl ReconnectPolicy {
 
     /// Returns the timeout for connecting to a manager and receiving its first message.
     ///
-    /// In the first round of attempts over all managers, the timeout is 24% of the node timeout, after which
-    /// the managers mark an unresponsive node as down. The worker abandons a silent session after 60% of the
-    /// node timeout. It therefore has time to skip one unreachable manager and reach another.
+    /// The managers mark a node as down if it is silent for `node_timeout`. The worker abandons a silent session after
+    /// 60% of that time. In its first round over all managers, each attempt gets another 24%. That leaves 16% to reach
+    /// a second manager if the first is unreachable.
     pub(super) fn open_timeout(&self, managers: usize, node_timeout: Duration) -> Duration {
         let first_round = node_timeout * 24 / 100;
         if self.failures < managers {

@@ -144,7 +144,7 @@ fn slots_where(service: &ServiceRoutes, is_match: impl Fn(&SlotNames) -> bool) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routing_table::DestinationReplicas;
+    use crate::routing_table::ReplicaSelection;
     use bulkhead_proto::egress::EgressDestination;
     use bulkhead_proto::slot::ReplicaSlotKey;
     use bulkhead_proto::wire::{
@@ -309,7 +309,7 @@ mod tests {
             let backend = task.map(|task| table.backend(id(task), ([192, 0, 2, 1], 7_444).into()));
             assert_eq!(
                 target(key).map(|target| target.replicas),
-                Some(DestinationReplicas::Slot(backend)),
+                Some(ReplicaSelection::Slot(backend)),
                 "{key}"
             );
         }

@@ -133,7 +133,7 @@ fn connection_is_allowed_only_if_the_client_declares_it_and_the_destination_allo
         port: 0,
         node_address: None,
     };
-    assert_eq!(target.replicas, DestinationReplicas::Slot(Some(backend)));
+    assert_eq!(target.replicas, ReplicaSelection::Slot(Some(backend)));
     assert_eq!(peer("cache", 11_211), Some("cache"));
     for (name, port) in [("api", 22), ("db", 5_432), ("nosuch", 80), ("a.org", 443)] {
         assert_eq!(peer(name, port), None, "{name}:{port}");
