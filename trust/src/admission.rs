@@ -30,7 +30,7 @@ pub enum MetadataFreshness {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionDenial {
     /// No TUF role that may sign the image or service definition lists it.
-    #[error("{subject} ({digest}) is not signed, which the trust level '{level}' requires")]
+    #[error("{subject} ({digest}) is not signed, but the trust level '{level}' requires a signature")]
     Unsigned {
         subject: String,
         digest: Digest,

@@ -36,7 +36,7 @@ pub(crate) enum TrustDenial {
     OtherImage,
     #[error("the trust level is 'services', and the service cannot run because {0}")]
     Definition(#[from] DefinitionError),
-    #[error("the manager sent a spec for this task that differs from the one with which it started")]
+    #[error("the manager sent a different spec for this task after the task had started")]
     Altered,
     #[error(
         "the manager sent a volume name that differs from the name that this node recorded for the volume"
