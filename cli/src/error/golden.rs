@@ -81,7 +81,9 @@ fn production_tokens(stream: TokenStream) -> Vec<RustSourceToken> {
 /// Reads all source files below `path`, except test modules.
 fn read_sources(path: &Path) -> Vec<Vec<RustSourceToken>> {
     let stem = path.file_stem().and_then(|stem| stem.to_str());
-    if matches!(stem, Some("tests" | "testing" | "golden")) {
+    if matches!(stem, Some("tests" | "testing" | "golden"))
+        || stem.is_some_and(|stem| stem.ends_with("_tests"))
+    {
         Vec::new()
     } else if path.is_dir() {
         let entries = fs::read_dir(path).expect("the source directory is readable");
