@@ -418,8 +418,9 @@ impl Service for ControlService {
         &self,
         request: Request<wire::ShareObjectRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let kind = request.get_ref().kind();
-        self.change(request, kind, sharing::share).await
+        let (kind, caller) = (request.get_ref().kind(), Principal::of(&request)?);
+        let share = |state: &_, request: &_| sharing::share(state, &caller.access, request);
+        self.change(request, kind, share).await
     }
 
     async fn create_volume(

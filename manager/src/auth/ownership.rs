@@ -12,7 +12,7 @@ use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{Kind, Service, Stack, User};
 use bulkhead_raft::state::{State, current_spec};
 
-pub(crate) use changes::{check_changes, other_owner_error};
+pub(crate) use changes::{check_changes, check_may_change, other_owner_error};
 pub(crate) use consent::{check_consent, is_used_by, withheld_object};
 
 /// The kinds of objects that store the name of the stack that owns them.

@@ -1,6 +1,7 @@
 //! Shares an object with other stacks, so that their services may use it, and unshares it.
 
 use bulkhead_proto::object::{KINDS, noun};
+use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{Kind, ShareObjectRequest};
 use bulkhead_proto::{Code, limits, selector};
@@ -10,14 +11,18 @@ use tonic::Status;
 use super::change::PlannedTransaction;
 use super::check;
 use super::object::find_any;
-use crate::auth::ownership::{is_used_by, owner_stack, shared_with};
+use crate::auth::ownership::{check_may_change, is_used_by, owner_stack, shared_with};
 
 /// Maximum number of stacks with which one object is shared.
 const MAX_SHARING_STACKS: usize = limits::MAX_SPEC_LIST_ENTRIES;
 
 /// Plans to change the list of stacks that an object is shared with. The change also applies to the object's
 /// older versions, which running tasks may still use.
-pub(super) fn share(state: &State, request: &ShareObjectRequest) -> Result<PlannedTransaction, Status> {
+pub(super) fn share(
+    state: &State,
+    access: &UserAccess,
+    request: &ShareObjectRequest,
+) -> Result<PlannedTransaction, Status> {
     let what = KINDS.iter().find(|info| info.kind == request.kind());
     let object = find_any(state, *what.ok_or_else(unsupported_kind)?, &request.selector)?;
     let name = stored_name(object).ok_or_else(unsupported_kind)?;
@@ -28,6 +33,8 @@ pub(super) fn share(state: &State, request: &ShareObjectRequest) -> Result<Plann
             "to restrict an image, load or pull it with --stack",
         ));
     }
+    // The errors below name the stacks that may use the object, which only its owner may know.
+    check_may_change(state, access, object)?;
     let stacks = changed_stacks(shared_with(object), request)?;
     let all = state
         .list(object.kind())

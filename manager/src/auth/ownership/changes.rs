@@ -43,7 +43,7 @@ pub(crate) fn check_changes(state: &State, access: &UserAccess, changes: &[Chang
 }
 
 /// Checks that a user with the permissions `access` may change or remove `object`.
-fn check_may_change(state: &State, access: &UserAccess, object: &Any) -> Result<(), Status> {
+pub(crate) fn check_may_change(state: &State, access: &UserAccess, object: &Any) -> Result<(), Status> {
     match (object, owner_stack(state, object)) {
         (Any::TrustFile(file), _) => check_may_change_role(access, &file.name),
         (Any::PendingTrustChange(change), _) => change

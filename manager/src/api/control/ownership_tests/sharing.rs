@@ -16,6 +16,10 @@ fn share_request(kind: Kind, selector: &str) -> ShareObjectRequest {
     }
 }
 
+fn commit_share(state: &mut State, access: &UserAccess, request: &ShareObjectRequest) -> Result<(), Status> {
+    commit(state, access, |view| share(view, access, request))
+}
+
 /// Shares all objects of the stack `billing` with the stack `shop`.
 fn share_all(state: &mut State) {
     change_all(state, |_| {}).expect("the owner may share");
@@ -26,7 +30,7 @@ fn change_all(state: &mut State, edit: impl Fn(&mut ShareObjectRequest)) -> Resu
     for object in objects.filter(|object| object.kind() != Kind::Service) {
         let mut request = share_request(object.kind(), object.name().unwrap_or_default());
         edit(&mut request);
-        commit(state, &deployer("billing"), |view| share(view, &request))?;
+        commit_share(state, &deployer("billing"), &request)?;
     }
     Ok(())
 }
@@ -76,7 +80,7 @@ fn unsharing_from_a_mistyped_stack_fails_but_a_retry_of_a_request_succeeds() {
             stack_rm: vec![stack.to_owned()],
             ..share_request(Kind::Config, "billing_conf")
         };
-        code(commit(state, &deployer("billing"), |view| share(view, &request)))
+        code(commit_share(state, &deployer("billing"), &request))
     };
     // `commit` derives the id of each request from the index of the state.
     let request_id = u128::from(state.index()).to_be_bytes();
@@ -116,8 +120,28 @@ fn stack_cannot_modify_or_reshare_an_object_that_is_shared_with_it() {
     assert_eq!(code(replaced), Some(Code::Denied));
     let mut request = share_request(Kind::Config, "billing_conf");
     request.stack_add = vec!["blog".into()];
-    let passed_on = commit(&mut state, &deployer("shop"), |view| share(view, &request));
+    let passed_on = commit_share(&mut state, &deployer("shop"), &request);
     assert_eq!(code(passed_on), Some(Code::Denied));
+}
+
+#[test]
+fn stack_cannot_find_out_which_other_stacks_an_object_is_shared_with() {
+    let mut state = cluster();
+    change_all(&mut state, |request| request.stack_add.push("blog".into())).expect("the owner may share");
+    let mut withdraw = |stack: &str| {
+        let request = ShareObjectRequest {
+            request_id: vec![0xff; 16],
+            stack_add: Vec::new(),
+            stack_rm: vec![stack.to_owned()],
+            ..share_request(Kind::Config, "billing_conf")
+        };
+        let denial =
+            commit_share(&mut state, &deployer("shop"), &request).expect_err("shop is not the owner");
+        (denial.message().to_owned(), code(Err::<(), _>(denial)))
+    };
+    let (shared, not_shared) = (withdraw("blog"), withdraw("wiki"));
+    assert_eq!(shared, not_shared);
+    assert_eq!(shared.1, Some(Code::Denied));
 }
 
 #[test]
@@ -153,14 +177,14 @@ fn task_does_not_recreate_a_shared_volume_that_its_owner_has_removed() {
 fn object_outside_any_stack_cannot_be_unshared_while_it_is_in_use() {
     let mut state = cluster();
     let mut request = share_request(Kind::Secret, "token");
-    commit(&mut state, &admin(), |view| share(view, &request)).expect("an admin may share");
+    commit_share(&mut state, &admin(), &request).expect("an admin may share");
     create_service(&mut state, &deployer("shop"), |spec| {
         use_secret(spec, "token", &[])
     })
     .expect("shared");
     (request.stack_rm, request.force) = (std::mem::take(&mut request.stack_add), true);
     assert_eq!(
-        code(commit(&mut state, &admin(), |view| share(view, &request))),
+        code(commit_share(&mut state, &admin(), &request)),
         Some(Code::InUse)
     );
 }
