@@ -7,8 +7,7 @@ use tokio::time::sleep;
 
 const REQUEST: &str = "GET /user HTTP/1.1\r\nhost: api\r\n\r\n";
 const RESPONSE: &str = "read GET /user None.";
-/// A duration that is longer than every timeout of the proxy. The tests use a paused clock, so they do not
-/// really wait.
+/// A duration that is longer than every timeout of the proxy. The tests that wait for it use a paused clock.
 const HOUR: Duration = Duration::from_secs(3_600);
 const CHUNK: &[u8] = &[0; 16 << 10];
 const ENDLESS: usize = usize::MAX;
@@ -35,6 +34,20 @@ async fn settle() {
     for _ in 0..100 {
         sleep(Duration::from_millis(1)).await;
     }
+}
+
+/// Waits until the proxy has reserved more than `bytes`. The kernel delivers loopback data in real time, so
+/// advancing the paused clock is not enough.
+async fn wait_for_usage_above(budget: &ProxyBudget, bytes: usize) {
+    for _ in 0..20_000 {
+        if budget.limiter.used().bytes > bytes {
+            return;
+        }
+        #[expect(clippy::disallowed_methods, reason = "waits for the kernel, not for a timer")]
+        std::thread::sleep(Duration::from_millis(1));
+        sleep(Duration::from_millis(1)).await;
+    }
+    panic!("the proxy reserves only {} bytes", budget.limiter.used().bytes);
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,8 +79,8 @@ async fn connection_may_be_idle_between_requests_but_not_within_a_request_head()
 async fn client_that_does_not_read_its_response_is_disconnected() {
     let mut fixture = HttpProxyFixture::new(spawn_download_server(ENDLESS).await, false).await;
     fixture.send(REQUEST).await;
+    wait_for_usage_above(&fixture.budget, budget::BLOCKED_WRITE_BYTES).await;
     settle().await;
-    assert!(fixture.budget.limiter.used().bytes > budget::BLOCKED_WRITE_BYTES);
     sleep(HOUR).await;
     settle().await;
     assert_eq!(fixture.budget.limiter.used().bytes, 0);
@@ -84,10 +97,11 @@ async fn unread_http2_responses_are_counted_and_limited_per_connection() {
         let request = Request::get("http://api/user").body(()).expect("a request");
         responses.push(requests.send_request(request, true).expect("a stream"));
     }
+    // The connection and its requests account for 1 MiB, and the rest is buffered responses.
+    wait_for_usage_above(&fixture.budget, 3_000_000).await;
     settle().await;
     let used = fixture.budget.limiter.used().bytes;
-    // The connection and its requests account for 1 MiB, and the rest is buffered responses.
-    assert!((3_000_000..6_000_000).contains(&used), "{used}");
+    assert!(used < 6_000_000, "{used}");
 
     drop(responses);
     settle().await;
@@ -95,9 +109,11 @@ async fn unread_http2_responses_are_counted_and_limited_per_connection() {
     assert!(read_buffers <= 128 << 10, "{read_buffers}");
 }
 
-#[tokio::test(start_paused = true)]
+// A paused clock would skip to the timeout whenever the kernel delays a packet.
+#[tokio::test]
 async fn http2_responses_that_the_client_does_not_read_do_not_block_another_response() {
     const RESPONSE_BYTES: usize = 32 << 10;
+    const PATIENCE: Duration = Duration::from_secs(60);
     let application = spawn_download_server(RESPONSE_BYTES / CHUNK.len()).await;
     let fixture = HttpProxyFixture::new(application, false).await;
     let mut client = h2::client::Builder::new();
@@ -109,17 +125,20 @@ async fn http2_responses_that_the_client_does_not_read_do_not_block_another_resp
         .await
         .expect("a connection");
     tokio::spawn(connection);
-    let mut responses = Vec::new();
+    let mut bodies = Vec::new();
     for _ in 0..50 {
         requests = requests.ready().await.expect("a free stream");
         let request = Request::get("http://api/user").body(()).expect("a request");
-        responses.push(requests.send_request(request, true).expect("a stream").0);
-        settle().await;
+        let (response, _) = requests.send_request(request, true).expect("a stream");
+        let response = timeout(PATIENCE, response).await.expect("the response begins");
+        bodies.push(response.expect("a response").into_body());
     }
-    let last = responses.pop().expect("a request");
-    let mut body = last.await.expect("a response").into_body();
+    let mut body = bodies.pop().expect("a response");
     let mut received = 0;
-    while let Some(chunk) = timeout(HOUR, body.data()).await.expect("the response continues") {
+    while let Some(chunk) = timeout(PATIENCE, body.data())
+        .await
+        .expect("the response continues")
+    {
         let length = chunk.expect("no error").len();
         received += length;
         body.flow_control()
