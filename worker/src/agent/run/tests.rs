@@ -263,18 +263,10 @@ async fn denied_task_keeps_its_reason_while_the_worker_switches_managers() {
         let denied = wait_for_report(&mut outputs, &inputs, wire::TaskState::Preparing).await;
         assert!(denied.message.contains("was rejected"), "{denied:?}");
 
+        // In a new epoch, the worker reports each task again without waiting for its assignments.
         send(AgentMessage::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
-        send(AgentMessage::Assignments(Box::new(update(
-            1,
-            wire::DesiredState::Shutdown,
-        ))))
-        .await;
-        let next = loop {
-            if let Ok(Up::Status(mut batch)) = outputs.recv().await.expect("the agent runs") {
-                break batch.reports.remove(0).status.expect("a status");
-            }
-        };
-        assert_eq!(next.state(), wire::TaskState::Shutdown, "{next:?}");
+        let repeated = wait_for_report(&mut outputs, &inputs, wire::TaskState::Preparing).await;
+        assert_eq!(repeated.message, denied.message);
     })
     .await;
 }
