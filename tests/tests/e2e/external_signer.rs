@@ -95,18 +95,27 @@ fn status(cluster: &TestCluster) -> Value {
     cluster.json("cluster ca status")
 }
 
-/// Waits until a manager reports that the external signer is failing (if `fails` is true) or working (if it
-/// is false).
+/// Runs a command on every manager, because each one reports only its own requests to the signer.
+fn on_each_manager(cluster: &TestCluster, line: &str) -> Vec<String> {
+    let run =
+        |manager: &String| cluster.ok(&format!("{line} --socket {}", cluster.socket(manager).display()));
+    managers(cluster).iter().map(run).collect()
+}
+
+/// Waits until a manager reports that the external signer is failing (if `fails` is true), or until all
+/// report that it works (if it is false).
 fn wait_for_signer_state(cluster: &TestCluster, fails: bool) {
     eventually("the signer's state is known", || {
-        let status = status(cluster);
-        let signer = &status["signers"][0];
+        let statuses = on_each_manager(cluster, "cluster ca status --format json");
+        let mut signers = statuses
+            .iter()
+            .map(|status| serde_json::from_str::<Value>(status).expect("JSON")["signers"][0].take());
         let known = if fails {
-            !signer["failing_since"].is_null()
+            signers.any(|signer| !signer["failing_since"].is_null())
         } else {
-            signer["failing_since"].is_null() && !signer["last_success_at"].is_null()
+            signers.all(|signer| signer["failing_since"].is_null() && !signer["last_success_at"].is_null())
         };
-        known.then_some(()).ok_or(status.to_string())
+        known.then_some(()).ok_or(statuses.join("\n"))
     });
 }
 
@@ -164,7 +173,11 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     // Only the status gives the reason, because a login is anonymous.
     cluster.run(&login).assert_error(1, "BH-E0096");
     wait_for_signer_state(&cluster, true);
-    assert!(cluster.ok("cluster status").contains("is failing (first failure"));
+    assert!(
+        on_each_manager(&cluster, "cluster status")
+            .concat()
+            .contains("is failing (first failure")
+    );
     cluster.secret("meanwhile", b"value");
     kept_roots();
     let signer = ExternalSignerProcess::start(&cluster, &address, "outside", &[]);
