@@ -245,7 +245,8 @@ fn manual(path: &[String]) -> Result<String, CliError> {
     let mut page = Vec::new();
     let rendered = clap_mangen::Man::new(find_subcommand(path)?).render(&mut page);
     rendered.or_cli_error(Code::Unwritable, "manual", "try again")?;
-    Ok(String::from_utf8_lossy(&page).into_owned())
+    // The synopsis joins alternative flags into one word, which can be longer than a line.
+    Ok(String::from_utf8_lossy(&page).replace(r"\fR|\fB\-\-", r"\fR | \fB\-\-"))
 }
 
 fn help(topic: &[String]) -> Result<String, CliError> {
