@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ContentDescriptor, Platform, SCHEMA_VERSION, media_type};
+use crate::{ContentDescriptor, Platform, SCHEMA_VERSION, media_type, short_image_name};
 
 /// The annotation that names an image inside a layout (image specification, annotations.md).
 const REF_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
@@ -89,10 +89,10 @@ impl IndexEntry {
 
     /// Returns the name of the image in Docker's short form, without `docker.io/library/`.
     pub fn name(&self) -> Option<&str> {
-        let short_name = self.annotations.get(FULL_NAME_ANNOTATION).map(|name| {
-            let name = name.strip_prefix("docker.io/").unwrap_or(name);
-            name.strip_prefix("library/").unwrap_or(name)
-        });
+        let short_name = self
+            .annotations
+            .get(FULL_NAME_ANNOTATION)
+            .map(|name| short_image_name(name));
         short_name.or_else(|| self.annotations.get(REF_NAME_ANNOTATION).map(String::as_str))
     }
 

@@ -22,7 +22,7 @@ pub use descriptor::ContentDescriptor;
 pub use index::{IndexEntry, OciImageIndex};
 pub use manifest::{OciManifest, SCHEMA_VERSION};
 pub use platform::{HOST_ARCHITECTURE, Platform};
-pub use reference::{ImageReference, ImageReferenceError, registry_address};
+pub use reference::{ImageReference, ImageReferenceError, registry_address, short_image_name};
 #[cfg(feature = "writer")]
 pub use tar_writer::write_tar;
 

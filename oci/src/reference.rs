@@ -106,9 +106,34 @@ fn is_tag(tag: &str) -> bool {
     (1..=128).contains(&tag.len()) && tag.chars().all(inner) && !tag.starts_with(['.', '-'])
 }
 
+/// Returns an image name without the prefixes that Docker omits: `docker.io/library/nginx` becomes `nginx`. A
+/// prefix stays if the rest would name another image.
+pub fn short_image_name(name: &str) -> &str {
+    let reference = name.parse::<ImageReference>();
+    ["docker.io/library/", "docker.io/", "library/"]
+        .into_iter()
+        .filter_map(|prefix| name.strip_prefix(prefix))
+        .find(|short| short.parse() == reference)
+        .unwrap_or(name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn short_image_name_refers_to_the_same_image() {
+        for (name, short) in [
+            ("docker.io/library/nginx:1", "nginx:1"),
+            ("library/nginx", "nginx"),
+            ("docker.io/acme/web:1", "acme/web:1"),
+            ("docker.io/library/acme/web", "library/acme/web"),
+            ("docker.io/registry.example/web", "docker.io/registry.example/web"),
+            ("registry.example/library/web", "registry.example/library/web"),
+        ] {
+            assert_eq!(short_image_name(name), short);
+        }
+    }
 
     #[test]
     fn image_references_follow_docker_conventions() {

@@ -19,6 +19,7 @@ use bulkhead_docker_api::{
     ApiError, Body, ClusterStateReader, DockerObject, QueryParameters, find_by_selector, handle_get,
     json_body, kind_for_segment, path_segments, serve, url_decode, view,
 };
+use bulkhead_oci::short_image_name;
 use bulkhead_platform::net::limiter::{
     ACCEPT_RETRY_DELAY, Account, Client, ConnectionLimiter, ConnectionPermit, Resources,
 };
@@ -239,8 +240,7 @@ async fn handle_request(
 async fn distribution(session: &DockerClientSession, path: &str) -> Result<DistributionInspect, ApiError> {
     let (_, rest) = path.split_once("/distribution/").unwrap_or_default();
     let name = url_decode(rest.strip_suffix("/json").unwrap_or_default());
-    let name = name.trim_start_matches("docker.io/");
-    let name = name.trim_start_matches("library/");
+    let name = short_image_name(&name);
     let mut connection = session.connection.lock().await;
     let stack = OwnerStackArgs::default().image_stack(&mut connection).await?;
     image::resolve_quietly(&mut connection, &stack, name, None).await?;

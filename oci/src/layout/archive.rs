@@ -14,7 +14,9 @@ use sha2::Digest as _;
 
 use super::spool::{is_tar, read_block, spool};
 use super::{INDEX_FILE, MARKER_CONTENT, MARKER_FILE, blob_path};
-use crate::{ContentDescriptor, ImageConfig, IndexEntry, OciImageIndex, OciManifest, media_type};
+use crate::{
+    ContentDescriptor, ImageConfig, IndexEntry, OciImageIndex, OciManifest, media_type, short_image_name,
+};
 
 /// Maximum number of entries in an image archive, which limits the memory for its index. A valid archive has
 /// only a few files besides the layers.
@@ -233,7 +235,12 @@ fn convert(files: &mut ArchiveEntries) -> io::Result<()> {
             manifests.push(IndexEntry::new(manifest.clone(), None, None));
         }
         for tag in tags {
-            manifests.push(IndexEntry::new(manifest.clone(), Some(&tag), None));
+            // Unlike Docker, Podman and skopeo write the full name.
+            manifests.push(IndexEntry::new(
+                manifest.clone(),
+                Some(short_image_name(&tag)),
+                None,
+            ));
         }
     }
     files.insert(
@@ -311,7 +318,8 @@ mod tests {
         let config = json!({ "architecture": "amd64", "os": "linux", "rootfs": { "type": "layers", "diff_ids": ids } });
         add("config.json", config.to_string().as_bytes());
         add("one/layer.tar", &layer);
-        let manifest = json!([{ "Config": "config.json", "RepoTags": ["shop/web:v1"], "Layers": layers }]);
+        let manifest =
+            json!([{ "Config": "config.json", "RepoTags": ["docker.io/shop/web:v1"], "Layers": layers }]);
         add("manifest.json", manifest.to_string().as_bytes());
         let mut link = tar::Header::new_gnu();
         link.set_entry_type(tar::EntryType::Symlink);
