@@ -236,7 +236,7 @@ phase_backup() {
     local count
     count=$(visit server1)
     on server1 bash --norc -euo pipefail <<'END'
-bulkhead cluster recovery-key create -o recovery.key
+bulkhead --socket /var/lib/bulkhead-manager/manager.sock cluster recovery-key create -o recovery.key
 echo 'BULKHEAD_BACKUP_OPTIONS="--keep 1 --volume db-data"' >>/etc/bulkhead/bulkhead.conf
 systemctl enable --now bulkhead-backup.timer
 systemctl start bulkhead-backup.service

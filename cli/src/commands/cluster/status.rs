@@ -218,7 +218,7 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
         items.push(format!("epoch {}", epoch(status, now)));
     }
     if status.recovery_key.is_none() {
-        items.push("backups need a recovery key: run 'bulkhead cluster recovery-key create'".into());
+        items.push("backups need a recovery key: see 'bulkhead help cluster recovery-key create'".into());
     }
     if machines.iter().any(|machine| {
         machine
