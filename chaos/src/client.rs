@@ -40,8 +40,8 @@ const MAX_SECRETS: usize = 200;
 /// The outcome of a write request.
 #[derive(Debug)]
 pub(crate) enum WriteRequestOutcome<T> {
-    /// The write was applied. Holds the response, and whether the first attempt succeeded.
-    Done(T, bool),
+    /// The write was applied. Holds the response.
+    Done(T),
     Rejected,
     Unknown,
 }
@@ -111,7 +111,7 @@ impl ControlApiClient {
                 self.history.count(ChaosEventKind::RetriedWrites);
             }
             match timeout(attempt_timeout, send(control, request.clone())).await {
-                Ok(Ok(done)) => return WriteRequestOutcome::Done(done.into_inner(), !sent),
+                Ok(Ok(done)) => return WriteRequestOutcome::Done(done.into_inner()),
                 // An earlier attempt may have been applied, and other clients may have changed the object
                 // since.
                 Ok(Err(status)) if is_definite_failure(&status) && sent => {
@@ -143,7 +143,7 @@ impl ControlApiClient {
         let sent_us = self.history.record_send(&name);
         let send = |mut control: Control, request| async move { control.create_secret(request).await };
         match self.send_with_retry(FAILOVER_TIMEOUT, request, send).await {
-            WriteRequestOutcome::Done(change, _) => {
+            WriteRequestOutcome::Done(change) => {
                 self.history
                     .record_ack(&name, WriteOutcome::Created, sent_us, change.index);
                 self.created_secrets.push_back(name);
@@ -172,7 +172,7 @@ impl ControlApiClient {
         let sent_us = self.history.record_send(name);
         let send = |mut control: Control, request| async move { control.remove_object(request).await };
         match self.send_with_retry(FAILOVER_TIMEOUT, request, send).await {
-            WriteRequestOutcome::Done(change, _) => {
+            WriteRequestOutcome::Done(change) => {
                 self.history
                     .record_ack(name, WriteOutcome::Removed, sent_us, change.index);
             }
@@ -265,11 +265,13 @@ impl ControlApiClient {
         );
         let number = history.lock().contended.record_call(register, called, action);
         let response = match Box::pin(self.update(spec, version)).await {
-            WriteRequestOutcome::Done(change, first_attempt) => {
+            WriteRequestOutcome::Done(change) => {
                 history.count(ChaosEventKind::AcknowledgedWrites);
                 history.count(ChaosEventKind::ConditionalWrites);
-                // After a retry, the index in the response may be later than that of the write.
-                Some((OperationOutcome::Done, first_attempt.then_some(change.index)))
+                // If this client or a manager has retried the write, the index in the response is later than
+                // that of the write. It is exact only if the object has changed at that index.
+                let index = (change.version == change.index).then_some(change.index);
+                Some((OperationOutcome::Done, index))
             }
             // A stale version does not imply a different value, so the rejection proves nothing about the
             // value.
