@@ -142,6 +142,21 @@ fn key_file_round_trips_and_is_accessible_only_to_its_owner() {
 }
 
 #[test]
+fn key_file_is_not_accessible_to_others_while_it_is_written() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (path, temporary) = (directory.path().join("keys"), directory.path().join("keys.new"));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (0..50).try_for_each(|_| replace(&path, b"key")));
+        while !writer.is_finished() {
+            if let Ok(metadata) = std::fs::metadata(&temporary) {
+                assert_eq!(metadata.permissions().mode() & 0o777, 0o600);
+            }
+        }
+        writer.join().expect("no panic").expect("the file is written");
+    });
+}
+
+#[test]
 fn key_file_directory_writable_by_others_is_rejected() {
     let place = tempfile::tempdir().expect("a directory");
     let directory = place.path().join("deep/data");

@@ -360,6 +360,22 @@ mod tests {
     }
 
     #[test]
+    fn worker_needs_responses_from_more_than_half_of_the_managers() {
+        let worker = NodeId::from_bytes([9; 16]);
+        for (known, needed) in [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)] {
+            let known = &FIVE[..known];
+            let is_enough = |count: u8| {
+                let responses = ManagerDiscoveryResponses {
+                    lists: (1..=count).map(|by| response_from(by, true, known)).collect(),
+                    ..ManagerDiscoveryResponses::default()
+                };
+                select_trusted(worker, &list(known), &responses, ManagerDiscoveryQuorum::Majority).is_ok()
+            };
+            assert_eq!([needed - 1, needed].map(is_enough), [false, true], "{known:?}");
+        }
+    }
+
+    #[test]
     fn managers_without_cluster_state_do_not_count_toward_the_majority_in_manager_discovery() {
         let known = list(&FIVE);
         let judged = |new| {

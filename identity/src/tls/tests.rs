@@ -184,6 +184,24 @@ async fn client_without_certificate_is_anonymous() {
 }
 
 #[tokio::test]
+async fn worker_rejects_a_valid_manager_certificate_whose_key_it_has_not_pinned() {
+    let authority = authority();
+    let real = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
+    let impostor = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
+    let pinned = crate::PinnedKeys::from_list(vec![bulkhead_proto::wire::ManagerAddress {
+        node_id: vec![1; 16],
+        keys: vec![real.identity.current().key.key_id().to_wire()],
+        ..Default::default()
+    }]);
+    let worker = Identity::new(credentials(&authority, Role::Worker, 2)).expect("credentials");
+    for (server, is_accepted) in [(&real, true), (&impostor, false)] {
+        let expect = ExpectedServerIdentity::Pinned(pinned.clone());
+        let response = get_root(channel(&worker, &server.address, expect).expect("an address")).await;
+        assert_eq!(response.is_ok(), is_accepted, "{response:?}");
+    }
+}
+
+#[tokio::test]
 async fn tls_client_rejects_server_with_unexpected_identity() {
     let (ours, foreign) = (authority(), authority());
     let client = Identity::new(credentials(&ours, Role::Worker, 2)).expect("credentials");

@@ -238,6 +238,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
+    use crate::testing::{TestManager, wait_until};
 
     const NODE: NodeId = NodeId::from_bytes([1; 16]);
 
@@ -303,6 +304,31 @@ mod tests {
             listed_member(&state, NodeId::from_bytes([2; 16]), &[key(2)], 0),
             None
         );
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn manager_without_a_recent_quorum_trusts_no_peer_until_it_has_discovered_the_managers() {
+        let manager = TestManager::start().await;
+        let peers_with = |fresh| {
+            let peers = TrustedPeers::new(manager.own.clone(), manager.clock.clone(), Vec::new());
+            peers.attach_replica(manager.replica.clone(), fresh);
+            peers
+        };
+        let (node, key) = (manager.own.subject().node, manager.own.current().key.key_id());
+        let is_trusted = |peers: &TrustedPeers| peers.member(node, &[key], 0).is_some();
+        let in_contact = peers_with(manager.fresh.clone());
+        wait_until(|| is_trusted(&in_contact)).await;
+
+        let cut_off = peers_with(FreshnessMonitor::new(
+            manager.replica.clone(),
+            manager.clock.clone(),
+        ));
+        assert!(!is_trusted(&cut_off));
+        *cut_off.lock_discovered() = Some(DiscoveredManagerList {
+            managers: cut_off.listed(),
+            at: manager.clock.monotonic(),
+        });
+        assert!(is_trusted(&cut_off));
     }
 
     #[test]

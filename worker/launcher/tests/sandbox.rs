@@ -324,6 +324,31 @@ fn secrets_are_read_only_files_owned_by_task_user() {
 }
 
 #[test]
+fn task_does_not_see_the_secrets_of_another_running_task() {
+    if !is_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let neighbor = node.spec("neighbor", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
+    node.start_with_secrets(&neighbor, &[("theirs", b"hunter2")])
+        .unwrap();
+    let spec = node.spec("curious", vec![LayerArchiveBuilder::scratch()], &["inspect"]);
+    node.start_with_secrets(&spec, &[("mine", b"swordfish")]).unwrap();
+    assert_eq!(node.wait_exit(&spec.task).cause, ExitCause::Code(0));
+    let report: Value = serde_json::from_str(&node.log(&spec.task).0).unwrap();
+    let secrets = report["secrets"].as_array().unwrap();
+    assert_eq!(
+        Vec::from_iter(secrets.iter().map(|secret| &secret["name"])),
+        ["mine"]
+    );
+    assert!(
+        !report["mounts"].to_string().contains("neighbor"),
+        "{}",
+        report["mounts"]
+    );
+}
+
+#[test]
 fn configs_are_mounted_read_only_at_requested_paths() {
     if !is_root() {
         return;

@@ -127,6 +127,43 @@ async fn every_rpc_method_allows_only_the_caller_roles_declared_for_it() {
     }
 }
 
+/// A clock by which every certificate has expired.
+#[derive(Debug)]
+struct FarFutureClock;
+
+impl Clock for FarFutureClock {
+    fn wall_millis(&self) -> u64 {
+        1 << 50
+    }
+
+    fn monotonic(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn manager_with_an_expired_certificate_may_call_only_raft_and_enrollment_methods() {
+    use bulkhead_proto::CallerKeyCheck::{Member, None as Unchecked};
+
+    let manager = TestManager::start().await;
+    let current = Arc::into_inner(authorizer(&manager, manager.fresh.clone(), &manager.stop));
+    let layer = AuthzLayer(Arc::new(RpcAuthorizer {
+        clock: Arc::new(FarFutureClock),
+        ..current.expect("the only reference")
+    }));
+    let methods = Method::ALL.iter();
+    for method in methods.filter(|method| method.callers().contains(CallerClass::Manager)) {
+        let is_allowed = matches!(method.key_check(), Unchecked | Member);
+        let code = send_request(&layer, peer(&manager.own), method.path()).await;
+        assert_eq!(
+            code,
+            (!is_allowed).then_some(tonic::Code::PermissionDenied),
+            "{}",
+            method.path()
+        );
+    }
+}
+
 #[test]
 fn rpc_to_stale_raft_replica_fails_with_retryable_code() {
     let status = super::stale_replica_error();

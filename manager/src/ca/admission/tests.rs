@@ -111,6 +111,19 @@ fn joining_node_gets_its_role_and_labels_from_the_join_token() {
 }
 
 #[test]
+fn node_id_depends_on_the_key_and_not_on_what_the_joining_node_claims() {
+    let (key, other_key) = (csr(), csr());
+    let id = admit(&mut state(), request(1, WireRole::Worker, key.clone()));
+    let other_claims = EnrollRequest {
+        name: "db".into(),
+        advertise: "10.0.0.2:7443".into(),
+        ..request(2, WireRole::Manager, key)
+    };
+    assert_eq!(admit(&mut state(), other_claims), id);
+    assert_ne!(admit(&mut state(), request(1, WireRole::Worker, other_key)), id);
+}
+
+#[test]
 fn join_retry_with_same_key_succeeds_after_join_token_is_used_up() {
     let mut state = state();
     let csr = csr();
