@@ -212,7 +212,7 @@ before=$(running)
 run bulkhead trust init --yes --level images
 [ "$(running)" = "$before" ] || fail "tasks changed although only the signing keys did"
 
-say "A deployer's login is not enough: the managers deny an image that nobody has signed"
+say "A deployer's login is not enough: the managers deny an image that no key holder has signed"
 as_deployer() { XDG_CONFIG_HOME="$work/other-machine" "$@"; }
 printf '\n$ bulkhead user create deployer --role deployer --stack reports\n'
 token=$(bulkhead user create deployer --role deployer --stack reports)
