@@ -7,12 +7,13 @@ SHELL := /bin/bash
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 HOST := $(shell rustc -vV | sed -n 's/^host: //p')
 DEBUG := $(TARGET_DIR)/$(HOST)/debug
-BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher bulkhead-simulated-worker
+BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher bulkhead-simulated-worker \
+	bulkhead-provider bulkhead-init
 # Listed explicitly: in a build with the simulator, Cargo would also enable its features for them, such as the pausable clock.
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
-	-p bulkhead-simulated-worker
+	-p bulkhead-simulated-worker -p bulkhead-init
 
-.PHONY: all setup test test-kernels test-applications test-interop test-tuf test-rotation test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts lint bench bench-log clean
+.PHONY: all setup test test-kernels test-applications test-interop test-tuf test-rotation test-groups test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts lint bench bench-log clean
 
 # Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
 # The second argument names further binaries.
@@ -60,6 +61,12 @@ test-rotation: setup
 	"$(DEBUG)/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/rotations
 	"$(DEBUG)/bulkhead-chaos" run chaos/scenarios/rotation-with-manager-faults.yml --report chaos-report/manager-faults
 	cargo test --locked --workspace --test e2e -- --ignored --nocapture ca_rotation_stress::
+
+# Runs the long tests of node groups: a short maximum age, a broken image, a power cut, and the Docker provider. It needs root.
+test-groups: setup
+	@bash scripts/setup.sh networks
+	cargo build --locked --workspace --bins
+	cargo test --locked --workspace --test e2e -- --ignored --nocapture --test-threads 1 groups::
 
 # Upgrades a real cluster under load from FROM to the working tree, and rolls one machine back. FROM is a Git revision, which is
 # built first, or a directory of binaries. It needs root.

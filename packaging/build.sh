@@ -7,7 +7,7 @@
 set -euo pipefail
 umask 022
 
-BINARIES=(bulkhead bulkhead-manager bulkhead-launcher bulkhead-worker bulkhead-proxy bulkhead-chaos)
+BINARIES=(bulkhead bulkhead-manager bulkhead-launcher bulkhead-worker bulkhead-proxy bulkhead-chaos bulkhead-provider bulkhead-init)
 
 [ $# = 2 ] || { sed -n '3,6s/^# //p' "$0" >&2 && exit 2; }
 packaging=$(cd "$(dirname "$0")" && pwd)

@@ -7,9 +7,10 @@ use std::path::PathBuf;
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     "object",
     "trust",
+    "group",
     "audit",
     "command",
     "enrollment",
@@ -61,6 +62,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "bulkhead.v1.ForwardRequest",
             "bulkhead.v1.CreateConfigRequest",
             "bulkhead.v1.StackValue",
+            "bulkhead.v1.ClaimInstanceResponse",
         ])
         .compile_fds(descriptors)?;
     // A third-party API, so its methods are not in our authorization table.

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Installs the build dependencies that a Rust toolchain does not include: libseccomp's static archive and a C compiler.
 # `networks` adds the test dependencies: `ip` and `nft`, which create and partition the networks of chaos runs, and `newuidmap`,
-# for rootless clusters. `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
+# for rootless clusters, and `jq`, for the example provider.
+# `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
 # The arguments `package` and `hosts` add the tools for `make package` and `make test-hosts`. `lint` adds rustfmt and clippy.
 # `applications` adds the tools for `make test-applications`, and updates the package index from which its images are built.
 set -eu
@@ -26,6 +27,7 @@ if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # these tests only run as
     command -v ip >/dev/null || missing+=(iproute2)
     command -v nft >/dev/null || missing+=(nftables)
     command -v curl >/dev/null || missing+=(curl)
+    command -v jq >/dev/null || missing+=(jq)
     command -v newuidmap >/dev/null || missing+=(uidmap)
 fi
 if [ "${1:-}" = guest ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then # other hosts skip the guest tests
@@ -54,9 +56,11 @@ if [ "${1:-}" = hosts ]; then
     PATH=$PATH:/usr/sbin:/sbin
     # Each entry is a command and the package that contains it.
     for entry in qemu-system-x86_64:qemu-system-x86 mmdebstrap:mmdebstrap lintian:lintian mke2fs:e2fsprogs ip:iproute2 \
-        ssh:openssh-client depmod:kmod cpio:cpio xz:xz-utils pkill:procps curl:curl jq:jq; do
+        ssh:openssh-client depmod:kmod cpio:cpio xz:xz-utils pkill:procps curl:curl jq:jq \
+        sbverify:sbsigntool osslsigncode:osslsigncode mcopy:mtools openssl:openssl strip:binutils; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
+    [ -e /usr/share/OVMF/OVMF_CODE_4M.secboot.fd ] || missing+=(ovmf)
 fi
 if [ "${1:-}" = applications ]; then
     [ "$(id -u)" = 0 ] || fail "these tests need root: sudo make test-applications"

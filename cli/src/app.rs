@@ -269,3 +269,9 @@ impl<'a> CliInvocation<'a> {
         }
     }
 }
+
+/// Builds the single-threaded runtime for a command.
+pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
+    let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    built.or_cli_error(Code::Internal, "runtime", "check the limit on open files")
+}

@@ -7,5 +7,6 @@ pub(crate) mod credential;
 pub(crate) mod daemon;
 pub(crate) mod join;
 pub(crate) mod key;
+pub(crate) mod login;
 pub(crate) mod passphrase;
 pub(crate) mod wait;

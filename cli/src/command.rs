@@ -13,12 +13,12 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use serde_json::json;
 
-use crate::app::{CliInvocation, GlobalOptions};
+use crate::app::{CliInvocation, GlobalOptions, runtime};
 use crate::args::environment;
 use crate::commands::{
-    audit, auth, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host,
-    image, login, network, node, object, policy, registry, secret, service, stack, task, traffic, trust,
-    user, volume,
+    audit, auth, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, group, health,
+    host, image, login, network, node, object, os, policy, registry, secret, service, stack, task, traffic,
+    trust, user, volume,
 };
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 
@@ -71,6 +71,9 @@ enum RootCommand {
     /// Manage nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
+    /// Manage node groups, whose machines the cluster creates and replaces
+    #[command(subcommand)]
+    Group(group::GroupCommand),
     /// Manage services, which run replicated containers
     #[command(subcommand)]
     Service(service::ServiceCommand),
@@ -109,6 +112,9 @@ enum RootCommand {
     /// Build, verify and store images
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// Build and verify the OS image that machines boot
+    #[command(subcommand)]
+    Os(os::OsCommand),
     /// Manage logins to image registries
     #[command(subcommand)]
     Registry(registry::RegistryCommand),
@@ -185,12 +191,6 @@ pub fn run(
     Ok(app.remote_exit_code.map_or(exit.into(), ExitCode::from))
 }
 
-/// Builds the single-threaded runtime for a command.
-fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
-    let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    built.or_cli_error(Code::Internal, "runtime", "check the limit on open files")
-}
-
 /// Runs a CLI command and returns its exit code. Most commands only succeed or fail. A few commands have more
 /// outcomes and choose their own exit code.
 async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
@@ -200,6 +200,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Doctor(options) => host::doctor::run(options, app).await?,
         RootCommand::Cluster(subcommand) => cluster::run(subcommand, app).await?,
         RootCommand::Node(subcommand) => node::run(subcommand, app).await?,
+        RootCommand::Group(subcommand) => return Box::pin(group::run(subcommand, app)).await,
         RootCommand::Service(subcommand) => return Box::pin(service::run(subcommand, app)).await,
         RootCommand::Stack(subcommand) => return stack::run(subcommand, app).await,
         RootCommand::Network(subcommand) => network::run(subcommand, app).await?,
@@ -215,6 +216,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Grant(subcommand) => grant::run(subcommand, app).await?,
         RootCommand::Volume(subcommand) => volume::run(subcommand, app).await?,
         RootCommand::Image(subcommand) => image::run(subcommand, app).await?,
+        RootCommand::Os(subcommand) => os::run(subcommand, app)?,
         RootCommand::Registry(subcommand) => registry::run(subcommand, app).await?,
         RootCommand::Trust(options) => return trust::run(options, app).await,
         RootCommand::User(subcommand) => Box::pin(user::run(subcommand, app)).await?,

@@ -12,9 +12,12 @@ pub mod args;
 mod client;
 mod commands;
 mod error;
+mod machines;
 mod output;
+mod provider;
 mod resource;
 mod trust;
 mod view;
 
 pub use error::{CliError, Code, Exit};
+pub use provider::run_provider;

@@ -5,6 +5,7 @@
 
 mod agent;
 pub(crate) mod keys;
+pub(crate) mod os_image;
 pub(crate) mod pin;
 pub(crate) mod remote;
 pub(crate) mod review;

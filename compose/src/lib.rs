@@ -3,7 +3,8 @@
 //! [`load`] reads the files into a [`ComposeApplication`], which lists every error, denial and warning as a
 //! [`StackFileFinding`].
 //! [`build_specs`] converts the application to the specs of a named stack, and [`build_layer`] packs the local files
-//! of a service. [`export`] converts specs back to a stack file.
+//! of a service. [`export`] converts specs back to a stack file. [`YamlDocument`] reads
+//! Bulkhead's other YAML files with the same parser.
 //!
 //! The crate reads only the given files, and the files that [`LocalFileAccess`] allows them to refer to.
 //! It opens no connection and prints nothing.
@@ -11,6 +12,7 @@
 pub mod export;
 pub mod value;
 
+mod document;
 mod error;
 mod file_access;
 mod finding;
@@ -28,6 +30,7 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 
+pub use document::{YamlDocument, YamlField};
 pub use error::ComposeError;
 pub use file_access::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileAccess, LocalFileError};
 pub use finding::{StackFileFinding, StackFileFindingKind, render_warnings};

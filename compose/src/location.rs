@@ -14,6 +14,8 @@ pub(crate) struct SourceFile {
     pub(crate) directory: PathBuf,
     /// The variables that the file can use. An included file has its own.
     pub(crate) variables: Rc<InterpolationVariables>,
+    /// Whether scalars are taken as written, without Compose's variables and file modes.
+    pub(crate) is_literal: bool,
 }
 
 impl SourceFile {
@@ -22,6 +24,7 @@ impl SourceFile {
             name,
             directory: directory.to_owned(),
             variables: variables.clone(),
+            is_literal: false,
         })
     }
 }

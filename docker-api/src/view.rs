@@ -82,6 +82,8 @@ pub fn object(
         | StoredObject::Stack(_)
         | StoredObject::User(_)
         | StoredObject::Grant(_)
+        | StoredObject::Group(_)
+        | StoredObject::Instance(_)
         | StoredObject::TrustFile(_)
         | StoredObject::PendingTrustChange(_) => None,
     }

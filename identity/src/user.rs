@@ -3,6 +3,7 @@
 //! The credential is the private key, which never changes and never leaves the user's machine. A certificate
 //! only carries the key through the TLS handshake, so a manager replaces it however long ago it expired.
 
+mod bootstrap;
 mod login;
 mod renewal;
 
@@ -11,6 +12,7 @@ use std::time::Duration;
 use bulkhead_proto::Role;
 use bulkhead_proto::wire::{EnrollResponse, ManagerAddress};
 
+pub use self::bootstrap::{BootstrapSecret, bootstrap_proof, fetch_bootstrap_token};
 pub use self::login::login;
 pub use self::renewal::{needs_renewal, renew};
 use crate::enrollment::reenroll::CertificateRenewalError;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bulkhead_platform::environment::{Clock, Entropy, random};
+use bulkhead_platform::init_client::InitClient;
 use bulkhead_proto::{NodeId, RequestId};
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::State;
@@ -46,6 +47,8 @@ pub struct ManagerContext {
     pub clock: Arc<dyn Clock>,
     /// The entropy source.
     pub entropy: Arc<dyn Entropy>,
+    /// The client of `bulkhead-init`, if this manager runs under it.
+    pub init: Option<InitClient>,
 }
 
 impl ManagerContext {

@@ -4,6 +4,7 @@
 mod addresses;
 mod audit_forwarding;
 mod bootstrap;
+mod bootstrap_file;
 mod client;
 mod consensus_runtime;
 mod demotion;
@@ -37,6 +38,7 @@ use bulkhead_identity::{UnlockKey, UnlockKeyError};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::grpc::UnaryRequestCheckLayer;
 use bulkhead_platform::hardening;
+use bulkhead_platform::init_client::InitClient;
 use bulkhead_proto::Role;
 use bulkhead_proto::wire::SetAddressesRequest;
 use bulkhead_raft::transport::LogRolledBackError;
@@ -56,6 +58,7 @@ use self::standby::StandbyManager;
 use self::task_group::BackgroundTaskSet;
 
 pub use self::audit_forwarding::AuditSinkConfig;
+pub use self::bootstrap_file::UnattendedInitOptions;
 pub use self::consensus_runtime::ConsensusRuntime;
 pub use self::environment::{ManagerEnvironment, ReplicaObserver};
 pub use self::error::DaemonError;
@@ -70,6 +73,8 @@ pub struct ManagerConfig {
     pub socket: PathBuf,
     /// Options for joining automatically if the manager is not in a cluster yet.
     pub join: Option<UnattendedJoinOptions>,
+    /// Options for creating a cluster automatically if the manager has never been in one.
+    pub init: Option<UnattendedInitOptions>,
     /// The listen and advertise addresses to apply at startup if the manager is already in a cluster.
     pub addresses: SetAddressesRequest,
     /// Path of the unlock key, for an unattended start with autolock.
@@ -87,7 +92,7 @@ const BACKLOG: usize = 64;
 /// Time that a stopping manager waits for the results of its proposals. After a leadership transfer this
 /// takes milliseconds.
 const PROPOSAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum size of a join token or unlock key file.
+/// Maximum size of a bootstrap file or an unlock key file.
 const MAX_TEXT_FILE_BYTES: u64 = 4_096;
 
 /// The state of the manager daemon.
@@ -118,6 +123,7 @@ pub async fn run(config: ManagerConfig, stop: CancellationToken) -> Result<(), D
     let (consensus, _threads) = ConsensusRuntime::start().map_err(DaemonError::ConsensusRuntime)?;
     let environment = ManagerEnvironment {
         consensus,
+        init: InitClient::from_environment().await?,
         ..ManagerEnvironment::real(config.data.clone())
     };
     run_on(environment, config, stop).await
@@ -153,6 +159,9 @@ pub async fn run_on(
         failed,
     });
     resume(&daemon, config.unlock_key_file.as_deref()).await?;
+    if let Some(options) = &config.init {
+        Box::pin(bootstrap_file::create_cluster_once(&daemon, options)).await?;
+    }
     if matches!(daemon.stage(), DaemonStage::Empty(_)) {
         if config.join.is_none() && daemon.address_flags != SetAddressesRequest::default() {
             tracing::warn!(

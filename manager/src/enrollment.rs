@@ -31,7 +31,7 @@ use crate::ca::admission::{self, AdmissionDecision, AdmissionRequest};
 use crate::ca::clone_detection::{self, ClonedNodeReport};
 use crate::ca::proof::{KeyPossessionProofError, UnverifiedNodeIdentity};
 use crate::ca::renewal::{self, RenewalDecision};
-use crate::ca::{CaError, CertificateValidity, ClusterCa, listed_key, manager_addresses, trust};
+use crate::ca::{CaError, CertificateValidity, ClusterCa, listed_key, login, manager_addresses, trust};
 use crate::context::{MAX_CONFLICT_ATTEMPTS, ManagerContext};
 use crate::keys::autolock;
 use crate::plan::AtomicChangeSet;
@@ -431,6 +431,7 @@ impl Enrollment for EnrollmentService {
         let cluster = require_found(state.cluster())?;
         let challenge = self.challenges.issue(&SystemEntropy, now);
         Ok(Response::new(wire::GetRootResponse {
+            bootstrap_proof: login::prove_roots(&state, cluster, self.context.now_ms()),
             roots: trust::roots(cluster),
             cluster_id: cluster.id.clone(),
             now: self.context.now_ms(),

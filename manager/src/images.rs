@@ -2,7 +2,8 @@
 //! complete.
 //!
 //! A blob is acknowledged to its sender once it is stored on this manager. An image is committed only when a
-//! majority of the managers hold all of its blobs. The other managers fetch them from a peer on first use.
+//! majority of the managers hold all of its blobs. The other managers fetch them from a peer on first use, or
+//! when a node group replaces a manager.
 
 mod access;
 mod gc;
@@ -11,7 +12,7 @@ pub(crate) mod registry_client;
 mod store;
 mod transfer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -23,13 +24,14 @@ use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{Image, ImageLayer, ReplicateBlobRequest, ReplicateBlobResponse};
 use bulkhead_proto::{Code, Digest, MemberId};
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code as Grpc, Status};
 
 pub use bulkhead_oci::image::{blobs, describe};
-pub(crate) use gc::collect_garbage;
+pub(crate) use gc::{collect_garbage, referenced};
 pub use store::BlobError;
 use store::{BlobStore, disk_error};
 
@@ -251,6 +253,44 @@ impl ImageRegistry {
                     return Err(error_status(Code::NoQuorum, Grpc::Unavailable, why, hint));
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Copies these blobs to each of `members`, before the managers in `leaving` are removed. `own` is this manager.
+    /// Skips a blob that none of these managers holds, because no removal can lose it.
+    pub(crate) async fn copy_to_members(
+        &self,
+        blobs: &BTreeSet<Digest>,
+        own: u64,
+        members: &BTreeSet<u64>,
+        leaving: &BTreeSet<u64>,
+    ) -> Result<(), Status> {
+        let others = &self.peers.others();
+        let store_on = |member: u64, digest: Digest| async move {
+            match others.iter().find(|(other, _)| other.0 == member) {
+                _ if member == own => self.ensure(digest).await.map_err(Status::from),
+                Some((_, channel)) => copy(&[digest], channel.clone()).await,
+                None => Err(Status::unavailable(format!(
+                    "Raft member {member} has no address"
+                ))),
+            }
+        };
+        for &digest in blobs {
+            let results = join_all(members.iter().map(|member| store_on(*member, digest))).await;
+            let Some(error) = results.iter().find_map(|result| result.as_ref().err()) else {
+                continue;
+            };
+            let sources = join_all(leaving.iter().map(|member| store_on(*member, digest))).await;
+            let mut all = results.iter().chain(&sources);
+            if !all.all(|result| {
+                result
+                    .as_ref()
+                    .is_err_and(|status| status.code() == Grpc::NotFound)
+            }) {
+                return Err(error.clone());
+            }
+            tracing::warn!(%digest, "no reachable manager holds a blob of an image; load the image again");
         }
         Ok(())
     }

@@ -5,7 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use bulkhead_identity::key_file::ensure_private_dir;
-use bulkhead_manager::daemon::{self, AuditSinkConfig, ManagerConfig, UnattendedJoinOptions};
+use bulkhead_manager::daemon::{
+    self, AuditSinkConfig, ManagerConfig, UnattendedInitOptions, UnattendedJoinOptions,
+};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::hardening::{self, DaemonKind};
 use bulkhead_platform::log_sink::{LogSink, load_trust_anchors};
@@ -43,19 +45,24 @@ struct ManagerArgs {
     /// may be repeated. A manager that has already joined looks for the other managers at these addresses too
     #[arg(long, value_name = "ADDR")]
     join: Vec<String>,
-    /// With --join: file that contains the join token; the manager waits until it exists
-    #[arg(long, value_name = "FILE", requires = "join")]
+    /// Join a cluster at startup with the join token in this file; the manager waits until it exists. Without
+    /// --join, it contacts the managers that the token lists. A member of a cluster ignores the file
+    #[arg(long, value_name = "FILE", group = "enrollment")]
     token_file: Option<PathBuf>,
-    /// The address to listen on, IP:PORT. Applies to --join, and changes the address of a manager that is
-    /// already in a cluster
+    /// Create a cluster at startup with the settings in this JSON file, as `bulkhead cluster up` does. A manager
+    /// that is in a cluster, or has created one before, ignores the file
+    #[arg(long, value_name = "FILE", group = "enrollment", conflicts_with_all = ["join", "standby"])]
+    bootstrap_file: Option<PathBuf>,
+    /// The address to listen on, IP:PORT. Applies to --token-file and --bootstrap-file, and changes the address of a
+    /// manager that is already in a cluster
     #[arg(long, value_name = "ADDR", default_value = "")]
     listen: String,
-    /// The address at which other nodes reach this manager, HOST:PORT. Applies to --join, and changes the address
-    /// of a manager that is already in a cluster
+    /// The address at which other nodes reach this manager, HOST:PORT. Applies to --token-file and
+    /// --bootstrap-file, and changes the address of a manager that is already in a cluster
     #[arg(long, value_name = "ADDR", default_value = "")]
     advertise: String,
-    /// With --join: the node name to request [default: the hostname]
-    #[arg(long, requires = "join", default_value = "")]
+    /// With --token-file or --bootstrap-file: the node name to request [default: the hostname]
+    #[arg(long, default_value = "")]
     name: String,
     /// File that contains the unlock key, for an unattended start when autolock is on [default: the systemd
     /// credential bulkhead.unlock-key, if present]
@@ -137,6 +144,10 @@ fn config(arguments: ManagerArgs) -> anyhow::Result<ManagerConfig> {
         advertise: arguments.advertise.clone(),
         managers: arguments.join.clone(),
     };
+    let init = arguments.bootstrap_file.map(|file| UnattendedInitOptions {
+        file,
+        name: arguments.name.clone(),
+    });
     let join = arguments.token_file.map(|token_file| UnattendedJoinOptions {
         token_file,
         request: JoinRequest {
@@ -152,6 +163,7 @@ fn config(arguments: ManagerArgs) -> anyhow::Result<ManagerConfig> {
         data: arguments.data,
         socket: arguments.socket.unwrap_or(socket),
         join,
+        init,
         addresses,
         unlock_key_file: arguments.unlock_key_file.or_else(credential),
         role: if arguments.standby {

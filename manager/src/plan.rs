@@ -2,6 +2,7 @@
 //! under which they hold.
 
 use bulkhead_proto::wire;
+use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_raft::state::{StateObject, create, delete, replace, unchanged};
 
 /// The changes to the cluster state that a controller, such as the scheduler, proposes in one iteration.
@@ -24,6 +25,14 @@ pub struct AtomicChangeSet {
     pub preconditions: Vec<wire::Precondition>,
     /// The changes, in order.
     pub changes: Vec<wire::Change>,
+}
+
+/// Returns the objects of kind `T` that `changes` create or replace.
+pub(crate) fn written<T: StateObject>(changes: &[wire::Change]) -> impl Iterator<Item = &T> {
+    changes.iter().filter_map(|change| match change.change.as_ref()? {
+        Step::Create(object) | Step::Replace(object) => T::of(object),
+        _ => None,
+    })
 }
 
 impl ControllerPlan {

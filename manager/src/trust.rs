@@ -2,10 +2,12 @@
 //!
 //! Each metadata file is an object in the replicated state. Every publication rewrites the timestamp, so a
 //! precondition on that one object orders all changes. [`ManagerSigningKeys`] signs, [`submission`] handles
-//! the changes that users sign, and [`maintenance`] has the leader's periodic work.
+//! the changes that users sign, and [`maintenance`] has the leader's periodic work. [`os_images`] checks the
+//! images of node groups.
 
 mod keys;
 pub(crate) mod maintenance;
+pub(crate) mod os_images;
 pub(crate) mod submission;
 #[cfg(test)]
 mod tests;
@@ -20,7 +22,7 @@ use bulkhead_proto::{Code, Digest, stack_name};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
     ExpiryCheck, MetadataFiles, MetadataRequest, MetadataSource, RollbackCheck, Target, TargetsDocument,
-    TrustError, TrustLevel, TrustedRepository, path, role,
+    TrustError, TrustLevel, TrustPolicy, TrustedRepository, path, role,
 };
 use bytes::Bytes;
 use tonic::Status;
@@ -83,6 +85,13 @@ pub(crate) fn open(state: &State) -> Result<Option<TrustedRepository>, TrustErro
     let mut repository = TrustedRepository::from_root(root, RollbackCheck::Snapshot)?;
     repository.refresh(&StoredTufMetadata(state), ExpiryCheck::Skip)?;
     Ok(Some(repository))
+}
+
+/// Returns the trust policy, or `None` if the cluster has no repository yet. Its signatures were verified before it was
+/// committed, and are not verified again.
+fn stored_policy(state: &State) -> Result<Option<TrustPolicy>, TrustError> {
+    let policy = |file: &TrustFile| TargetsDocument::parse(role::TARGETS, &file.content)?.policy();
+    file(state, role::TARGETS).map(policy).transpose()
 }
 
 /// The TUF targets under which the cluster's repository lists an image.
@@ -199,10 +208,7 @@ pub(crate) fn warnings(state: &State, access: &UserAccess, now_ms: i64) -> Trust
 /// Returns whether the TUF repository still lists a key that a removed manager knows, and that can be
 /// replaced only with offline keys.
 fn needs_manual_key_rotation(state: &State) -> bool {
-    let level = || {
-        let targets = TargetsDocument::parse(role::TARGETS, &file(state, role::TARGETS)?.content).ok()?;
-        Some(targets.policy().ok()?.level)
-    };
+    let level = || Some(stored_policy(state).ok()??.level);
     let has_old_key = state
         .cluster()
         .is_some_and(|cluster| cluster.trust_keys.len() > 1);

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
 use bulkhead_identity::key_file::KeyFile;
-use bulkhead_manager::daemon::{self, DaemonError, ManagerConfig};
-use bulkhead_platform::environment::SystemEntropy;
+use bulkhead_identity::user::{BootstrapSecret, fetch_bootstrap_token, login};
+use bulkhead_manager::daemon::{self, DaemonError, ManagerConfig, UnattendedInitOptions};
+use bulkhead_platform::environment::{SystemClock, SystemEntropy};
 use bulkhead_platform::unix_socket;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
@@ -15,7 +16,7 @@ use bulkhead_proto::wire::{
     GetUnlockKeyRequest, InitRequest, JoinProgress, JoinRequest, LeaveRequest, LocalStatus, Phase, Role,
     RotateUnlockKeyRequest, StepState, UnlockRequest, UpdateClusterRequest,
 };
-use bulkhead_proto::{CODE_KEY, Code};
+use bulkhead_proto::{CODE_KEY, ClusterId, Code};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -32,17 +33,23 @@ struct RunningManager {
 }
 
 fn start(data: &Path) -> RunningManager {
+    start_with(data, |_| {})
+}
+
+fn start_with(data: &Path, configure: impl FnOnce(&mut ManagerConfig)) -> RunningManager {
     let stop = CancellationToken::new();
     let socket = data.join("manager.sock");
-    let config = ManagerConfig {
+    let mut config = ManagerConfig {
         data: data.to_owned(),
         socket: socket.clone(),
         join: None,
+        init: None,
         addresses: bulkhead_proto::wire::SetAddressesRequest::default(),
         unlock_key_file: None,
         audit_sink: None,
         role: bulkhead_proto::Role::Manager,
     };
+    configure(&mut config);
     RunningManager {
         handle: tokio::spawn(daemon::run(config, stop.clone())),
         stop,
@@ -542,5 +549,71 @@ async fn autolocked_manager_has_no_plaintext_keys_and_waits_for_unlock() {
     manager.shut_down().await;
     let manager = start(directory.path());
     manager.wait_for_status(|status| status.ready).await;
+    manager.shut_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bootstrap_file_creates_the_cluster_once_and_only_the_secret_logs_in() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (data, file) = (
+        directory.path().join("data"),
+        directory.path().join("bootstrap.json"),
+    );
+    std::fs::create_dir(&data).expect("writable");
+    let (address, cluster) = (free_address(), ClusterId::from_bytes([7; 16]));
+    let secret = BootstrapSecret::generate().expect("random");
+    let settings = serde_json::json!({
+        "cluster_id": "07".repeat(16), "admin": "alice", "login_token_hash": *secret.hash_text(), "election_timeout_ms": 450,
+    });
+    std::fs::write(&file, settings.to_string()).expect("writable");
+    let boot = || {
+        start_with(&data, |config| {
+            config.addresses.listen.clone_from(&address);
+            config.init = Some(UnattendedInitOptions {
+                file: file.clone(),
+                name: "first".into(),
+            });
+        })
+    };
+    let manager = boot();
+    let created = manager.wait_for_status(|status| status.ready).await;
+    assert_eq!(
+        (&*created.name, &created.cluster_id),
+        ("first", &cluster.to_wire())
+    );
+
+    let other = BootstrapSecret::generate().expect("random");
+    let unproved = fetch_bootstrap_token(&address, &other, cluster).await;
+    assert_eq!(unproved.err().map(|error| error.code()), Some(Code::RootMismatch));
+    // The second login is that of a client that was interrupted before it had stored its key.
+    for _ in 0..2 {
+        let token = fetch_bootstrap_token(&address, &secret, cluster)
+            .await
+            .expect("proved");
+        let user = login(&token.parse().expect("a token"), &[], &SystemClock::start()).await;
+        assert_eq!(user.expect("accepted").name, "alice");
+    }
+    manager.shut_down().await;
+
+    let manager = boot();
+    assert_eq!(
+        manager.wait_for_status(|status| status.ready).await.node_id,
+        created.node_id
+    );
+    manager
+        .client()
+        .leave(LeaveRequest { force: true })
+        .await
+        .expect("left");
+    manager
+        .wait_for_status(|status| status.phase() == Phase::Uninitialized)
+        .await;
+    manager.shut_down().await;
+
+    let manager = boot();
+    assert_eq!(
+        manager.wait_for_status(|_| true).await.phase(),
+        Phase::Uninitialized
+    );
     manager.shut_down().await;
 }

@@ -20,7 +20,7 @@ esac
 
 if [ -e "$MANIFEST" ]; then
     # shellcheck disable=SC2086 # UNITS is a list.
-    [ ! -d /run/systemd/system ] || systemctl stop $UNITS
+    [ ! -d /run/systemd/system ] || systemctl stop $UNITS 'bulkhead-provider@*.service'
     if [ -d /var/lib/bulkhead-worker/launcher ]; then
         /usr/local/bin/bulkhead-launcher --data /var/lib/bulkhead-worker --forget
     fi

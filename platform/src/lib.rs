@@ -10,6 +10,7 @@ pub mod fs;
 pub mod grpc;
 pub mod hardening;
 pub mod http_client;
+pub mod init_client;
 pub mod locked_memory;
 pub mod log_sink;
 pub mod logging;

@@ -282,6 +282,20 @@ codes! {
     NotSigned = "BH-E0330", Denied, "not signed";
     /// An image or a service definition is revoked, or the TUF metadata that lists it is stale or invalid.
     TrustDenied = "BH-E0331", Denied, "denied by the trust policy";
+    /// A cluster file cannot be read, or has validation errors.
+    ClusterFile = "BH-E0400", Failed, "invalid cluster file";
+    /// A provider could not create, list or destroy machines.
+    ProviderFailed = "BH-E0401", Failed, "provider failed";
+    /// A node group cannot continue without an administrator.
+    GroupBlocked = "BH-E0402", Paused, "group cannot continue";
+    /// An OS definition is invalid, or one of its parts does not match its digest.
+    OsBuild = "BH-E0410", Failed, "OS image cannot be built";
+    /// The files of an OS image are missing, or do not match its descriptor.
+    OsImageCorrupt = "BH-E0411", Failed, "OS image does not verify";
+    /// A node or a group has an OS image that is not signed, has been revoked, or is not the expected one.
+    OsImageDenied = "BH-E0412", Denied, "OS image not allowed";
+    /// An operation needs `bulkhead-init`, which does not run on the node.
+    NoOsImage = "BH-E0413", Failed, "node does not run the OS image";
     /// A bug in this binary or in the cluster.
     Internal = "BH-E0150", Failed, "internal error";
 }

@@ -365,6 +365,19 @@ objects! {
         refers: |_| Vec::new(),
         hides: |_| {}
     }
+    Group "group" "group ls" {
+        name: |group| Some(&group.name),
+        refers: |_| Vec::new(),
+        hides: |_| {}
+    }
+    Instance "instance" "group inspect" {
+        name: |instance| Some(&instance.name),
+        refers: |instance| vec![
+            strong_reference(Kind::Group, &instance.group_id),
+            ObjectReference { needed: false, ..strong_reference(Kind::Node, &instance.node_id) },
+        ],
+        hides: |_| {}
+    }
 }
 
 const LAST: Kind = KINDS[KINDS.len() - 1].kind;

@@ -27,13 +27,15 @@ pub enum Permission {
     Audit,
     /// Create encrypted backups.
     Backup,
+    /// Create and destroy the machines of the node groups that name the user as their provider.
+    Provision,
     /// Manage the cluster, its nodes and its users.
     Admin,
 }
 
 impl Permission {
     /// Every permission.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Read,
         Self::Logs,
         Self::Exec,
@@ -41,6 +43,7 @@ impl Permission {
         Self::Metrics,
         Self::Audit,
         Self::Backup,
+        Self::Provision,
         Self::Admin,
     ];
 
@@ -54,6 +57,7 @@ impl Permission {
             Self::Metrics => "metrics",
             Self::Audit => "audit",
             Self::Backup => "backup",
+            Self::Provision => "provision",
             Self::Admin => "admin",
         }
     }
@@ -73,6 +77,7 @@ impl Permission {
             Self::Metrics => UserRole::Metrics,
             Self::Audit => UserRole::Auditor,
             Self::Backup => UserRole::Backup,
+            Self::Provision => UserRole::Provisioner,
             Self::Admin => UserRole::Admin,
         }
     }
@@ -86,7 +91,7 @@ impl fmt::Display for Permission {
 
 impl UserRole {
     /// Every role that a user can have.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Viewer,
         Self::Logs,
         Self::Exec,
@@ -94,6 +99,7 @@ impl UserRole {
         Self::Metrics,
         Self::Auditor,
         Self::Backup,
+        Self::Provisioner,
         Self::Admin,
     ];
 
@@ -108,6 +114,7 @@ impl UserRole {
             Self::Metrics => "metrics",
             Self::Auditor => "auditor",
             Self::Backup => "backup",
+            Self::Provisioner => "provisioner",
             Self::Admin => "admin",
         }
     }
@@ -119,7 +126,7 @@ impl UserRole {
 
     /// Returns the permissions of the role. A role that this release does not know has none.
     pub const fn permissions(self) -> &'static [Permission] {
-        use Permission::{Audit, Backup, Deploy, Exec, Logs, Metrics, Read};
+        use Permission::{Audit, Backup, Deploy, Exec, Logs, Metrics, Provision, Read};
         match self {
             Self::Unspecified => &[],
             Self::Viewer => &[Read],
@@ -129,6 +136,7 @@ impl UserRole {
             Self::Metrics => &[Metrics],
             Self::Auditor => &[Audit],
             Self::Backup => &[Backup],
+            Self::Provisioner => &[Provision],
             Self::Admin => &Permission::ALL,
         }
     }
@@ -138,7 +146,12 @@ impl UserRole {
     pub const fn binds_to_stacks(self) -> bool {
         match self {
             Self::Viewer | Self::Logs | Self::Exec | Self::Deployer => true,
-            Self::Unspecified | Self::Metrics | Self::Auditor | Self::Backup | Self::Admin => false,
+            Self::Unspecified
+            | Self::Metrics
+            | Self::Auditor
+            | Self::Backup
+            | Self::Provisioner
+            | Self::Admin => false,
         }
     }
 }

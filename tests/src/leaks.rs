@@ -8,7 +8,7 @@ use bulkhead_harness::claims_of;
 
 /// A check that a test cluster leaves no resources behind when it is removed.
 #[derive(Debug)]
-pub(crate) struct ResourceLeakCheck {
+pub struct ResourceLeakCheck {
     groups: BTreeSet<PathBuf>,
 }
 
@@ -20,8 +20,22 @@ impl ResourceLeakCheck {
         Self { groups }
     }
 
+    /// Records the cgroups of the processes whose executables are in `directory`.
+    pub fn record_programs_in(directory: &Path) -> Self {
+        let processes = fs::read_dir("/proc").expect("/proc").flatten();
+        let is_inside = |process: &fs::DirEntry| {
+            fs::read_link(process.path().join("exe")).is_ok_and(|exe| exe.starts_with(directory))
+        };
+        let pids = processes
+            .filter(is_inside)
+            .filter_map(|process| process.file_name().to_str()?.parse().ok());
+        Self {
+            groups: pids.flat_map(groups_of).collect(),
+        }
+    }
+
     /// Returns a description of each leaked resource.
-    pub(crate) fn leaks(&self, directory: &Path) -> Vec<String> {
+    pub fn leaks(&self, directory: &Path) -> Vec<String> {
         let needle = directory.to_string_lossy().into_owned();
         let mut found = processes_of(&needle);
         let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mountinfo");

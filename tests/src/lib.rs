@@ -18,6 +18,7 @@ pub use bulkhead_harness::scan::{LeakedSecretSearchPatterns, SecretOccurrence, s
 pub use cluster::{TestCluster, bin_dir, get, text};
 pub use command_output::CommandOutput;
 pub use isolation::{TestResourceReservation, installed, may_run};
+pub use leaks::ResourceLeakCheck;
 pub use output_follower::CommandOutputReader;
 pub use spawned_manager::SpawnedManager;
 pub use wait::{DEFAULT_TIMEOUT, eventually, within};

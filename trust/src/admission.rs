@@ -7,7 +7,7 @@ use bulkhead_proto::{Digest, stack_name, wire};
 
 use crate::document::format_time;
 use crate::{
-    ExpiryCheck, MetadataSource, ServiceDefinition, TrustError, TrustLevel, TrustedRepository,
+    ExpiryCheck, MetadataSource, ServiceDefinition, TrustError, TrustLevel, TrustPolicy, TrustedRepository,
     VerifiedTarget, path,
 };
 
@@ -51,6 +51,12 @@ pub enum AdmissionDenial {
     /// The image has no valid name or digest, so no TUF role can list it.
     #[error("the image '{0}' has no valid name or digest")]
     InvalidImage(String),
+    /// The OS image has no valid name or digest, so no TUF role can list it.
+    #[error("the OS image '{0}' has no valid name or digest")]
+    InvalidOsImage(String),
+    /// A group's template names no OS image.
+    #[error("the template names no OS image, but the trust level '{0}' requires a signed one")]
+    NoOsImage(TrustLevel),
     /// The TUF metadata is invalid or incomplete.
     #[error(transparent)]
     Metadata(#[from] TrustError),
@@ -66,12 +72,15 @@ impl AdmissionDenial {
             }
             Self::Stale { .. } => "a key holder can renew it with `bulkhead trust renew`".to_owned(),
             Self::InvalidImage(_) => "store the image again under a name such as web:1".to_owned(),
+            Self::InvalidOsImage(_) | Self::NoOsImage(_) => {
+                "set the group's `image` to the output of `bulkhead os build`".to_owned()
+            }
             Self::Metadata(_) => "`bulkhead trust status` shows the state of the metadata".to_owned(),
         }
     }
 }
 
-/// An image or a service definition, which the cluster's TUF repository must list before it may run.
+/// An image, an OS image or a service definition, which the cluster's TUF repository must list before it may run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedContent {
     /// The TUF target path under which the image or service definition must be listed.
@@ -117,6 +126,20 @@ impl SignedContent {
         }
     }
 
+    /// Checks that `policy` does not revoke this content.
+    ///
+    /// # Errors
+    /// Returns [`AdmissionDenial::Revoked`].
+    pub fn check_not_revoked(&self, policy: &TrustPolicy) -> Result<(), AdmissionDenial> {
+        if policy.revoked.contains(&self.digest.to_string()) {
+            return Err(AdmissionDenial::Revoked {
+                subject: self.subject.clone(),
+                digest: self.digest,
+            });
+        }
+        Ok(())
+    }
+
     /// Checks that the TUF repository allows this image or service definition to run, and returns the TUF
     /// target that lists it. `repository` must have been refreshed.
     ///
@@ -130,9 +153,7 @@ impl SignedContent {
     ) -> Result<VerifiedTarget, AdmissionDenial> {
         let (subject, digest) = (self.subject.clone(), self.digest);
         let policy = repository.policy()?;
-        if policy.revoked.contains(&digest.to_string()) {
-            return Err(AdmissionDenial::Revoked { subject, digest });
-        }
+        self.check_not_revoked(&policy)?;
         let found = repository.find(&self.path, source, ExpiryCheck::Skip)?;
         let Some(entry) = found.filter(|entry| entry.target().is_some_and(|target| target.digest == digest))
         else {
@@ -178,7 +199,7 @@ pub fn check_image(
 mod tests {
     use super::*;
     use crate::tests::{DAY, NOW, TestRepository};
-    use crate::{Target, TrustPolicy, role};
+    use crate::{Target, role};
 
     fn image(name: &str, manifest: &[u8]) -> wire::Image {
         wire::Image {

@@ -266,6 +266,11 @@ impl Target {
         }
     }
 
+    /// Returns a target with the size 0, for content that the cluster knows only by its digest, such as an OS image.
+    pub fn of_digest(digest: Digest) -> Self {
+        Self { digest, size: 0 }
+    }
+
     /// Creates a TUF target from its size and its map of hashes. Returns `None` if the map has no valid
     /// SHA-256 digest.
     pub(crate) fn from_hashes(size: u64, hashes: &BTreeMap<String, String>) -> Option<Self> {

@@ -6,7 +6,7 @@
 //! - [`TrustedRepository`] verifies metadata from a pinned root, and looks up targets.
 //! - [`RepositoryEditor`] prepares a [`MetadataChange`], which the owners of the signing keys then sign.
 //! - [`publish()`] checks a signed change, and adds a new snapshot and timestamp.
-//! - [`check_image`] decides whether an image may run.
+//! - [`check_image`] decides whether an image may run, and [`check_os_image`] whether a machine may boot an OS image.
 //! - [`ServiceDefinition`] is the part of a service spec that is signed.
 //! - [`cosign`] verifies the signatures of publishers.
 //! - [`path`] and [`role`] define the names of targets and roles.
@@ -22,6 +22,7 @@ mod document;
 mod editor;
 mod error;
 mod key;
+mod os_image;
 pub mod path;
 mod policy;
 mod publish;
@@ -38,6 +39,7 @@ pub use document::{Delegation, RootDocument, Target, TargetsDocument, parse_expi
 pub use editor::RepositoryEditor;
 pub use error::TrustError;
 pub use key::{Ed25519Signer, PublicKey, RoleSigners, Signer};
+pub use os_image::check_os_image;
 pub use policy::{PublisherRule, TrustLevel, TrustPolicy};
 pub use publish::{create_repository, publish};
 pub use repository::{

@@ -5,6 +5,8 @@
 //! | `images/REGISTRY/REPOSITORY/TAG` | the digest that the tag currently stands for |
 //! | `images/REGISTRY/REPOSITORY/@DIGEST` | the image may run |
 //! | `services/NAME/@DIGEST` | the service definition may run |
+//! | `os/NAME/@DIGEST` | machines may boot the OS image |
+//! | `os/NAME/@DIGEST/disk.img` | the digest of that image's bootable disk |
 //! | `policy.json` | the [`TrustPolicy`](crate::TrustPolicy), which is never delegated |
 //!
 //! The paths of a stack's content start with `stacks/STACK/`. The functions here take the empty string for content that
@@ -15,6 +17,8 @@ use bulkhead_proto::Digest;
 
 /// The TUF target path of the trust policy.
 pub const POLICY: &str = "policy.json";
+/// The start of the TUF target paths of OS images.
+pub const OS_PREFIX: &str = "os/";
 
 /// The TUF path patterns that match all images and service definitions, relative to a stack's path prefix.
 /// The first segment of a path names the kind of target, so a new kind with three or four segments needs no
@@ -36,6 +40,17 @@ pub fn image_digest(stack: &str, image: &ImageReference, digest: Digest) -> Stri
 /// digest.
 pub fn service_definition(stack: &str, service: &str, digest: Digest) -> String {
     format!("{}services/{service}/@{digest}", prefix(stack))
+}
+
+/// Returns the TUF target path that must be signed before a machine may boot the OS image with this name and digest.
+/// OS images belong to no stack, so neither a stack's role nor a publisher rule covers the path.
+pub fn os_image(name: &str, digest: Digest) -> String {
+    format!("{OS_PREFIX}{name}/@{digest}")
+}
+
+/// Returns the TUF target path that records the digest of the bootable disk of the OS image at `image_path`.
+pub(crate) fn os_disk(image_path: &str) -> String {
+    format!("{image_path}/disk.img")
 }
 
 /// Returns the TUF path patterns that match all images and service definitions of `stack`.

@@ -57,7 +57,7 @@ pub struct TrustPolicy {
     pub grace_period_seconds: u32,
     /// The image publishers whose cosign signatures the managers accept.
     pub publishers: Vec<PublisherRule>,
-    /// The digests (`sha256:HEX`) of images and service definitions that must not start, even if they are
+    /// The digests (`sha256:HEX`) of images, OS images and service definitions that must not start, even if they are
     /// signed.
     pub revoked: BTreeSet<String>,
 }

@@ -24,6 +24,7 @@ use bulkhead_launcher_client::{LauncherClient, LauncherConnection};
 use bulkhead_launcher_protocol::message::{LauncherEvent, Request, TaskSignal};
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::{Clock, Entropy};
+use bulkhead_platform::init_client::InitClient;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::{Code, Role, wire};
 use local_api::{ClusterMembershipState, LocalApiCommand, ProgressSender};
@@ -64,6 +65,8 @@ pub(crate) struct NodeContext {
     pub(crate) clock: Arc<dyn Clock>,
     /// The entropy source.
     pub(crate) entropy: Arc<dyn Entropy>,
+    /// The client of `bulkhead-init`, if the worker runs under it.
+    pub(crate) init: Option<InitClient>,
 }
 
 /// The dependencies of a worker that a simulation replaces, such as its clock and random number source.
@@ -75,6 +78,8 @@ pub struct WorkerEnvironment {
     pub entropy: Arc<dyn Entropy>,
     /// The connection to the launcher.
     pub launcher: LauncherConnection,
+    /// The client of `bulkhead-init`, if the worker runs under it.
+    pub init: Option<InitClient>,
 }
 
 /// Runs the worker until `stop` completes, the launcher closes its socket, or the node leaves its cluster.
@@ -100,6 +105,7 @@ pub async fn run(
         runtime: machine.launcher.runtime,
         clock: machine.clock,
         entropy: machine.entropy,
+        init: machine.init,
     };
     let stop = async {
         stop.await;
@@ -143,6 +149,7 @@ async fn run_node(
     let config = &node.config;
     let host = node.runtime.probe().await?;
     node.description = describe_node(&host);
+    node.description.os = node.init.as_ref().map(InitClient::boot_report);
     node.trust_file = host.trust_file;
     node.description.mesh_port = config.mesh_port.into();
     let (key_store, joined) = match KeyStore::open(&config.key_file())? {

@@ -5,6 +5,7 @@ use bulkhead_launcher_client::LauncherConnection;
 use bulkhead_launcher_client::startup;
 use bulkhead_platform::environment::{SystemClock, SystemEntropy};
 use bulkhead_platform::hardening::DaemonKind;
+use bulkhead_platform::init_client::InitClient;
 use bulkhead_worker::daemon::config::WorkerConfig;
 use bulkhead_worker::daemon::{self, WorkerEnvironment};
 use clap::Parser;
@@ -36,6 +37,7 @@ fn main() -> ExitCode {
             clock: Arc::new(SystemClock::start()),
             entropy: Arc::new(SystemEntropy),
             launcher: LauncherConnection::connected(launcher)?,
+            init: InitClient::from_environment().await?,
         };
         Box::pin(daemon::run(machine, config, stop)).await
     })

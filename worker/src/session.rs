@@ -23,6 +23,7 @@ use bulkhead_identity::{Identity, tls};
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::error::error_chain;
+use bulkhead_platform::init_client::InitClient;
 use bulkhead_platform::net::dial::DialError;
 use bulkhead_platform::sync::send_if_changed;
 use bulkhead_proto::limits;
@@ -126,6 +127,8 @@ pub struct ManagerSession {
     pub runtime: LauncherClient,
     /// The verified TUF metadata, which decides whether an `exec` request is allowed.
     pub trust: WorkerTrustStore,
+    /// The client of `bulkhead-init`, if the worker runs under it.
+    pub init: Option<InitClient>,
     /// Sends requests for this node's traffic statistics.
     pub stats_requests: mpsc::Sender<StatsReply>,
     /// The agent's state, for the first message of a session.
@@ -373,6 +376,9 @@ impl ManagerSession {
                         Some(Down::Identities(update)) => self.identities.send_modify(|list| list.get_or_insert_default().apply(&update)),
                         Some(Down::Logs(request)) => spawn_stream(&mut log_streams, request.stream, |others| {
                             logs.clone().serve(request, others, channel.clone())
+                        }),
+                        Some(Down::Exec(wire::ExecRequest { stream, node_operation: Some(operation), .. })) => spawn_stream(execs, stream, |others| {
+                            exec_streams::serve_node_operation(stream, operation, others, self.init.clone(), channel.clone())
                         }),
                         Some(Down::Exec(request)) => spawn_stream(execs, request.stream, |others| {
                             let (trust, clock) = (self.trust.clone(), self.clock.clone());

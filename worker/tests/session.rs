@@ -88,6 +88,7 @@ impl WorkerUnderTest {
             runtime,
             // The directory is gone at once. No test here stores trust metadata.
             trust: WorkerTrustStore::open(tempfile::tempdir().unwrap().path(), None),
+            init: None,
             stats_requests: mpsc::channel(1).0,
             agent_summary: known_seen,
             inputs: to_agent,

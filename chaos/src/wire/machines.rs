@@ -114,6 +114,7 @@ impl SimDaemonMachine {
     async fn run_manager(&self, plan: &SimulationPlan, seed: u64, managers: &[String]) -> Result<(), String> {
         let own_address = usize::try_from(self.id - 1).map_or("", |at| &managers[at]);
         let config = ManagerConfig {
+            init: None,
             data: self.directory.clone(),
             socket: self.socket(),
             join: (self.id > 1).then(|| UnattendedJoinOptions {
@@ -141,6 +142,7 @@ impl SimDaemonMachine {
             log: plan.log_options(seed, AsyncTaskPauseSwitch::default()),
             timing: plan.timing(),
             consensus: manager::ConsensusRuntime::default(),
+            init: None,
             observer: Some(ReplicaObserver(Arc::new(move |replica| {
                 drop(slot.send_replace(Some(replica)))
             }))),
@@ -155,6 +157,7 @@ impl SimDaemonMachine {
             clock: Arc::new(SimClock::Turmoil),
             entropy: Arc::new(SimRng::new(seed, 7)),
             launcher: LauncherConnection::in_process(move |calls, events| sandbox.serve(calls, events)),
+            init: None,
         };
         let config = WorkerConfig {
             data: self.directory.clone(),

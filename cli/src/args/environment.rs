@@ -40,7 +40,7 @@ pub struct ProcessEnvironment {
 impl ProcessEnvironment {
     /// Reads the process's environment.
     pub fn from_process() -> Self {
-        let home = directory_from_env("HOME").unwrap_or_else(|| PathBuf::from("/"));
+        let home = home_directory();
         let dumb = std::env::var_os("TERM").is_none_or(|term| term == OsStr::new("dumb"));
         Self {
             config: directory_from_env("XDG_CONFIG_HOME")
@@ -97,8 +97,16 @@ fn is_secret(name: &OsStr, value: &OsStr) -> bool {
 
 /// Returns the user's data directory (`$XDG_DATA_HOME`).
 pub(crate) fn data_directory() -> PathBuf {
-    let home = || directory_from_env("HOME").unwrap_or_else(|| PathBuf::from("/"));
-    directory_from_env("XDG_DATA_HOME").unwrap_or_else(|| home().join(".local/share"))
+    directory_from_env("XDG_DATA_HOME").unwrap_or_else(|| home_directory().join(".local/share"))
+}
+
+/// Returns the user's state directory (`$XDG_STATE_HOME`).
+pub(crate) fn state_directory() -> PathBuf {
+    directory_from_env("XDG_STATE_HOME").unwrap_or_else(|| home_directory().join(".local/state"))
+}
+
+fn home_directory() -> PathBuf {
+    directory_from_env("HOME").unwrap_or_else(|| PathBuf::from("/"))
 }
 
 /// Returns the absolute directory in the variable `name`. The XDG Base Directory Specification requires

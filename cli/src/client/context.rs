@@ -5,9 +5,11 @@
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use bulkhead_platform::fs::remove_if_exists;
 
 use crate::error::{CliError, CliResultExt as _, Code};
 
@@ -15,6 +17,8 @@ use crate::error::{CliError, CliResultExt as _, Code};
 pub(crate) const DEFAULT: &str = "default";
 /// Maximum number of manager addresses in a CLI context. A cluster has far fewer managers.
 const MAX_ADDRESSES: usize = 64;
+/// A symbolic link to the list of addresses of another context.
+const SHARED_MANAGERS_LINK: &str = "shared-managers";
 const PERMISSIONS_HINT: &str = "check the directory's owner and mode";
 
 /// Validates a context name, which becomes a directory name.
@@ -143,7 +147,8 @@ impl CliContextStore {
         Ok(())
     }
 
-    fn at(&self, name: &str) -> CliContext {
+    /// Returns the context with this name, which need not exist.
+    pub(crate) fn at(&self, name: &str) -> CliContext {
         CliContext {
             name: name.to_owned(),
             directory: self.root.join("contexts").join(name),
@@ -158,7 +163,7 @@ impl CliContext {
         self.directory.join("key")
     }
 
-    /// Returns the managers' addresses, starting with the one that responded last.
+    /// Returns the managers' addresses, starting with the one that responded last. Shared addresses come last.
     pub(crate) fn managers(&self) -> Result<Vec<String>, CliError> {
         let path = self.directory.join("managers");
         let text = std::fs::read_to_string(&path).or_cli_error(
@@ -166,8 +171,22 @@ impl CliContext {
             path.display(),
             PERMISSIONS_HINT,
         )?;
-        let lines = text.lines().filter(|line| !line.is_empty());
+        // Most contexts have no such link.
+        let shared = std::fs::read_to_string(self.directory.join(SHARED_MANAGERS_LINK)).unwrap_or_default();
+        let is_new = |address: &&str| text.lines().all(|own| own != *address);
+        let lines = text
+            .lines()
+            .chain(shared.lines().filter(is_new))
+            .filter(|line| !line.is_empty());
         Ok(lines.take(MAX_ADDRESSES).map(str::to_owned).collect())
+    }
+
+    /// Makes this context also try the addresses that `other` knows at that time. A provider keeps its context current, so
+    /// this context still works after every manager has been replaced. TLS authenticates a manager at any address.
+    pub(crate) fn share_managers_of(&self, other: &Self) -> Result<(), CliError> {
+        let link = self.directory.join(SHARED_MANAGERS_LINK);
+        let linked = remove_if_exists(&link).and_then(|()| symlink(other.directory.join("managers"), &link));
+        linked.map_err(|error| unwritable(&link, error))
     }
 
     /// Saves the managers' addresses.
@@ -259,6 +278,20 @@ mod tests {
         let create = |name| contexts.create(name).map(drop).map_err(|error| error.code());
         assert_eq!(create("empty"), Ok(()));
         assert_eq!(create("complete"), Err(Code::ContextExists));
+    }
+
+    #[test]
+    fn context_with_shared_managers_learns_their_later_addresses() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let contexts = CliContextStore::under(directory.path());
+        let [admin, provider] =
+            ["admin", "provider"].map(|name| contexts.create(name).expect("a new context"));
+        admin.save_managers(&["a".into(), "b".into()]).expect("writable");
+        admin.share_managers_of(&provider).expect("writable");
+        provider
+            .save_managers(&["c".into(), "b".into()])
+            .expect("writable");
+        assert_eq!(admin.managers().expect("readable"), ["a", "b", "c"]);
     }
 
     #[test]

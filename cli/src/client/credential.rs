@@ -11,6 +11,7 @@ use bulkhead_identity::enrollment::reenroll::CertificateRenewalError;
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::user::{needs_renewal, renew};
 use bulkhead_identity::{Credentials, Identity, TrustBundle};
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::wire::{ClusterStatus, ManagerAddress, UserExpiry};
 use bulkhead_proto::{ClusterId, KeyId, limits};
@@ -40,6 +41,8 @@ pub(crate) struct ClientCredential {
     context: Option<CliContext>,
     /// The pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one.
     trust_root: Option<Bytes>,
+    /// The managers' addresses, for a credential without a context.
+    addresses: Mutex<Vec<String>>,
     /// The warnings that have not been printed yet.
     warnings: Mutex<BTreeSet<String>>,
 }
@@ -82,6 +85,7 @@ impl ClientCredential {
         let identity = Identity::new(stored.credentials.clone());
         Ok(Self {
             identity: identity.or_cli_error(Code::BadCredential, "credential", "log in again")?,
+            addresses: Mutex::new(addresses_in(&stored)),
             stored,
             context,
             trust_root: None,
@@ -141,15 +145,16 @@ impl ClientCredential {
     pub(super) fn managers(&self) -> Result<Vec<String>, CliError> {
         match &self.context {
             Some(context) => context.managers(),
-            None => Ok(addresses_in(&self.stored)),
+            None => Ok(lock(&self.addresses).clone()),
         }
     }
 
     /// Stores the managers' addresses for the next command. A failure is ignored, because that command can
     /// search for a manager again.
     pub(super) fn cache_managers(&self, addresses: &[String]) {
-        if let Some(context) = &self.context {
-            let _ = context.save_managers(addresses);
+        match &self.context {
+            Some(context) => drop(context.save_managers(addresses)),
+            None => addresses.clone_into(&mut lock(&self.addresses)),
         }
     }
 

@@ -14,8 +14,8 @@ pub(crate) use clap_complete::Shell;
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 
-use super::{CommandLine, runtime};
-use crate::app::CliInvocation;
+use super::CommandLine;
+use crate::app::{CliInvocation, runtime};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 use crate::resource::any;

@@ -62,6 +62,7 @@ fn answer(access: &UserAccess, permission: Permission, stack: &str) -> String {
             UserRole::Metrics => "a metrics reader",
             UserRole::Auditor => "an auditor",
             UserRole::Backup => "a backup user",
+            UserRole::Provisioner => "a provisioner",
             UserRole::Unspecified => "an unknown kind of user",
         };
         format!("{holder} of {}", text::or(&binding.stack, "the cluster"))

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod ca;
+mod down;
 mod join;
 pub(crate) mod join_token;
 mod key_ring;
@@ -9,6 +10,7 @@ mod lock;
 mod recover;
 pub(crate) mod recovery_key;
 mod status;
+mod up;
 mod versions;
 
 use std::net::SocketAddr;
@@ -26,6 +28,7 @@ use crate::args::parsers::duration_in;
 use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon::{self, DaemonKind};
 use crate::error::{CliError, CliResultExt as _, Code};
+use crate::machines::cluster_file::ClusterFileArgs;
 use crate::output::text;
 
 pub(crate) use join::read_join_token;
@@ -43,6 +46,10 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
+    /// Create the machines of a cluster file and a cluster on them, or bring that cluster in line with the file
+    Up(super::group::CommitArgs),
+    /// Destroy the machines of a cluster that 'cluster up' has created, with all their data
+    Down(ClusterFileArgs),
     /// Create a cluster with the manager at --socket as its first node
     Init(InitArgs),
     /// Join the daemon at --socket to a cluster
@@ -139,6 +146,8 @@ pub(crate) struct InitArgs {
 
 pub(crate) async fn run(command: ClusterCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
+        ClusterCommand::Up(args) => Box::pin(up::run(&args, app)).await,
+        ClusterCommand::Down(file) => Box::pin(down::run(&file, app)).await,
         ClusterCommand::Init(options) => init(options, app).await,
         ClusterCommand::Join(options) => join::run(options, app).await,
         ClusterCommand::Leave { force } => leave(force, app).await,

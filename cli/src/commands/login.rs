@@ -4,15 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bulkhead_identity::enrollment::join_token::JoinToken;
-use bulkhead_identity::user::{UserLogin, login};
-use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::limits;
 use clap::Args;
 
 use crate::app::CliInvocation;
 use crate::args::input;
-use crate::client::credential::{ClientCredential, managers_at};
+use crate::client::credential::ClientCredential;
 use crate::client::key::key_file_of;
+use crate::client::login::{exchange, parse_token};
 use crate::client::passphrase::Passphrase;
 use crate::commands::cluster::parse_advertise_address;
 use crate::commands::contexts;
@@ -86,30 +85,4 @@ pub(crate) async fn create_context(
     context.save_login(login, passphrase)?;
     contexts.select(&context.name)?;
     Ok(user)
-}
-
-/// Parses a login token. Errors never include the token.
-pub(crate) fn parse_token(text: &str) -> Result<JoinToken, CliError> {
-    let help = "copy the whole token from the output of 'bulkhead user create' or 'bulkhead user token'";
-    let invalid = |_| {
-        CliError::new(
-            Code::LoginTokenRejected,
-            "login token",
-            "the token is truncated or mistyped",
-            help,
-        )
-    };
-    text.parse().map_err(invalid)
-}
-
-async fn exchange(token: &JoinToken, addresses: Vec<String>) -> Result<UserLogin, CliError> {
-    let result = Box::pin(login(token, &addresses, &SystemClock::start())).await;
-    let mut login =
-        result.map_err(|error| CliError::new(error.code(), "login", error.to_string(), error.hint()))?;
-    // Behind NAT, this machine may reach the managers only at the given addresses.
-    login
-        .managers
-        .retain(|manager| !addresses.contains(&manager.address));
-    login.managers.splice(..0, managers_at(addresses));
-    Ok(login)
 }

@@ -1,8 +1,11 @@
 //! `node`: the machines of the cluster, managers and workers.
 
 mod addresses;
+mod age;
+mod boot_report;
 mod drain;
 mod machine;
+mod operations;
 mod role;
 
 use std::collections::BTreeSet;
@@ -12,12 +15,13 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
 use bulkhead_proto::wire::{
-    self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label, Node,
-    NodeChange, NodeRequest, NodeStatus, RemoveRequest, Secret, UpdateNodeRequest,
+    self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label,
+    ListRequest, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Secret, UpdateNodeRequest,
 };
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+pub(crate) use self::boot_report::degraded_warning;
 pub(crate) use self::machine::ClusterHost;
 use crate::app::CliInvocation;
 use crate::args::field;
@@ -33,8 +37,8 @@ use crate::resource::{self, SelectorArgs};
 /// The feature name that a worker reports for each sandbox feature that is unavailable on its machine.
 const FALLBACK_FEATURE: &str = "fallback";
 
-/// The columns of `node ls`.
-const HEADERS: [&str; 11] = [
+/// The columns of `node ls`. The last two appear only if a node belongs to a group.
+const HEADERS: [&str; 13] = [
     "ID",
     "NAME",
     "ROLE",
@@ -46,6 +50,8 @@ const HEADERS: [&str; 11] = [
     "RENEWED",
     "CERTIFICATE EXPIRES",
     "VERSION",
+    "AGE",
+    "DUE",
 ];
 
 /// Subcommands of `node`.
@@ -73,6 +79,17 @@ pub(crate) enum NodeCommand {
         #[arg(long)]
         exposure: bool,
     },
+    /// Show the logs of the kernel and the daemons of a node that runs the OS image
+    Logs(operations::NodeLogsArgs),
+    /// Check the hardening and the health of a node that runs the OS image
+    Doctor {
+        /// Name or ID; the first 12 characters of an ID are enough
+        node: String,
+    },
+    /// Reboot a node that runs the OS image, and wait until it is back
+    ///
+    /// The node's tasks stop. Drain the node first to move them without an interruption.
+    Reboot(operations::RebootNodeArgs),
     /// Update a node's labels, availability or addresses, or clear the warning that a manager's old key was
     /// used
     Update(UpdateNodeArgs),
@@ -205,6 +222,9 @@ pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Re
             }
             app.inspect(&found)
         }
+        NodeCommand::Logs(args) => operations::logs(app, args).await,
+        NodeCommand::Doctor { node } => operations::doctor(app, &node).await,
+        NodeCommand::Reboot(args) => Box::pin(operations::reboot(app, args)).await,
         NodeCommand::Update(update) => {
             if let Some(request) = update.addresses.into_request() {
                 return Box::pin(addresses::update(&update.node, request, app)).await;
@@ -418,7 +438,8 @@ async fn update_nodes(
 async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
-    let nodes: Vec<Node> = connection.all().await?;
+    let items = connection.list(ListRequest::of(Kind::Node)).await?;
+    let nodes: Vec<Node> = items.iter().filter_map(|item| item.of().cloned()).collect();
     // Join tokens hold the joins that wait for approval, and only administrators may read them.
     let reads_tokens = Kind::JoinToken
         .read_permission()
@@ -442,7 +463,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
             .map(|(join_token, who)| pending_join_row(app, join_token, who)),
     );
     let listing = OutputTable {
-        headers: &HEADERS,
+        headers: age::add_columns(&HEADERS, &mut rows, &items, now),
         keys: &[
             "id",
             "name",
@@ -468,7 +489,8 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
                 node.name, node.status_reason
             ));
         }
-        for warning in nodes.iter().filter_map(clone_warning) {
+        let degraded = nodes.iter().filter_map(degraded_warning);
+        for warning in degraded.chain(nodes.iter().filter_map(clone_warning)) {
             app.info(&warning);
         }
         for (_, who) in waiting {
@@ -681,6 +703,7 @@ pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
                 .map(|f| (f.name.clone(), Value::String(f.state.clone()))).collect::<serde_json::Map<_, _>>(),
             "fallbacks": about.features.iter().filter(|f| f.name == FALLBACK_FEATURE).map(|f| &f.state).collect::<Vec<_>>(),
         })),
+        "os": boot_report::of(node).map(boot_report::json),
         "created_at": text::time(resource::created_at(node)),
     })
 }

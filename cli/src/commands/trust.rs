@@ -55,9 +55,9 @@ enum TrustCommand {
         #[arg(long, value_name = "DURATION", value_parser = duration_in(Duration::ZERO..=MAX_GRACE_PERIOD))]
         grace_period: Option<Duration>,
     },
-    /// Sign images, which allows them to run
+    /// Sign images or OS images, which allows them to run
     Sign(content::TrustSignArgs),
-    /// Revoke the signature of an image or a service definition, and list the services that still run it
+    /// Revoke the signature of an image, an OS image or a service definition, and list what still runs it
     Revoke(content::TrustRevokeArgs),
     /// Manage the signing keys of each TUF role
     #[command(subcommand)]

@@ -35,7 +35,8 @@ const TOKEN_TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=limit
 #[command(
     after_help = "Roles:\n  viewer    list and inspect objects\n  logs      viewer, and read the output of tasks\n  \
      exec      viewer, and run commands in tasks\n  deployer  logs and exec, and create, change and remove objects\n  \
-     admin     everything\n  metrics   read metrics\n  auditor   read the audit log\n  backup    create backups\n\
+     admin     everything\n  metrics   read metrics\n  auditor   read the audit log\n  backup    create backups\n  \
+     provisioner  create and destroy the machines of node groups\n\
      The first four roles can be limited to stacks."
 )]
 pub(crate) enum UserCommand {

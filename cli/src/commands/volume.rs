@@ -277,7 +277,11 @@ impl PrintableObject for Volume {
                 (false, "") => "lost with its node".into(),
                 (false, node) if self.removing => format!("{node}, being removed"),
                 (false, node) if !self.replaces.is_empty() => format!("{node}, unfinished copy"),
-                (false, node) => node.into(),
+                (false, node) => match &self.r#move {
+                    None => node.into(),
+                    Some(wanted) if wanted.error.is_empty() => format!("{node}, moving"),
+                    Some(_) => format!("{node}, move failed"),
+                },
             },
             text::or_dash(&list_item.services.join(" ")),
             text::or_dash(&self.stack),
@@ -295,8 +299,14 @@ impl PrintableObject for Volume {
                 (true, ..) => "removing",
                 (_, true, _) => "unused",
                 (_, _, true) => "lost",
+                _ if self.r#move.is_some() => "moving",
                 _ => "ready",
             },
+            "move": self.r#move.as_ref().map(|wanted| json!({
+                "node_id": text::id(&wanted.node_id),
+                "error": wanted.error,
+                "retry_at": text::time(wanted.retry_at),
+            })),
             "services": list_item.services,
         });
         resource::with_common_fields(self, &self.name, &self.labels, fields)

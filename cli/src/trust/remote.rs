@@ -229,7 +229,8 @@ impl RemoteTufRepository {
         }
     }
 
-    fn store_verified_files(&mut self) -> Result<(), CliError> {
+    /// Stores the verified TUF metadata on this machine, once key holders sign the root.
+    pub(super) fn store_verified_files(&mut self) -> Result<(), CliError> {
         if self.pin.root().is_none() && self.key_holders_root().is_none() {
             return Ok(());
         }

@@ -254,12 +254,7 @@ impl SigningSession {
     ) -> Result<TrustChangeOutcome, CliError> {
         let mut attempts = 1;
         loop {
-            let prepared = self.remote.read(|repository, files| {
-                let mut editor = RepositoryEditor::new(repository, files);
-                edit(&mut editor)?;
-                Ok(editor.finish(text::now_ms()))
-            });
-            let change = Box::pin(prepared).await?;
+            let change = self.prepare(&edit).await?;
             if let Some(id) = Box::pin(self.find_own_pending(app, &change)).await? {
                 return Ok(report_pending(app, &id));
             }
@@ -269,6 +264,33 @@ impl SigningSession {
             }
             self.remote.refresh(Vec::new()).await?;
         }
+    }
+
+    /// Applies `edit` like [`Self::submit`], but has the managers sign it. They do that for an administrator until
+    /// `trust init`.
+    pub(crate) async fn submit_to_managers(
+        &mut self,
+        app: &mut CliInvocation<'_>,
+        description: &str,
+        edit: impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
+    ) -> Result<TrustChangeOutcome, CliError> {
+        let change = self.prepare(&edit).await?;
+        let (_, review) = self.review(&change).await?;
+        app.print_stderr(lines(&review).trim_end());
+        app.confirm("Have the managers sign this change?")?;
+        self.send(app, &text::new_id(), &change, description).await
+    }
+
+    async fn prepare(
+        &mut self,
+        edit: &impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
+    ) -> Result<MetadataChange, CliError> {
+        let prepared = self.remote.read(|repository, files| {
+            let mut editor = RepositoryEditor::new(repository, files);
+            edit(&mut editor)?;
+            Ok(editor.finish(text::now_ms()))
+        });
+        Box::pin(prepared).await
     }
 
     /// Returns the ID of a pending change that has the same effect as `change`, and that this machine has already

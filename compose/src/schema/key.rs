@@ -228,15 +228,18 @@ impl StackFileReader<'_> {
     }
 
     fn unknown(&mut self, location: &SourceLocation, name: &str, known: impl Iterator<Item = &'static str>) {
-        let near = known
-            .map(|candidate| (strsim::osa_distance(candidate, name), candidate))
-            .min();
-        let near = near.filter(|(distance, candidate)| *distance <= 1 + candidate.len() / 4);
-        let help = match near {
-            Some((_, near)) => format!("did you mean {near}?"),
+        let help = match closest_key(name, known) {
+            Some(near) => format!("did you mean {near}?"),
             None => "correct or remove the key; custom keys must start with 'x-'".to_owned(),
         };
         let what = format!("unknown key '{name}'");
         self.add(StackFileFindingKind::UnknownKey, location, what, help);
     }
+}
+
+/// Returns the known key of which `name` is probably a misspelling.
+pub(crate) fn closest_key<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let distances = known.map(|candidate| (strsim::osa_distance(candidate, name), candidate));
+    let (distance, candidate) = distances.min()?;
+    (distance <= 1 + candidate.len() / 4).then_some(candidate)
 }

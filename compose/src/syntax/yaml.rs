@@ -316,13 +316,15 @@ impl<'a> YamlLoader<'a> {
             (true, "" | "~" | "null" | "Null" | "NULL") => return Ok(YamlValue::Null),
             (true, "True" | "TRUE") => "true".to_owned(),
             (true, "False" | "FALSE") => "false".to_owned(),
-            (true, _) if is_file_mode(location) => octal_mode(text),
+            (true, _) if !location.source.is_literal && is_file_mode(location) => octal_mode(text),
             _ => text.to_owned(),
         };
-        let text = location
-            .source
-            .variables
-            .interpolate(&text, location, self.findings);
+        let source = &location.source;
+        let text = if source.is_literal {
+            text
+        } else {
+            source.variables.interpolate(&text, location, self.findings)
+        };
         self.count(text.len() / BYTES_PER_VALUE, location)?;
         Ok(YamlValue::Text(text.into()))
     }

@@ -214,7 +214,7 @@ pub(crate) async fn unverified_channel(address: &str, stream: Stream) -> Result<
 }
 
 /// Calls `GetRoot` over an unverified connection.
-async fn get_root_unverified(address: &str, stream: Stream) -> Result<GetRootResponse, DialError> {
+pub(crate) async fn get_root_unverified(address: &str, stream: Stream) -> Result<GetRootResponse, DialError> {
     let mut client = EnrollmentClient::new(unverified_channel(address, stream).await?)
         .max_decoding_message_size(MAX_ROOTS_RESPONSE_BYTES);
     let mut request = tonic::Request::new(GetRootRequest {});

@@ -22,6 +22,7 @@ mod egress;
 pub(crate) mod exec;
 mod exposure;
 mod grants;
+mod groups;
 mod health;
 mod images;
 mod join_tokens;
@@ -29,6 +30,7 @@ mod list;
 mod log_merge;
 mod logs;
 mod networks;
+pub(crate) mod node_operations;
 mod nodes;
 mod object;
 #[cfg(test)]
@@ -37,6 +39,7 @@ mod pending_joins;
 #[cfg(test)]
 mod permission_tests;
 mod planning;
+mod providers;
 mod pull;
 mod rebalance;
 mod references;
@@ -58,6 +61,7 @@ mod traffic;
 mod trust;
 mod users;
 mod values;
+pub(crate) mod volume_mover;
 mod volume_replacement;
 mod volumes;
 mod watch;
@@ -105,6 +109,8 @@ pub(crate) struct ControlService {
     pub(crate) signing_turn: Arc<tokio::sync::Mutex<()>>,
     /// The queue in which the requests of each user wait to be planned.
     pub(crate) planning: Arc<planning::PlanningQueue>,
+    /// The limits on the writes that providers cause.
+    pub(crate) provider_limits: Arc<providers::ProviderRateLimits>,
 }
 
 impl ControlService {
@@ -584,6 +590,46 @@ impl Service for ControlService {
         changed.await.map(Response::new)
     }
 
+    async fn commit_groups(
+        &self,
+        request: Request<wire::CommitGroupsRequest>,
+    ) -> ControlResult<wire::GroupPlans> {
+        let (caller, request) = split(request)?;
+        self.commit_definitions(&caller, &request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn update_group(
+        &self,
+        request: Request<wire::UpdateGroupRequest>,
+    ) -> ControlResult<wire::GroupPlans> {
+        let (caller, request) = split(request)?;
+        self.scale_or_roll_back(&caller, &request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn sync_machines(
+        &self,
+        request: Request<wire::SyncMachinesRequest>,
+    ) -> ControlResult<wire::SyncMachinesResponse> {
+        let (caller, request) = split(request)?;
+        self.exchange_machine_reports(&caller, &request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn claim_instance(
+        &self,
+        request: Request<wire::ClaimInstanceRequest>,
+    ) -> ControlResult<wire::ClaimInstanceResponse> {
+        let (caller, request) = split(request)?;
+        self.issue_instance_token(&caller, &request)
+            .await
+            .map(Response::new)
+    }
+
     async fn get_trust_metadata(
         &self,
         request: Request<wire::GetTrustMetadataRequest>,
@@ -623,6 +669,16 @@ impl Service for ControlService {
     async fn exec(&self, request: Request<Streaming<wire::ExecInput>>) -> ControlResult<Self::ExecStream> {
         let (caller, input) = split(request)?;
         self.run_exec(&caller, input).await.map(Response::new)
+    }
+
+    type OperateNodeStream = ExecOutputStream;
+
+    async fn operate_node(
+        &self,
+        request: Request<wire::OperateNodeRequest>,
+    ) -> ControlResult<Self::OperateNodeStream> {
+        let (caller, request) = split(request)?;
+        self.run_node_operation(&caller, request).await.map(Response::new)
     }
 
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;

@@ -1,5 +1,5 @@
 //! The manager-to-manager gRPC service, in addition to Raft: forwarding, read indexes, joining and leaving,
-//! blobs, logs and exec.
+//! blobs, logs, exec and operations on nodes.
 
 #[cfg(test)]
 mod tests;
@@ -17,7 +17,7 @@ use futures::stream::BoxStream;
 use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::control::exec;
+use crate::api::control::{exec, node_operations};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::context::ManagerContext;
 use crate::controllers::raft_membership;
@@ -274,6 +274,18 @@ impl Peer for PeerService {
         let node = NodeId::try_from(node.as_slice()).map_err(|_| none())?;
         let parts = self.context.sessions.logs(&state, node, request);
         Ok(Response::new(parts.ok_or_else(none)?.map(Ok).boxed()))
+    }
+
+    type RelayNodeOperationStream = ExecOutputStream;
+
+    async fn relay_node_operation(
+        &self,
+        request: Request<wire::RelayNodeOperationRequest>,
+    ) -> RpcResult<Self::RelayNodeOperationStream> {
+        let request = request.into_inner();
+        let operation = node_operations::parse_operation(request.operation)?;
+        let output = node_operations::run_locally(&self.context, &request.node_id, operation);
+        output.await.map(Response::new)
     }
 
     type RelayExecStream = ExecOutputStream;

@@ -92,13 +92,18 @@ pub(crate) fn access(user: &User) -> UserAccess {
     UserAccess::new(&user.name, &user.bindings)
 }
 
-/// Returns whether the user that created a join token or login token is still an admin. A token is valid only
-/// as long as its creator could create it again.
-pub(crate) fn is_issuer_still_admin(state: &State, issued_by: &[Vec<u8>], now_ms: i64) -> bool {
-    let is_admin = |user: &User| now_ms < expiry(user) && access(user).allows(Permission::Admin, "");
+/// Returns whether the user that created a join token or login token still has the permission that it needed for
+/// that. A token is valid only as long as its creator could create it again.
+pub(crate) fn is_issuer_still_allowed(
+    state: &State,
+    issued_by: &[Vec<u8>],
+    needed: Permission,
+    now_ms: i64,
+) -> bool {
+    let is_allowed = |user: &User| now_ms < expiry(user) && access(user).allows(needed, "");
     issued_by
         .first()
-        .is_none_or(|issuer| state.by_id::<User>(issuer).is_some_and(is_admin))
+        .is_none_or(|issuer| state.by_id::<User>(issuer).is_some_and(is_allowed))
 }
 
 #[cfg(test)]
@@ -142,8 +147,9 @@ mod tests {
     #[test]
     fn token_is_invalid_once_its_creator_is_removed_expired_or_no_longer_an_admin() {
         let state = state([user(1, UserRole::Admin), user(2, UserRole::Viewer)].map(create));
-        let is_valid = |issuer, now_ms| is_issuer_still_admin(&state, &[vec![issuer; 16]], now_ms);
-        assert!(is_valid(1, 999) && is_issuer_still_admin(&state, &[], i64::MAX));
+        let is_valid =
+            |issuer, now_ms| is_issuer_still_allowed(&state, &[vec![issuer; 16]], Permission::Admin, now_ms);
+        assert!(is_valid(1, 999) && is_issuer_still_allowed(&state, &[], Permission::Admin, i64::MAX));
         assert!(!is_valid(1, 1_000) && !is_valid(2, 0) && !is_valid(3, 0));
     }
 }

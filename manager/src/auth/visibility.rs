@@ -4,7 +4,7 @@
 
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_proto::wire::{Cluster, Meta, Node, RoleBinding, Service, Task, UserRole};
+use bulkhead_proto::wire::{Cluster, Meta, Node, NodeDescription, RoleBinding, Service, Task, UserRole};
 use bulkhead_raft::state::{ObjectFilter, State, current_spec};
 
 use super::ownership::{owner_stack, shared_with};
@@ -45,7 +45,11 @@ pub(crate) fn public_node(node: &Node) -> Node {
         role: node.role,
         availability: node.availability,
         labels: node.labels.clone(),
-        description: node.description.clone(),
+        // The boot report would tell a tenant which hardening a machine lacks.
+        description: node.description.clone().map(|description| NodeDescription {
+            os: None,
+            ..description
+        }),
         address: node.address.clone(),
         status: node.status,
         status_since: node.status_since,
@@ -81,6 +85,7 @@ impl ObjectFilter for UserVisibilityFilter {
             Any::PendingTrustChange(change) => {
                 change.files.iter().all(|file| may_read_role(&self.0, &file.role))
             }
+            Any::Group(_) | Any::Instance(_) => self.reads(""),
             Any::Stack(stack) => self.reads(&stack.name),
             Any::Grant(grant) => {
                 let service = state.named::<Service>(&grant.service).and_then(current_spec);
@@ -125,6 +130,7 @@ impl ObjectFilter for UserVisibilityFilter {
             Any::Image(image) => image.shared_with.retain(is_readable),
             Any::Registry(registry) => registry.shared_with.retain(is_readable),
             Any::Service(_) | Any::Task(_) | Any::Stack(_) | Any::Grant(_) => {}
+            Any::Group(_) | Any::Instance(_) => {}
             Any::JoinToken(_) | Any::User(_) | Any::TrustFile(_) | Any::PendingTrustChange(_) => {}
         }
         if let Some(meta) = object.meta().cloned() {

@@ -5,11 +5,12 @@ use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_platform::environment::{Entropy, EntropyError, millis, random};
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
-    Availability, Change, Cluster, ClusterSettings, Node, NodeDescription, NodeKey, NodeStatus, RoleBinding,
-    User, UserCredential, UserRole, object::Object as Any,
+    Availability, Change, Cluster, ClusterSettings, LoginToken, Node, NodeDescription, NodeKey, NodeStatus,
+    RoleBinding, User, UserCredential, UserRole, object::Object as Any,
 };
 use bulkhead_proto::{ClusterId, NodeId, Role, limits};
 use bulkhead_raft::state::{FEATURE_VERSION, State, StateObject as _, create};
+use zeroize::Zeroizing;
 
 use super::{CaError, CertificateValidity, issue_locally, names, node_template};
 use crate::keys::autolock::{self, AutolockError};
@@ -41,13 +42,49 @@ pub(crate) struct FirstAdmin {
     pub(crate) id: NodeId,
     /// The requested name.
     pub(crate) name: String,
-    /// The public key in the user's certificate signing request.
-    pub(crate) key: PublicKey,
+    /// How the user authenticates.
+    pub(crate) login: FirstAdminLogin,
+}
+
+/// The way in which the first admin gets its credential.
+#[derive(Debug)]
+pub(crate) enum FirstAdminLogin {
+    /// The public key in the user's certificate signing request becomes the credential.
+    Key(PublicKey),
+    /// The user logs in later, with the bootstrap token whose secret has this hash.
+    TokenHash(Zeroizing<[u8; 32]>),
+}
+
+impl FirstAdmin {
+    fn record(&self, state: &State, now_ms: i64) -> User {
+        let mut user = User {
+            id: self.id.to_wire(),
+            name: names::unique_name(state, &self.name, Role::User),
+            bindings: vec![RoleBinding::new(UserRole::Admin, "")],
+            ..Default::default()
+        };
+        match &self.login {
+            FirstAdminLogin::Key(key) => user.credentials.push(UserCredential {
+                key_id: key.key_id().to_wire(),
+                created_at: now_ms,
+                ..Default::default()
+            }),
+            FirstAdminLogin::TokenHash(hash) => user.login_tokens.push(LoginToken {
+                secret_hash: hash.to_vec(),
+                expires_at: now_ms.saturating_add(millis(limits::LOGIN_TOKEN_VALIDITY)),
+                bootstrap: true,
+                ..Default::default()
+            }),
+        }
+        user
+    }
 }
 
 /// Options for a new cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct InitOptions {
+    /// The id of the cluster. `None` selects a random one.
+    pub(crate) cluster_id: Option<ClusterId>,
     /// Whether the cluster allows fault injection for testing.
     pub(crate) allow_fault_injection: bool,
     /// Whether autolock, which encrypts the managers' key files with an unlock key, is enabled from the
@@ -84,7 +121,9 @@ impl InitialClusterMembers {
         entropy: &dyn Entropy,
     ) -> Result<Vec<Change>, BootstrapError> {
         let ring = &self.ring;
-        let id = ClusterId::from_bytes(random(entropy)?);
+        let id = options
+            .cluster_id
+            .unwrap_or(ClusterId::from_bytes(random(entropy)?));
         let root = CertificateAuthority::generate(id, now_ms)?;
         let mut cluster = Cluster {
             id: id.to_wire(),
@@ -138,17 +177,7 @@ impl InitialClusterMembers {
             description: Some(self.description.clone()),
             ..record(node, Role::Manager, name, key, now_ms)
         };
-        let admin = self.admin.as_ref().map(|admin| User {
-            id: admin.id.to_wire(),
-            name: names::unique_name(state, &admin.name, Role::User),
-            bindings: vec![RoleBinding::new(UserRole::Admin, "")],
-            credentials: vec![UserCredential {
-                key_id: admin.key.key_id().to_wire(),
-                created_at: now_ms,
-                ..Default::default()
-            }],
-            ..Default::default()
-        });
+        let admin = self.admin.as_ref().map(|admin| admin.record(state, now_ms));
         Ok([manager.into_any()]
             .into_iter()
             .chain(admin.map(User::into_any))

@@ -1,11 +1,17 @@
 //! Decides, without I/O, whether a login token is valid and for which user it registers a key.
+//!
+//! A login uses up its token. The exception is the bootstrap token of `cluster up`: nobody could issue another one
+//! if the client were interrupted before it had stored its key. A further login with it replaces the credential.
 
 use bulkhead_identity::enrollment::join_token::JoinTokenSecret;
-use bulkhead_proto::wire::{User, UserCredential};
+use bulkhead_identity::user::bootstrap_proof;
+use bulkhead_proto::permission::Permission;
+use bulkhead_proto::wire::{Cluster, User, UserCredential};
 use bulkhead_proto::{Code, KeyId};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
+use super::trust;
 use crate::auth::users::{self, AuthenticateError};
 use crate::plan::AtomicChangeSet;
 
@@ -71,26 +77,25 @@ pub(crate) fn plan<'a>(
     let user = find_user(state, secret)?;
     users::check_not_expired(user, now_ms)?;
     let hash = secret.hash();
-    let Some(token) = user.login_tokens.iter().find(|token| token.secret_hash == hash) else {
-        let is_retry =
-            |listed: &UserCredential| listed.login_token_hash == hash && listed.key_id == key.as_bytes();
-        return user
-            .credentials
-            .iter()
-            .any(is_retry)
-            .then_some((user, None))
-            .ok_or(LoginError::Used);
-    };
+    let is_retry =
+        |listed: &UserCredential| listed.login_token_hash == hash && listed.key_id == key.as_bytes();
+    if user.credentials.iter().any(is_retry) {
+        return Ok((user, None));
+    }
+    let token = user.login_tokens.iter().find(|token| token.secret_hash == hash);
+    let token = token.ok_or(LoginError::Used)?;
     if now_ms >= token.expires_at {
         return Err(LoginError::Expired);
     }
-    if !users::is_issuer_still_admin(state, &token.issued_by, now_ms) {
+    if !users::is_issuer_still_allowed(state, &token.issued_by, Permission::Admin, now_ms) {
         return Err(LoginError::Unknown);
     }
     // The user must be unchanged at the commit, so only one of several concurrent logins uses the token.
     let step = AtomicChangeSet::editing(user, |user| {
-        user.login_tokens.retain(|unused| unused.secret_hash != hash);
-        user.credentials.retain(|listed| listed.key_id != key.as_bytes());
+        user.login_tokens
+            .retain(|other| other.bootstrap || other.secret_hash != hash);
+        user.credentials
+            .retain(|listed| listed.key_id != key.as_bytes() && listed.login_token_hash != hash);
         user.credentials.push(UserCredential {
             key_id: key.to_wire(),
             created_at: now_ms,
@@ -99,6 +104,16 @@ pub(crate) fn plan<'a>(
         });
     });
     Ok((user, Some(step)))
+}
+
+/// Returns the proof with which the holder of the bootstrap token verifies the root CAs, or no bytes if the cluster has
+/// no valid bootstrap token.
+pub(crate) fn prove_roots(state: &State, cluster: &Cluster, now_ms: i64) -> Vec<u8> {
+    let mut tokens = state.all::<User>().flat_map(|user| &user.login_tokens);
+    let token = tokens.find(|token| token.bootstrap && now_ms < token.expires_at);
+    token.map_or_else(Vec::new, |token| {
+        bootstrap_proof(&token.secret_hash, &cluster.id, &trust::roots(cluster))
+    })
 }
 
 #[cfg(test)]
@@ -145,6 +160,24 @@ mod tests {
         commit(&mut state, step.changes);
         assert_eq!(log_in(&state, 1, 7, 0), Ok(None));
         assert_eq!(log_in(&state, 1, 8, 0), Err(LoginError::Used));
+    }
+
+    #[test]
+    fn second_login_with_the_bootstrap_token_replaces_the_credential_until_the_token_expires() {
+        let mut state = state_with_token(Vec::new());
+        let user = state.named::<User>("ci").expect("created");
+        let step = AtomicChangeSet::editing(user, |user| user.login_tokens[0].bootstrap = true);
+        assert!(prove_roots(&state, &Cluster::default(), 0).is_empty());
+        commit(&mut state, step.changes);
+        for key in [7, 8] {
+            let step = log_in(&state, 1, key, 0).expect("allowed");
+            commit(&mut state, step.expect("a new credential").changes);
+            let credentials = &state.named::<User>("ci").expect("created").credentials;
+            assert!(matches!(&credentials[..], [only] if only.key_id == [key; 32]));
+        }
+        assert_eq!(log_in(&state, 1, 9, 1_000), Err(LoginError::Expired));
+        assert!(!prove_roots(&state, &Cluster::default(), 999).is_empty());
+        assert!(prove_roots(&state, &Cluster::default(), 1_000).is_empty());
     }
 
     #[test]

@@ -47,19 +47,35 @@ enum KeyRingRotationAction {
     RotateRoot,
 }
 
-/// Returns the step in rotating the cluster's encryption key that is due, if any.
-fn due_action(state: &State, now_ms: i64) -> Option<KeyRingRotationAction> {
-    let cluster = state.cluster()?;
-    let newest = cluster.key_ring.last()?;
+/// Returns whether a rotation of the key ring or the root CA is in progress, or is owed for a former manager.
+pub(crate) fn is_rotating(state: &State) -> bool {
+    state.cluster().is_some_and(|cluster| {
+        cluster.key_ring.len() > 1
+            || cluster.rotation.is_some()
+            || rotation::is_exposed(cluster)
+            || is_newest_epoch_exposed(state, cluster)
+    })
+}
+
+/// Returns whether a former manager can decrypt the cluster's newest encryption key.
+fn is_newest_epoch_exposed(state: &State, cluster: &Cluster) -> bool {
     let is_manager = |id: &[u8]| {
         let node = ObjectKey::parse(Kind::Node, id).and_then(|key| state.one::<Node>(key));
         node.is_some_and(|node| node.role().is_raft_member() && node.quarantined_at == 0)
     };
-    if newest
-        .envelopes
-        .iter()
-        .any(|envelope| !is_manager(&envelope.node_id))
-    {
+    let mut envelopes = cluster
+        .key_ring
+        .last()
+        .into_iter()
+        .flat_map(|newest| &newest.envelopes);
+    envelopes.any(|envelope| !is_manager(&envelope.node_id))
+}
+
+/// Returns the step in rotating the cluster's encryption key that is due, if any.
+fn due_action(state: &State, now_ms: i64) -> Option<KeyRingRotationAction> {
+    let cluster = state.cluster()?;
+    let newest = cluster.key_ring.last()?;
+    if is_newest_epoch_exposed(state, cluster) {
         return Some(KeyRingRotationAction::StartEpoch { exposed: true });
     }
     if cluster.key_ring.len() > 1 {

@@ -126,7 +126,7 @@ pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
         if tick.is_periodic {
             monitor.observe(&state, &members);
         }
-        let step = monitor.status(&state, &members);
+        let step = monitor.status(&state, &members, context.now_ms());
         let step = step.or_else(|| monitor.evict_overdue(&state, replica.member(), &members));
         match step
             .map(MembershipAction::Commit)

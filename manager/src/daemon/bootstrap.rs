@@ -25,7 +25,7 @@ use super::error::StartClusterError;
 use super::member::ActiveManager;
 use super::stage::{DaemonStage, StageTransitionGuard};
 use super::{ManagerDaemon, election_timeout, voting};
-use crate::ca::bootstrap::{FirstAdmin, InitOptions, InitialClusterMembers};
+use crate::ca::bootstrap::{FirstAdmin, FirstAdminLogin, InitOptions, InitialClusterMembers};
 use crate::ca::{restore, trust};
 use crate::enrollment::authentication::user_response;
 use crate::enrollment::enrollment_response;
@@ -64,7 +64,7 @@ impl FoundingManager {
             name,
             advertise: part.advertise.clone(),
             key: PublicKey::from_spki(&key.public())?,
-            description: describe_host(),
+            description: describe_host(&daemon.environment),
             admin,
         };
         Ok(Self {
@@ -160,7 +160,11 @@ impl FoundingManager {
         let own = enrollment_response(&state, ring.node(), &self.initial_members.key)?;
         let cluster = state.cluster().ok_or(StartClusterError::EmptyInitialState)?;
         let admin = match &self.initial_members.admin {
-            Some(FirstAdmin { id, key, .. }) => {
+            Some(FirstAdmin {
+                id,
+                login: FirstAdminLogin::Key(key),
+                ..
+            }) => {
                 let signed =
                     self.initial_members
                         .sign(cluster, *id, Role::User, key, environment.clock.now_ms())?;
@@ -169,7 +173,11 @@ impl FoundingManager {
                     .ok_or(StartClusterError::EmptyInitialState)?;
                 Some(user_response(&state, user, signed.certificate)?)
             }
-            None => None,
+            Some(FirstAdmin {
+                login: FirstAdminLogin::TokenHash(_),
+                ..
+            })
+            | None => None,
         };
         let mut keys = KeyFile {
             credentials: Arc::new(Credentials {

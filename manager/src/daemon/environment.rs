@@ -8,6 +8,7 @@ use std::{fmt, io};
 
 use bulkhead_identity::key_file::{ManagerKeyFileState, StandbyRecord};
 use bulkhead_platform::environment::{Clock, Entropy, EntropyError, SystemClock, SystemEntropy, random};
+use bulkhead_platform::init_client::InitClient;
 use bulkhead_platform::locked_memory::LockedMemory;
 use bulkhead_proto::wire::NodeDescription;
 use bulkhead_proto::{MemberId, NodeId};
@@ -20,6 +21,7 @@ use bulkhead_raft::{RaftMemberInfo, RaftReplica, RaftTiming, log_store};
 
 use super::consensus_runtime::ConsensusRuntime;
 use super::error::{DaemonError, StartClusterError};
+use crate::ca::admission::sanitize_description;
 use crate::keys::key_ring::KeyRing;
 
 /// Callback that is invoked with each Raft replica that starts.
@@ -54,6 +56,8 @@ pub struct ManagerEnvironment {
     pub consensus: ConsensusRuntime,
     /// A callback that receives each Raft replica when it starts. Set only in simulations.
     pub observer: Option<ReplicaObserver>,
+    /// The client of `bulkhead-init`, if the manager runs under it.
+    pub init: Option<InitClient>,
 }
 
 impl ManagerEnvironment {
@@ -70,6 +74,7 @@ impl ManagerEnvironment {
             timing: RaftTiming::default(),
             consensus: ConsensusRuntime::default(),
             observer: None,
+            init: None,
         }
     }
 
@@ -241,10 +246,10 @@ pub(super) fn disk_error(path: &Path, error: io::Error) -> DaemonError {
 }
 
 /// Describes this host for `node inspect`. The description is not used for authorization.
-pub(super) fn describe_host() -> NodeDescription {
+pub(super) fn describe_host(environment: &ManagerEnvironment) -> NodeDescription {
     let system = nix::sys::utsname::uname().ok();
     let text = |part: Option<&OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
-    NodeDescription {
+    sanitize_description(NodeDescription {
         hostname: text(system.as_ref().map(|uname| uname.nodename())),
         architecture: std::env::consts::ARCH.to_owned(),
         operating_system: text(system.as_ref().map(|uname| uname.sysname())),
@@ -252,8 +257,9 @@ pub(super) fn describe_host() -> NodeDescription {
         cpu_millis: std::thread::available_parallelism().map_or(0, |cores| cores.get() as u64 * 1_000),
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_version: FEATURE_VERSION,
+        os: environment.init.as_ref().map(InitClient::boot_report),
         ..Default::default()
-    }
+    })
 }
 
 /// Treats `NotFound` as a successful removal.

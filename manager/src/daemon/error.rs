@@ -10,6 +10,7 @@ use bulkhead_identity::x509::bundle::RootCertificateError;
 use bulkhead_identity::x509::csr::CsrError;
 use bulkhead_identity::{CertificateProfileError, CredentialsError, KeyError, TrustBundleError};
 use bulkhead_platform::environment::EntropyError;
+use bulkhead_platform::init_client::InitError;
 use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::store::OfflineStoreError;
 use bulkhead_raft::{FatalReplicaError, StartError};
@@ -45,6 +46,9 @@ pub enum DaemonError {
     /// The value of `--listen` or `--advertise` is invalid.
     #[error("cannot change this manager's addresses: {0}")]
     Address(String),
+    /// The cluster that `--bootstrap-file` describes cannot be created.
+    #[error("cannot create a cluster from the bootstrap file {0}: {1}")]
+    Bootstrap(PathBuf, String),
     /// The data directory belongs to a node with another role.
     #[error("the key file in {0} does not belong to a manager; pass a different directory to --data")]
     WrongRole(PathBuf),
@@ -63,6 +67,9 @@ pub enum DaemonError {
     /// The node's private key, its certificate and the trusted root CAs do not match.
     #[error("the private key, the certificate and the root CAs in the key file do not belong together")]
     Credentials(#[from] CredentialsError),
+    /// The manager runs under `bulkhead-init`, which did not return its boot report.
+    #[error(transparent)]
+    Init(#[from] InitError),
     /// The threads for Raft cannot be created.
     #[error("cannot start the threads for Raft; check the limits on processes and open files")]
     ConsensusRuntime(#[source] io::Error),
@@ -114,11 +121,13 @@ impl DaemonError {
             | Self::Replica(_)
             | Self::Stopped(_)
             | Self::TaskExited(_)
+            | Self::Init(_)
             | Self::Key(_)
             | Self::Entropy(_) => SOFTWARE,
             Self::LocalSocket(..)
             | Self::Listen(..)
             | Self::Address(_)
+            | Self::Bootstrap(..)
             | Self::WrongRole(_)
             | Self::Keys(_)
             | Self::Credentials(_) => CONFIGURATION,

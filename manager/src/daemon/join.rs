@@ -86,7 +86,7 @@ pub(super) fn build_enrollment(daemon: &ManagerDaemon, request: JoinRequest) -> 
         join_token,
         addresses: request.addresses,
         role: daemon.role,
-        description: describe_host(),
+        description: describe_host(&daemon.environment),
         listen: addresses.listen,
         advertise: addresses.advertise,
         name: request.name,

@@ -24,7 +24,7 @@ use super::join::{self, PROGRESS_CAPACITY};
 use super::key_store::KeyStore;
 use super::stage::DaemonStage;
 use super::{ManagerDaemon, ManagerStopReason, addresses, recover, voting};
-use crate::ca::bootstrap::{FirstAdmin, InitOptions};
+use crate::ca::bootstrap::{FirstAdmin, FirstAdminLogin, InitOptions};
 use crate::status_error::{denied, error_status, failed_precondition, internal, invalid, malformed};
 
 /// The local service. The kernel admits only root and the daemon's own user to the socket.
@@ -101,6 +101,7 @@ impl local_server::Local for UnixSocketService {
         let timeouts =
             timeouts.map_err(|error| invalid(error.to_string(), "choose a timeout in that range"))?;
         let options = InitOptions {
+            cluster_id: None,
             allow_fault_injection: request.allow_fault_injection,
             autolock: request.autolock,
             timeouts: Some(timeouts),
@@ -401,5 +402,6 @@ fn first_admin(csr: &[u8], id: &[u8], name: String) -> Result<FirstAdmin, Status
         .map_err(|error| malformed(Code::BadCertificateRequest, error.to_string(), hint))?;
     let id =
         NodeId::try_from(id).map_err(|error| invalid(error.to_string(), "send a user id of 16 bytes"))?;
-    Ok(FirstAdmin { id, name, key })
+    let login = FirstAdminLogin::Key(key);
+    Ok(FirstAdmin { id, name, login })
 }

@@ -186,7 +186,7 @@ async fn report(member: &ActiveManager, cluster: &Cluster) {
             &member.key_store.identity.current(),
             member.now_ms(),
         );
-        node.description = Some(describe_host());
+        node.description = Some(describe_host(&member.environment));
         node.unlock_key_generation = locked_with(member);
         // Without an envelope for the latest epoch, keep the previously reported one.
         node.decrypted_epoch = member.key_ring.newest(cluster).unwrap_or(node.decrypted_epoch);

@@ -16,7 +16,7 @@ use crate::auth::authz::{AuthzLayer, KeyRegistry, RpcAuthorizer, RpcRateLimiter}
 use crate::ca::ClusterCa;
 use crate::ca::external_signer::{self, SignerClient};
 use crate::context::ManagerContext;
-use crate::controllers::{clock_offsets, clone_alarms, leader, raft_membership};
+use crate::controllers::{clock_offsets, clone_alarms, groups, leader, raft_membership};
 use crate::dispatcher::{self, DispatcherService};
 use crate::enrollment::EnrollmentService;
 use crate::enrollment::authentication::AuthenticationService;
@@ -83,6 +83,7 @@ impl ManagerComponents {
                 fresh: FreshnessMonitor::new(replica.clone(), clock.clone()),
                 heartbeats: WorkerHeartbeats::default(),
                 notes: audit::AuditBuffer::default(),
+                init: environment.init.clone(),
                 replica,
                 proposer,
                 key_ring,
@@ -149,6 +150,7 @@ impl ManagerComponents {
             ca: self.ca.clone(),
             signing_turn: Arc::default(),
             planning: Arc::default(),
+            provider_limits: Arc::default(),
             peers: self.peers.clone(),
         };
         let enrollment =
@@ -179,6 +181,10 @@ impl ManagerComponents {
             "trust metadata",
             crate::trust::maintenance::run(context(), stop()),
         );
+        tasks.spawn(
+            "node groups",
+            groups::run(context(), self.registry.clone(), stop()),
+        );
         tasks.spawn("membership", raft_membership::run(context(), stop()));
         tasks.spawn(
             "clock offset recording",
@@ -186,6 +192,8 @@ impl ManagerComponents {
         );
         let signers = external_signer::watch(self.replica.clone(), self.ca.clone(), stop());
         tasks.spawn("external signers", signers);
+        let mover = control::volume_mover::run(context(), self.peers.clone(), stop());
+        tasks.spawn("the volume mover", mover);
         let collection = images::collect_garbage(self.registry.clone(), context(), stop());
         tasks.spawn("image collection", collection);
     }

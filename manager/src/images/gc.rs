@@ -21,7 +21,7 @@ use crate::ticker::Ticker;
 const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Returns the digests of all blobs that the images in `state` refer to.
-pub(super) fn referenced(state: &State) -> BTreeSet<Digest> {
+pub(crate) fn referenced(state: &State) -> BTreeSet<Digest> {
     let digests = state.all::<Image>().flat_map(|image| blobs(image).into_keys());
     digests.collect()
 }

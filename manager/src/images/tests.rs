@@ -260,6 +260,15 @@ impl Peer for FakeBlobPeerService {
     async fn relay_logs(&self, _: Request<wire::RelayLogsRequest>) -> RpcResult<Self::RelayLogsStream> {
         unsupported()
     }
+    type RelayNodeOperationStream = BoxStream<'static, Result<wire::ExecOutput, Status>>;
+
+    async fn relay_node_operation(
+        &self,
+        _: Request<wire::RelayNodeOperationRequest>,
+    ) -> RpcResult<Self::RelayNodeOperationStream> {
+        unsupported()
+    }
+
     type RelayExecStream = BoxStream<'static, Result<wire::ExecOutput, Status>>;
     async fn relay_exec(&self, _: Request<Streaming<wire::ExecInput>>) -> RpcResult<Self::RelayExecStream> {
         unsupported()
@@ -349,6 +358,21 @@ async fn image_replication_fails_without_majority_of_managers() {
         error.message(),
         "1 of 3 managers hold the image's blobs; 2 are needed"
     );
+}
+
+#[tokio::test]
+async fn blobs_of_a_leaving_manager_are_copied_to_the_managers_that_stay() {
+    let (old, new) = (manager(), manager());
+    let held = stored(&old.registry, b"hello").await;
+    let blobs = [held, Digest::of(b"lost long ago")].into();
+    let (staying, leaving) = ([2].into(), [1].into());
+    join(&old, 2, serve(&new).await);
+    let copied = old.registry.copy_to_members(&blobs, 1, &staying, &leaving).await;
+    copied.expect_err("the new manager cannot reach the only copy");
+    join(&new, 1, serve(&old).await);
+    let copied = old.registry.copy_to_members(&blobs, 1, &staying, &leaving).await;
+    copied.expect("a blob that no manager holds is skipped");
+    assert_eq!(files(&new), [held.hex()]);
 }
 
 #[tokio::test]

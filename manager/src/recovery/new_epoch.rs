@@ -4,6 +4,7 @@
 //! The epoch is incremented, so managers and workers ignore managers of the old epoch. One manager becomes
 //! the only voter, with a new member id. The other managers' records and keys are deleted, as are all join
 //! tokens and login tokens, which may have been used or revoked since.
+//! Node groups are suspended, so that they destroy no machine before an administrator has looked at the result.
 //! The key ring and the root are rotated next, because the lost managers or anyone with the backup
 //! could decrypt them. Log indexes start far above any that the old epoch can have reached, so no version,
 //! fence or member id is reused.
@@ -11,7 +12,7 @@
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::selector::ObjectSelector;
-use bulkhead_proto::wire::{self, Change, Cluster, Node, Transaction, User};
+use bulkhead_proto::wire::{self, Change, Cluster, Group, Node, Transaction, User};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{FatalApplyError, IntoObject, State, create, delete, replace};
 use prost::Message as _;
@@ -118,6 +119,12 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
     // A record's member id never changes, so the surviving manager gets a new record too.
     changes.extend(queries::managers(from).map(delete));
     changes.extend(from.join_tokens().map(delete));
+    changes.extend(from.all::<Group>().map(|group| {
+        replace(Group {
+            suspended: true,
+            ..group.clone()
+        })
+    }));
     for user in from.all::<User>() {
         if forgotten_users.iter().any(|forgotten| forgotten.id == user.id) {
             changes.push(delete(user));
@@ -405,6 +412,19 @@ mod tests {
             (&kept.credentials, kept.login_tokens.len()),
             (&admin.credentials, 0)
         );
+    }
+
+    #[test]
+    fn quorum_recovery_suspends_node_groups() {
+        let mut initial = fixture();
+        let group = Group {
+            id: vec![9; 16],
+            name: "workers".into(),
+            ..Default::default()
+        };
+        apply(&mut initial.state, 21, vec![create(group)]);
+        let state = recovered(&initial, &[]).expect("recovered").state;
+        assert!(state.named::<Group>("workers").expect("kept").suspended);
     }
 
     #[test]

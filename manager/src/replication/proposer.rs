@@ -86,6 +86,11 @@ impl RaftProposer {
         }
     }
 
+    /// Returns the actor name for this manager's own changes.
+    pub(crate) fn own_actor(&self) -> &str {
+        &self.own_actor
+    }
+
     /// Proposes a client's transaction through the current leader, and returns once the local replica has
     /// applied it. A transaction that the state machine rejects yields an outcome with a rejection.
     ///

@@ -15,14 +15,14 @@ use bulkhead_proto::wire::{Cluster, Image, Outcome, PendingTrustChange, Rejectio
 use bulkhead_raft::state::{State, StateObject};
 use bulkhead_trust::{
     RepositoryEditor, RoleSigners, RoleStatus, Signer as _, Target, TargetsDocument, TrustError, TrustLevel,
-    TrustPolicy, TrustedRepository, cosign, role,
+    TrustPolicy, TrustedRepository, cosign, path, role,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::keys::unless_published;
 use super::{
     ManagerSigningKeys, StoredTufMetadata, TrustKeyError, create_repository, file, image_paths, open,
-    role_of_file, submission,
+    os_images, role_of_file, submission,
 };
 use crate::context::ManagerContext;
 use crate::keys::key_ring::KeyRing;
@@ -310,13 +310,18 @@ impl TrustMaintenancePlanner<'_> {
 
     /// Removes the TUF targets of images that the cluster no longer stores. Also adds targets for the images
     /// that services use and that the managers may sign, because a service may be older than the TUF
-    /// repository or the role `publishers`.
+    /// repository or the role `publishers`. The same applies to the OS images of groups.
     fn update_images(
         &mut self,
         roles: &BTreeMap<String, RoleStatus>,
     ) -> Result<Option<AtomicChangeSet>, TrustError> {
         let (state, source) = (self.state, StoredTufMetadata(self.state));
-        let mut stored = BTreeSet::new();
+        let os_targets = os_images::targets_in_use(state);
+        let mut stored = BTreeSet::from_iter(
+            os_targets
+                .iter()
+                .map(|(path, target)| (path.clone(), target.digest)),
+        );
         for paths in state.all::<Image>().filter_map(image_paths) {
             let digest = paths.target.digest;
             stored.extend(
@@ -353,6 +358,9 @@ impl TrustMaintenancePlanner<'_> {
         } else {
             BTreeMap::new()
         };
+        if holds_role && policy.level == TrustLevel::Pinned {
+            missing.extend(os_targets);
+        }
         missing.retain(|path, _| !listed.contains(path));
         if missing.is_empty() && gone.is_empty() {
             return Ok(None);
@@ -422,7 +430,7 @@ fn is_image_path(path: &str) -> bool {
     let in_stack = path
         .strip_prefix("stacks/")
         .and_then(|rest| Some(rest.split_once('/')?.1));
-    in_stack.unwrap_or(path).starts_with("images/")
+    in_stack.unwrap_or(path).starts_with("images/") || path.starts_with(path::OS_PREFIX)
 }
 
 /// Returns the TUF targets that the managers may sign for the images of all retained service specs.

@@ -1,6 +1,7 @@
 //! Tests of the TUF repository's maintenance and of submitted changes, with a manual clock.
 
 mod maintenance;
+mod os_images;
 mod submission;
 
 use bulkhead_proto::wire::{

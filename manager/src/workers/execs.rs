@@ -1,16 +1,19 @@
 //! Relays an exec stream between a user and a worker. The manager does not inspect the data, and
 //! backpressure applies end to end.
 
+use std::future::ready;
 use std::time::Duration;
 
 use bulkhead_proto::mount::may_use;
 use bulkhead_proto::object::current_spec;
+use bulkhead_proto::wire::node_operation::Operation;
 use bulkhead_proto::wire::{
-    ExecCommand, ExecInput, ExecOutput, ExecRequest, Task, Volume, VolumeMount, session_down::Message as Down,
+    ExecCommand, ExecInput, ExecOutput, ExecRequest, NodeOperation, Task, Volume, VolumeMount,
+    session_down::Message as Down,
 };
 use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::state::State;
-use futures::stream::{BoxStream, unfold};
+use futures::stream::{BoxStream, pending};
 use futures::{Stream, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -58,6 +61,11 @@ impl<'a> ExecTarget<'a> {
 pub type ExecInputStream = BoxStream<'static, ExecInput>;
 /// Output stream of a command.
 pub type ExecOutputStream = BoxStream<'static, Result<ExecOutput, Status>>;
+
+/// The input of a command as it arrives from a user, from another manager, or from the volume mover.
+pub(crate) trait ExecInputSource: Stream<Item = Result<ExecInput, Status>> + Send + 'static {}
+
+impl<T: Stream<Item = Result<ExecInput, Status>> + Send + 'static> ExecInputSource for T {}
 
 /// A user's exec stream that is waiting for the worker's stream.
 pub(crate) struct PendingExec {
@@ -130,23 +138,44 @@ impl WorkerSessionTable {
         (state, ring): (&State, &KeyRing),
         target: ExecTarget<'_>,
         command: ExecCommand,
-        input: Streaming<ExecInput>,
+        input: impl ExecInputSource,
     ) -> Result<ExecOutputStream, Status> {
         let node = NodeId::try_from(target.node_id()).map_err(|_| worker_unreachable())?;
         let permit = self.admit_exec(node, target.stack(state))?;
         let request = build_request(state, ring, target, command).ok_or_else(worker_unreachable)?;
+        let output = self.request_stream(node, request, input).await;
+        Ok(with_guard(output.ok_or_else(worker_unreachable)?, permit))
+    }
+
+    /// Asks a worker to pass an operation to its `bulkhead-init`. Returns `None` if the worker has no session with this
+    /// manager or does not respond.
+    pub(crate) async fn operate_node(&self, node: NodeId, operation: Operation) -> Option<ExecOutputStream> {
+        let request = ExecRequest {
+            node_operation: Some(NodeOperation {
+                operation: Some(operation),
+            }),
+            ..Default::default()
+        };
+        self.request_stream(node, request, pending()).await
+    }
+
+    /// Sends a request to a worker, and waits until the worker has opened the stream for it.
+    async fn request_stream(
+        &self,
+        node: NodeId,
+        request: ExecRequest,
+        input: impl ExecInputSource,
+    ) -> Option<ExecOutputStream> {
         let (input, input_guard) = guarded_input(input);
         let (output, opened) = oneshot::channel();
         let (stream, _stream_guard) = self.allocate_stream();
         self.pending_execs()
             .insert(stream, PendingExec { node, input, output });
         if !self.try_send(node, Down::Exec(ExecRequest { stream, ..request })) {
-            return Err(worker_unreachable());
+            return None;
         }
-        match timeout(STREAM_OPEN_TIMEOUT, opened).await {
-            Ok(Ok(output)) => Ok(with_guard(output, (input_guard, permit))),
-            _ => Err(worker_unreachable()),
-        }
+        let output = timeout(STREAM_OPEN_TIMEOUT, opened).await.ok()?.ok()?;
+        Some(with_guard(output, input_guard))
     }
 
     /// Connects an output stream that a worker opened to the exec request that is waiting for it. Returns the
@@ -169,12 +198,10 @@ impl WorkerSessionTable {
 /// Forwards a user's exec input until the returned guard is dropped. The caller stores the guard in the
 /// response stream, which is closed when the user loses access. Input then stops, even if the user
 /// keeps the request stream open.
-pub(crate) fn guarded_input(from: Streaming<ExecInput>) -> (ExecInputStream, DropGuard) {
+pub(crate) fn guarded_input(from: impl ExecInputSource) -> (ExecInputStream, DropGuard) {
     let cancel = CancellationToken::new();
-    let next = |mut from: Streaming<ExecInput>| async {
-        from.message().await.ok().flatten().map(|input| (input, from))
-    };
-    let inputs = unfold(from, next).take_until(cancel.clone().cancelled_owned());
+    let until_error = from.scan((), |(), input| ready(input.ok()));
+    let inputs = until_error.take_until(cancel.clone().cancelled_owned());
     (inputs.boxed(), cancel.drop_guard())
 }
 

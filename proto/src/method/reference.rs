@@ -14,6 +14,7 @@ fn permission(required: RequiredPermission) -> String {
         RequiredPermission::InStack(permission) => format!("`{permission}` in the stack"),
         RequiredPermission::InCluster(permission) => format!("`{permission}` for the cluster"),
         RequiredPermission::ReadOrMetrics => "`read` in the stack, or `metrics`".to_owned(),
+        RequiredPermission::ReadOrProvision => "`read` in the stack, or `provision`".to_owned(),
     }
 }
 

@@ -22,6 +22,8 @@ pub enum RequiredPermission {
     /// The user needs either the `read` permission in the stack that the request is about, or the `metrics`
     /// permission.
     ReadOrMetrics,
+    /// The user needs either the `read` permission in any stack, or the `provision` permission.
+    ReadOrProvision,
 }
 
 impl RequiredPermission {
@@ -36,7 +38,8 @@ impl RequiredPermission {
             Self::InStack(permission) => access.require_anywhere(permission),
             Self::InCluster(permission) => access.require(permission, ""),
             Self::ReadOrMetrics if access.allows(Permission::Metrics, "") => Ok(()),
-            Self::ReadOrMetrics => access.require_anywhere(Permission::Read),
+            Self::ReadOrProvision if access.allows(Permission::Provision, "") => Ok(()),
+            Self::ReadOrMetrics | Self::ReadOrProvision => access.require_anywhere(Permission::Read),
         }
     }
 }
@@ -63,6 +66,7 @@ impl Kind {
             Kind::Cluster | Kind::Node | Kind::Registry | Kind::Grant | Kind::Stack | Kind::TrustFile => {
                 (READ, ADMIN)
             }
+            Kind::Group | Kind::Instance => (RequiredPermission::InCluster(Permission::Read), ADMIN),
             Kind::JoinToken | Kind::User | Kind::Unspecified => (ADMIN, ADMIN),
         }
     }
@@ -115,7 +119,7 @@ impl Method {
     /// Returns the method's row in the authorization table.
     #[rustfmt::skip]
     pub(super) const fn rule(self) -> RpcAuthorizationRule {
-        use RequiredPermission::{InCluster, InStack, ReadOrMetrics};
+        use RequiredPermission::{InCluster, InStack, ReadOrMetrics, ReadOrProvision};
         use {RpcRateLimit as B, Method as M};
         match self {
             // A client needs the status to find a manager and to follow a root rotation.
@@ -125,7 +129,8 @@ impl Method {
             },
             M::ControlGetCurrentUser => users(RequiredPermission::None, B::READ),
             M::ControlListObjects => users(READ, B::READ),
-            M::ControlGetTrustMetadata => users(READ, B::READ),
+            // A provider verifies an OS image before it boots it.
+            M::ControlGetTrustMetadata => users(ReadOrProvision, B::READ),
             M::ControlChangeTrust => users(DEPLOY, B::SCAN),
             M::ControlWatch => users(READ, B::STREAM),
             M::ControlExplain | M::ControlGetExposure => users(READ, B::SCAN),
@@ -153,6 +158,9 @@ impl Method {
             | M::ControlCreateJoinToken | M::ControlRevokeAllJoinTokens
             | M::ControlCreateUser | M::ControlUpdateUser | M::ControlRemoveUser
             | M::ControlCreateLoginToken => users(ADMIN, B::MANAGE),
+            M::ControlCommitGroups | M::ControlUpdateGroup => users(ADMIN, B::MANAGE),
+            M::ControlOperateNode => users(ADMIN, B::STREAM),
+            M::ControlSyncMachines | M::ControlClaimInstance => users(InCluster(Permission::Provision), B::SCAN),
             // The holder of the recovery key can read every secret in the next backup, which users must not.
             M::ControlSetRecoveryKey => only(&[Local], B::MANAGE),
             // Otherwise an administrator's credential would be enough to discard the key holders' decisions.
@@ -176,7 +184,7 @@ impl Method {
             M::RaftAppend => raft_members(B::REPLICATION),
             M::RaftVote | M::RaftPreVote | M::RaftInstallSnapshot | M::RaftTransferLeader => raft_members(B::BULK),
             M::PeerForward | M::PeerReadIndex | M::PeerHasSession
-            | M::PeerRelayLogs | M::PeerRelayExec => only(&[Manager], B::REPLICATION),
+            | M::PeerRelayLogs | M::PeerRelayExec | M::PeerRelayNodeOperation => only(&[Manager], B::REPLICATION),
             M::PeerReportLiveness | M::PeerReplicateBlob | M::PeerPullBlob => only(&[Manager], B::BULK),
             M::PeerRegisterEnvelopeKey | M::PeerJoinRaft | M::PeerLeaveRaft
             | M::PeerPrepareRemoval | M::PeerReadmit => only(&[Manager], B::NODE),

@@ -73,7 +73,7 @@ impl AuditLog {
     }
 
     /// Returns whether the audit log still holds a record that was written for the request id `request`.
-    pub(super) fn has_request(&self, request: &[u8]) -> bool {
+    pub fn has_request(&self, request: &[u8]) -> bool {
         request_id_to_u128(request).is_some_and(|request| {
             let first = self.requests.range((request, None)..).next();
             first.is_some_and(|((id, _), _)| *id == request)

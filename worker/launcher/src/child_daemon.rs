@@ -12,6 +12,7 @@ use crate::sandbox::cgroup::{CgroupSet, move_process};
 use crate::sandbox::process::PidfdProcess;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{LauncherMessage, Request, RequestEnvelope};
+use bulkhead_os_protocol::control::SOCKET_VARIABLE;
 use detached_proxy::DetachedProxy;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Access, CWD, Mode, OFlags, access, openat};
@@ -34,7 +35,7 @@ const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// not reading, the launcher restarts the process.
 const MAX_OUTGOING: usize = 4_096;
 
-/// The only environment variables that the worker and the proxy inherit. Variables such as `HTTPS_PROXY`
+/// The environment variables that both the worker and the proxy inherit. Variables such as `HTTPS_PROXY`
 /// configure the forward proxy for egress.
 const INHERITED_ENV_VARS: &[&str] = &[
     "RUST_LOG",
@@ -192,6 +193,10 @@ impl ChildDaemon {
         if is_wanted && self.due_at().is_some_and(|at| now >= at) {
             let mut command = roles.command(&format!("bulkhead-run-{kind}"));
             command.envs(environment()).args(&self.arguments);
+            // Init's socket can reboot the machine, so the proxy, which faces the network, does not learn of it.
+            if self.kind == ChildDaemonKind::Worker {
+                command.envs(std::env::var_os(SOCKET_VARIABLE).map(|path| (SOCKET_VARIABLE, path)));
+            }
             let started = match &self.detached {
                 Some(detached) => detached.start(command),
                 None => role::start(&mut command),

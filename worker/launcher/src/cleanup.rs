@@ -24,10 +24,10 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Saves the paths of the cgroups of the tasks and the proxy in the state directory. Paths that were saved earlier are kept,
 /// because a launcher may be restarted in a different cgroup.
-pub(crate) fn record_cgroups(state: &Path, cgroups: [&CgroupSet; 2]) -> io::Result<()> {
+pub(crate) fn record_cgroups(state: &Path, cgroups: &[&CgroupSet]) -> io::Result<()> {
     let now = cgroups
-        .into_iter()
-        .flat_map(CgroupSet::directories)
+        .iter()
+        .flat_map(|set| set.directories())
         .map(Path::to_owned);
     let before = recorded_cgroups(state)?
         .into_iter()
@@ -73,6 +73,21 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
     let (data, _lock) = open_data(data)?;
     let state = data.join("launcher");
     detached_proxy::kill(&state).context("could not stop the proxy")?;
+    remove_tasks(&data)?;
+    if delete {
+        for directory in [data.join("worker"), state] {
+            safe_fs::remove_all(&directory)
+                .with_context(|| format!("could not delete {}", directory.display()))?;
+        }
+        fs::remove_dir(&data).with_context(|| format!("could not delete {}", data.display()))?;
+    }
+    Ok(())
+}
+
+/// Kills the tasks of a data directory that the caller has locked, removes their records and cgroups, and releases their
+/// reserved uid ranges.
+pub(crate) fn remove_tasks(data: &Path) -> Result<(), DaemonError> {
+    let state = data.join("launcher");
     let tasks = state.join("tasks");
     let records = TaskStore::open(tasks.clone()).and_then(|directories| directories.load());
     let records = records.context("could not read the tasks' records")?;
@@ -87,15 +102,8 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
     let supervisors_exited = || Ok(records.iter().all(|record| record.live_supervisor().is_none()));
     wait_for(supervisors_exited).context("a task's supervisor process did not exit in time")?;
     fs::remove_dir_all(&tasks).with_context(|| format!("could not remove {}", tasks.display()))?;
-    release_claims(Path::new(CLAIMS_DIR), &data)
+    release_claims(Path::new(CLAIMS_DIR), data)
         .context("could not release the host uid ranges reserved for tasks")?;
-    if delete {
-        for directory in [data.join("worker"), state] {
-            safe_fs::remove_all(&directory)
-                .with_context(|| format!("could not delete {}", directory.display()))?;
-        }
-        fs::remove_dir(&data).with_context(|| format!("could not delete {}", data.display()))?;
-    }
     Ok(())
 }
 

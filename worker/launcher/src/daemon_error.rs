@@ -5,6 +5,7 @@ use crate::allowlist::AllowlistError;
 use crate::error::HostOperationError;
 use crate::role::HelperProcessSetupError;
 use crate::rootless::RootlessError;
+use bulkhead_launcher_protocol::message::LauncherError;
 use std::io;
 use std::path::PathBuf;
 
@@ -23,6 +24,10 @@ pub enum DaemonError {
     Spawner(#[from] HelperProcessSetupError),
     #[error(transparent)]
     DataFormat(#[from] bulkhead_data_format::DataFormatError),
+    #[error(transparent)]
+    Sandbox(#[from] LauncherError),
+    #[error("{0}")]
+    ContainerExited(String),
     #[error("another launcher is using {0}: stop it, or use a different data directory")]
     DataDirectoryInUse(PathBuf),
     #[error(

@@ -180,6 +180,9 @@ fn start_copy(
         rustix::process::setsid().step("create a process session with setsid")?;
         confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
         sys::close_all_but(report).step("close descriptors")?;
+        if matches!(copy, CopyOperation::All) {
+            unpack::limit_memory()?;
+        }
         unpack::confine(filters, None)?;
         sys::close(report);
         sys::exit_now(match copy {

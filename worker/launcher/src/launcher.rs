@@ -19,7 +19,7 @@ use crate::server::{LauncherServer, ProxyUpgradeDeadlines};
 use crate::storage::layers::LayerStore;
 use crate::storage::volumes::VolumeStore;
 use crate::tasks::{TaskRecord, TaskStore, boot_id};
-use crate::{allowlist, cleanup, host_info, safe_fs, sandbox_check};
+use crate::{allowlist, cleanup, foreground, host_info, safe_fs, sandbox_check};
 use clap::Parser;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -78,6 +78,9 @@ pub struct LauncherArgs {
     /// Like --forget, and also delete the data directory with images, volumes and the worker's key
     #[arg(long)]
     pub delete: bool,
+    /// Do not run a worker; run the container of the OS image in this directory, print its output, and exit when it does
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["hold_cgroup", "task_cgroup", "forget", "delete"])]
+    run_container: Option<PathBuf>,
     /// Additional arguments for the worker
     #[arg(last = true)]
     worker_arguments: Vec<String>,
@@ -87,6 +90,9 @@ pub struct LauncherArgs {
 pub fn run(options: &LauncherArgs) -> Result<(), DaemonError> {
     // Hundreds of task sockets pass through this process, and service managers default to 1,024 open files.
     set_limit(Resource::Nofile, u64::MAX, u64::MAX).context("could not raise the open file limit")?;
+    if let Some(directory) = &options.run_container {
+        return foreground::run(&options.data, directory, &options.allocatable);
+    }
     let id_map_mode = rootless::enter(&options.data, options.worker_uid)?;
     let (data, _lock) = open_data(&options.data)?;
     ensure_worker_dir(&data, options.worker_uid, id_map_mode)?;
@@ -178,7 +184,7 @@ fn open_server(
     let proxy_cgroups =
         CgroupSet::prepare_for_proxy(&hierarchies, &group_name("proxy", data), proxy_memory_bytes);
     let proxy_cgroups = proxy_cgroups.context("could not limit the proxy's memory")?;
-    cleanup::record_cgroups(&state, [&cgroups, &proxy_cgroups])
+    cleanup::record_cgroups(&state, &[&cgroups, &proxy_cgroups])
         .context("could not save the paths of the cgroups")?;
     let allocatable = options.allocatable.of(total);
     cgroups
@@ -236,7 +242,8 @@ fn adopt_proxy(server: &mut LauncherServer, state: &Path) -> io::Result<()> {
     detached_proxy::kill_previous(state)
 }
 
-fn claim_ids(data: &Path, records: &[TaskRecord]) -> io::Result<IdRangeAllocator> {
+/// Opens the allocator of host uid ranges for a data directory whose tasks have these `records`.
+pub(crate) fn claim_ids(data: &Path, records: &[TaskRecord]) -> io::Result<IdRangeAllocator> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default(); // a host without accounts has none
     let taken = taken_by_accounts(
         &read("/etc/passwd"),
@@ -247,7 +254,7 @@ fn claim_ids(data: &Path, records: &[TaskRecord]) -> io::Result<IdRangeAllocator
 }
 
 /// Returns the name of a cgroup that belongs to this data directory.
-fn group_name(prefix: &str, data: &Path) -> String {
+pub(crate) fn group_name(prefix: &str, data: &Path) -> String {
     let hash = Sha256::digest(data.as_os_str().as_encoded_bytes());
     format!("{prefix}-{hash:.8x}")
 }

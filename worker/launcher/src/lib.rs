@@ -31,6 +31,7 @@ mod daemon_error;
 mod data_directory;
 mod descriptors;
 mod error;
+mod foreground;
 mod host_info;
 mod id_range;
 mod jobs;

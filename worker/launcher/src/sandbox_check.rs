@@ -10,11 +10,8 @@ use crate::sandbox::cgroup::CgroupSet;
 use crate::server::LauncherServer;
 use crate::storage::layers;
 use crate::supervisor::protocol::{SupervisorMessage, SupervisorStartMessage};
-use crate::tasks::TaskRecord;
 use crate::{clock, safe_fs};
-use bulkhead_launcher_protocol::message::{
-    LauncherError, LauncherErrorCode, ProcessOptions, SandboxMode, TaskId, TaskResourceLimits, TaskSpec,
-};
+use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode, TaskId};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io;
@@ -89,56 +86,25 @@ fn start_sandbox(
 
 fn assignment(server: &LauncherServer, cgroups: &CgroupSet) -> SupervisorStartMessage {
     let task = TaskId::try_from("sandbox-check".to_owned()).expect("the id is valid");
-    let record = TaskRecord {
-        task: task.clone(),
-        epoch: 0,
-        layers: Vec::new(),
-        volumes: Vec::new(),
-        read_only_volumes: Vec::new(),
-        // A rootless launcher has only the image range.
-        range: if server.ids.is_some() {
-            CHECK_RANGE
-        } else {
-            IMAGE_RANGE
-        },
-        groups: cgroups.clone(),
-        requested_limits: TaskResourceLimits::default(),
-        boot_id: server.boot_id.clone(),
-        started_at_ms: clock::wall_ms(),
-        supervisor: None,
-        process: None,
+    // A rootless launcher has only the image range.
+    let range = if server.ids.is_some() {
+        CHECK_RANGE
+    } else {
+        IMAGE_RANGE
     };
-    let spec = TaskSpec {
-        hostname: task.to_string(),
+    let mut assignment = SupervisorStartMessage::new(
         task,
-        epoch: 0,
-        layers: Vec::new(),
-        argv: vec!["/missing".to_owned()],
-        env: Vec::new(),
-        user: String::new(),
-        workdir: String::new(),
-        tmpfs: Vec::new(),
-        volumes: Vec::new(),
-        bind_mounts: Vec::new(),
-        image_mounts: Vec::new(),
-        host_network: false,
-        sandbox: SandboxMode::Restricted,
-        writable: false,
-        options: ProcessOptions::default(),
-        limits: server.allocatable.task_limits(&TaskResourceLimits::default()),
-        secrets: Vec::new(),
-        stop_signal: 0,
-        stop_grace_ms: 0,
-        network: None,
-    };
-    SupervisorStartMessage {
-        spec,
-        record,
-        layers: vec![format!("{NAME}/root")],
-        writable_layer: None,
-        supervisor_cgroups: server.supervisor_cgroups.clone(),
-        allowed_paths: Vec::new(),
-    }
+        range,
+        cgroups.clone(),
+        server.boot_id.clone(),
+        server.allocatable,
+    );
+    assignment.spec.argv = vec!["/missing".to_owned()];
+    assignment.layers = vec![format!("{NAME}/root")];
+    assignment
+        .supervisor_cgroups
+        .clone_from(&server.supervisor_cgroups);
+    assignment
 }
 
 fn clean_up(directory: &Path, cgroups: &CgroupSet) -> io::Result<()> {

@@ -227,7 +227,8 @@ impl TaskStore {
         Ok((socket, peer.pid.as_raw_nonzero().get().cast_unsigned()))
     }
 
-    fn path(&self, task: &TaskId) -> PathBuf {
+    /// Returns a task's directory.
+    pub(crate) fn path(&self, task: &TaskId) -> PathBuf {
         self.directory.join(task.as_str())
     }
 }

@@ -118,7 +118,7 @@ pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&LayerLimits>) ->
     if let Some(limits) = limits {
         limit(Resource::Fsize, limits.bytes)?;
         limit(Resource::Cpu, MAX_CPU_SECONDS)?;
-        limit(Resource::As, MAX_MEMORY_BYTES)?;
+        limit_memory()?;
     }
     limit(Resource::Core, 0)?;
     // These are needed to set owners and modes and to read owner-only files. They apply only inside this
@@ -128,6 +128,11 @@ pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&LayerLimits>) ->
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
         .step("set the parent-death signal")?;
     filters.load().step("load the seccomp filters")
+}
+
+/// Limits the memory of a process that extracts an untrusted archive, whose headers may have any size.
+pub(crate) fn limit_memory() -> Result<(), LauncherError> {
+    set_limit(Resource::As, MAX_MEMORY_BYTES, MAX_MEMORY_BYTES).step("set resource limits")
 }
 
 fn run_job(job: &ImageLayerJob, blob: Option<File>, limits: &LayerLimits) -> JobResult {

@@ -30,8 +30,9 @@ pub struct WorkerConfig {
     /// managers at these addresses too
     #[arg(long, value_name = "ADDRESS")]
     pub join: Vec<String>,
-    /// File that contains the join token for --join; the worker waits until it exists
-    #[arg(long, value_name = "FILE", requires = "join")]
+    /// Join automatically with the join token in this file; the worker waits until it exists. Without --join, it
+    /// contacts the managers that the token lists. A member of a cluster ignores the file
+    #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Forward the logs of this node's tasks to syslog+tls://HOST:6514, otlp+https://HOST:4318 or file:/PATH.
     /// On this host, syslog+tcp://127.0.0.1:514 and otlp+http://127.0.0.1:4318 are also allowed
@@ -93,11 +94,10 @@ mod tests {
     }
 
     #[test]
-    fn token_file_flag_requires_a_manager_address() {
+    fn token_file_and_join_flags_work_alone_and_together() {
         let line = "bulkhead-worker --data /d";
-        for bad in ["--token-file /t", "--publish-address host"] {
-            assert!(parse(&format!("{line} {bad}")).is_err(), "{bad}");
-        }
+        assert!(parse(&format!("{line} --publish-address host")).is_err());
+        assert!(parse(&format!("{line} --token-file /t")).is_ok());
         // A worker that has already joined needs no token to look for its managers.
         assert!(parse(&format!("{line} --join m1:7443")).is_ok());
         let config = parse(&format!("{line} --join m1:1 --join m2:2 --token-file /t")).expect("valid");

@@ -3,6 +3,7 @@
 use crate::agent::AgentError;
 use crate::daemon::key_store::KeyStoreError;
 use bulkhead_launcher_client::RuntimeError;
+use bulkhead_platform::init_client::InitError;
 use bulkhead_platform::log_sink::LoadTrustAnchorsError;
 use std::io;
 use std::net::SocketAddr;
@@ -39,6 +40,8 @@ pub enum WorkerError {
     KeyStore(#[from] KeyStoreError),
     #[error(transparent)]
     Agent(#[from] AgentError),
+    #[error(transparent)]
+    Init(#[from] InitError),
     #[error("--send-logs-ca")]
     LogSinkCa(#[from] LoadTrustAnchorsError),
     /// The process could not set up its signal handlers or register its sockets.

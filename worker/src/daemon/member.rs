@@ -216,6 +216,7 @@ async fn spawn_components(
         availability: watch::Sender::default(),
         runtime: node.runtime.clone(),
         trust,
+        init: node.init.clone(),
         stats_requests: count,
         agent_summary: agent.summary.subscribe(),
         inputs: inputs.clone(),

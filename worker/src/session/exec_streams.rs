@@ -1,15 +1,17 @@
 //! Serves a manager's requests to execute commands in tasks. The worker opens a separate stream for each
-//! command, and kills the process when its stream closes.
+//! command, and kills the process when its stream closes. Operations on the node itself use the same kind of stream.
 
 use crate::agent::exec::{self, ExecError, ExecInput, ExecProcess, exec_output};
 use crate::agent::trust::WorkerTrustStore;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_platform::environment::Clock;
+use bulkhead_platform::init_client::InitClient;
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::exec_input::Message as Down;
 use bulkhead_proto::wire::exec_output::Message as Up;
+use futures::StreamExt as _;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,6 +20,8 @@ use tonic::transport::Channel;
 
 /// Maximum number of concurrent exec commands per node.
 const MAX_EXECS: usize = 64;
+/// Number of further streams for operations on the node, so that commands in tasks cannot lock an administrator out.
+const RESERVED_NODE_OPERATIONS: usize = 8;
 /// Capacity of the output queue. A slow reader applies backpressure only to the process.
 const OUTPUT_QUEUE_CAPACITY: usize = 4;
 
@@ -31,10 +35,7 @@ pub(super) async fn serve(
     clock: Arc<dyn Clock>,
     manager: Channel,
 ) -> Result<(), tonic::Status> {
-    let mut client = DispatcherClient::new(manager);
-    let (up, parts) = mpsc::channel(OUTPUT_QUEUE_CAPACITY);
-    drop(up.try_send(exec_output(Up::Stream(request.stream)))); // the channel is empty
-    let mut input = client.serve_exec(ReceiverStream::new(parts)).await?.into_inner();
+    let (up, mut input) = open(request.stream, manager).await?;
     let started = async {
         if others >= MAX_EXECS {
             return Err(ExecError::TooMany(MAX_EXECS));
@@ -52,14 +53,76 @@ pub(super) async fn serve(
             ..Default::default()
         }),
     };
+    close(up, input, end).await;
+    Ok(())
+}
+
+/// Passes an operation on this node to `bulkhead-init`. The trust level does not restrict these operations, because they run
+/// no code and change no data.
+pub(super) async fn serve_node_operation(
+    stream: u64,
+    operation: wire::NodeOperation,
+    others: usize,
+    init: Option<InitClient>,
+    manager: Channel,
+) -> Result<(), tonic::Status> {
+    let (up, mut input) = open(stream, manager).await?;
+    let relay = async {
+        let init = init.ok_or("this worker does not run under bulkhead-init")?;
+        let operation = operation
+            .operation
+            .ok_or("this worker does not know the operation")?;
+        if others >= MAX_EXECS + RESERVED_NODE_OPERATIONS {
+            return Err("too many operations are running on this node");
+        }
+        let mut output = init.execute(operation).await;
+        while let Some(part) = output.next().await
+            && up.send(part).await.is_ok()
+        {}
+        Ok(())
+    };
+    let denial = tokio::select! {
+        biased;
+        relayed = relay => relayed.err(),
+        () = drain(&mut input) => None,
+    };
+    let end = denial.map(|reason| wire::ExecEnd {
+        error: reason.to_owned(),
+        ..Default::default()
+    });
+    close(up, input, end).await;
+    Ok(())
+}
+
+/// Opens the stream that a manager has requested. Returns the sender of the output, and the input.
+async fn open(
+    stream: u64,
+    manager: Channel,
+) -> Result<(mpsc::Sender<wire::ExecOutput>, Streaming<wire::ExecInput>), tonic::Status> {
+    let mut client = DispatcherClient::new(manager);
+    let (up, parts) = mpsc::channel(OUTPUT_QUEUE_CAPACITY);
+    drop(up.try_send(exec_output(Up::Stream(stream)))); // the channel is empty
+    let input = client.serve_exec(ReceiverStream::new(parts)).await?.into_inner();
+    Ok((up, input))
+}
+
+/// Sends the last message, if there is one, and waits until the manager closes the stream.
+async fn close(
+    up: mpsc::Sender<wire::ExecOutput>,
+    mut input: Streaming<wire::ExecInput>,
+    end: Option<wire::ExecEnd>,
+) {
     if let Some(end) = end {
         drop(up.send(exec_output(Up::End(end))).await); // the client may have disconnected
     }
     drop(up);
     // Dropping the response stream early would cancel the RPC and discard output that the manager has not
     // read yet.
+    drain(&mut input).await;
+}
+
+async fn drain(input: &mut Streaming<wire::ExecInput>) {
     while let Ok(Some(_)) = input.message().await {}
-    Ok(())
 }
 
 /// Relays the process's input and output until it exits or the stream closes.

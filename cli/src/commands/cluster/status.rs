@@ -10,9 +10,11 @@ use super::versions::ClusterVersions;
 use crate::app::CliInvocation;
 use crate::args::quantity::millis_or_never_text;
 use crate::client::credential::expiry_warning;
-use crate::commands::node::ClusterHost;
+use crate::commands::group;
+use crate::commands::node::{ClusterHost, degraded_warning};
 use crate::error::CliError;
 use crate::output::{lines, table, text};
+use crate::trust::os_image::readable_groups;
 
 /// The divisor that determines when a node certificate's renewal is overdue: less than `validity / divisor`
 /// remains. Nodes normally renew before four fifths of the validity period have passed.
@@ -40,10 +42,22 @@ pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     } else {
         Vec::new()
     };
+    let groups = if lists_nodes {
+        readable_groups(&mut connection).await?
+    } else {
+        Vec::new()
+    };
     let machines = ClusterHost::group(&nodes);
     let now = text::now_ms();
+    let mut items = attention_items(&status, &machines, now);
+    items.extend(
+        groups
+            .iter()
+            .filter_map(group::attention_item)
+            .take(MAX_LISTED_NAMES),
+    );
     app.show(
-        || format_text(&status, &machines, tasks, now),
+        || format_text(&status, &machines, tasks, &items),
         || {
             let mut json = json(&status);
             json["nodes"] = json!(lists_nodes.then_some(machines.len()));
@@ -53,7 +67,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
             let versions = ClusterVersions::of(&machines);
             json["versions"] = versions.json();
             json["upgrade_in_progress"] = json!(lists_nodes.then_some(versions.is_upgrade_in_progress()));
-            json["attention"] = attention_items(&status, &machines, now).into();
+            json["attention"] = items.clone().into();
             json
         },
     )
@@ -66,7 +80,12 @@ fn format_tasks(status: &ClusterStatus) -> String {
     )
 }
 
-fn format_text(status: &ClusterStatus, machines: &[ClusterHost], tasks: Option<String>, now: i64) -> String {
+fn format_text(
+    status: &ClusterStatus,
+    machines: &[ClusterHost],
+    tasks: Option<String>,
+    items: &[String],
+) -> String {
     let fault_injection_note = status
         .allow_fault_injection
         .then_some(" (fault injection is allowed)");
@@ -94,7 +113,6 @@ fn format_text(status: &ClusterStatus, machines: &[ClusterHost], tasks: Option<S
     if status.unlock_generation != 0 {
         out.push(format!("autolock   {}", autolock(status)));
     }
-    let items = attention_items(status, machines, now);
     if !items.is_empty() {
         out.extend([String::new(), "Needs attention:".into()]);
         out.extend(items.iter().map(|item| format!("  - {item}")));
@@ -152,6 +170,10 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
     if let more @ 1.. = unready.len().saturating_sub(MAX_LISTED_NAMES) {
         items.push(format!("{more} more nodes are not ready; see 'bulkhead node ls'"));
     }
+    let degraded = machines
+        .iter()
+        .filter_map(|machine| degraded_warning(&machine.node));
+    items.extend(degraded.take(MAX_LISTED_NAMES));
     let rejected = machines
         .iter()
         .filter_map(|machine| rejected_address(&machine.node));
@@ -393,6 +415,10 @@ fn json(status: &ClusterStatus) -> Value {
 mod tests {
     use super::*;
 
+    fn text_of(status: &ClusterStatus, tasks: Option<String>) -> String {
+        format_text(status, &[], tasks, &attention_items(status, &[], 0))
+    }
+
     #[test]
     fn cluster_status_warns_about_a_single_manager_or_an_even_number_of_managers() {
         for (voters, want) in [
@@ -457,17 +483,15 @@ manager-1  127.77.0.1:7443  leader
 manager-2  127.77.0.2:7443  reachable
 manager-3  127.77.0.3:7443  unreachable
 ";
-        assert_eq!(format_text(&status, &[], Some(format_tasks(&status)), 0), want);
+        assert_eq!(text_of(&status, Some(format_tasks(&status))), want);
         let renewed = ClusterStatus {
             reseal: 2,
             key_ring_epochs: 2,
             key_ring_stale_values: 7,
             ..status.clone()
         };
-        assert!(format_text(&renewed, &[], None, 0).contains("on the disk of manager-1, manager-2"));
-        assert!(
-            format_text(&renewed, &[], None, 0).contains("7 values are still encrypted with an older one")
-        );
+        assert!(text_of(&renewed, None).contains("on the disk of manager-1, manager-2"));
+        assert!(text_of(&renewed, None).contains("7 values are still encrypted with an older one"));
         let mut locked = ClusterStatus {
             autolock: true,
             unlock_generation: 3,
@@ -489,6 +513,6 @@ manager-3  127.77.0.3:7443  unreachable
             stale: true,
             ..ClusterStatus::default()
         };
-        assert!(format_text(&stale, &[], None, 0).contains("NO QUORUM"));
+        assert!(text_of(&stale, None).contains("NO QUORUM"));
     }
 }

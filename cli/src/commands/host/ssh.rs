@@ -17,6 +17,7 @@ use crate::app::CliInvocation;
 use crate::args::environment::child_command;
 use crate::client::connection::{ApiConnection, removal};
 use crate::client::daemon::DaemonKind;
+use crate::client::login::parse_token;
 use crate::commands::cluster::{admin_name, join_token};
 use crate::commands::login;
 use crate::error::{CliError, CliResultExt as _, Code};
@@ -84,13 +85,7 @@ pub(super) async fn init(
         let mut addresses = token_hints(&token)?.managers;
         addresses.truncate(1);
         addresses.push(format!("{host}:{MANAGER_PORT}"));
-        Box::pin(login::create_context(
-            app,
-            &login::parse_token(&token)?,
-            addresses,
-            None,
-        ))
-        .await?;
+        Box::pin(login::create_context(app, &parse_token(&token)?, addresses, None)).await?;
     }
     contexts.select(&name)?;
     app.info(&format!("The cluster is ready, and the context '{name}' is selected. Add servers with 'bulkhead node add USER@HOST'."));

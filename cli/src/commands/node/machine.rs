@@ -100,10 +100,13 @@ impl ClusterHost {
         versions
     }
 
-    /// Returns the state of the machine: `degraded` if one of its two daemons is down.
+    /// Returns the state of the machine: `degraded` if one of its two daemons is down, or if it is ready but failed a check
+    /// at boot.
     pub(crate) fn state(&self) -> &'static str {
         let is_down = |node: &Node| node.status() == NodeStatus::Down;
-        if is_down(&self.node) == is_down(self.manager()) {
+        let has_failed_check =
+            self.node.status() == NodeStatus::Ready && super::degraded_warning(&self.node).is_some();
+        if is_down(&self.node) == is_down(self.manager()) && !has_failed_check {
             super::state(&self.node)
         } else {
             "degraded"

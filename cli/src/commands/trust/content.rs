@@ -1,6 +1,7 @@
-//! `trust sign`, `trust revoke` and `trust check`: allow, deny and check images and service definitions.
+//! `trust sign`, `trust revoke` and `trust check`: allow, deny and check images, OS images and service definitions.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{Image, Service, ServiceSpec};
@@ -16,7 +17,8 @@ use crate::commands::owner::OwnerStackArgs;
 use crate::commands::service::signing::sign_running_services;
 use crate::commands::service::{self, newest};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, lines, text};
+use crate::trust::os_image::{self, image_of, readable_groups};
 use crate::trust::settings::VariableValues;
 use crate::trust::{SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets};
 
@@ -26,11 +28,14 @@ const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 #[derive(Debug, Args)]
 pub(super) struct TrustSignArgs {
     /// Images, which are pulled if necessary. With NAME:TAG@sha256:DIGEST, you do not rely on the managers for the digest
-    #[arg(required_unless_present = "running", value_name = "IMAGE", value_parser = image_name)]
+    #[arg(required_unless_present_any = ["running", "os"], value_name = "IMAGE", value_parser = image_name)]
     images: Vec<String>,
     #[command(flatten)]
     owner: OwnerStackArgs,
-    /// Sign the images and definitions of all services, exactly as the managers report them
+    /// Sign the OS image in this directory, which 'os build' wrote; may be repeated
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["images", "stack", "running"])]
+    os: Vec<PathBuf>,
+    /// Sign the images and definitions of all services, and the OS images of all groups, exactly as the managers report them
     #[arg(long, conflicts_with_all = ["images", "stack"])]
     running: bool,
 }
@@ -38,7 +43,7 @@ pub(super) struct TrustSignArgs {
 /// Flags of `trust revoke`.
 #[derive(Debug, Args)]
 pub(super) struct TrustRevokeArgs {
-    /// An image, a service (for its current definition), or sha256:DIGEST
+    /// An image, a service (for its current definition), or sha256:DIGEST, such as the digest of an OS image
     name: String,
     /// The stack that owns the image
     #[arg(long, value_name = "STACK", value_parser = parsers::name)]
@@ -63,6 +68,14 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
                 .map(|(path, target)| (path, target, REPORTED_BY_MANAGERS.to_owned())),
         );
         return session.sign_targets(app, "", &targets).await;
+    }
+    if !args.os.is_empty() {
+        let images = args.os.iter().map(|directory| os_image::open(directory));
+        let images = images.collect::<Result<Vec<_>, _>>()?;
+        os_image::sign_os_images(app, &mut session, &Vec::from_iter(&images)).await?;
+        return app.print(&lines(&Vec::from_iter(
+            images.iter().map(|image| image.digest().to_string()),
+        )));
     }
     let policy = session.policy().clone();
     let connection = &mut session.remote.connection;
@@ -99,7 +112,7 @@ fn digest_origin(name: &str, image: &Image) -> Result<&'static str, CliError> {
     }
 }
 
-/// Returns the images and service definitions that must be signed so that all services keep running at the
+/// Returns the images, OS images and service definitions that must be signed so that all services and groups keep running at the
 /// trust level `level`. At the level `services`, this also attaches a definition to each service, which
 /// restarts no task.
 pub(super) async fn running_targets(
@@ -110,7 +123,7 @@ pub(super) async fn running_targets(
     let connection = &mut session.remote.connection;
     let services: Vec<Service> = connection.all().await?;
     let used = BTreeSet::from_iter(services.iter().map(|service| newest(service).image_id));
-    let mut targets = Vec::new();
+    let mut targets = os_image::group_targets(connection, REPORTED_BY_MANAGERS).await?;
     for image in connection
         .all::<Image>()
         .await?
@@ -135,7 +148,6 @@ pub(super) async fn running_targets(
 
 pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -> Result<(), CliError> {
     let mut session = SigningSession::open(app).await?;
-    session.require_key_holders()?;
     let digest = digest_of(&mut session.remote.connection, &args).await?;
     let platforms = platform_digests(&session.remote.connection.all::<Image>().await?, digest);
     let edit = |editor: &mut RepositoryEditor<'_>| {
@@ -152,17 +164,28 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
     // A second run, for example with --stop, needs no signature.
     let is_due = session.policy().revoked.contains(&digest.to_string()) == args.undo;
     let description = format!("{} {digest}", if args.undo { "allow" } else { "revoke" });
-    if is_due
-        && Box::pin(session.submit(app, &description, edit)).await? != TrustChangeOutcome::Published
-        && !args.stop
-    {
-        return Ok(());
+    if is_due {
+        let outcome = match session.remote.key_holders_root() {
+            Some(_) => Box::pin(session.submit(app, &description, edit)).await?,
+            None => Box::pin(session.submit_to_managers(app, &description, edit)).await?,
+        };
+        if outcome != TrustChangeOutcome::Published && !args.stop {
+            return Ok(());
+        }
     }
     app.print(&format!("{digest}\n"))?;
     if args.undo {
         return Ok(());
     }
     let connection = &mut session.remote.connection;
+    for group in readable_groups(connection).await? {
+        if image_of(&group).is_some_and(|image| image.digest == digest.as_bytes()) {
+            app.print_stderr(&format!(
+                "group {} still uses it, and cannot create machines; commit another image with 'bulkhead group commit'",
+                group.name
+            ));
+        }
+    }
     let services: Vec<Service> = connection.all().await?;
     for spec in services.iter().map(newest).filter(|spec| uses(spec, digest)) {
         let name = &spec.name;

@@ -17,6 +17,7 @@ use crate::client::connection::Control;
 use crate::error::{CliError, Code};
 use crate::output::text;
 use crate::trust::keys::read_public_key;
+use crate::trust::os_image::{image_of, readable_groups};
 use crate::trust::pin::PinnedTrustMetadata;
 use crate::trust::{SigningSession, TrustChangeOutcome};
 
@@ -65,6 +66,7 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
     let root = signers(&[role::ROOT, "root-backup"])?;
     let (targets, cluster) = (signers(&[role::TARGETS])?, signers(&[role::CLUSTER])?);
     let running = running_targets(app, &mut session, args.level).await?;
+    let groups = readable_groups(&mut session.remote.connection).await?;
     app.print_stderr(
         "You are signing what runs now, as reported by the managers. Check the images and the settings:",
     );
@@ -78,7 +80,11 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
         {
             editor.remove_delegation(&delegation.role)?;
         }
-        editor.set_policy(&TrustPolicy::default())?;
+        // A revocation allows nothing, so it stays.
+        editor.set_policy(&TrustPolicy {
+            revoked: current.policy()?.revoked,
+            ..TrustPolicy::default()
+        })?;
         editor.set_top_level_signers(role::ROOT, &root)?;
         editor.set_top_level_signers(role::TARGETS, &targets)?;
         editor.delegate(role::CLUSTER, &cluster, path::cluster_patterns())?;
@@ -90,6 +96,16 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
             args.level,
             guarantee(args.level)
         ))?;
+    }
+    for group in &groups {
+        let name = &group.name;
+        app.print_stderr(&match image_of(group) {
+            Some(_) => format!(
+                "If the OS image of group {name} has a disk.img, sign it with 'bulkhead trust sign --os DIR'. The group \
+                 creates no machines until then."
+            ),
+            None => format!("warning: group {name} has no OS image, and creates no machines until it has a signed one"),
+        });
     }
     match &key_files[..] {
         [_, backup, ..] => app.print_stderr(&format!(

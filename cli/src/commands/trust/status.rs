@@ -1,7 +1,7 @@
 //! `trust status`: shows what the cluster's signatures guarantee, and what needs attention.
 
 use bulkhead_proto::wire::PendingTrustChange;
-use bulkhead_trust::{RepositoryEditor, RoleSigners, TrustLevel, role};
+use bulkhead_trust::{RepositoryEditor, RoleSigners, SignedContent, TrustLevel, role};
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
@@ -10,6 +10,7 @@ use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 use crate::resource;
 use crate::trust::SigningSession;
+use crate::trust::os_image::{image_of, readable_groups};
 use crate::trust::remote::change_of;
 
 /// Returns a description of what a trust level guarantees.
@@ -79,6 +80,7 @@ pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         });
     }
     let pending = pending_changes(&mut session).await?;
+    let os_images = os_images(&mut session).await?;
     let status = session.remote.connection.status().await?;
     let attention = trust_warnings(&status.trust.unwrap_or_default(), text::now_ms());
     let (policy, root_version) = (session.policy(), session.remote.repository().root_version());
@@ -118,6 +120,11 @@ pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
                 .iter()
                 .map(|(id, state)| format!("pending      {}: {state}", text::short(id))),
         );
+        out.extend(
+            os_images
+                .iter()
+                .map(|(group, path, state)| format!("os image     group {group}: {path} is {state}")),
+        );
         out.extend(attention.iter().map(|item| format!("attention    {item}")));
         let row = |role: &TrustRoleSummary| {
             let threshold = format!("{} of {}", role.signers.threshold, role.signers.keys.len());
@@ -142,6 +149,9 @@ pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
             "grace_period_seconds": policy.grace_period_seconds, "revoked": policy.revoked, "attention": attention,
             "next_expiry": text::time(next.map_or(0, |role| role.expires_at)),
             "roles": Value::from_iter(roles.iter().map(role)),
+            "os_images": Value::from_iter(
+                os_images.iter().map(|(group, path, state)| json!({ "group": group, "path": path, "state": state }))
+            ),
             "pending": Value::from_iter(pending.iter().map(|(id, state)| json!({ "id": id, "state": state }))),
         })
     };
@@ -162,6 +172,23 @@ async fn expiry(session: &mut SigningSession, name: &str) -> Result<i64, CliErro
         Err(error) if error.code() == Code::NotFound => Ok(0),
         earliest => earliest,
     }
+}
+
+/// Returns the name of each group with an OS image, the image's TUF target path, and whether the image is signed.
+async fn os_images(session: &mut SigningSession) -> Result<Vec<(String, String, &'static str)>, CliError> {
+    let mut all = Vec::new();
+    for group in readable_groups(&mut session.remote.connection).await? {
+        let Some(Ok(content)) = image_of(&group).map(SignedContent::of_os_image) else {
+            continue;
+        };
+        let state = match session.find(&content.path).await? {
+            _ if content.check_not_revoked(session.policy()).is_err() => "revoked",
+            Some(target) if target.digest == content.digest => "signed",
+            _ => "not signed",
+        };
+        all.push((group.name, content.path, state));
+    }
+    Ok(all)
 }
 
 /// Returns the ID of each change that is waiting for signatures, and a description of the missing signatures.

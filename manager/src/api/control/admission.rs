@@ -11,10 +11,9 @@ mod tests;
 
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::object::task_template;
-use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{AdmissionReason, AdmittedImage, Change, Image, Service, TrustFile};
 use bulkhead_proto::{Code, Digest, stack_name};
-use bulkhead_raft::state::{State, StateObject, current_spec};
+use bulkhead_raft::state::{State, current_spec};
 use bulkhead_trust::{
     AdmissionDenial, ExpiryCheck, MetadataFiles, MetadataFreshness, MetadataSource, Target, TrustError,
     TrustLevel, TrustPolicy, TrustedRepository, check_image, cosign, role,
@@ -24,9 +23,9 @@ use tonic::Status;
 
 use crate::images::registry_client::ExpectedPublishers;
 use crate::keys::key_ring::KeyRing;
-use crate::plan::AtomicChangeSet;
+use crate::plan::{AtomicChangeSet, written};
 use crate::status_error::internal;
-use crate::trust::{self, ManagerSigningKeys, StoredTufMetadata, trust_error_status};
+use crate::trust::{self, ManagerSigningKeys, StoredTufMetadata, os_images, trust_error_status};
 
 /// The result of checking the signatures of the images that a transaction starts to use.
 #[derive(Debug, Default)]
@@ -71,6 +70,8 @@ pub(super) fn admit_images(
     let uses = image_uses(state, changes);
     let mut admission = ImageAdmissionDecision::default();
     if uses.is_empty() {
+        // No request changes both services and groups.
+        admission.signing = os_images::admit_groups(state, changes, ring, now_ms)?;
         return Ok(admission);
     }
     let failed = |error: TrustError| trust_error_status(&error);
@@ -117,18 +118,10 @@ pub(super) fn admit_images(
     Ok(admission)
 }
 
-/// Returns whether `changes` make a service start to run an image, so that [`admit_images`] must check them.
+/// Returns whether `changes` make a service or a group start to use an image, so that [`admit_images`] must check them.
 /// This function verifies no signature.
 pub(super) fn starts_images(state: &State, changes: &[Change]) -> bool {
-    !image_uses(state.unrestricted(), changes).is_empty()
-}
-
-/// Returns the objects of kind `T` that `changes` create or replace.
-fn written<T: StateObject>(changes: &[Change]) -> impl Iterator<Item = &T> {
-    changes.iter().filter_map(|change| match change.change.as_ref()? {
-        Step::Create(object) | Step::Replace(object) => T::of(object),
-        _ => None,
-    })
+    !image_uses(state.unrestricted(), changes).is_empty() || os_images::changes_templates(state, changes)
 }
 
 fn image_uses<'a>(state: &'a State, changes: &'a [Change]) -> Vec<ServiceImageUse<'a>> {
@@ -261,6 +254,8 @@ pub(super) fn denial_status(denial: &AdmissionDenial) -> Status {
         AdmissionDenial::Revoked { .. }
         | AdmissionDenial::Stale { .. }
         | AdmissionDenial::InvalidImage(_)
+        | AdmissionDenial::InvalidOsImage(_)
+        | AdmissionDenial::NoOsImage(_)
         | AdmissionDenial::Metadata(_) => Code::TrustDenied,
     };
     code.to_status(denial.to_string(), denial.hint())

@@ -1,12 +1,12 @@
 //! Lists the audit log, and adds the records for actions that change no object.
 
 use bulkhead_platform::environment::millis;
-use bulkhead_proto::limits;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
     AuditAction, AuditNote, AuditRecord, Kind, ListAuditResponse, ObjectRef, Precondition, change::Change,
     precondition::Precondition as Condition,
 };
+use bulkhead_proto::{RequestId, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
@@ -24,6 +24,19 @@ impl ControlService {
         object: Option<ObjectRef>,
         detail: String,
     ) -> Result<(), Status> {
+        self.record_request(caller, self.own_request()?, action, object, detail)
+            .await
+    }
+
+    /// Like [`ControlService::record`], with the request id that the client has chosen.
+    pub(super) async fn record_request(
+        &self,
+        caller: &Principal,
+        request: RequestId,
+        action: AuditAction,
+        object: Option<ObjectRef>,
+        detail: String,
+    ) -> Result<(), Status> {
         let note = AuditNote {
             action: action.into(),
             actor: caller.actor.clone(),
@@ -36,8 +49,7 @@ impl ControlService {
             return Ok(());
         }
         let plan = PlannedTransaction::default().with(Change::Note(note));
-        self.commit(caller, self.own_request()?, Kind::Cluster, plan)
-            .await?;
+        self.commit(caller, request, Kind::Cluster, plan).await?;
         Ok(())
     }
 }

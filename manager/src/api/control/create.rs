@@ -28,7 +28,7 @@ pub(super) fn create(object: &Any) -> Result<PlannedTransaction, Status> {
 mod tests {
     use bulkhead_proto::Code;
     use bulkhead_proto::object::StateObject as _;
-    use bulkhead_proto::wire::{Cluster, Network, Node, Secret};
+    use bulkhead_proto::wire::{Cluster, Group, Instance, Network, Node, Secret};
 
     use super::super::testing::assert_error;
     use super::*;
@@ -45,6 +45,8 @@ mod tests {
         for other in [
             Cluster::default().into_any(),
             Node::default().into_any(),
+            Group::default().into_any(),
+            Instance::default().into_any(),
             Secret::default().into_any(),
         ] {
             assert_error(

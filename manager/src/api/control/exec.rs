@@ -10,7 +10,7 @@ use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{
     AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Node, Service, Task, TaskState, Volume,
 };
-use bulkhead_proto::{Code, limits};
+use bulkhead_proto::{Code, NodeId, limits};
 use bulkhead_raft::state::State;
 use futures::stream::iter;
 use futures::{FutureExt as _, StreamExt as _};
@@ -24,8 +24,12 @@ use super::check;
 use super::object::{StateObject as _, find, id_text, node_name};
 use super::{volume_replacement, volumes};
 use crate::auth::authz::Principal;
+use crate::context::ManagerContext;
 use crate::queries;
-use crate::workers::execs::{ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable};
+use crate::replication::peers::PeerManagers;
+use crate::workers::execs::{
+    ExecInputSource, ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable,
+};
 
 /// Time limit for receiving the first message of an exec stream, which specifies the command.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -158,8 +162,8 @@ fn audit_detail(state: &State, target: ExecTarget<'_>, command: &ExecCommand) ->
     format!("{what:.NAME_CHARS$} in {location} on node {node}")
 }
 
-/// The manager to which a worker is connected.
-enum WorkerSessionLocation {
+/// The manager through which a node is reached.
+pub(super) enum ServingManager {
     Local,
     Remote(PeerClient<Channel>),
 }
@@ -175,8 +179,8 @@ impl ControlService {
         let state = self.view(caller);
         let target = target(&state, &requested, &command)?;
         caller.access.require(Permission::Exec, target.stack(&state))?;
-        let serving = || self.session_owner(&state, target).ok_or_else(worker_unreachable);
-        serving()?; // do not audit a command that cannot run
+        // Do not audit a command that cannot run.
+        manager_of_target(&self.context, &self.peers, &state, target)?;
         let object = match target {
             ExecTarget::Task(task) => state.by_id::<Service>(&task.service_id).map(Service::reference),
             ExecTarget::Volume(volume) => Some(volume.reference()),
@@ -188,34 +192,66 @@ impl ControlService {
             audit_detail(&state, target, &command),
         )
         .await?;
-        let WorkerSessionLocation::Remote(mut manager) = serving()? else {
-            let opener = (state.unrestricted(), &self.context.key_ring);
-            return self.context.sessions.exec(opener, target, command, input).await;
-        };
-        let mut start = ExecStart {
-            command: Some(command),
-            ..Default::default()
-        };
-        match target {
-            ExecTarget::Task(task) => start.task = id_text(&task.id),
-            ExecTarget::Volume(volume) => start.volume = id_text(&volume.id),
-        }
-        let message = Some(Message::Start(start));
-        let (input, input_guard) = guarded_input(input);
-        let all = iter([ExecInput { message }]).chain(input).boxed();
-        let response = manager.relay_exec(all).boxed().await?;
-        Ok(with_guard(response.into_inner(), input_guard))
+        open(&self.context, &self.peers, &state, target, command, input).await
     }
+}
 
-    fn session_owner(&self, state: &State, target: ExecTarget<'_>) -> Option<WorkerSessionLocation> {
-        let node = state.by_id::<Node>(target.node_id())?;
-        if self.context.sessions.has(node.id().try_into().ok()?) {
-            return Some(WorkerSessionLocation::Local);
-        }
-        let member = node.session.as_ref()?.member_id;
-        let other = Some(member).filter(|id| *id != self.context.replica.member())?;
-        self.peers.client(other).map(WorkerSessionLocation::Remote)
+/// Starts a command or a copy that has been authorized and audited.
+pub(super) async fn open(
+    context: &ManagerContext,
+    peers: &PeerManagers,
+    state: &State,
+    target: ExecTarget<'_>,
+    command: ExecCommand,
+    input: impl ExecInputSource,
+) -> Result<ExecOutputStream, Status> {
+    let ServingManager::Remote(mut manager) = manager_of_target(context, peers, state, target)? else {
+        let opener = (state.unrestricted(), &context.key_ring);
+        return context.sessions.exec(opener, target, command, input).await;
+    };
+    let mut start = ExecStart {
+        command: Some(command),
+        ..Default::default()
+    };
+    match target {
+        ExecTarget::Task(task) => start.task = id_text(&task.id),
+        ExecTarget::Volume(volume) => start.volume = id_text(&volume.id),
     }
+    let message = Some(Message::Start(start));
+    let (input, input_guard) = guarded_input(input);
+    let all = iter([ExecInput { message }]).chain(input).boxed();
+    let response = manager.relay_exec(all).boxed().await?;
+    Ok(with_guard(response.into_inner(), input_guard))
+}
+
+fn manager_of_target(
+    context: &ManagerContext,
+    peers: &PeerManagers,
+    state: &State,
+    target: ExecTarget<'_>,
+) -> Result<ServingManager, Status> {
+    let node = state.by_id::<Node>(target.node_id());
+    node.and_then(|node| serving_manager(context, peers, node))
+        .ok_or_else(worker_unreachable)
+}
+
+/// Returns the manager that has the session of a worker. A manager serves itself.
+pub(super) fn serving_manager(
+    context: &ManagerContext,
+    peers: &PeerManagers,
+    node: &Node,
+) -> Option<ServingManager> {
+    let id = NodeId::try_from(node.id()).ok()?;
+    if id == context.node || context.sessions.has(id) {
+        return Some(ServingManager::Local);
+    }
+    let member = if node.role().is_raft_member() {
+        node.member_id
+    } else {
+        node.session.as_ref()?.member_id
+    };
+    let other = Some(member).filter(|id| *id != context.replica.member())?;
+    peers.client(other).map(ServingManager::Remote)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::object::{all_from, current_spec, find_any, node_name, resolve_kind};
-use super::{grants, services, tasks, volumes};
+use super::{grants, groups, services, tasks, volumes};
 
 /// Maximum size of a page: half of the gRPC message size limit, so that one more large object still fits.
 const MAX_PAGE_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
@@ -66,6 +66,9 @@ pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem
         Any::Service(service) => services::summarize(state, service, now_ms),
         Any::Stack(stack) => super::stack_limits::summarize(state, stack),
         Any::Task(task) => tasks::list_details(state, task),
+        Any::Group(group) => groups::summarize(state, group),
+        Any::Instance(instance) => groups::instance_details(state, instance),
+        Any::Node(node) => groups::node_details(state, node),
         _ => ListItem::default(),
     };
     let mut services: Vec<String> = match object {

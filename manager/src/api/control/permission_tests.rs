@@ -54,6 +54,9 @@ fn table_allows(required: RequiredPermission, bindings: &[RoleBinding], stack: O
         RequiredPermission::ReadOrMetrics => {
             has(Permission::Read, stack) || has(Permission::Metrics, Some(""))
         }
+        RequiredPermission::ReadOrProvision => {
+            has(Permission::Read, stack) || has(Permission::Provision, Some(""))
+        }
     }
 }
 

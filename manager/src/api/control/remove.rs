@@ -10,7 +10,7 @@ use tonic::Status;
 use super::change::{PlannedTransaction, conflict_error};
 use super::object::{find_any, labelled, resolve_kind};
 use super::users::{RevocationScope, UserRevocation};
-use super::{nodes, registries, services, volumes};
+use super::{groups, nodes, registries, services, volumes};
 
 /// Plans the removal of an object. Some kinds of object have their own rules. Any other object can be removed
 /// once no object refers to it.
@@ -31,6 +31,11 @@ pub(super) fn remove(
         }
         .plan(state)),
         Any::Node(node) => nodes::remove(state, node, request, raft, now_ms),
+        Any::Group(group) => groups::remove(state, group),
+        Any::Instance(_) => Err(Code::Invalid.to_status(
+            "an instance cannot be removed directly",
+            "scale or destroy its group; to have it replaced, remove its node with `bulkhead node rm`",
+        )),
         object @ (Any::Cluster(_) | Any::Task(_) | Any::TrustFile(_)) => Err(Code::Invalid.to_status(
             format!("a {} cannot be removed directly", what.noun),
             match object {

@@ -1,6 +1,6 @@
 //! The methods that read and change the cluster's TUF repository.
 
-use bulkhead_proto::permission::UserAccess;
+use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
     ChangeTrustRequest, ChangeTrustResponse, GetTrustMetadataRequest, GetTrustMetadataResponse, Kind,
     PendingTrustChange, TrustFile, TrustMetadataFile,
@@ -38,11 +38,13 @@ pub(super) fn metadata(
         let why = format!("expected at most {MAX_REQUESTED_ROLES} valid role names");
         return Err(check::invalid("roles", &why));
     }
-    let (readable, withheld_roles): (Vec<String>, Vec<String>) = request
-        .roles
-        .iter()
-        .cloned()
-        .partition(|name| trust::may_read_role(access, name));
+    // Only the role `cluster` can list OS images.
+    let is_provider = access.allows(Permission::Provision, "");
+    let may_read = |name: &String| {
+        trust::may_read_role(access, name) || (is_provider && role::without_hash_bin(name) == role::CLUSTER)
+    };
+    let (readable, withheld_roles): (Vec<String>, Vec<String>) =
+        request.roles.iter().cloned().partition(may_read);
     let newest_root = trust::root_version(state);
     let roots = (request.root_version.saturating_add(1)..=newest_root).map(MetadataFiles::root_name);
     let top_level = [role::TIMESTAMP, role::SNAPSHOT, role::TARGETS].map(str::to_owned);
@@ -135,6 +137,20 @@ mod tests {
 
     use super::*;
     use crate::testing::InitialCluster;
+
+    #[test]
+    fn provider_can_download_only_the_delegated_role_that_lists_os_images() {
+        let InitialCluster { state, ring, .. } = InitialCluster::new(1_700_000_000_000);
+        let access = UserAccess::new("local", &[RoleBinding::new(UserRole::Provisioner, "")]);
+        let request = GetTrustMetadataRequest {
+            root_version: 1,
+            roles: ["cluster", "cluster.a", "publishers", "stack-shop"]
+                .map(str::to_owned)
+                .into(),
+        };
+        let response = metadata(&state, &ring, &access, &request).expect("allowed");
+        assert_eq!(response.withheld_roles, ["publishers", "stack-shop"]);
+    }
 
     #[test]
     fn stack_user_cannot_download_trust_metadata_that_lists_other_stacks() {

@@ -103,7 +103,7 @@ pub(super) fn finish(state: &State, request: &ReplaceVolumeRequest) -> Result<Pl
 }
 
 /// Returns the volume with this id, unless it is being removed.
-fn existing<'a>(state: &'a State, id: &[u8]) -> Result<&'a Volume, Status> {
+pub(super) fn existing<'a>(state: &'a State, id: &[u8]) -> Result<&'a Volume, Status> {
     let volume = state.by_id::<Volume>(id).filter(|volume| !volume.removing);
     volume.ok_or_else(|| {
         let message = format!("volume {} has been removed", id_text(id));
@@ -112,7 +112,7 @@ fn existing<'a>(state: &'a State, id: &[u8]) -> Result<&'a Volume, Status> {
 }
 
 /// Extends a plan with the removal of a volume. The volume's name becomes free immediately.
-fn discard(plan: PlannedTransaction, state: &State, volume: &Volume) -> PlannedTransaction {
+pub(super) fn discard(plan: PlannedTransaction, state: &State, volume: &Volume) -> PlannedTransaction {
     let plan = plan.unless_changed(volume);
     if state.by_id::<Node>(&volume.node_id).is_none() {
         return secrets::delete_owned_secret(plan.delete(volume), state, &volume.secret_id);
@@ -120,6 +120,7 @@ fn discard(plan: PlannedTransaction, state: &State, volume: &Volume) -> PlannedT
     plan.replace(Volume {
         name: format!("replaced-{}", id_text(&volume.id)),
         removing: true,
+        r#move: None,
         ..volume.clone()
     })
 }

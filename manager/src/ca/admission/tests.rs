@@ -383,6 +383,32 @@ fn description_sent_by_a_joining_node_is_truncated_and_escaped() {
     assert!(!description.hostname.contains('\n'));
 }
 
+#[test]
+fn boot_report_is_truncated_and_escaped_but_keeps_its_failed_checks() {
+    use bulkhead_proto::wire::{OsCheck, OsImage};
+    let check = |passed| OsCheck {
+        actual: "\x1b[2J".repeat(1_000),
+        passed,
+        ..Default::default()
+    };
+    let os = Some(OsReport {
+        image: Some(OsImage {
+            name: "demo".into(),
+            digest: vec![7; 1_000],
+        }),
+        checks: [vec![check(true); 1_000], vec![check(false)]].concat(),
+        booted_at: 0,
+    });
+    let description = sanitize_description(NodeDescription {
+        os,
+        ..Default::default()
+    });
+    let report = description.os.expect("the report is kept");
+    assert_eq!((report.image, report.checks.len()), (None, MAX_OS_CHECKS));
+    let first = &report.checks[0];
+    assert!(!first.passed && first.actual.len() == MAX_TEXT_CHARS && !first.actual.contains('\x1b'));
+}
+
 /// Admits a manager named "web", and then a worker with a token that was created for its machine.
 fn machine_with_two_roles() -> (State, NodeId, NodeId) {
     let mut state = state();

@@ -93,6 +93,7 @@ impl TestLeader {
             proposer,
             clock: clock.clone(),
             entropy,
+            init: None,
         });
         let stop = CancellationToken::new();
         let leader = tokio::spawn(run(context.clone(), stop.clone()));

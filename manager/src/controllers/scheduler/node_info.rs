@@ -62,6 +62,7 @@ impl NodeSummary {
                 advertise: String::new(),
                 cpu_millis: 0,
                 memory_bytes: 0,
+                os: None,
                 ..description
             }),
             ..Default::default()

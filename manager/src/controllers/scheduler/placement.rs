@@ -1,7 +1,7 @@
 //! Places each pending task on the least loaded node that passes all filters, unless its service selects
 //! another strategy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{self, Kind};
@@ -15,6 +15,7 @@ use super::preemption::{self, PreemptionCandidate, PreemptionPlanner};
 use super::ranking::NodeRanking;
 use super::reservations::{NodeIndex, UncommittedReservations};
 use super::volumes::{VolumeConstraint, VolumePlacements, has_volumes};
+use crate::controllers::groups;
 use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::controllers::orchestrator::outage::{TaskOnDownNode, is_pending_replacement};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
@@ -62,6 +63,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
     let mut volumes = VolumePlacements::new(cache.state());
     let mut group: Option<PendingTaskGroup<'_>> = None;
     let mut replacements = 0;
+    let retiring = groups::retiring_nodes(cache.state(), now_ms);
     for task in cache.pending_tasks() {
         if plan.steps.len() >= PLACEMENTS_PER_PASS || replacements >= MAX_REPLACEMENTS_PER_PASS {
             plan.is_partial = true;
@@ -88,7 +90,8 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
         let predecessor = cache.predecessor_of(task);
         group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageChange::Remove);
         let candidate = group
-            .reserve_node(&mut reservations, now_ms)
+            .reserve_lasting_node(&mut reservations, &retiring, now_ms)
+            .or_else(|| group.reserve_node(&mut reservations, now_ms))
             .map(PreemptionCandidate::without_preemption);
         let candidate = candidate.or_else(|| group.reserve_by_preemption(&mut reservations, &mut preemptor));
         group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageChange::Add);
@@ -190,6 +193,8 @@ struct PendingTaskGroup<'a> {
     /// For each group of equivalent nodes, the cached result of whether those nodes can run the service.
     class_matches: BTreeMap<NodeEquivalenceClass, bool>,
     ranking: Option<NodeRanking>,
+    /// Whether [`Self::reserve_lasting_node`] has run out of nodes.
+    lacks_lasting_node: bool,
     /// The reasons why no node fits, once computed. They stay valid because no other task is placed in the
     /// meantime.
     pending_reasons: Option<Vec<String>>,
@@ -204,6 +209,7 @@ impl<'a> PendingTaskGroup<'a> {
             has_volumes: has_volumes(spec),
             class_matches: BTreeMap::new(),
             ranking: None,
+            lacks_lasting_node: false,
             pending_reasons: None,
         })
     }
@@ -238,6 +244,39 @@ impl<'a> PendingTaskGroup<'a> {
             reservations.adjust(node, self.request.service, spec, adjustment);
             self.ranking = None;
         }
+    }
+
+    /// Reserves a node that is not `retiring` and has no replica of the service, so that a rolling replacement of the
+    /// nodes moves a task only once. Spreading and packing take precedence.
+    fn reserve_lasting_node(
+        &mut self,
+        reservations: &mut UncommittedReservations<'_>,
+        retiring: &BTreeSet<&[u8]>,
+        now_ms: i64,
+    ) -> Option<NodeIndex> {
+        let (request, suits) = (&self.request, &mut self.class_matches);
+        let has_preference =
+            request.spec.pack || !request.spec.spread.is_empty() || request.volume_node().is_some();
+        if retiring.is_empty() || has_preference || self.lacks_lasting_node {
+            return None;
+        }
+        let is_lasting = |info: &NodeInfo| {
+            !retiring.contains(info.node().id.as_slice())
+                && info.replicas(request.service) == 0
+                && fits(info, request, suits)
+        };
+        let new = || NodeRanking::new(reservations, request, now_ms);
+        let found = self
+            .ranking
+            .get_or_insert_with(new)
+            .take(reservations, request, is_lasting, now_ms);
+        let found = found.filter(|node_index| !reservations.rank(*node_index, request.service, now_ms).fails);
+        match found {
+            Some(node_index) => reservations.place(node_index, request.service, request.spec),
+            // The ranking has dropped the nodes that this search rejected.
+            None => (self.ranking, self.lacks_lasting_node) = (None, true),
+        }
+        found
     }
 
     /// Reserves the best node for one task.

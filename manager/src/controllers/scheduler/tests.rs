@@ -1,5 +1,6 @@
 mod platforms;
 mod priorities;
+mod retiring_nodes;
 
 use bulkhead_proto::wire::{self, change, object};
 use bulkhead_raft::state::{FEATURE_VERSION, State, create};

@@ -51,7 +51,12 @@ impl ManagerMonitor {
 
     /// Returns a status update for the first manager whose stored status no longer matches its reachability.
     /// The status has no effect on how Raft counts votes.
-    pub(crate) fn status(&self, state: &State, members: &RaftMembership) -> Option<AtomicChangeSet> {
+    pub(crate) fn status(
+        &self,
+        state: &State,
+        members: &RaftMembership,
+        now_ms: i64,
+    ) -> Option<AtomicChangeSet> {
         let voters = managers(state).into_iter();
         let mut voters = voters.filter(|(member, _)| members.voters.contains(member));
         voters.find_map(|(member, node)| {
@@ -65,6 +70,7 @@ impl ManagerMonitor {
             let updated = Node {
                 status: status.into(),
                 status_reason: reason.to_owned(),
+                status_since: now_ms,
                 ..node.clone()
             };
             (node.status() != status).then(|| AtomicChangeSet::replacing(node, updated))
@@ -139,9 +145,10 @@ mod tests {
         let mut settle = |alive: &[u64], checks: u32| {
             let members = members(alive);
             (0..checks).for_each(|_| monitor.observe(&state, &members));
-            while let Some(step) = monitor.status(&state, &members) {
+            while let Some(step) = monitor.status(&state, &members, 7) {
                 commit(&mut state, step.changes);
             }
+            assert_eq!(managers(&state)[&3].status_since, 7);
             managers(&state)[&3].status()
         };
         assert_eq!(settle(&[1, 2, 3], 1), NodeStatus::Ready);

@@ -1,9 +1,16 @@
 //! The messages between the launcher and a task's supervisor. After the assignment, the launcher forwards the requests of worker and proxy about
 //! the task unchanged.
 
+use crate::allocatable::MemoryAndPidCapacity;
+use crate::clock;
+use crate::id_range::IdRange;
+use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::mounts::WritableLayer;
 use crate::tasks::TaskRecord;
-use bulkhead_launcher_protocol::message::{AllowedPath, ExitRecord, LauncherError, LauncherReply, TaskSpec};
+use bulkhead_launcher_protocol::message::{
+    AllowedPath, ExitRecord, LauncherError, LauncherReply, ProcessOptions, SandboxMode, TaskId,
+    TaskResourceLimits, TaskSpec,
+};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -24,6 +31,64 @@ pub(crate) struct SupervisorStartMessage {
     pub allowed_paths: Vec<AllowedPath>,
     /// The cgroups that the supervisor moves itself to.
     pub supervisor_cgroups: Vec<PathBuf>,
+}
+
+impl SupervisorStartMessage {
+    /// Returns the message for a container that no worker has requested. It has the most restricted sandbox and the default
+    /// limits. The caller adds the layers and the command.
+    pub(crate) fn new(
+        task: TaskId,
+        range: IdRange,
+        groups: CgroupSet,
+        boot_id: String,
+        allocatable: MemoryAndPidCapacity,
+    ) -> Self {
+        let record = TaskRecord {
+            task: task.clone(),
+            epoch: 0,
+            layers: Vec::new(),
+            volumes: Vec::new(),
+            read_only_volumes: Vec::new(),
+            range,
+            groups,
+            requested_limits: TaskResourceLimits::default(),
+            boot_id,
+            started_at_ms: clock::wall_ms(),
+            supervisor: None,
+            process: None,
+        };
+        let spec = TaskSpec {
+            hostname: task.to_string(),
+            task,
+            epoch: 0,
+            layers: Vec::new(),
+            argv: Vec::new(),
+            env: Vec::new(),
+            user: String::new(),
+            workdir: String::new(),
+            tmpfs: Vec::new(),
+            volumes: Vec::new(),
+            bind_mounts: Vec::new(),
+            image_mounts: Vec::new(),
+            host_network: false,
+            sandbox: SandboxMode::Restricted,
+            writable: false,
+            options: ProcessOptions::default(),
+            limits: allocatable.task_limits(&TaskResourceLimits::default()),
+            secrets: Vec::new(),
+            stop_signal: 0,
+            stop_grace_ms: 0,
+            network: None,
+        };
+        Self {
+            spec,
+            record,
+            layers: Vec::new(),
+            writable_layer: None,
+            supervisor_cgroups: Vec::new(),
+            allowed_paths: Vec::new(),
+        }
+    }
 }
 
 /// A message from a supervisor to the launcher.

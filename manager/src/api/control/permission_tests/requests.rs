@@ -153,7 +153,9 @@ pub(super) async fn about_stack(
         Method::ControlPushBlob | Method::ControlWatch | Method::ControlGetTrustMetadata => return None,
         _ => match method.permission() {
             RequiredPermission::None | RequiredPermission::InCluster(_) => return None,
-            RequiredPermission::InStack(_) | RequiredPermission::ReadOrMetrics => {
+            RequiredPermission::InStack(_)
+            | RequiredPermission::ReadOrMetrics
+            | RequiredPermission::ReadOrProvision => {
                 panic!("add a request for {method:?}")
             }
         },

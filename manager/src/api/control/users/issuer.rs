@@ -2,7 +2,7 @@
 //! own.
 
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::User;
+use bulkhead_proto::wire::{User, UserCredential};
 use bulkhead_proto::{CallerClass, Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -35,10 +35,22 @@ impl<'a> IssuingUser<'a> {
         if caller.caller == CallerClass::Local {
             return Ok(Self::default());
         }
-        let (subject, key) = caller.node_and_key()?;
-        let found = users::authenticate(state, subject.node, key, now_ms);
-        let (user, credential) = found.map_err(|error| error.status())?;
+        let (user, credential) = authenticate(state, caller, now_ms)?;
         Self::of_user(user, &credential.issued_by)
+    }
+
+    /// Looks up a provider, which issues the join tokens of its instances.
+    ///
+    /// # Errors
+    /// Fails if the caller is not a user, or no longer has the permission.
+    pub(in crate::api::control) fn of_provider(
+        state: &'a State,
+        caller: &Principal,
+        now_ms: i64,
+    ) -> Result<Self, Status> {
+        let (user, credential) = authenticate(state, caller, now_ms)?;
+        users::access(user).require(Permission::Provision, "")?;
+        Ok(Self::new(user, &credential.issued_by))
     }
 
     /// Returns `user` as the creator of new users and tokens. `credential_issuers` lists the users from which
@@ -48,16 +60,25 @@ impl<'a> IssuingUser<'a> {
         credential_issuers: &[Vec<u8>],
     ) -> Result<Self, Status> {
         users::access(user).require(Permission::Admin, "")?;
+        Ok(Self::new(user, credential_issuers))
+    }
+
+    fn new(user: &'a User, credential_issuers: &[Vec<u8>]) -> Self {
         let mut chain = vec![user.id.clone()];
         for id in credential_issuers.iter().chain(&user.issued_by) {
             if !chain.contains(id) {
                 chain.push(id.clone());
             }
         }
-        Ok(Self {
+        Self {
             user: Some(user),
             chain,
-        })
+        }
+    }
+
+    /// Returns the calling user, or `None` on the local socket.
+    pub(in crate::api::control) fn user(&self) -> Option<&'a User> {
+        self.user
     }
 
     /// Returns the chain of user ids to store as `issued_by` in a user or token that this caller creates.
@@ -102,4 +123,13 @@ impl<'a> IssuingUser<'a> {
             .into_iter()
             .fold(plan, PlannedTransaction::unless_changed)
     }
+}
+
+fn authenticate<'a>(
+    state: &'a State,
+    caller: &Principal,
+    now_ms: i64,
+) -> Result<(&'a User, &'a UserCredential), Status> {
+    let (subject, key) = caller.node_and_key()?;
+    users::authenticate(state, subject.node, key, now_ms).map_err(|error| error.status())
 }

@@ -158,6 +158,7 @@ fn new_login_token(
         ));
     }
     Ok(LoginToken {
+        bootstrap: false,
         secret_hash: secret.hash().to_vec(),
         expires_at: now_ms.saturating_add(ttl_ms),
         issued_by: issuer.issued_by()?,

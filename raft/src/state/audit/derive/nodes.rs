@@ -92,6 +92,9 @@ impl AuditRecordBuilder<'_> {
             return;
         }
         let mut detail = format!("remaining uses: {}", new.uses_left);
+        if !new.instance_id.is_empty() {
+            detail.push_str(&format!("; for instance {}", new.for_node));
+        }
         if let Some(replacement) = self.describe_replacement(new) {
             detail.push_str(&format!("; {replacement}"));
         }

@@ -50,6 +50,8 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
         Any::Service(_) => &["update", "attempt_floor", "versions", "replicas"],
         // The placement of tasks.
         Any::Volume(_) => &["node_id", "has_data"],
+        // The progress of an update, and the backoff after a failure.
+        Any::Group(_) => &["update", "failures", "retry_at", "last_error", "waiting_for"],
         Any::Image(_) => &["unused_since"],
         // Renewals, and the pruning of the entries of removed images.
         Any::TrustFile(_) => &["content", "expires_at"],

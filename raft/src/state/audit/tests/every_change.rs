@@ -2,7 +2,8 @@
 
 use bulkhead_proto::object::KINDS;
 use bulkhead_proto::wire::{
-    Egress, Object, Precondition, Resources, precondition::Precondition as Condition,
+    Egress, Group, Instance, InstancePhase, MachineStatus, Object, Precondition, Resources,
+    precondition::Precondition as Condition,
 };
 
 use super::*;
@@ -51,18 +52,34 @@ fn edited_service(edit: impl FnOnce(&mut ServiceSpec)) -> Step {
     replace(service)
 }
 
+fn test_group() -> Group {
+    Group {
+        id: id(91),
+        name: "workers".into(),
+        ..Default::default()
+    }
+}
+
+fn test_instance() -> Instance {
+    Instance {
+        id: id(90),
+        name: "workers-a".into(),
+        group_id: id(91),
+        ..Default::default()
+    }
+}
+
 /// Returns a valid object of any kind except the cluster.
 fn new_object(kind: Kind) -> Object {
-    let field = |number: u8, bytes: &[u8]| {
-        [
-            &[(number << 3) | 2, u8::try_from(bytes.len()).expect("short")][..],
-            bytes,
-        ]
-        .concat()
+    let field = |number: u32, bytes: &[u8]| {
+        let mut encoded = Vec::new();
+        prost::encoding::bytes::encode(number, &bytes.to_vec(), &mut encoded);
+        encoded
     };
-    let number = u8::try_from(i32::from(kind)).expect("small");
+    let number = u32::try_from(i32::from(kind)).expect("positive");
     let decode = |fields: &[u8]| Object::decode(&field(number, fields)[..]).expect("an object");
     match kind {
+        Kind::Instance => test_instance().into_object(),
         Kind::Task => test_task(90, None).into_object(),
         Kind::PendingTrustChange => bulkhead_proto::wire::PendingTrustChange {
             id: id(90),
@@ -95,6 +112,7 @@ fn audit_log_records_creation_and_removal_by_a_user_for_every_kind_of_object() {
         .filter(|kind| *kind != Kind::Cluster)
     {
         let mut state = initial_state();
+        apply_ok(&mut state, vec![create(test_group())]);
         for step in [Step::Create(new_object(kind)), delete(kind, 90)] {
             let lines = user_lines(&mut state, vec![step]);
             assert!(
@@ -103,6 +121,34 @@ fn audit_log_records_creation_and_removal_by_a_user_for_every_kind_of_object() {
             );
         }
     }
+}
+
+#[test]
+fn creation_and_destruction_of_an_instance_are_audited_but_its_progress_is_not() {
+    let mut state = initial_state();
+    let created = audit_lines(&mut state, vec![create(test_group()), create(test_instance())]);
+    assert_eq!(
+        created,
+        ["create KIND_GROUP workers", "create KIND_INSTANCE workers-a"]
+    );
+    let failing = Group {
+        failures: 1,
+        last_error: "timeout".into(),
+        ..test_group()
+    };
+    assert_eq!(audit_lines(&mut state, vec![replace(failing)]), [""; 0]);
+    let mut instance = Instance {
+        phase: InstancePhase::Starting.into(),
+        machine: Some(MachineStatus::default()),
+        reason: "too old".into(),
+        ..test_instance()
+    };
+    assert_eq!(user_lines(&mut state, vec![replace(instance.clone())]), [""; 0]);
+    instance.set_phase(InstancePhase::Destroying);
+    assert_eq!(
+        audit_lines(&mut state, vec![replace(instance)]),
+        ["remove KIND_INSTANCE workers-a requested: too old"]
+    );
 }
 
 #[test]

@@ -1,0 +1,286 @@
+//! Formats groups, their instances and their plans.
+
+use std::time::Duration;
+
+use bulkhead_proto::wire::{
+    FailureAction, Group, GroupPlan, GroupPlanAction, GroupPlanStep, GroupSpec, Instance, InstancePhase,
+    InstanceTemplate, ListItem, MachineState, UpdateState,
+};
+use serde_json::{Value, json};
+
+use crate::app::CliInvocation;
+use crate::error::CliError;
+use crate::output::{lines, table, text};
+use crate::resource::{self, PrintableObject};
+
+impl PrintableObject for Group {
+    const HEADERS: &'static [&'static str] = &[
+        "ID", "NAME", "ROLE", "READY", "OUTDATED", "STATE", "PROVIDER", "IMAGE", "MAX AGE",
+    ];
+    const KEYS: &'static [&'static str] = &["id", "name", "role", "state", "provider"];
+
+    fn cells(&self, item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
+        let spec = self.spec.clone().unwrap_or_default();
+        let template = spec.template.clone().unwrap_or_default();
+        let image = template
+            .image
+            .map(|image| format!("{}@{}", image.name, app.id_cell(&text::hex(&image.digest))));
+        vec![
+            app.id_cell(&text::id(&self.id)),
+            self.name.clone(),
+            text::role(spec.role()).into(),
+            format!("{}/{}", item.running, spec.size),
+            item.outdated.to_string(),
+            state(self, item).into(),
+            template.provider,
+            text::or_dash(&image.unwrap_or_default()),
+            match spec.max_age_ms {
+                0 => "-".into(),
+                millis => text::rough_duration(Duration::from_millis(millis)),
+            },
+        ]
+    }
+
+    fn json(&self, item: &ListItem) -> Value {
+        let spec = self.spec.clone().unwrap_or_default();
+        let mut json = spec_json(&spec);
+        json["state"] = state(self, item).into();
+        json["ready"] = item.running.into();
+        json["outdated"] = item.outdated.into();
+        json["update_message"] = json!(self.update.as_ref().map(|update| &update.message));
+        json["waiting_for"] = self.waiting_for.clone().into();
+        json["failures"] = self.failures.into();
+        json["retry_at"] = text::time(self.retry_at);
+        // One item for each line, so that the console output is readable on a terminal.
+        json["last_error"] = self.last_error.lines().collect();
+        json["previous"] = self.previous_template.as_ref().map(template_json).into();
+        resource::with_common_fields(self, &self.name, &spec.template.unwrap_or_default().labels, json)
+    }
+}
+
+fn state(group: &Group, item: &ListItem) -> &'static str {
+    match group
+        .update
+        .as_ref()
+        .map(|update| (update.state(), update.is_rollback))
+        .unwrap_or_default()
+    {
+        _ if group.suspended => "suspended",
+        _ if group.removing => "destroying",
+        (UpdateState::Paused, _) => "paused",
+        (UpdateState::Updating, true) => "rolling-back",
+        (UpdateState::Updating, false) => "updating",
+        _ if item.running < item.desired => "converging",
+        (UpdateState::RolledBack, _) => "rolled-back",
+        (UpdateState::Unspecified | UpdateState::Completed, _) => "ready",
+    }
+}
+
+/// Returns the sentence for `cluster status` about a group that does not make progress by itself.
+pub(crate) fn attention_item(group: &Group) -> Option<String> {
+    let paused = group
+        .update
+        .as_ref()
+        .filter(|update| update.state() == UpdateState::Paused);
+    let problem = match (paused, group.last_error.lines().next()) {
+        (Some(update), _) => format!("is paused: {}", update.message),
+        (None, Some(error)) if group.failures > 0 => format!("cannot start an instance: {error}"),
+        (None, _) if !group.waiting_for.is_empty() => format!("is waiting: {}", group.waiting_for),
+        (None, _) => return None,
+    };
+    Some(format!(
+        "group {name} {problem}; see 'bulkhead group inspect {name}'",
+        name = group.name
+    ))
+}
+
+/// Returns the JSON of a group with those of `instances` that belong to it.
+pub(super) fn inspect_json(item: &ListItem, instances: &[ListItem]) -> Option<Value> {
+    let group: &Group = item.of()?;
+    let instance_json = |item: &ListItem| {
+        let instance = item
+            .of::<Instance>()
+            .filter(|instance| instance.group_id == group.id)?;
+        let machine = instance.machine.clone().unwrap_or_default();
+        let machine_state = match machine.state() {
+            MachineState::Unspecified => "not-created",
+            MachineState::Running => "running",
+            MachineState::Stopped => "stopped",
+            MachineState::Gone => "gone",
+        };
+        Some(json!({
+            "id": text::id(&instance.id), "name": instance.name, "phase": phase(instance), "reason": instance.reason,
+            "node_id": text::id(&instance.node_id), "outdated": bulkhead_groups::is_outdated(group, instance),
+            "started_at": text::time(instance.started_at), "due_at": text::time(item.due_at),
+            "machine": machine_state, "address": machine.address, "error": machine.error,
+            "console": Vec::from_iter(machine.console.lines()),
+        }))
+    };
+    let mut json = group.json(item);
+    json["instances"] = instances.iter().filter_map(instance_json).collect();
+    Some(json)
+}
+
+pub(super) fn phase(instance: &Instance) -> &'static str {
+    match instance.phase() {
+        InstancePhase::Unspecified => "unknown",
+        InstancePhase::Pending => "pending",
+        InstancePhase::Starting => "starting",
+        InstancePhase::Ready => "ready",
+        InstancePhase::Draining => "draining",
+        InstancePhase::Destroying => "destroying",
+        InstancePhase::Retained => "retained",
+    }
+}
+
+fn template_json(template: &InstanceTemplate) -> Value {
+    let image = template
+        .image
+        .as_ref()
+        .map(|image| format!("{}@sha256:{}", image.name, text::hex(&image.digest)));
+    json!({
+        "provider": template.provider, "image": image,
+        "settings": text::labels(&template.settings), "labels": text::labels(&template.labels),
+    })
+}
+
+fn spec_json(spec: &GroupSpec) -> Value {
+    let update = spec.update.unwrap_or_default();
+    let mut json = template_json(&spec.template.clone().unwrap_or_default());
+    json["role"] = text::role(spec.role()).into();
+    json["size"] = spec.size.into();
+    json["max_age_ms"] = spec.max_age_ms.into();
+    json["join_timeout_ms"] = spec.join_timeout_ms.into();
+    json["replace_after_ms"] = spec.replace_after_ms.into();
+    json["update"] = json!({
+        "batch_size": update.batch_size, "monitor_ms": update.monitor_ms,
+        "order": if update.stop_first { "stop-first" } else { "start-first" },
+        "failure_action": if update.failure_action() == FailureAction::Rollback { "rollback" } else { "pause" },
+    });
+    json
+}
+
+/// Returns whether a plan changes its group or any machine.
+pub(super) fn has_changes(plan: &GroupPlan) -> bool {
+    plan.before != plan.after || !plan.steps.is_empty()
+}
+
+pub(super) fn print_plans(app: &mut CliInvocation<'_>, plans: &[GroupPlan]) -> Result<(), CliError> {
+    let step_json = |step: &GroupPlanStep| json!({ "batch": step.batch, "action": action(step), "instance": step.instance, "reason": step.reason, "volumes": step.volumes });
+    let plan_json = |plan: &GroupPlan| {
+        json!({
+            "name": plan.name, "changed": has_changes(plan), "steps": Value::from_iter(plan.steps.iter().map(step_json)),
+            "before": plan.before.as_ref().map(spec_json), "after": plan.after.as_ref().map(spec_json),
+        })
+    };
+    app.show(
+        || plans.iter().map(format_plan).collect(),
+        || plans.iter().map(plan_json).collect(),
+    )
+}
+
+fn format_plan(plan: &GroupPlan) -> String {
+    let summary = match &plan.before {
+        None => "new",
+        Some(_) if has_changes(plan) => "changes",
+        Some(_) => "nothing changes",
+    };
+    let mut out = vec![format!("group {}: {summary}", plan.name)];
+    if let (Some(before), Some(after)) = (&plan.before, &plan.after) {
+        describe_differences("", &spec_json(before), &spec_json(after), &mut out);
+    }
+    if !plan.steps.is_empty() {
+        let row = |step: &GroupPlanStep| {
+            let (instance, volumes) = (
+                text::or_dash(&step.instance),
+                text::or_dash(&step.volumes.join(", ")),
+            );
+            vec![
+                step.batch.to_string(),
+                action(step).into(),
+                instance,
+                volumes,
+                step.reason.clone(),
+            ]
+        };
+        let steps = table(
+            &["BATCH", "ACTION", "INSTANCE", "MOVES VOLUMES", "REASON"],
+            plan.steps.iter().map(row),
+        );
+        out.extend(steps.lines().map(|line| format!("  {line}")));
+    }
+    lines(&out)
+}
+
+/// Appends a line for each value that differs between two JSON documents.
+fn describe_differences(path: &str, before: &Value, after: &Value, out: &mut Vec<String>) {
+    if let (Value::Object(old), Value::Object(new)) = (before, after) {
+        for key in old.keys().chain(new.keys().filter(|key| !old.contains_key(*key))) {
+            describe_differences(&text::joined(&[path, key], "."), &before[key], &after[key], out);
+        }
+    } else if before != after {
+        let shown = |value: &Value| match value {
+            Value::Null => "(none)".to_owned(),
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        };
+        out.push(format!("  {path}: {} -> {}", shown(before), shown(after)));
+    }
+}
+
+fn action(step: &GroupPlanStep) -> &'static str {
+    match step.action() {
+        GroupPlanAction::Unspecified => "unknown",
+        GroupPlanAction::Create => "create",
+        GroupPlanAction::Replace => "replace",
+        GroupPlanAction::Destroy => "destroy",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::Label;
+
+    use super::*;
+
+    #[test]
+    fn group_plan_shows_the_changed_keys_and_the_steps() {
+        let spec = |size, labels| GroupSpec {
+            size,
+            template: Some(InstanceTemplate {
+                labels,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let mut plan = GroupPlan {
+            name: "web".into(),
+            before: Some(spec(1, Vec::new())),
+            after: Some(spec(1, Vec::new())),
+            steps: Vec::new(),
+        };
+        assert_eq!(format_plan(&plan), "group web: nothing changes\n");
+        plan.after = Some(spec(
+            2,
+            vec![Label {
+                key: "tier".into(),
+                value: "a".into(),
+            }],
+        ));
+        plan.steps.push(GroupPlanStep {
+            batch: 1,
+            action: GroupPlanAction::Replace.into(),
+            instance: "web-abc".into(),
+            reason: "outdated".into(),
+            volumes: vec!["db".into()],
+        });
+        let expected = "\
+group web: changes
+  labels.tier: (none) -> a
+  size: 1 -> 2
+  BATCH  ACTION   INSTANCE  MOVES VOLUMES  REASON
+  1      replace  web-abc   db             outdated
+";
+        assert_eq!(format_plan(&plan), expected);
+    }
+}

@@ -1,0 +1,90 @@
+//! Presents what a node that runs the OS image reports about its image and its checks.
+
+use bulkhead_proto::wire::{Node, OsReport};
+use serde_json::{Value, json};
+
+use crate::output::text;
+
+/// Maximum number of failed checks that a message names.
+const MAX_NAMED_CHECKS: usize = 5;
+
+/// Returns the node's boot report, or `None` if it does not run the OS image or the user may not see the report.
+pub(super) fn of(node: &Node) -> Option<&OsReport> {
+    node.description.as_ref()?.os.as_ref()
+}
+
+/// Returns a sentence that names the failed checks, or `None` if all have passed.
+pub(super) fn describe_failures(report: &OsReport) -> Option<String> {
+    let failed = report.checks.iter().filter(|check| !check.passed);
+    let mut names: Vec<&str> = failed.map(|check| &*check.name).collect();
+    if names.len() > MAX_NAMED_CHECKS {
+        names.truncate(MAX_NAMED_CHECKS);
+        names.push("and more");
+    }
+    (!names.is_empty()).then(|| format!("these checks failed: {}", names.join(", ")))
+}
+
+/// Returns a warning if a check failed when the node booted.
+pub(crate) fn degraded_warning(node: &Node) -> Option<String> {
+    let (name, failures) = (&node.name, describe_failures(of(node)?)?);
+    Some(format!(
+        "{name} is degraded, because {failures}; see 'bulkhead node doctor {name}'"
+    ))
+}
+
+pub(super) fn json(report: &OsReport) -> Value {
+    json!({
+        "image": report.image.as_ref().map(|image| json!({
+            "name": image.name,
+            "digest": format!("sha256:{}", text::hex(&image.digest)),
+        })),
+        "attestation": "none: without TPM attestation, this report is the node's own claim",
+        "booted_at": text::time(report.booted_at),
+        "degraded": report.checks.iter().any(|check| !check.passed),
+        "checks": report.checks.iter().map(|check| json!({
+            "name": check.name, "expected": check.expected, "actual": check.actual, "passed": check.passed,
+        })).collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{NodeStatus, OsCheck};
+
+    use super::super::ClusterHost;
+    use super::*;
+
+    fn machine(status: NodeStatus, passed: bool) -> ClusterHost {
+        let check = OsCheck {
+            name: "kernel.kptr_restrict".into(),
+            passed,
+            ..Default::default()
+        };
+        let mut node = Node::default();
+        node.set_status(status);
+        node.description
+            .get_or_insert_default()
+            .os
+            .get_or_insert_default()
+            .checks = vec![check];
+        ClusterHost {
+            node,
+            companion: None,
+        }
+    }
+
+    #[test]
+    fn failed_check_marks_a_ready_node_as_degraded() {
+        let (healthy, degraded) = (
+            machine(NodeStatus::Ready, true),
+            machine(NodeStatus::Ready, false),
+        );
+        assert_eq!(
+            (healthy.state(), degraded_warning(&healthy.node)),
+            ("ready", None)
+        );
+        assert_eq!(degraded.state(), "degraded");
+        assert!(degraded_warning(&degraded.node).is_some_and(|text| text.contains("kernel.kptr_restrict")));
+        assert_eq!(machine(NodeStatus::Down, false).state(), "down");
+    }
+}

@@ -1,0 +1,296 @@
+//! `node logs`, `node reboot` and `node doctor`, which replace a shell on the machines that run the OS image.
+
+use std::time::Duration;
+
+use bulkhead_proto::wire::exec_output::Message;
+use bulkhead_proto::wire::node_operation::Operation;
+use bulkhead_proto::wire::{
+    ClusterStatus, DiagnoseOptions, MemberStatus, Node, NodeLogsOptions, NodeOperation, NodeStatus,
+    OperateNodeRequest, OsReport, RebootOptions,
+};
+use clap::Args;
+use prost::Message as _;
+use tokio::time::timeout;
+
+use super::boot_report;
+use crate::app::CliInvocation;
+use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
+use crate::client::wait::{self, WaitOptions};
+use crate::commands::exec::unwrap_output;
+use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::output::{table, text};
+
+/// Maximum time without output from a node, unless the command follows its logs.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size of the report that `node doctor` receives.
+const MAX_REPORT_BYTES: usize = 256 << 10;
+const CHECK_NODE_HINT: &str = "'bulkhead node ls' shows the state of the node";
+
+/// Flags of `node logs`.
+#[derive(Debug, Args)]
+pub(crate) struct NodeLogsArgs {
+    /// Name or ID; the first 12 characters of an ID are enough
+    node: String,
+    /// Follow log output
+    #[arg(short, long)]
+    follow: bool,
+    /// Show only this many of the last lines
+    #[arg(short = 'n', long, value_name = "LINES")]
+    tail: Option<u64>,
+    /// Show only the lines of this source, such as kernel, init, manager or worker; may be repeated
+    #[arg(long)]
+    source: Vec<String>,
+}
+
+/// Flags of `node reboot`.
+#[derive(Debug, Args)]
+pub(crate) struct RebootNodeArgs {
+    /// Name or ID; the first 12 characters of an ID are enough
+    node: String,
+    /// Reboot a manager even if the others have no quorum without it, or if autolock is on
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    waiting: WaitOptions,
+}
+
+pub(super) async fn logs(app: &mut CliInvocation<'_>, args: NodeLogsArgs) -> Result<(), CliError> {
+    let operation = Operation::Logs(NodeLogsOptions {
+        follow: args.follow,
+        tail: args.tail,
+        sources: args.source,
+    });
+    let mut connection = app.connect()?;
+    // `print` escapes the text, which the node controls.
+    let print = |bytes: Vec<u8>| app.print(&String::from_utf8_lossy(&bytes));
+    operate(&mut connection, &args.node, &args.node, operation, print).await
+}
+
+pub(super) async fn doctor(app: &mut CliInvocation<'_>, node: &str) -> Result<(), CliError> {
+    let subject = format!("node {node}");
+    let help = "the node may be compromised; see 'bulkhead help node quarantine'";
+    let mut encoded = Vec::new();
+    let collect = |bytes: Vec<u8>| {
+        encoded.extend(bytes);
+        if encoded.len() > MAX_REPORT_BYTES {
+            let reason = format!("its report exceeds {} KiB", MAX_REPORT_BYTES >> 10);
+            return Err(CliError::new(Code::UnexpectedResponse, &subject, reason, help));
+        }
+        Ok(())
+    };
+    operate(
+        &mut app.connect()?,
+        node,
+        node,
+        Operation::Diagnose(DiagnoseOptions {}),
+        collect,
+    )
+    .await?;
+    let report = OsReport::decode(&encoded[..]).or_cli_error(Code::UnexpectedResponse, &subject, help)?;
+    let rows = report.checks.iter().map(|check| {
+        let result = if check.passed { "ok" } else { "failed" };
+        vec![
+            check.name.clone(),
+            result.into(),
+            check.expected.clone(),
+            check.actual.clone(),
+        ]
+    });
+    app.show(
+        || table(&["CHECK", "RESULT", "EXPECTED", "ACTUAL"], rows),
+        || boot_report::json(&report),
+    )?;
+    let Some(reason) = boot_report::describe_failures(&report) else {
+        return Ok(());
+    };
+    let help = format!("'bulkhead node logs {node}' may show the cause");
+    Err(CliError::new(Code::HostCheckFailed, subject, reason, help))
+}
+
+pub(super) async fn reboot(app: &mut CliInvocation<'_>, args: RebootNodeArgs) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let node: Node = connection.get(&args.node).await?;
+    app.confirm(&format!("Reboot {}?", node.name))?;
+    if node.role().is_raft_member() && !args.force {
+        check_manager_can_reboot(&node, &leader_status(&mut connection).await?)?;
+    }
+    let operation = Operation::Reboot(RebootOptions {});
+    match operate(
+        &mut connection,
+        &node.name,
+        &text::id(&node.id),
+        operation,
+        |_| Ok(()),
+    )
+    .await
+    {
+        // A daemon may stop before its response arrives. The time of its next boot shows whether the node has rebooted.
+        Err(error) if error.code() == Code::OutcomeUnknown && !args.waiting.detach => {}
+        accepted => accepted?,
+    }
+    if !args.waiting.detach {
+        app.info(&format!("waiting until {} is back", node.name));
+        let back = wait_until_back(&mut connection, &node);
+        wait::with_timeout(args.waiting.patience, "node reboot", CHECK_NODE_HINT, back).await?;
+    }
+    app.print_id(&node.id)
+}
+
+/// Returns the leader's status if this connection reaches the leader, because the others learn later that a manager is down.
+async fn leader_status(connection: &mut ApiConnection) -> Result<ClusterStatus, CliError> {
+    let is_from_leader = |status: &ClusterStatus| {
+        !status.stale
+            && status
+                .members
+                .iter()
+                .any(|member| member.leader && member.node_id == status.node_id)
+    };
+    let results = connection.each_status().await?;
+    match results
+        .into_iter()
+        .filter_map(|result| result.status.ok())
+        .find(is_from_leader)
+    {
+        Some(status) => Ok(status),
+        None => connection.status().await,
+    }
+}
+
+/// Fails if the cluster would lose its quorum while this manager reboots, or if the manager would stay locked.
+fn check_manager_can_reboot(node: &Node, status: &ClusterStatus) -> Result<(), CliError> {
+    let voters: Vec<&MemberStatus> = status.members.iter().filter(|member| member.voter).collect();
+    let is_voter = voters.iter().any(|member| member.node_id == node.id);
+    let remaining = voters
+        .iter()
+        .filter(|member| member.reachable && member.node_id != node.id)
+        .count();
+    let (reason, help) = if status.autolock {
+        (
+            "autolock is on, and the manager would wait for an unlock key on a machine without a shell"
+                .to_owned(),
+            "turn autolock off first, or repeat with --force",
+        )
+    } else if is_voter && voters.len() > 1 && remaining <= voters.len() / 2 {
+        (
+            format!(
+                "only {remaining} of {} managers would remain, which is not a quorum",
+                voters.len()
+            ),
+            "start or add another manager first, or repeat with --force to accept an outage of the cluster's API",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(CliError::new(
+        Code::Unsafe,
+        format!("node {}", node.name),
+        reason,
+        help,
+    ))
+}
+
+/// Waits until the node has reported another boot, and is ready.
+async fn wait_until_back(connection: &mut ApiConnection, before: &Node) -> Result<(), CliError> {
+    let booted_at = |node: &Node| boot_report::of(node).map(|report| report.booted_at);
+    let mut ticks = tokio::time::interval(wait::POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        match connection.get::<Node>(&text::id(&before.id)).await {
+            Ok(node) if booted_at(&node) != booted_at(before) && node.status() == NodeStatus::Ready => {
+                return Ok(());
+            }
+            Err(error) if error.code() == Code::NotFound || error.exit() == Exit::Denied => {
+                return Err(error);
+            }
+            // The node may be the only manager.
+            Ok(_) | Err(_) => {}
+        }
+    }
+}
+
+/// Runs an operation on the node that `selector` matches, and passes its output to `consume`. `name` is used in error
+/// messages. A reboot is never sent twice.
+async fn operate(
+    connection: &mut ApiConnection,
+    name: &str,
+    selector: &str,
+    operation: Operation,
+    mut consume: impl FnMut(Vec<u8>) -> Result<(), CliError>,
+) -> Result<(), CliError> {
+    let subject = format!("node {name}");
+    let (effect, idle_timeout, lost) = match &operation {
+        Operation::Reboot(_) => (RequestSideEffect::Once, IDLE_TIMEOUT, Code::OutcomeUnknown),
+        Operation::Logs(logs) if logs.follow => (RequestSideEffect::Read, Duration::MAX, Code::Unreachable),
+        Operation::Logs(_) | Operation::Diagnose(_) => {
+            (RequestSideEffect::Read, IDLE_TIMEOUT, Code::Unreachable)
+        }
+    };
+    let request = OperateNodeRequest {
+        request_id: text::new_id().to_vec(),
+        selector: selector.to_owned(),
+        operation: Some(NodeOperation {
+            operation: Some(operation),
+        }),
+    };
+    let send = async |mut control: Control| control.operate_node(request.clone()).await;
+    let mut output = connection
+        .call(effect, RequestTimeouts::default(), &subject, send)
+        .await?;
+    while let Ok(part) = timeout(idle_timeout, output.message()).await {
+        match unwrap_output(part, &subject) {
+            Ok(Some(Message::Output(bytes))) => consume(bytes)?,
+            Ok(Some(Message::End(end))) if end.exit_code == Some(0) => return Ok(()),
+            Ok(Some(Message::End(end))) => {
+                let help = "try again; if that fails too, read the console of its machine";
+                return Err(CliError::new(Code::NotExecuted, subject, end.error, help));
+            }
+            Ok(Some(Message::ErrorOutput(_) | Message::Stream(_))) => {}
+            Err(error) if error.exit() == Exit::Denied => return Err(error),
+            Ok(None) | Err(_) => break,
+        }
+    }
+    let reason = "the connection to the node was lost before its response was complete";
+    Err(CliError::new(lost, subject, reason, CHECK_NODE_HINT))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether the first manager may reboot. Each manager is a reachable voter (`v`), an unreachable voter (`x`) or a
+    /// learner (`l`).
+    fn may_reboot(managers: &str, autolock: bool) -> bool {
+        let member = |(id, kind)| MemberStatus {
+            node_id: vec![id],
+            voter: kind != 'l',
+            reachable: kind != 'x',
+            ..Default::default()
+        };
+        let status = ClusterStatus {
+            members: (0..).zip(managers.chars()).map(member).collect(),
+            autolock,
+            ..Default::default()
+        };
+        let node = Node {
+            id: vec![0],
+            ..Default::default()
+        };
+        check_manager_can_reboot(&node, &status).is_ok()
+    }
+
+    #[test]
+    fn manager_reboot_is_refused_if_it_would_lose_the_quorum() {
+        for managers in ["v", "vvv", "xvv", "lvv", "vvvvx", "vl"] {
+            assert!(may_reboot(managers, false), "{managers}");
+        }
+        for managers in ["vv", "vvx", "vvl", "vvvx", "vvvxx"] {
+            assert!(!may_reboot(managers, false), "{managers}");
+        }
+    }
+
+    #[test]
+    fn manager_reboot_is_refused_while_autolock_is_on() {
+        assert!(!may_reboot("vvv", true));
+    }
+}

@@ -1,0 +1,123 @@
+//! `bulkhead os`: writes `os.yml`, builds the OS image, and verifies it. These commands need no cluster.
+
+mod file;
+mod template;
+
+use std::path::{Path, PathBuf};
+
+use bulkhead_compose::YamlDocument;
+use bulkhead_os_builder::{BuildError, OsImageDirectory, OsImageError};
+use bulkhead_platform::error::error_chain;
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use self::file::OsFileReader;
+use crate::app::CliInvocation;
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::new_file::parent_directory;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum OsCommand {
+    /// Write an os.yml that pins the binaries and packages on this machine
+    Init(template::OsInitArgs),
+    /// Build an OS image from os.yml, and print its digest
+    Build {
+        /// The definition of the image
+        #[arg(default_value = template::FILE_NAME)]
+        file: PathBuf,
+        /// Directory to write; an earlier image in it is replaced [default: NAME-image next to FILE]
+        #[arg(short, long, value_name = "DIR")]
+        output: Option<PathBuf>,
+    },
+    /// Verify every file of an OS image, and show its digests
+    Inspect {
+        /// A directory that 'os build' has written
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+}
+
+pub(crate) fn run(command: OsCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    match command {
+        OsCommand::Init(args) => template::write(&args, app),
+        OsCommand::Build { file, output } => build(&file, output, app),
+        OsCommand::Inspect { directory } => app.inspect(&[describe(&OsImageDirectory::open(&directory)?)]),
+    }
+}
+
+fn build(file: &Path, output: Option<PathBuf>, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let document = YamlDocument::read(file);
+    let document = document.or_cli_error(
+        Code::OsBuild,
+        file.display(),
+        "'bulkhead os init' writes an os.yml",
+    )?;
+    let mut reader = OsFileReader::new(&document, parent_directory(file));
+    let Some(definition) = reader.read() else {
+        return Err(report_errors(file, &document.errors(), app));
+    };
+    let is_unsigned = definition
+        .kernel
+        .as_ref()
+        .is_some_and(|kernel| kernel.secure_boot.is_none());
+    let output = output.unwrap_or_else(|| file.with_file_name(format!("{}-image", definition.name)));
+
+    let failed = |error: &BuildError, help| {
+        CliError::new(
+            Code::OsBuild,
+            file.display().to_string(),
+            error_chain(error),
+            help,
+        )
+    };
+    let image = bulkhead_os_builder::build(definition, &output).map_err(|error| match error {
+        BuildError::Parts(problems) => report_errors(file, &reader.locate(file, &problems), app),
+        BuildError::Output(error) => error.into(),
+        BuildError::Encode(_) => failed(&error, "remove parts from the image"),
+        BuildError::Sign(_) => failed(
+            &error,
+            "install osslsigncode, and use an unencrypted RSA key with its certificate",
+        ),
+    })?;
+    app.info(&format!(
+        "Built the image {} in {}",
+        image.name(),
+        output.display()
+    ));
+    if is_unsigned {
+        app.info("Its disk is not signed for Secure Boot, because the file has no 'trust.secure_boot'");
+    }
+    app.show(|| format!("{}\n", image.digest()), || describe(&image))
+}
+
+/// Prints the errors of a file, and returns their summary.
+fn report_errors(file: &Path, errors: &[String], app: &mut CliInvocation<'_>) -> CliError {
+    errors.iter().for_each(|error| app.print_stderr(error));
+    let reason = match errors.len() {
+        1 => "the file has 1 error".to_owned(),
+        count => format!("the file has {count} errors"),
+    };
+    let help = "correct the lines above; docs/reference/os-image.md describes every key";
+    CliError::new(Code::OsBuild, file.display().to_string(), reason, help)
+}
+
+fn describe(image: &OsImageDirectory) -> Value {
+    json!({
+        "name": image.name(),
+        "digest": image.digest().to_string(),
+        "directory": image.directory().display().to_string(),
+        "disk_digest": image.disk_digest().map(|digest| digest.to_string()),
+        "descriptor": image.descriptor(),
+    })
+}
+
+impl From<OsImageError> for CliError {
+    fn from(error: OsImageError) -> Self {
+        Self::new(
+            error.code(),
+            error.path().display().to_string(),
+            error_chain(&error),
+            error.hint(),
+        )
+    }
+}

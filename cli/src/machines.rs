@@ -1,0 +1,35 @@
+//! The files that describe a cluster's machines on this host: the cluster file, the state directory and the image store.
+
+pub(crate) mod cluster_file;
+pub(crate) mod image_store;
+pub(crate) mod state;
+
+use bulkhead_os_builder::OsImageError;
+use bulkhead_platform::error::error_chain;
+use bulkhead_proto::wire::InstanceTemplate;
+use bulkhead_providers::{GroupSettings, ProviderError};
+
+use crate::error::{CliError, Code};
+
+/// Returns the settings of a template in the form that drivers take.
+pub(crate) fn settings_of(template: &InstanceTemplate) -> GroupSettings {
+    let settings = template.settings.iter();
+    settings
+        .map(|label| (label.key.clone(), label.value.clone()))
+        .collect()
+}
+
+/// Converts the error of the provider with this name.
+pub(crate) fn provider_error(name: &str, error: &ProviderError) -> CliError {
+    let help = "check the provider's section of the cluster file; 'bulkhead-provider check' tests it";
+    CliError::new(
+        Code::ProviderFailed,
+        format!("provider {name}"),
+        error_chain(error),
+        help,
+    )
+}
+
+fn image_error(error: &OsImageError) -> CliError {
+    CliError::new(error.code(), "OS image", error_chain(error), error.hint())
+}

@@ -1,0 +1,74 @@
+//! A directory of OS images, in which a provider finds an image by its digest.
+
+use std::path::PathBuf;
+
+use bulkhead_compose::read_limited;
+use bulkhead_os_builder::OsImageDirectory;
+use bulkhead_os_protocol::image::DESCRIPTOR_FILE;
+use bulkhead_proto::Digest;
+
+use super::image_error;
+use super::state::{create_private, list_directory};
+use crate::client::context::unwritable;
+use crate::error::CliError;
+use crate::output::text;
+
+/// Maximum size of an image's descriptor. A directory with a larger one is not an image.
+const MAX_DESCRIPTOR_BYTES: usize = 64 << 10;
+
+/// A directory whose subdirectories are OS images. Their names do not matter.
+#[derive(Debug, Clone)]
+pub(crate) struct OsImageStore {
+    path: PathBuf,
+}
+
+impl OsImageStore {
+    pub(crate) fn at(path: PathBuf) -> Self {
+        Self { path }
+    }
+
+    /// Copies an image into the store, so that a later `os build` into the same directory does not affect a rollback.
+    /// Replaces a copy that no longer verifies. Returns the copy.
+    pub(crate) fn add(&self, image: &OsImageDirectory) -> Result<OsImageDirectory, CliError> {
+        let target = self.path.join(image.digest().hex());
+        if let Some(stored) = OsImageDirectory::open(&target)
+            .ok()
+            .filter(|stored| is_same(stored, image))
+        {
+            return Ok(stored);
+        }
+        create_private(&self.path)?;
+        if target.exists() {
+            std::fs::remove_dir_all(&target).map_err(|error| unwritable(&target, error))?;
+        }
+        image.copy_to(&target).map_err(|error| image_error(&error))
+    }
+
+    /// Returns the image with this digest after verifying its files, or `None` if the store does not have it.
+    pub(crate) fn find(&self, digest: &[u8]) -> Result<Option<OsImageDirectory>, CliError> {
+        for path in list_directory(&self.path)? {
+            let descriptor = read_limited(&path.join(DESCRIPTOR_FILE), MAX_DESCRIPTOR_BYTES);
+            if descriptor.is_ok_and(|descriptor| Digest::of(&descriptor).as_bytes() == digest) {
+                let image = OsImageDirectory::open(&path).map_err(|error| image_error(&error))?;
+                // The directory may have been replaced since its descriptor was read.
+                return Ok(Some(image).filter(|image| image.digest().as_bytes() == digest));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Removes everything from the store except the images that [`Self::add`] has stored with these digests.
+    pub(crate) fn retain(&self, digests: &[&[u8]]) -> Result<(), CliError> {
+        for path in list_directory(&self.path)? {
+            if !digests.iter().any(|digest| path.ends_with(text::hex(digest))) {
+                std::fs::remove_dir_all(&path).map_err(|error| unwritable(&path, error))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Compares the disks too, because the digest of an image does not cover the disk's Secure Boot signature.
+fn is_same(one: &OsImageDirectory, other: &OsImageDirectory) -> bool {
+    one.digest() == other.digest() && one.disk_digest() == other.disk_digest()
+}

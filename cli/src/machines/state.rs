@@ -1,0 +1,209 @@
+//! The state directory of a cluster on this host, `$XDG_STATE_HOME/bulkhead/clusters/NAME` (0700).
+//!
+//! It holds the record of `cluster up`, the image store, and a directory for each provider that runs here. A file is
+//! replaced atomically and synced before the step that depends on it, so a command can be killed at any time.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bulkhead_proto::ClusterId;
+use bulkhead_providers::Provider;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::cluster_file::ProviderSection;
+use super::image_store::OsImageStore;
+use super::provider_error;
+use crate::args::{environment, input};
+use crate::client::context::{CliContext, CliContextStore, replace, unwritable};
+use crate::error::{CliError, CliResultExt as _, Code};
+
+const RECORD_FILE: &str = "cluster.json";
+const SECTION_FILE: &str = "provider.json";
+/// Maximum size of a record. A provider's section comes from a cluster file of at most 1 MiB.
+const MAX_RECORD_BYTES: usize = 4 << 20;
+
+/// The state directory of one cluster. It need not exist.
+#[derive(Debug)]
+pub(crate) struct ClusterStateDirectory {
+    path: PathBuf,
+}
+
+/// The choices that `cluster up` makes before it creates the first machine.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ClusterRecord {
+    cluster_id: [u8; 16],
+    /// The name of the first manager's machine.
+    pub(crate) first_manager: String,
+    /// The secret of the first login. Once it is gone, no first manager is ever created again.
+    pub(crate) bootstrap_secret: Option<Zeroizing<String>>,
+}
+
+impl ClusterRecord {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        first_manager: String,
+        bootstrap_secret: Zeroizing<String>,
+    ) -> Self {
+        Self {
+            cluster_id: *cluster.as_bytes(),
+            first_manager,
+            bootstrap_secret: Some(bootstrap_secret),
+        }
+    }
+
+    pub(crate) fn cluster_id(&self) -> ClusterId {
+        ClusterId::from_bytes(self.cluster_id)
+    }
+}
+
+impl ClusterStateDirectory {
+    /// Returns the state directory of the cluster with this name.
+    pub(crate) fn named(name: &str) -> Self {
+        let path = environment::state_directory()
+            .join("bulkhead/clusters")
+            .join(name);
+        Self { path }
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Creates the directory, and keeps other commands from changing it until the returned file is dropped.
+    pub(crate) fn lock(&self) -> Result<File, CliError> {
+        create_private(&self.path)?;
+        let lock = File::open(&self.path).or_unreadable(&self.path)?;
+        match lock.try_lock() {
+            Ok(()) => Ok(lock),
+            Err(TryLockError::Error(error)) => Err(unwritable(&self.path, error)),
+            Err(TryLockError::WouldBlock) => {
+                let reason =
+                    "another 'cluster up', 'cluster down' or 'group commit' is using the state directory";
+                let subject = self.path.display().to_string();
+                Err(CliError::new(
+                    Code::Conflict,
+                    subject,
+                    reason,
+                    "wait until it has finished",
+                ))
+            }
+        }
+    }
+
+    /// Returns the record, or `None` if `cluster up` has not created this cluster.
+    pub(crate) fn record(&self) -> Result<Option<ClusterRecord>, CliError> {
+        load(&self.path.join(RECORD_FILE))
+    }
+
+    pub(crate) fn save_record(&self, record: &ClusterRecord) -> Result<(), CliError> {
+        save(&self.path, RECORD_FILE, record)
+    }
+
+    pub(crate) fn images(&self) -> OsImageStore {
+        OsImageStore::at(self.path.join("images"))
+    }
+
+    pub(crate) fn provider(&self, name: &str) -> ProviderDirectory {
+        ProviderDirectory {
+            name: name.to_owned(),
+            path: self.path.join("providers").join(name),
+        }
+    }
+
+    /// Returns the providers that have run on this host, including those that the cluster file no longer has.
+    pub(crate) fn providers(&self) -> Result<Vec<ProviderDirectory>, CliError> {
+        let paths = list_directory(&self.path.join("providers"))?;
+        let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
+        Ok(names.map(|name| self.provider(name)).collect())
+    }
+
+    /// Removes the directory with everything in it.
+    pub(crate) fn remove(&self) -> Result<(), CliError> {
+        fs::remove_dir_all(&self.path).map_err(|error| unwritable(&self.path, error))?;
+        for parent in self.path.ancestors().skip(1).take(2) {
+            let _ = fs::remove_dir(parent); // it stays if it holds another cluster
+        }
+        Ok(())
+    }
+}
+
+/// The directory of one provider: its credential, its pinned trust metadata, its log and its driver's files.
+#[derive(Debug, Clone)]
+pub(crate) struct ProviderDirectory {
+    pub(crate) name: String,
+    pub(crate) path: PathBuf,
+}
+
+impl ProviderDirectory {
+    /// Returns the store of the provider's only context, which has the provider's name.
+    pub(crate) fn contexts(&self) -> CliContextStore {
+        CliContextStore::under(&self.path)
+    }
+
+    /// Returns the provider's context, which need not exist.
+    pub(crate) fn context(&self) -> CliContext {
+        self.contexts().at(&self.name)
+    }
+
+    /// Returns the section with which the provider's machines were created.
+    pub(crate) fn section(&self) -> Result<Option<ProviderSection>, CliError> {
+        load(&self.path.join(SECTION_FILE))
+    }
+
+    /// Stores the provider's section, so that `cluster down` finds the machines whatever happens to the cluster file.
+    pub(crate) fn save_section(&self, section: &ProviderSection) -> Result<(), CliError> {
+        create_private(&self.path)?;
+        save(&self.path, SECTION_FILE, section)
+    }
+
+    /// Opens the provider's driver.
+    pub(crate) fn driver(
+        &self,
+        section: &ProviderSection,
+        cluster: ClusterId,
+    ) -> Result<Arc<dyn Provider>, CliError> {
+        let driver = bulkhead_providers::open(&section.config, cluster, &self.name, &self.path);
+        driver
+            .map(Arc::from)
+            .map_err(|error| provider_error(&self.name, &error))
+    }
+}
+
+/// Creates a directory and its parents with mode 0700.
+pub(crate) fn create_private(path: &Path) -> Result<(), CliError> {
+    let created = DirBuilder::new().mode(0o700).recursive(true).create(path);
+    created.map_err(|error| unwritable(path, error))
+}
+
+/// Returns the paths in a directory, or none if it does not exist.
+pub(super) fn list_directory(path: &Path) -> Result<Vec<PathBuf>, CliError> {
+    let entries = match fs::read_dir(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.or_unreadable(path)?,
+    };
+    entries
+        .map(|entry| Ok(entry.or_unreadable(path)?.path()))
+        .collect()
+}
+
+fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, CliError> {
+    if !path.try_exists().or_unreadable(path)? {
+        return Ok(None);
+    }
+    let content = Zeroizing::new(input::read_required(path, MAX_RECORD_BYTES)?);
+    // The parser's message may quote a secret.
+    let record = serde_json::from_slice(&content).map_err(|_| "the file is corrupt");
+    record.or_cli_error(Code::Unreadable, path.display(), "restore the file from a backup")
+}
+
+fn save(directory: &Path, name: &str, record: &impl Serialize) -> Result<(), CliError> {
+    let content = serde_json::to_vec_pretty(record).map_err(|error| unwritable(directory, error))?;
+    replace(directory, name, &Zeroizing::new(content))?;
+    let synced = File::open(directory).and_then(|directory| directory.sync_all());
+    synced.map_err(|error| unwritable(directory, error))
+}

@@ -1,0 +1,209 @@
+//! Executes one order: verifies the image, claims the instance, and calls the driver.
+
+use std::sync::Arc;
+
+use bulkhead_os_builder::OsImageDirectory;
+use bulkhead_os_protocol::instance::{Enrollment, InstanceConfig, MachineRole};
+use bulkhead_platform::environment::blocking;
+use bulkhead_proto::wire::{ClaimInstanceRequest, Instance, MachineAction, MachineOrder, OsImage, Role};
+use bulkhead_providers::{CreateRequest, Machine, MachineName, Provider, ProviderError};
+use tokio::sync::Mutex;
+use tracing::{info, warn};
+use zeroize::Zeroizing;
+
+use super::ledger::OrderOutcome;
+use crate::client::connection::{ApiConnection, Control};
+use crate::client::context::CliContext;
+use crate::client::credential::ClientCredential;
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::machines::cluster_file::ProviderSection;
+use crate::machines::image_store::OsImageStore;
+use crate::machines::state::{ClusterStateDirectory, ProviderDirectory};
+use crate::machines::{provider_error, settings_of};
+use crate::output::text;
+use crate::trust::os_image::{pin_trust_metadata, verify_os_image};
+
+/// A provider's driver, credential and images.
+#[derive(Debug)]
+pub(super) struct OrderExecutor {
+    pub(super) credential: Arc<ClientCredential>,
+    directory: ProviderDirectory,
+    driver: Arc<dyn Provider>,
+    stores: Vec<OsImageStore>,
+    /// Held while the pinned trust metadata is updated, so that an older version never overwrites a newer one.
+    pin: Mutex<()>,
+}
+
+impl OrderExecutor {
+    pub(super) fn new(
+        state: &ClusterStateDirectory,
+        directory: ProviderDirectory,
+        section: &ProviderSection,
+        context: CliContext,
+    ) -> Result<Self, CliError> {
+        let credential = Arc::new(ClientCredential::from_context(context, false)?);
+        let configured = section.images.clone().map(OsImageStore::at);
+        Ok(Self {
+            driver: directory.driver(section, credential.cluster_id())?,
+            stores: [state.images()].into_iter().chain(configured).collect(),
+            pin: Mutex::default(),
+            credential,
+            directory,
+        })
+    }
+
+    /// Returns all machines of this provider.
+    pub(super) async fn list(&self) -> Result<Vec<Machine>, CliError> {
+        self.call(|driver| driver.list()).await
+    }
+
+    /// Updates the pinned trust metadata.
+    pub(super) async fn update_pin(&self) -> Result<(), CliError> {
+        let _pin = self.pin.lock().await;
+        Box::pin(pin_trust_metadata(self.credential.clone(), &self.directory.path)).await
+    }
+
+    /// Executes an order, and logs the result.
+    pub(super) async fn execute(&self, order: MachineOrder, epoch: u64) -> OrderOutcome {
+        let mut outcome = OrderOutcome {
+            name: order.name.clone(),
+            ..OrderOutcome::default()
+        };
+        let action = order.action();
+        match Box::pin(self.try_execute(order, epoch, &mut outcome.console)).await {
+            Ok(()) => info!(machine = %outcome.name, ?action, "executed an order"),
+            Err(error) => {
+                outcome.error = error.one_line();
+                warn!(machine = %outcome.name, ?action, error = %outcome.error, "could not execute an order");
+            }
+        }
+        outcome
+    }
+
+    async fn try_execute(
+        &self,
+        order: MachineOrder,
+        epoch: u64,
+        console: &mut String,
+    ) -> Result<(), CliError> {
+        let name: MachineName = order
+            .name
+            .parse()
+            .map_err(|error| provider_error(&self.directory.name, &error))?;
+        match (order.action(), order.instance) {
+            (MachineAction::Destroy, instance) => {
+                if instance.is_some_and(|instance| instance.node_id.is_empty()) {
+                    let name = name.clone();
+                    // A machine that was never created has no console, and its record must still go.
+                    *console = self
+                        .call(move |driver| driver.console(&name))
+                        .await
+                        .unwrap_or_default();
+                }
+                self.call(move |driver| driver.destroy(&name)).await
+            }
+            (action @ (MachineAction::Create | MachineAction::Start), Some(instance)) => {
+                self.boot(name, epoch, &instance, action).await
+            }
+            (MachineAction::Create | MachineAction::Start, None) | (MachineAction::Unspecified, _) => {
+                Err(unknown_order())
+            }
+        }
+    }
+
+    /// Creates a machine, or starts a stopped one. Either way, the machine boots only a verified image.
+    async fn boot(
+        &self,
+        name: MachineName,
+        epoch: u64,
+        instance: &Instance,
+        action: MachineAction,
+    ) -> Result<(), CliError> {
+        let template = instance.template.clone().unwrap_or_default();
+        let image = match template.image.clone() {
+            Some(wanted) => Some(self.find_image(wanted).await?),
+            None => None,
+        };
+        let pin = self.pin.lock().await;
+        Box::pin(verify_os_image(
+            self.credential.clone(),
+            &self.directory.path,
+            image.as_ref(),
+        ))
+        .await?;
+        drop(pin);
+        let config = match action {
+            MachineAction::Create => Some(self.claim(&name, instance).await?),
+            MachineAction::Start | MachineAction::Destroy | MachineAction::Unspecified => None,
+        };
+        let create = move |driver: &dyn Provider| {
+            driver.create(&CreateRequest {
+                name,
+                epoch,
+                settings: &settings_of(&template),
+                image: image.as_ref(),
+                config: config.as_ref(),
+            })
+        };
+        self.call(create).await.map(drop)
+    }
+
+    async fn find_image(&self, wanted: OsImage) -> Result<OsImageDirectory, CliError> {
+        let (stores, digest) = (self.stores.clone(), wanted.digest.clone());
+        let find = move || stores.iter().find_map(|store| store.find(&digest).transpose());
+        in_thread(find).await?.unwrap_or_else(|| {
+            let reason = format!("the provider's host does not have the image {} sha256:{}", wanted.name, text::hex(&wanted.digest));
+            let help = "run 'bulkhead group commit' on that host, or copy the image into the provider's 'images' directory";
+            Err(CliError::new(Code::OsImageCorrupt, "OS image", reason, help))
+        })
+    }
+
+    /// Gets the instance's join token, and returns the configuration of its machine.
+    async fn claim(&self, name: &MachineName, instance: &Instance) -> Result<InstanceConfig, CliError> {
+        let role = match instance.role() {
+            Role::Manager => MachineRole::Manager,
+            Role::Worker => MachineRole::Worker,
+            Role::Unspecified | Role::User | Role::Standby => return Err(unknown_order()),
+        };
+        let request = ClaimInstanceRequest {
+            request_id: text::new_id().to_vec(),
+            instance_id: instance.id.clone(),
+        };
+        let mut connection = ApiConnection::with_credential(self.credential.clone())?;
+        let claimed = connection
+            .change(name.as_str(), request, Control::claim_instance)
+            .await?;
+        Ok(InstanceConfig {
+            name: name.to_string(),
+            role,
+            enrollment: Enrollment::JoinToken(Zeroizing::new(claimed.join_token)),
+            network: None,
+            descriptor: None,
+        })
+    }
+
+    async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&dyn Provider) -> Result<T, ProviderError> + Send + 'static,
+    ) -> Result<T, CliError> {
+        let driver = self.driver.clone();
+        let result = in_thread(move || call(&*driver)).await?;
+        result.map_err(|error| provider_error(&self.directory.name, &error))
+    }
+}
+
+async fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, CliError> {
+    blocking(work)
+        .await
+        .or_cli_error(Code::Internal, "provider", "see the provider's log")
+}
+
+fn unknown_order() -> CliError {
+    let help = "upgrade bulkhead-provider to the version of the managers";
+    CliError::new(
+        Code::Unsupported,
+        "order",
+        "the provider does not understand the order",
+        help,
+    )
+}

@@ -1,0 +1,262 @@
+//! Takes the node of a draining instance out of the cluster, without losing tasks, volumes, images or the quorum.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bulkhead_proto::text::printable;
+use bulkhead_proto::wire::{Availability, Instance, InstancePhase, Role};
+
+use super::{GroupPass, REPORT_DELAY_MS};
+use crate::bugs::{PlannerBug, is_injected};
+use crate::goal::GroupGoal;
+use crate::snapshot::{ManagerSnapshot, NodeSnapshot, VolumeSnapshot};
+use crate::step::GroupAction;
+
+/// Minimum duration of a worker's drain, in which load balancers stop sending connections to it.
+const MIN_DRAIN_MS: u64 = 2_000;
+/// Time that the tasks of the cluster's last workers get to stop. They have no node to move to.
+const LAST_WORKER_DRAIN_MS: u64 = 30_000;
+/// Duration of a drain after which a failing move is given up, so that the volume's service runs again.
+const MOVE_PATIENCE_MS: u64 = 120_000;
+/// Number of volumes that a message names.
+const MAX_NAMED_VOLUMES: usize = 3;
+
+impl<'a> GroupPass<'a> {
+    pub(super) fn advance_draining(&mut self, instance: &Instance) {
+        let Some(node) = self.goal.cluster.node_of(instance) else {
+            return self.retire(instance, &instance.reason);
+        };
+        match node.manager {
+            Some(manager) => self.drain_manager(instance, manager),
+            None => self.drain_worker(instance, node),
+        }
+    }
+
+    fn drain_worker(&mut self, instance: &Instance, node: &NodeSnapshot) {
+        let cluster = self.goal.cluster;
+        self.wake_at(self.goal.dead_at(instance).unwrap_or(0));
+        match (self.goal.death(instance), self.must_keep(instance)) {
+            (Some(_), true) => return self.retain_for_volumes(instance),
+            (Some(_), false) => return self.remove_worker(instance),
+            (None, true) => return self.move_volumes(instance, node),
+            (None, false) => {}
+        }
+        if node.availability != Availability::Drain {
+            return self.set_availability(instance, Availability::Drain);
+        }
+        let mut volumes = cluster.volumes.iter();
+        let left = match volumes.find(|volume| volume.is_temporary && volume.node_id == instance.node_id) {
+            Some(volume) => Some(format!(
+                "the removal of volume {} from {}",
+                volume.name, instance.name
+            )),
+            None if !node.has_tasks => None,
+            None if !self.expects_workers()
+                && self.has_elapsed(instance.phase_since, LAST_WORKER_DRAIN_MS) =>
+            {
+                None
+            }
+            None => Some(format!("the tasks of {} to move to other workers", instance.name)),
+        };
+        match left {
+            Some(what) if self.has_elapsed(instance.phase_since, REPORT_DELAY_MS) => self.wait_for(what),
+            None if self.has_elapsed(instance.phase_since, MIN_DRAIN_MS) => self.remove_worker(instance),
+            Some(_) | None => {}
+        }
+    }
+
+    /// Returns whether the cluster has a worker that is not drained, or a group that will create one.
+    fn expects_workers(&self) -> bool {
+        let cluster = self.goal.cluster;
+        let mut goals = cluster
+            .groups
+            .iter()
+            .map(|group| GroupGoal::new(cluster, group, self.goal.now_ms));
+        let mut workers = cluster.nodes.values().filter(|node| node.manager.is_none());
+        workers.any(|node| node.availability != Availability::Drain)
+            || goals.any(|goal| !goal.has_managers() && goal.size() > 0)
+    }
+
+    /// Drains a worker with volumes. The drain stops their services, so it starts only with a destination.
+    fn move_volumes(&mut self, instance: &Instance, node: &NodeSnapshot) {
+        let volumes = self.goal.cluster.volumes_of(instance);
+        let destination = self.destination(instance, &[]);
+        let problem = match destination {
+            None => Some(format!("no other worker can take {}", volume_names(&volumes))),
+            Some(_) => volumes.iter().find_map(|volume| {
+                let failed = volume
+                    .pending_move
+                    .as_ref()
+                    .filter(|pending| !pending.error.is_empty())?;
+                Some(format!(
+                    "the move of volume {} failed: {}",
+                    volume.name,
+                    printable(&failed.error)
+                ))
+            }),
+        };
+        if let Some(problem) = problem {
+            self.wait_for(format!("the volumes of {}: {problem}", instance.name));
+            if self.has_elapsed(instance.phase_since, MOVE_PATIENCE_MS) {
+                self.end_drain(instance);
+                return self.set_phase(instance, InstancePhase::Ready, &problem);
+            }
+        }
+        let Some(destination) = destination else {
+            return;
+        };
+        if node.availability != Availability::Drain {
+            self.set_availability(instance, Availability::Drain);
+        }
+        for volume in volumes {
+            if volume
+                .pending_move
+                .as_ref()
+                .is_none_or(|pending| pending.node_id != destination)
+            {
+                let (volume_id, destination) = (volume.id.clone(), Some(destination.to_vec()));
+                self.actions.push(GroupAction::MoveVolume {
+                    volume_id,
+                    destination,
+                });
+            }
+        }
+    }
+
+    /// Returns the best worker for the instance's volumes, which stay together because a task may mount several.
+    /// The instances in `batch` leave at the same time.
+    pub(super) fn destination(&self, instance: &Instance, batch: &[&Instance]) -> Option<&'a [u8]> {
+        let cluster = self.goal.cluster;
+        let volumes = cluster.volumes_of(instance);
+        let owners: BTreeMap<&[u8], &Instance> = cluster
+            .instances
+            .iter()
+            .map(|owner| (owner.node_id.as_slice(), owner))
+            .collect();
+        let candidates = cluster.nodes.iter().filter(|(id, node)| {
+            node.accepts_tasks()
+                && **id != instance.node_id
+                && batch.iter().all(|leaving| leaving.node_id != **id)
+                && owners
+                    .get(id.as_slice())
+                    .is_none_or(|owner| owner.phase() == InstancePhase::Ready)
+                && volumes
+                    .iter()
+                    .all(|volume| !volume.unsuitable_nodes.contains(*id))
+        });
+        candidates.map(|(id, _)| id.as_slice()).min_by_key(|id| {
+            let owner = owners.get(id);
+            let mut moves = volumes.iter().filter_map(|volume| volume.pending_move.as_ref());
+            let is_chosen = moves.any(|pending| pending.node_id == *id);
+            let is_sibling = owner.is_some_and(|owner| owner.group_id == instance.group_id);
+            let is_replacement = owner.is_some_and(|owner| owner.replaces_id == instance.id);
+            // The youngest instance is the last to be replaced.
+            Reverse((
+                is_chosen,
+                is_sibling,
+                is_replacement,
+                owner.map(|owner| owner.started_at),
+            ))
+        })
+    }
+
+    pub(super) fn set_availability(&mut self, instance: &Instance, availability: Availability) {
+        self.actions.push(GroupAction::SetAvailability {
+            node_id: instance.node_id.clone(),
+            availability,
+        });
+    }
+
+    pub(super) fn remove_worker(&mut self, instance: &Instance) {
+        self.actions.push(GroupAction::RemoveWorker {
+            node_id: instance.node_id.clone(),
+        });
+    }
+
+    fn drain_manager(&mut self, instance: &Instance, manager: ManagerSnapshot) {
+        let cluster = self.goal.cluster;
+        // One removal at a time, because each changes the quorum that the next is checked against.
+        if manager.is_leaving || (manager.is_voter && cluster.is_changing_voters) || !self.actions.is_empty()
+        {
+            return;
+        }
+        if let Some(what) = self.removal_obstacle(instance, manager) {
+            return self.wait_for(format!("{what}, before {} is removed", instance.name));
+        }
+        if !manager.is_leader {
+            return self.actions.push(GroupAction::RemoveManager {
+                node_id: instance.node_id.clone(),
+            });
+        }
+        // The youngest manager is the last to be replaced, so one update needs only one transfer.
+        let successors = self.established_voters(instance).into_iter();
+        let successor = successors.max_by_key(|id| {
+            let owner = cluster.instances.iter().find(|owner| owner.node_id == *id);
+            owner.map_or(i64::MAX, |owner| owner.started_at)
+        });
+        self.actions
+            .extend(successor.map(|id| GroupAction::TransferLeadership { node_id: id.to_vec() }));
+    }
+
+    /// Returns what must happen before a manager may be removed.
+    fn removal_obstacle(&self, instance: &Instance, manager: ManagerSnapshot) -> Option<String> {
+        let cluster = self.goal.cluster;
+        if !manager.is_voter || is_injected(PlannerBug::IgnoresQuorum) {
+            return None;
+        }
+        let others = cluster.other_voters(instance);
+        let reachable = others
+            .iter()
+            .filter(|(_, node)| node.is_reachable_manager())
+            .count();
+        if reachable <= others.len() / 2 {
+            return Some("a majority of the other managers to be reachable".to_owned());
+        }
+        if !manager.is_reachable {
+            return None;
+        }
+        if self.established_voters(instance).is_empty() {
+            return Some("another manager to become ready".to_owned());
+        }
+        // A join token lists the managers that existed when it was issued, and this may be the only one.
+        let joining = cluster.instances.iter().find(|other| {
+            other.phase() == InstancePhase::Starting
+                && other.node_id.is_empty()
+                && other.started_at < instance.phase_since
+        });
+        match joining.filter(|_| others.len() == 1) {
+            Some(other) => Some(format!("{} to join", other.name)),
+            None => cluster.missing_images.clone(),
+        }
+    }
+
+    /// Returns the other reachable voters, except for instances that are starting or leaving.
+    fn established_voters(&self, instance: &Instance) -> Vec<&'a [u8]> {
+        let cluster = self.goal.cluster;
+        let is_established = |id: &[u8]| {
+            let mut owners = cluster
+                .instances
+                .iter()
+                .filter(|owner| owner.role() == Role::Manager && owner.node_id == id);
+            owners.all(|owner| owner.phase() == InstancePhase::Ready)
+        };
+        let voters = cluster.other_voters(instance).into_iter();
+        voters
+            .filter(|(id, node)| node.is_reachable_manager() && is_established(id))
+            .map(|(id, _)| id)
+            .collect()
+    }
+}
+
+/// Returns a phrase such as `volume data, logs`.
+pub(super) fn volume_names(volumes: &[&VolumeSnapshot]) -> String {
+    let names: Vec<&str> = volumes
+        .iter()
+        .take(MAX_NAMED_VOLUMES)
+        .map(|volume| volume.name.as_str())
+        .collect();
+    match volumes.len() - names.len() {
+        0 => format!("volume {}", names.join(", ")),
+        more => format!("volume {} and {more} more", names.join(", ")),
+    }
+}

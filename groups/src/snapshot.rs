@@ -1,0 +1,127 @@
+//! The planner's input.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::wire::{Availability, Group, Instance, NodeStatus, OsReport, VolumeMove};
+
+/// Everything that the planner knows about a cluster.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterSnapshot {
+    /// All groups.
+    pub groups: Vec<Group>,
+    /// The instances of all groups.
+    pub instances: Vec<Instance>,
+    /// All workers and managers by node id, including those outside any group.
+    pub nodes: BTreeMap<Vec<u8>, NodeSnapshot>,
+    /// The volumes on the instances' nodes, including nodes that have been removed.
+    pub volumes: Vec<VolumeSnapshot>,
+    /// Whether a rotation of the key ring or the root CA is due or in progress.
+    pub is_rotating_keys: bool,
+    /// Whether the Raft voters differ from the desired voters.
+    pub is_changing_voters: bool,
+    /// Why the managers that stay may lack some images. `None` if they hold all images.
+    pub missing_images: Option<String>,
+}
+
+/// A worker or a manager.
+#[derive(Debug, Clone, Default)]
+pub struct NodeSnapshot {
+    /// The node's name.
+    pub name: String,
+    /// The status that the leader has recorded.
+    pub status: NodeStatus,
+    /// When the status last changed.
+    pub status_since: i64,
+    /// Whether a worker accepts tasks.
+    pub availability: Availability,
+    /// Whether an administrator has quarantined the node.
+    pub is_quarantined: bool,
+    /// The image that the node has booted, and its boot checks.
+    pub os: Option<OsReport>,
+    /// Whether a live task is assigned to the node.
+    pub has_tasks: bool,
+    /// `None` for a worker.
+    pub manager: Option<ManagerSnapshot>,
+}
+
+/// A manager's place in Raft.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ManagerSnapshot {
+    /// Whether it is a Raft voter.
+    pub is_voter: bool,
+    /// Whether it has responded to the leader within the election timeout.
+    pub is_reachable: bool,
+    /// Whether it is the leader.
+    pub is_leader: bool,
+    /// Whether it can decrypt the key ring.
+    pub can_decrypt: bool,
+    /// Whether its removal from Raft has begun.
+    pub is_leaving: bool,
+}
+
+/// A named volume.
+#[derive(Debug, Clone, Default)]
+pub struct VolumeSnapshot {
+    /// The volume's id.
+    pub id: Vec<u8>,
+    /// The volume's name.
+    pub name: String,
+    /// The node that holds it.
+    pub node_id: Vec<u8>,
+    /// Whether it is being removed, or is the unfinished copy of another volume. Such a volume is never moved.
+    pub is_temporary: bool,
+    /// Its move, if one is in progress.
+    pub pending_move: Option<VolumeMove>,
+    /// The workers that cannot hold it, or cannot run a service that mounts it.
+    pub unsuitable_nodes: BTreeSet<Vec<u8>>,
+}
+
+impl ClusterSnapshot {
+    pub(crate) fn instances_of<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = &'a Instance> {
+        self.instances
+            .iter()
+            .filter(|instance| instance.group_id == group.id)
+    }
+
+    pub(crate) fn node_of(&self, instance: &Instance) -> Option<&NodeSnapshot> {
+        self.nodes.get(&instance.node_id)
+    }
+
+    /// Returns the volumes whose only copy is on the instance.
+    pub(crate) fn volumes_of(&self, instance: &Instance) -> Vec<&VolumeSnapshot> {
+        let volumes = self.volumes.iter();
+        volumes
+            .filter(|volume| volume.node_id == instance.node_id && !volume.is_temporary)
+            .collect()
+    }
+
+    pub(crate) fn is_leader(&self, instance: &Instance) -> bool {
+        self.node_of(instance)
+            .and_then(|node| node.manager)
+            .is_some_and(|manager| manager.is_leader)
+    }
+
+    /// Returns the Raft voters, except for the instance's node.
+    pub(crate) fn other_voters(&self, instance: &Instance) -> Vec<(&[u8], &NodeSnapshot)> {
+        let nodes = self.nodes.iter().map(|(id, node)| (id.as_slice(), node));
+        nodes
+            .filter(|(id, node)| {
+                *id != instance.node_id && node.manager.is_some_and(|manager| manager.is_voter)
+            })
+            .collect()
+    }
+}
+
+impl NodeSnapshot {
+    pub(crate) fn is_ready(&self) -> bool {
+        self.status == NodeStatus::Ready && !self.is_quarantined
+    }
+
+    pub(crate) fn is_reachable_manager(&self) -> bool {
+        self.manager.is_some_and(|manager| manager.is_reachable)
+    }
+
+    pub(crate) fn accepts_tasks(&self) -> bool {
+        self.manager.is_none() && self.is_ready() && self.availability == Availability::Active
+    }
+}

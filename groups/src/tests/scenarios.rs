@@ -1,0 +1,295 @@
+//! What a group does in specific situations.
+
+use bulkhead_proto::wire::{FailureAction, GroupPlanAction, InstancePhase, OsCheck, Role, UpdateState};
+
+use super::simulation::{MANAGERS, Simulation, WORKERS};
+use super::{BROKEN_IMAGE, spec, template};
+use crate::{plan, preview};
+
+fn cluster(workers: u32) -> Simulation {
+    Simulation::start(3, &spec(Role::Worker, workers))
+}
+
+fn phases(simulation: &Simulation) -> Vec<InstancePhase> {
+    simulation
+        .instances(WORKERS)
+        .iter()
+        .map(|instance| instance.phase())
+        .collect()
+}
+
+fn update_state(simulation: &Simulation) -> UpdateState {
+    simulation
+        .group(WORKERS)
+        .update
+        .as_ref()
+        .expect("an update")
+        .state()
+}
+
+fn converge(simulation: &mut Simulation) {
+    simulation.converge();
+    assert_eq!(simulation.violations, [].into());
+}
+
+#[test]
+fn converged_groups_need_no_step_until_the_maximum_age() {
+    let mut simulation = cluster(2);
+    let output = plan(&simulation.cluster, simulation.now_ms, [0; 16]);
+    assert_eq!((output.steps, output.wake_at_ms), (Vec::new(), None));
+    simulation.edit(WORKERS, |spec| spec.max_age_ms = 3_600_000);
+    let due_at = simulation.instances(WORKERS)[0].started_at + 3_600_000;
+    assert_eq!(
+        plan(&simulation.cluster, simulation.now_ms, [0; 16]).wake_at_ms,
+        Some(due_at)
+    );
+}
+
+#[test]
+fn update_follows_its_preview_and_replaces_the_leader_last() {
+    for (group, size) in [(MANAGERS, 3), (WORKERS, 3)] {
+        let mut simulation = cluster(4);
+        let first_manager = simulation.instances(MANAGERS).remove(0);
+        simulation.edit(group, |spec| (spec.template, spec.size) = (template(2), size));
+        let steps = preview(&simulation.cluster, simulation.group(group), simulation.now_ms);
+        converge(&mut simulation);
+        let names: Vec<_> = steps.iter().map(|step| step.instance.clone()).collect();
+        assert_eq!(names, simulation.drained);
+        assert_eq!(simulation.created, 3);
+        match group {
+            MANAGERS => assert_eq!(names.last(), Some(&first_manager.name)),
+            _ => assert_eq!(steps[0].action(), GroupPlanAction::Destroy),
+        }
+    }
+}
+
+#[test]
+fn broken_image_pauses_the_update_after_one_batch_with_its_console_output() {
+    let mut simulation = cluster(3);
+    simulation.edit(WORKERS, |spec| spec.template = template(BROKEN_IMAGE));
+    simulation.run(200);
+    assert_eq!(update_state(&simulation), UpdateState::Paused);
+    assert_eq!((simulation.created, simulation.drained.len()), (1, 0));
+    let error = &simulation.group(WORKERS).last_error;
+    assert!(
+        error.contains("kernel panic") && !error.contains('\x1b'),
+        "{error}"
+    );
+
+    let dead = simulation.instances(WORKERS).remove(0);
+    simulation.machine(&dead).is_stopped = true;
+    simulation.run(20);
+    assert_eq!(
+        phases(&simulation),
+        [InstancePhase::Ready; 3],
+        "the group heals with the previous template"
+    );
+    assert_eq!(simulation.created, 2);
+}
+
+#[test]
+fn broken_image_is_rolled_back_if_the_policy_says_so() {
+    let mut simulation = cluster(2);
+    simulation.edit(WORKERS, |spec| {
+        spec.template = template(BROKEN_IMAGE);
+        spec.update
+            .get_or_insert_default()
+            .set_failure_action(FailureAction::Rollback);
+    });
+    simulation.run(50);
+    assert_eq!(update_state(&simulation), UpdateState::RolledBack);
+    assert_eq!((simulation.created, simulation.drained.len()), (1, 0));
+}
+
+#[test]
+fn instances_that_never_join_are_retried_with_growing_delays() {
+    let mut simulation = cluster(0);
+    let group = &mut simulation.cluster.groups[WORKERS];
+    group.spec = Some(bulkhead_proto::wire::GroupSpec {
+        template: template(BROKEN_IMAGE),
+        ..spec(Role::Worker, 1)
+    });
+    simulation.run(300);
+    assert_eq!(simulation.created, 7, "a constant delay would allow 15 attempts");
+}
+
+#[test]
+fn provider_outage_only_waits() {
+    let mut simulation = cluster(3);
+    simulation.is_provider_down = true;
+    simulation.edit(WORKERS, |spec| spec.template = template(2));
+    simulation.run(200);
+    assert_eq!(
+        (simulation.created, update_state(&simulation)),
+        (1, UpdateState::Updating)
+    );
+    assert!(
+        simulation
+            .group(WORKERS)
+            .waiting_for
+            .starts_with("provider local to create")
+    );
+    simulation.is_provider_down = false;
+    converge(&mut simulation);
+}
+
+#[test]
+fn partition_replaces_nothing_but_a_single_unresponsive_node_is_replaced() {
+    let mut simulation = cluster(4);
+    let workers = simulation.instances(WORKERS);
+    workers[..2]
+        .iter()
+        .for_each(|worker| simulation.machine(worker).is_cut_off = true);
+    simulation.run(100);
+    assert_eq!(simulation.created, 0);
+    assert!(simulation.group(WORKERS).waiting_for.contains("partition"));
+    simulation.machine(&workers[0]).is_cut_off = false;
+    converge(&mut simulation);
+    assert_eq!(simulation.drained, [workers[1].name.clone()]);
+}
+
+#[test]
+fn short_maximum_age_starves_no_instance() {
+    let mut simulation = cluster(3);
+    [MANAGERS, WORKERS]
+        .into_iter()
+        .for_each(|group| simulation.edit(group, |spec| spec.max_age_ms = 1_000));
+    for _ in 0..2 {
+        let started_at = simulation.now_ms;
+        simulation.run(60);
+        assert!(
+            simulation
+                .cluster
+                .instances
+                .iter()
+                .all(|instance| !(1..started_at).contains(&instance.started_at))
+        );
+    }
+    assert_eq!(simulation.violations, [].into());
+}
+
+#[test]
+fn volume_moves_once_during_an_update() {
+    let mut simulation = cluster(3);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.edit(WORKERS, |spec| spec.template = template(2));
+    let mut nodes = Vec::new();
+    for _ in 0..60 {
+        nodes.push(simulation.cluster.volumes[0].node_id.clone());
+        simulation.run(1);
+    }
+    nodes.dedup();
+    assert_eq!(
+        (nodes.len(), update_state(&simulation)),
+        (2, UpdateState::Completed)
+    );
+}
+
+#[test]
+fn failing_move_returns_the_instance_to_service_and_is_retried() {
+    let mut simulation = cluster(1);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.is_mover_failing = true;
+    simulation.edit(WORKERS, |spec| spec.template = template(2));
+    simulation.run(100);
+    assert!(simulation.group(WORKERS).waiting_for.contains("the disk is full"));
+    assert!(simulation.cluster.nodes[&holder.id].accepts_tasks());
+    simulation.is_mover_failing = false;
+    converge(&mut simulation);
+}
+
+#[test]
+fn removal_of_a_group_waits_for_its_volumes_without_stopping_their_services() {
+    let mut simulation = cluster(2);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.cluster.groups[WORKERS].removing = true;
+    simulation.run(100);
+    assert!(simulation.group(WORKERS).waiting_for.contains("volume data-0"));
+    assert!(simulation.cluster.nodes[&holder.id].accepts_tasks());
+    simulation.cluster.volumes.clear();
+    converge(&mut simulation);
+    assert_eq!(simulation.cluster.groups.len(), 1);
+}
+
+#[test]
+fn dead_machine_with_a_volume_is_retained_until_it_returns() {
+    let mut simulation = cluster(1);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.machine(&holder).is_stopped = true;
+    simulation.run(50);
+    assert_eq!(
+        phases(&simulation),
+        [InstancePhase::Retained, InstancePhase::Ready]
+    );
+    simulation.machine(&holder).is_stopped = false;
+    converge(&mut simulation);
+    assert_eq!(simulation.instances(WORKERS)[0].id, holder.id);
+}
+
+#[test]
+fn quarantined_worker_is_replaced_and_kept_until_its_node_is_removed() {
+    let mut simulation = cluster(1);
+    let worker = simulation.instances(WORKERS).remove(0);
+    simulation
+        .cluster
+        .nodes
+        .get_mut(&worker.id)
+        .expect("a node")
+        .is_quarantined = true;
+    simulation.run(50);
+    assert_eq!(
+        phases(&simulation),
+        [InstancePhase::Retained, InstancePhase::Ready]
+    );
+    simulation.cluster.nodes.remove(&worker.id);
+    converge(&mut simulation);
+}
+
+#[test]
+fn node_with_another_image_or_a_failed_check_is_replaced() {
+    let mut simulation = cluster(2);
+    let workers = simulation.instances(WORKERS);
+    for (index, worker) in workers.iter().enumerate() {
+        let report = simulation
+            .cluster
+            .nodes
+            .get_mut(&worker.id)
+            .and_then(|node| node.os.as_mut())
+            .expect("a report");
+        match index {
+            0 => report.image = None,
+            _ => report.checks.push(OsCheck::default()),
+        }
+    }
+    simulation.run(50);
+    assert_eq!((simulation.created, simulation.drained.len()), (2, 2));
+}
+
+#[test]
+fn manager_is_not_removed_while_it_is_the_last_or_has_the_only_images() {
+    let mut simulation = Simulation::start(1, &spec(Role::Worker, 0));
+    simulation.cluster.missing_images = Some("the images".into());
+    simulation.edit(MANAGERS, |spec| spec.template = template(2));
+    simulation.run(50);
+    assert_eq!(simulation.voters().len(), 2);
+    simulation.cluster.missing_images = None;
+    converge(&mut simulation);
+    simulation.cluster.groups[MANAGERS].removing = true;
+    simulation.run(50);
+    assert!(simulation.group(MANAGERS).waiting_for.contains("the last one"));
+    assert_eq!(simulation.voters().len(), 1);
+}
+
+#[test]
+fn suspended_group_creates_nothing() {
+    let mut simulation = cluster(1);
+    simulation.edit(WORKERS, |spec| spec.size = 2);
+    simulation.cluster.groups[WORKERS].suspended = true;
+    simulation.run(10);
+    assert_eq!(simulation.created, 0);
+    assert!(simulation.group(WORKERS).waiting_for.contains("group commit"));
+}

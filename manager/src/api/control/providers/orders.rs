@@ -1,0 +1,74 @@
+//! Decides which machines a provider must create, start or destroy. An order follows from the state and the provider's
+//! list alone, so it is repeated until a list shows its effect.
+
+use bulkhead_proto::wire::{
+    Instance, InstancePhase, MachineAction, MachineOrder, MachineState, Node, Volume,
+};
+use bulkhead_proto::{limits, selector};
+use bulkhead_raft::state::State;
+use prost::Message as _;
+
+use super::active_group;
+use super::reports::MachineInventory;
+
+/// Maximum size of the orders in one response. Further orders follow once these are done.
+const MAX_ORDER_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
+
+/// Returns the orders for the provider's instances and orphans.
+pub(super) fn plan(state: &State, inventory: &MachineInventory<'_>) -> Vec<MachineOrder> {
+    let for_instances = inventory.instances(state).filter_map(|(instance, machine)| {
+        Some(MachineOrder {
+            action: choose_action(state, instance, machine.state())?.into(),
+            name: instance.name.clone(),
+            group: active_group(state, instance)?.name.clone(),
+            instance: Some(Instance {
+                meta: None,
+                ..instance.clone()
+            }),
+        })
+    });
+    let for_orphans = orphans(state, inventory).map(|name| MachineOrder {
+        action: MachineAction::Destroy.into(),
+        name: name.to_owned(),
+        ..Default::default()
+    });
+    let mut bytes = 0;
+    let fitting = for_instances.chain(for_orphans).take_while(|order| {
+        bytes += order.encoded_len();
+        bytes <= MAX_ORDER_BYTES
+    });
+    fitting.collect()
+}
+
+/// Returns the names of the machines that the cluster does not know.
+///
+/// A machine of another epoch may be newer than a restored state, so it is never an orphan. Neither is a machine with the
+/// name of a node, such as the first manager before its group adopts it.
+pub(super) fn orphans<'a>(state: &State, inventory: &MachineInventory<'a>) -> impl Iterator<Item = &'a str> {
+    let epoch = state.cluster().map(|cluster| cluster.epoch);
+    let of_epoch = inventory
+        .existing()
+        .filter(move |report| Some(report.epoch) == epoch);
+    of_epoch.map(|report| report.name.as_str()).filter(|name| {
+        selector::validate_name(name).is_ok()
+            && state.named::<Instance>(name).is_none()
+            && state.named::<Node>(name).is_none()
+    })
+}
+
+fn choose_action(state: &State, instance: &Instance, machine: MachineState) -> Option<MachineAction> {
+    let holds_volume = || {
+        let node = state.by_id::<Node>(&instance.node_id);
+        node.is_some_and(|node| state.users_of::<Volume>(node).next().is_some())
+    };
+    match (instance.phase(), machine) {
+        (InstancePhase::Unspecified, _) | (_, MachineState::Gone) => None,
+        (InstancePhase::Destroying, _) => Some(MachineAction::Destroy),
+        (InstancePhase::Pending | InstancePhase::Starting, MachineState::Unspecified) => {
+            instance.node_id.is_empty().then_some(MachineAction::Create)
+        }
+        (InstancePhase::Retained, MachineState::Stopped) => Some(MachineAction::Start),
+        (_, MachineState::Stopped) => holds_volume().then_some(MachineAction::Start),
+        (_, MachineState::Unspecified | MachineState::Running) => None,
+    }
+}

@@ -1,0 +1,426 @@
+//! Tests of what a provider can and cannot do, over mTLS against a real manager without control loops.
+
+use bulkhead_identity::enrollment::join_token::JoinToken as JoinTokenText;
+use bulkhead_proto::status_error;
+use bulkhead_proto::wire::control_client::ControlClient;
+use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+use bulkhead_proto::wire::{
+    self, EnrollRequest, GroupSpec, InstancePhase, InstanceTemplate, JoinToken, Kind, Label, MachineAction,
+    MachineReport, MachineState, MachineStatus, Node, RemoveUserRequest, RoleBinding, User, UserRole, Volume,
+};
+use bulkhead_raft::state::{create, replace};
+use tonic::transport::Channel;
+
+use super::reports::MAX_CONSOLE_BYTES;
+use super::*;
+use crate::testing::{TestManager, generate_key};
+
+const GROUP: [u8; 16] = [1; 16];
+const INSTANCE: [u8; 16] = [2; 16];
+const NAME: &str = "workers-a";
+
+/// A cluster with the providers `cloud` and `other`, and one pending instance of `cloud`.
+struct ProviderTestCluster {
+    manager: TestManager,
+    cloud: ControlClient<Channel>,
+    other: ControlClient<Channel>,
+}
+
+impl ProviderTestCluster {
+    async fn start() -> Self {
+        let manager = TestManager::start().await;
+        let connect = async |name| {
+            let user = manager
+                .add_user(name, vec![RoleBinding::new(UserRole::Provisioner, "")])
+                .await;
+            ControlClient::new(manager.channel(&user))
+        };
+        let (cloud, other) = (connect("cloud").await, connect("other").await);
+        let group = Group {
+            id: GROUP.to_vec(),
+            name: "workers".into(),
+            spec: Some(GroupSpec {
+                join_timeout_ms: 3_600_000,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let instance = Instance {
+            id: INSTANCE.to_vec(),
+            name: NAME.into(),
+            group_id: GROUP.to_vec(),
+            role: wire::Role::Worker.into(),
+            phase: InstancePhase::Pending.into(),
+            template: Some(InstanceTemplate {
+                provider: "cloud".into(),
+                labels: vec![Label {
+                    key: "tier".into(),
+                    value: "web".into(),
+                }],
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        manager.commit(vec![create(group), create(instance)]).await;
+        Self {
+            manager,
+            cloud,
+            other,
+        }
+    }
+
+    fn instance(&self) -> Instance {
+        self.manager
+            .replica
+            .state()
+            .by_id(&INSTANCE)
+            .cloned()
+            .expect("created")
+    }
+
+    fn machine(&self) -> MachineStatus {
+        self.instance().machine.unwrap_or_default()
+    }
+
+    async fn edit_instance(&self, edit: impl FnOnce(&mut Instance)) {
+        let mut instance = self.instance();
+        edit(&mut instance);
+        self.manager.commit(vec![replace(instance)]).await;
+    }
+
+    /// Reports `machines` as a provider that is up to date, and returns its orders.
+    async fn sync(
+        &self,
+        provider: &ControlClient<Channel>,
+        machines: Vec<MachineReport>,
+    ) -> Vec<(MachineAction, String)> {
+        let orders = sync_at(provider, self.manager.replica.index(), machines).await;
+        orders.expect("allowed")
+    }
+
+    async fn join(&self, token: &str, name: &str) -> Result<String, Option<Code>> {
+        let token: JoinTokenText = token.parse().expect("a join token");
+        let request = EnrollRequest {
+            join_token_secret: token.secret().expose().to_vec(),
+            csr: generate_key().0.csr().expect("signed"),
+            request_id: self.manager.request_id().expect("random").to_wire(),
+            name: name.into(),
+            role: wire::Role::Worker.into(),
+            ..Default::default()
+        };
+        let response = EnrollmentClient::new(self.manager.anonymous())
+            .enroll(request)
+            .await;
+        response
+            .map(|response| response.into_inner().name)
+            .map_err(|status| status_error::code(&status))
+    }
+}
+
+async fn sync_at(
+    provider: &ControlClient<Channel>,
+    seen_index: u64,
+    machines: Vec<MachineReport>,
+) -> Result<Vec<(MachineAction, String)>, Option<Code>> {
+    let request = SyncMachinesRequest {
+        machines,
+        seen_index,
+        ..Default::default()
+    };
+    let response = provider.clone().sync_machines(request).await;
+    let orders = response
+        .map_err(|status| status_error::code(&status))?
+        .into_inner()
+        .orders;
+    Ok(orders
+        .into_iter()
+        .map(|order| (order.action(), order.name))
+        .collect())
+}
+
+async fn claim(provider: &ControlClient<Channel>) -> Result<String, Option<Code>> {
+    let request = ClaimInstanceRequest {
+        instance_id: INSTANCE.to_vec(),
+        ..Default::default()
+    };
+    let response = provider.clone().claim_instance(request).await;
+    response
+        .map(|response| response.into_inner().join_token)
+        .map_err(|status| status_error::code(&status))
+}
+
+fn report(name: &str, state: MachineState, edit: impl FnOnce(&mut MachineStatus)) -> MachineReport {
+    let mut status = MachineStatus {
+        state: state.into(),
+        ..Default::default()
+    };
+    edit(&mut status);
+    MachineReport {
+        name: name.into(),
+        epoch: 1,
+        status: Some(status),
+    }
+}
+
+fn running(name: &str) -> MachineReport {
+    report(name, MachineState::Running, |_| {})
+}
+
+fn only(action: MachineAction, name: &str) -> [(MachineAction, String); 1] {
+    [(action, name.to_owned())]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn instance_token_admits_one_node_with_the_name_and_labels_of_its_instance() {
+    let cluster = ProviderTestCluster::start().await;
+    let first = claim(&cluster.cloud).await.expect("pending");
+    let started = cluster.instance();
+    let second = claim(&cluster.cloud).await.expect("not joined yet");
+    assert_eq!(
+        (started.phase(), started.started_at),
+        (InstancePhase::Starting, cluster.instance().started_at)
+    );
+    let state = cluster.manager.replica.state();
+    let expires_at = state.by_id::<JoinToken>(&INSTANCE).expect("stored").expires_at;
+    assert!(expires_at <= cluster.manager.now_ms() + 15 * 60_000);
+    let claims = state
+        .audit()
+        .records()
+        .filter(|record| record.actor_name == "cloud");
+    assert_eq!(
+        claims
+            .map(|record| record.detail.ends_with("for instance workers-a"))
+            .collect::<Vec<_>>(),
+        [true, true]
+    );
+
+    assert_eq!(cluster.join(&first, "").await, Err(Some(Code::JoinTokenRejected)));
+    assert_eq!(cluster.join(&second, "db").await, Err(Some(Code::JoinTokenName)));
+    assert_eq!(cluster.join(&second, "").await.as_deref(), Ok(NAME));
+    let (state, instance) = (cluster.manager.replica.state(), cluster.instance());
+    let node = state.by_id::<Node>(&instance.node_id).expect("bound");
+    assert_eq!(node.labels, instance.template.expect("set").labels);
+    assert_eq!(cluster.join(&second, "").await, Err(Some(Code::JoinTokenUsed)));
+    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::Conflict)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn instance_token_never_takes_over_an_existing_node() {
+    let cluster = ProviderTestCluster::start().await;
+    cluster.manager.add_node(Role::Worker, NAME).await;
+    let token = claim(&cluster.cloud).await.expect("pending");
+    assert_eq!(cluster.join(&token, "").await, Err(Some(Code::JoinTokenName)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn instance_that_is_being_destroyed_cannot_join_or_be_claimed() {
+    let cluster = ProviderTestCluster::start().await;
+    let token = claim(&cluster.cloud).await.expect("pending");
+    cluster
+        .edit_instance(|instance| instance.set_phase(InstancePhase::Destroying))
+        .await;
+    assert_eq!(cluster.join(&token, "").await, Err(Some(Code::JoinTokenRejected)));
+    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::Conflict)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn instance_token_is_invalid_once_its_provider_loses_its_role_or_is_removed() {
+    let cluster = ProviderTestCluster::start().await;
+    let token = claim(&cluster.cloud).await.expect("pending");
+    let mut user = cluster
+        .manager
+        .replica
+        .state()
+        .named::<User>("cloud")
+        .cloned()
+        .expect("created");
+    user.bindings = vec![RoleBinding::new(UserRole::Viewer, "")];
+    cluster.manager.commit(vec![replace(user)]).await;
+    assert_eq!(cluster.join(&token, "").await, Err(Some(Code::JoinTokenRejected)));
+    let request = RemoveUserRequest {
+        request_id: vec![9; 16],
+        selector: "cloud".into(),
+        ..Default::default()
+    };
+    let mut admin = ControlClient::new(cluster.manager.channel(&cluster.manager.admin));
+    admin.remove_user(request).await.expect("removed");
+    assert_eq!(cluster.manager.replica.state().list(Kind::JoinToken).count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn provider_that_expires_cannot_claim_a_manager() {
+    let cluster = ProviderTestCluster::start().await;
+    cluster
+        .edit_instance(|instance| instance.set_role(wire::Role::Manager))
+        .await;
+    let mut user = cluster
+        .manager
+        .replica
+        .state()
+        .named::<User>("cloud")
+        .cloned()
+        .expect("created");
+    user.expires_at = i64::MAX - 1;
+    cluster.manager.commit(vec![replace(user)]).await;
+    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::OutlivesIssuer)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn provider_cannot_see_claim_or_report_the_instance_of_another_provider() {
+    let cluster = ProviderTestCluster::start().await;
+    assert_eq!(cluster.sync(&cluster.other, Vec::new()).await, []);
+    assert_eq!(claim(&cluster.other).await, Err(Some(Code::NotFound)));
+    claim(&cluster.cloud).await.expect("its own");
+    assert_eq!(cluster.sync(&cluster.other, vec![running(NAME)]).await, []);
+    assert_eq!(cluster.instance().machine, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn machine_is_ordered_until_it_is_reported_and_never_again_after_it_vanishes() {
+    let cluster = ProviderTestCluster::start().await;
+    let cloud = &cluster.cloud;
+    assert_eq!(
+        cluster.sync(cloud, Vec::new()).await,
+        only(MachineAction::Create, NAME)
+    );
+    claim(cloud).await.expect("pending");
+    let failed = report(NAME, MachineState::Unspecified, |status| {
+        status.error = "no capacity".into()
+    });
+    assert_eq!(
+        cluster.sync(cloud, vec![failed]).await,
+        only(MachineAction::Create, NAME)
+    );
+    assert_eq!(cluster.machine().error, "no capacity");
+
+    let before_creation = cluster.manager.replica.index();
+    assert_eq!(cluster.sync(cloud, vec![running(NAME)]).await, []);
+    let written = cluster.instance();
+    assert_eq!(cluster.sync(cloud, vec![running(NAME)]).await, []);
+    assert_eq!(sync_at(cloud, before_creation, Vec::new()).await, Ok(Vec::new()));
+    assert_eq!(
+        cluster.instance(),
+        written,
+        "neither the same list nor a delayed one is written"
+    );
+    assert_eq!(cluster.sync(cloud, Vec::new()).await, []);
+    assert_eq!(cluster.machine().state(), MachineState::Gone);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn destroyed_machine_becomes_gone_and_keeps_the_escaped_end_of_its_console() {
+    let cluster = ProviderTestCluster::start().await;
+    let cloud = &cluster.cloud;
+    cluster
+        .edit_instance(|instance| instance.set_phase(InstancePhase::Destroying))
+        .await;
+    assert_eq!(
+        cluster.sync(cloud, vec![running(NAME)]).await,
+        only(MachineAction::Destroy, NAME)
+    );
+    let destroyed = report(NAME, MachineState::Gone, |status| {
+        status.console = "é\u{1b}".repeat(100_000) + "\nkernel panic";
+        status.error = "\u{1b}".repeat(100_000);
+    });
+    assert_eq!(cluster.sync(cloud, vec![destroyed]).await, []);
+    assert_eq!(cluster.sync(cloud, Vec::new()).await, []);
+    let MachineStatus { console, error, .. } = cluster.machine();
+    assert_eq!(cluster.machine().state(), MachineState::Gone);
+    assert!(console.ends_with("\nkernel panic") && console.len() <= MAX_CONSOLE_BYTES);
+    assert!(
+        error.len() <= bulkhead_proto::limits::MAX_REASON_CHARS && !(console + &error).contains('\u{1b}')
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopped_machine_is_started_only_if_it_holds_a_volume() {
+    let cluster = ProviderTestCluster::start().await;
+    let token = claim(&cluster.cloud).await.expect("pending");
+    cluster.join(&token, "").await.expect("admitted");
+    let stopped = || vec![report(NAME, MachineState::Stopped, |_| {})];
+    assert_eq!(cluster.sync(&cluster.cloud, stopped()).await, []);
+    let volume = Volume {
+        id: vec![3; 16],
+        name: "data".into(),
+        node_id: cluster.instance().node_id,
+        ..Default::default()
+    };
+    cluster.manager.commit(vec![create(volume)]).await;
+    assert_eq!(
+        cluster.sync(&cluster.cloud, stopped()).await,
+        only(MachineAction::Start, NAME)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_an_unknown_machine_of_the_current_epoch_is_destroyed_as_an_orphan() {
+    let cluster = ProviderTestCluster::start().await;
+    let other_epoch = MachineReport {
+        epoch: 2,
+        ..running("newer")
+    };
+    let machines = vec![
+        running("orphan"),
+        running("manager-1"),
+        running("\u{1b}"),
+        other_epoch,
+    ];
+    assert_eq!(
+        cluster.sync(&cluster.other, machines.clone()).await,
+        only(MachineAction::Destroy, "orphan")
+    );
+    assert_eq!(
+        sync_at(&cluster.other, u64::MAX, machines).await,
+        Err(Some(Code::NoQuorum))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn suspended_group_gives_no_orders_and_no_tokens() {
+    let cluster = ProviderTestCluster::start().await;
+    let group = cluster
+        .manager
+        .replica
+        .state()
+        .by_id::<Group>(&GROUP)
+        .cloned()
+        .expect("created");
+    cluster
+        .manager
+        .commit(vec![replace(Group {
+            suspended: true,
+            ..group
+        })])
+        .await;
+    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::Conflict)));
+    cluster
+        .edit_instance(|instance| instance.set_phase(InstancePhase::Destroying))
+        .await;
+    assert_eq!(cluster.sync(&cluster.cloud, vec![running(NAME)]).await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hostile_provider_cannot_flood_the_raft_log_or_the_audit_log() {
+    const ATTEMPTS: u64 = 60;
+    let cluster = ProviderTestCluster::start().await;
+    let replica = &cluster.manager.replica;
+    let mut tokens = 0;
+    for _ in 0..ATTEMPTS {
+        tokens += u64::from(claim(&cluster.cloud).await.is_ok());
+    }
+    assert!((1..ATTEMPTS / 2).contains(&tokens), "{tokens}");
+    let (index, records) = (replica.index(), replica.state().audit().head().sequence);
+    for attempt in 0..ATTEMPTS {
+        let flapping = report(NAME, MachineState::Running, |status| {
+            status.error = attempt.to_string()
+        });
+        cluster.sync(&cluster.cloud, vec![flapping]).await;
+    }
+    assert!((1..ATTEMPTS / 2).contains(&(replica.index() - index)));
+    assert_eq!(replica.state().audit().head().sequence, records);
+    let too_many = vec![running("orphan"); 4 * MAX_INSTANCES + 1];
+    assert_eq!(
+        sync_at(&cluster.cloud, 0, too_many).await,
+        Err(Some(Code::OverLimit))
+    );
+}

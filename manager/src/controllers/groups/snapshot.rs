@@ -1,0 +1,110 @@
+//! Builds the planner's input from the cluster state and the Raft membership.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_groups::{ClusterSnapshot, ManagerSnapshot, NodeSnapshot, VolumeSnapshot};
+use bulkhead_proto::wire::{Availability, Cluster, Group, Instance, Kind, Node, Service, Task, Volume};
+use bulkhead_raft::RaftMembership;
+use bulkhead_raft::state::{ObjectKey, State, current_spec};
+
+use crate::controllers::key_ring_renewal;
+use crate::controllers::scheduler::PlacementRequest;
+
+/// Returns the planner's view of the cluster. Only the leader's `raft` tells which managers are reachable.
+pub(super) fn build(state: &State, raft: &RaftMembership) -> ClusterSnapshot {
+    let desired_voters = state
+        .cluster()
+        .iter()
+        .flat_map(|cluster| cluster.desired_voters.clone())
+        .collect::<BTreeSet<u64>>();
+    let nodes = state
+        .nodes()
+        .filter(|node| node.role().runs_tasks() || node.role().is_raft_member());
+    ClusterSnapshot {
+        groups: state.all::<Group>().cloned().collect(),
+        instances: state.all::<Instance>().cloned().collect(),
+        nodes: nodes
+            .map(|node| (node.id.clone(), describe_node(state, raft, node)))
+            .collect(),
+        volumes: describe_volumes(state),
+        is_rotating_keys: key_ring_renewal::is_rotating(state),
+        is_changing_voters: raft.joint || raft.voters != desired_voters,
+        missing_images: None,
+    }
+}
+
+fn describe_node(state: &State, raft: &RaftMembership, node: &Node) -> NodeSnapshot {
+    let cluster = state.cluster().filter(|_| node.role().is_raft_member());
+    NodeSnapshot {
+        name: node.name.clone(),
+        status: node.status(),
+        status_since: node.status_since,
+        availability: node.availability(),
+        is_quarantined: node.quarantined_at != 0,
+        os: node
+            .description
+            .as_ref()
+            .and_then(|description| description.os.clone()),
+        has_tasks: state.users_of::<Task>(node).any(Task::is_live),
+        manager: cluster.map(|cluster| describe_manager(cluster, raft, node)),
+    }
+}
+
+fn describe_manager(cluster: &Cluster, raft: &RaftMembership, node: &Node) -> ManagerSnapshot {
+    let mut envelopes = cluster
+        .key_ring
+        .last()
+        .into_iter()
+        .flat_map(|epoch| &epoch.envelopes);
+    ManagerSnapshot {
+        is_voter: raft.voters.contains(&node.member_id),
+        is_reachable: raft.alive.contains(&node.member_id),
+        is_leader: raft.leader == Some(node.member_id),
+        // A manager proves once that its envelope key works. Later epochs are encrypted to the same key.
+        can_decrypt: node.decrypted_epoch != 0 && envelopes.any(|envelope| envelope.node_id == node.id),
+        is_leaving: node.availability() == Availability::Drain
+            && !cluster.desired_voters.contains(&node.member_id),
+    }
+}
+
+fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
+    let nodes = state
+        .all::<Instance>()
+        .filter_map(|instance| ObjectKey::parse(Kind::Node, &instance.node_id));
+    let mut rejected_by_service = BTreeMap::new();
+    let mut snapshots = Vec::new();
+    for volume in nodes.flat_map(|node| state.users::<Volume>(node)) {
+        let lacks_sizes = |node: &&Node| node.description.as_ref().is_some_and(|host| host.no_volume_size);
+        let mut unsuitable_nodes = BTreeSet::new();
+        if volume.size_bytes > 0 {
+            unsuitable_nodes.extend(state.nodes().filter(lacks_sizes).map(|node| node.id.clone()));
+        }
+        for task in state.users_of::<Task>(volume) {
+            let rejected = rejected_by_service.entry(&task.service_id);
+            let rejected = rejected.or_insert_with(|| rejected_nodes(state, &task.service_id));
+            unsuitable_nodes.extend(rejected.iter().cloned());
+        }
+        snapshots.push(VolumeSnapshot {
+            id: volume.id.clone(),
+            name: volume.name.clone(),
+            node_id: volume.node_id.clone(),
+            is_temporary: volume.removing || !volume.replaces.is_empty(),
+            pending_move: volume.r#move.clone(),
+            unsuitable_nodes,
+        });
+    }
+    snapshots
+}
+
+/// Returns the nodes that cannot run a service, regardless of their load.
+fn rejected_nodes(state: &State, service_id: &[u8]) -> Vec<Vec<u8>> {
+    let spec = state.by_id::<Service>(service_id).and_then(current_spec);
+    let Some(request) = spec.and_then(|spec| PlacementRequest::new(state, service_id, spec)) else {
+        return Vec::new();
+    };
+    state
+        .nodes()
+        .filter(|node| !request.suits(node))
+        .map(|node| node.id.clone())
+        .collect()
+}

@@ -1,0 +1,177 @@
+use bulkhead_groups::{first_instance, new_group};
+use bulkhead_proto::wire::{
+    Availability, GroupSpec, InstanceTemplate, JoinToken, MachineState, MachineStatus, Network, NodeStatus,
+    Role, Transaction,
+};
+use bulkhead_raft::state::{create, replace};
+use prost::Message as _;
+
+use super::*;
+use crate::plan::AtomicChangeSet;
+use crate::testing::{TestManager, commit, state, wait_until};
+
+const NOW: i64 = 1_000_000;
+
+fn workers(size: u32) -> Group {
+    let template = InstanceTemplate {
+        provider: "local".into(),
+        ..Default::default()
+    };
+    let spec = GroupSpec {
+        role: Role::Worker.into(),
+        size,
+        template: Some(template),
+        ..Default::default()
+    };
+    new_group([7; 16], "workers", &spec)
+}
+
+fn instance(phase: InstancePhase) -> Instance {
+    let first = first_instance(&workers(1), 1, [0; 16]).expect("the group has a size");
+    Instance {
+        phase: phase.into(),
+        ..first
+    }
+}
+
+fn next_transaction(state: &State, seed: u8) -> AtomicChangeSet {
+    let raft = RaftMembership::default();
+    let output = bulkhead_groups::plan(&snapshot::build(state, &raft), NOW, [seed; 16]);
+    transaction::build(state, &raft, &output.steps[0], NOW).expect("a transaction")
+}
+
+fn is_accepted(
+    state: &mut State,
+    AtomicChangeSet {
+        preconditions,
+        changes,
+    }: AtomicChangeSet,
+) -> bool {
+    let transaction = Transaction {
+        feature_version: 1,
+        preconditions,
+        changes,
+        ..Default::default()
+    };
+    let applied = state.apply(state.index() + 1, 1, &transaction.encode_to_vec());
+    applied
+        .expect("a supported feature version")
+        .outcome
+        .rejection
+        .is_none()
+}
+
+#[test]
+fn delayed_commit_of_a_step_that_was_planned_again_is_rejected() {
+    let mut state = state([create(workers(2))]);
+    let (delayed, repeated) = (next_transaction(&state, 1), next_transaction(&state, 2));
+    assert!(is_accepted(&mut state, repeated));
+    assert!(!is_accepted(&mut state, delayed));
+    assert_eq!(state.all::<Instance>().count(), 2);
+}
+
+#[test]
+fn volume_created_while_its_node_is_removed_keeps_the_machine() {
+    let node = Node {
+        id: vec![1; 16],
+        name: "old".into(),
+        role: Role::Worker.into(),
+        status: NodeStatus::Ready.into(),
+        availability: Availability::Drain.into(),
+        ..Default::default()
+    };
+    let draining = Instance {
+        node_id: node.id.clone(),
+        ..instance(InstancePhase::Draining)
+    };
+    let volume = Volume {
+        id: vec![2; 16],
+        name: "data".into(),
+        node_id: node.id.clone(),
+        ..Default::default()
+    };
+    let mut state = state([create(workers(0)), create(node), create(draining)]);
+    let removal = next_transaction(&state, 1);
+    commit(&mut state, vec![create(volume)]);
+    assert!(is_accepted(&mut state, removal));
+    assert_eq!(state.nodes().count(), 0);
+    let next = next_transaction(&state, 1);
+    assert!(is_accepted(&mut state, next));
+    let phases: Vec<_> = state.all::<Instance>().map(Instance::phase).collect();
+    assert_eq!(phases, [InstancePhase::Retained]);
+}
+
+#[test]
+fn destroyed_instance_is_deleted_with_its_join_token_and_then_its_group() {
+    let gone = MachineStatus {
+        state: MachineState::Gone.into(),
+        ..Default::default()
+    };
+    let destroyed = Instance {
+        machine: Some(gone),
+        ..instance(InstancePhase::Destroying)
+    };
+    let token = JoinToken {
+        id: vec![3; 16],
+        instance_id: destroyed.id.clone(),
+        ..Default::default()
+    };
+    let group = Group {
+        removing: true,
+        ..workers(1)
+    };
+    let mut state = state([create(group), create(destroyed), create(token)]);
+    for _ in 0..2 {
+        let next = next_transaction(&state, 1);
+        assert!(is_accepted(&mut state, next));
+    }
+    assert_eq!(state.count(), 0);
+}
+
+#[test]
+fn loop_wakes_only_for_the_input_of_existing_groups() {
+    let node = |n: u8| Node {
+        id: vec![n; 16],
+        name: format!("node-{n}"),
+        ..Default::default()
+    };
+    let network = Network {
+        id: vec![4; 16],
+        name: "net".into(),
+        ..Default::default()
+    };
+    let mut state = State::default();
+    let changes = [
+        (create(node(1)), false),
+        (create(workers(1)), true),
+        (create(network), false),
+        (create(node(2)), true),
+        (replace(workers(2)), true),
+    ];
+    for (change, wakes) in changes {
+        let older = state.clone();
+        commit(&mut state, vec![change]);
+        assert_eq!(affects_groups(&state, &older), wakes);
+    }
+}
+
+#[tokio::test]
+async fn leader_creates_the_instances_of_a_new_group() {
+    let manager = TestManager::start().await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let registry = ImageRegistry::open(directory.path(), Arc::new(manager.peers.clone())).expect("a store");
+    let stop = CancellationToken::new();
+    let running = tokio::spawn(run(manager.context.clone(), registry, stop.clone()));
+    manager.commit(vec![create(workers(3))]).await;
+    wait_until(|| manager.replica.state().all::<Instance>().count() == 3).await;
+    let cluster = snapshot::build(&manager.replica.state(), &manager.replica.members());
+    let own = cluster
+        .nodes
+        .values()
+        .find_map(|node| node.manager)
+        .expect("a manager");
+    assert!(own.is_voter && own.is_reachable && own.is_leader && own.can_decrypt && !own.is_leaving);
+    assert!(!cluster.is_rotating_keys && !cluster.is_changing_voters);
+    stop.cancel();
+    running.await.expect("no panic");
+}

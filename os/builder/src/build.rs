@@ -1,0 +1,105 @@
+//! Builds an image directory from a definition.
+
+use std::path::Path;
+
+use bulkhead_oci::HOST_ARCHITECTURE;
+use bulkhead_os_protocol::image::{
+    BootParts, DESCRIPTOR_FILE, DISK_FILE, INITRAMFS_FILE, ImageDescriptor, ImagePart, KERNEL_FILE,
+    MANIFEST_FILE, ROOTFS_FILE,
+};
+use bulkhead_proto::Digest;
+
+use crate::boot::{BootContent, BootInputs};
+use crate::definition::OsDefinition;
+use crate::directory::OsImageDirectory;
+use crate::error::{BuildError, BuildProblem};
+use crate::root::assemble::RootAssembler;
+use crate::root::{RootFileSystem, descriptor_trailer};
+use crate::staging::StagingDirectory;
+
+/// Builds an image in the directory `output`, and returns it verified.
+///
+/// The directory appears atomically. It replaces an earlier image or an empty directory, and nothing else.
+pub fn build(definition: OsDefinition, output: &Path) -> Result<OsImageDirectory, BuildError> {
+    let staging = StagingDirectory::create(output)?;
+    let name = definition.name.clone();
+    let (root, boot) = assemble(definition).map_err(BuildError::Parts)?;
+
+    let (manifest, rootfs) = (root.to_manifest(), root.to_tar_gz()?);
+    let boot = match boot {
+        Some(inputs) => Some((inputs, root.to_initramfs()?)),
+        None => None,
+    };
+    let descriptor = ImageDescriptor {
+        name,
+        manifest: describe(manifest.as_bytes()),
+        rootfs: describe(&rootfs),
+        boot: boot.as_ref().map(|(inputs, initramfs)| BootParts {
+            kernel: describe(&inputs.kernel),
+            cmdline: inputs.cmdline.clone(),
+            initramfs: describe(initramfs),
+        }),
+    };
+    let json = serde_json::to_string_pretty(&descriptor).expect("a descriptor has only string keys") + "\n";
+    staging.write(DESCRIPTOR_FILE, json.as_bytes())?;
+    staging.write(MANIFEST_FILE, manifest.as_bytes())?;
+    staging.write(ROOTFS_FILE, &rootfs)?;
+
+    if let Some((inputs, mut initramfs)) = boot {
+        initramfs.extend(descriptor_trailer(initramfs.len() as u64, &json));
+        let disk = inputs.build_disk(&BootContent {
+            name: &descriptor.name,
+            digest: Digest::of(json.as_bytes()),
+            kernel: &inputs.kernel,
+            initramfs: &initramfs,
+            cmdline: &inputs.cmdline,
+        })?;
+        staging.write(KERNEL_FILE, &inputs.kernel)?;
+        staging.write(INITRAMFS_FILE, &initramfs)?;
+        staging.write(DISK_FILE, &disk)?;
+    }
+    let image = OsImageDirectory::open(staging.path())?;
+    staging.publish()?;
+    Ok(image.moved_to(output))
+}
+
+/// Reads every section of the definition. A section adds its files to the root file system through the [`RootAssembler`].
+fn assemble(definition: OsDefinition) -> Result<(RootFileSystem, Option<BootInputs>), Vec<BuildProblem>> {
+    let OsDefinition {
+        name: _,
+        kernel,
+        init,
+        containers,
+        files,
+        trust_pin,
+    } = definition;
+    let mut root = RootAssembler::default();
+    init.into_iter().for_each(|part| root.add_init_part(part));
+    let architecture = if kernel.is_some() {
+        "amd64"
+    } else {
+        HOST_ARCHITECTURE
+    };
+    containers
+        .iter()
+        .for_each(|container| root.add_container(container, architecture));
+    files.into_iter().for_each(|file| root.add_static_file(file));
+    if let Some(pin) = trust_pin {
+        root.add_trust_pin(pin);
+    }
+    let boot = kernel.map(|kernel| {
+        root.check_bootable();
+        BootInputs::read(kernel, &mut root)
+    });
+    match (root.finish(), boot.transpose()) {
+        (Ok(root), Ok(boot)) => Ok((root, boot)),
+        (root, boot) => Err(boot.err().into_iter().chain(root.err()).flatten().collect()),
+    }
+}
+
+fn describe(contents: &[u8]) -> ImagePart {
+    ImagePart {
+        digest: Digest::of(contents).to_string(),
+        size: contents.len() as u64,
+    }
+}

@@ -1,0 +1,214 @@
+//! Opens and copies image directories.
+//!
+//! An [`OsImageDirectory`] proves that its files matched its descriptor when it was opened. It does not prove that anybody
+//! trusts the descriptor, and it does not stop the owner of the directory from changing the files later.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use bulkhead_os_protocol::image::{
+    BootParts, DESCRIPTOR_FILE, DISK_FILE, INITRAMFS_FILE, ImageDescriptor, ImagePart, KERNEL_FILE,
+    MANIFEST_FILE, ROOTFS_FILE,
+};
+use bulkhead_proto::Digest;
+use sha2::{Digest as _, Sha256};
+
+use crate::boot::{self, BootContent};
+use crate::definition::is_valid_image_name;
+use crate::error::OsImageError;
+use crate::input::{open_regular, read_limited};
+use crate::root::descriptor_trailer;
+use crate::staging::{BOOT_FILES, COMMON_FILES, StagingDirectory};
+
+const MAX_DESCRIPTOR_BYTES: u64 = 16 << 10;
+const MAX_FILE_BYTES: u64 = 512 << 20;
+
+/// An image whose files have been verified against its descriptor.
+#[derive(Debug, Clone)]
+pub struct OsImageDirectory {
+    directory: PathBuf,
+    descriptor: ImageDescriptor,
+    descriptor_json: String,
+    disk_digest: Option<Digest>,
+}
+
+impl OsImageDirectory {
+    /// Opens an image, and reads every byte of it.
+    ///
+    /// The descriptor does not cover the EFI stub and the signature in `disk.img`. Only [`Self::disk_digest`] does.
+    pub fn open(directory: &Path) -> Result<Self, OsImageError> {
+        let path = directory.join(DESCRIPTOR_FILE);
+        let json = String::from_utf8(read_file(&path, MAX_DESCRIPTOR_BYTES)?);
+        let json = json.map_err(|error| OsImageError::invalid(&path, error))?;
+        let descriptor: ImageDescriptor =
+            serde_json::from_str(&json).map_err(|error| OsImageError::invalid(&path, error))?;
+        if !is_valid_image_name(&descriptor.name) {
+            return Err(OsImageError::invalid(&path, "the name is not a DNS label"));
+        }
+        let mut image = Self {
+            directory: directory.to_owned(),
+            descriptor,
+            descriptor_json: json,
+            disk_digest: None,
+        };
+        image.verify_file(MANIFEST_FILE, &image.descriptor.manifest)?;
+        image.verify_file(ROOTFS_FILE, &image.descriptor.rootfs)?;
+        if let Some(parts) = &image.descriptor.boot {
+            image.disk_digest = Some(image.verify_boot_files(parts)?);
+        } else if let Some(stray) = BOOT_FILES
+            .map(|file| image.path(file))
+            .iter()
+            .find(|path| path.exists())
+        {
+            return Err(OsImageError::invalid(
+                stray,
+                "the descriptor does not list this file",
+            ));
+        }
+        Ok(image)
+    }
+
+    /// Copies the image to `destination`, and verifies that the copy is this image.
+    ///
+    /// The copy appears atomically, and replaces only an earlier image.
+    pub fn copy_to(&self, destination: &Path) -> Result<Self, OsImageError> {
+        let staging = StagingDirectory::create(destination)?;
+        let boot_files = self.descriptor.boot.iter().flat_map(|_| BOOT_FILES);
+        for file in COMMON_FILES.into_iter().chain(boot_files) {
+            let path = self.path(file);
+            let mut source = open_regular(&path)
+                .map_err(OsImageError::read(&path))?
+                .take(MAX_FILE_BYTES);
+            File::create_new(staging.path().join(file))
+                .and_then(|mut copy| io::copy(&mut source, &mut copy))
+                .map_err(OsImageError::write(&destination.join(file)))?;
+        }
+        let copy = Self::open(staging.path())?;
+        compare_digests(&self.path(DESCRIPTOR_FILE), self.digest(), copy.digest())?;
+        if let Some((expected, actual)) = self.disk_digest.zip(copy.disk_digest) {
+            compare_digests(&self.path(DISK_FILE), expected, actual)?;
+        }
+        staging.publish()?;
+        Ok(copy.moved_to(destination))
+    }
+
+    /// Returns the image's name.
+    pub fn name(&self) -> &str {
+        &self.descriptor.name
+    }
+
+    /// Returns the image's digest, which is the SHA-256 of its descriptor.
+    pub fn digest(&self) -> Digest {
+        Digest::of(self.descriptor_json.as_bytes())
+    }
+
+    /// Returns the parsed descriptor.
+    pub fn descriptor(&self) -> &ImageDescriptor {
+        &self.descriptor
+    }
+
+    /// Returns the exact text of the descriptor.
+    pub fn descriptor_json(&self) -> &str {
+        &self.descriptor_json
+    }
+
+    /// Returns the digest of `disk.img`, or `None` if the image has no kernel.
+    pub fn disk_digest(&self) -> Option<Digest> {
+        self.disk_digest
+    }
+
+    /// Returns the image's directory.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Returns the path of one of the image's files, such as [`KERNEL_FILE`].
+    pub fn path(&self, file: &str) -> PathBuf {
+        self.directory.join(file)
+    }
+
+    pub(crate) fn moved_to(self, directory: &Path) -> Self {
+        Self {
+            directory: directory.to_owned(),
+            ..self
+        }
+    }
+
+    /// Verifies a file without keeping it in memory.
+    fn verify_file(&self, file: &str, part: &ImagePart) -> Result<(), OsImageError> {
+        let path = self.path(file);
+        let mut hash = Sha256::new();
+        let size = open_regular(&path)
+            .and_then(|file| io::copy(&mut file.take(part.size.min(MAX_FILE_BYTES) + 1), &mut hash))
+            .map_err(OsImageError::read(&path))?;
+        self.compare_part(&path, part, size, Digest::from_bytes(hash.finalize().into()))
+    }
+
+    /// Verifies the kernel, the initramfs and the disk, and returns the digest of the disk.
+    fn verify_boot_files(&self, parts: &BootParts) -> Result<Digest, OsImageError> {
+        let path = self.path(KERNEL_FILE);
+        let kernel = read_file(&path, MAX_FILE_BYTES)?;
+        self.compare_part(&path, &parts.kernel, kernel.len() as u64, Digest::of(&kernel))?;
+
+        let path = self.path(INITRAMFS_FILE);
+        let initramfs = read_file(&path, MAX_FILE_BYTES)?;
+        let root_size = usize::try_from(parts.initramfs.size).unwrap_or(usize::MAX);
+        let (root, trailer) = initramfs.split_at(root_size.min(initramfs.len()));
+        self.compare_part(&path, &parts.initramfs, root.len() as u64, Digest::of(root))?;
+        if trailer != descriptor_trailer(parts.initramfs.size, &self.descriptor_json) {
+            return Err(OsImageError::invalid(
+                &path,
+                "it does not end with this image's descriptor",
+            ));
+        }
+
+        let path = self.path(DISK_FILE);
+        let disk = read_file(&path, MAX_FILE_BYTES)?;
+        let content = BootContent {
+            name: self.name(),
+            digest: self.digest(),
+            kernel: &kernel,
+            initramfs: &initramfs,
+            cmdline: &parts.cmdline,
+        };
+        boot::verify_disk(&disk, &content).map_err(|reason| OsImageError::invalid(&path, reason))?;
+        Ok(Digest::of(&disk))
+    }
+
+    fn compare_part(
+        &self,
+        path: &Path,
+        part: &ImagePart,
+        size: u64,
+        digest: Digest,
+    ) -> Result<(), OsImageError> {
+        if size != part.size {
+            return Err(OsImageError::invalid(
+                path,
+                format!("its size is not {} bytes", part.size),
+            ));
+        }
+        let expected = part.digest.parse();
+        let expected = expected.map_err(|error| OsImageError::invalid(&self.path(DESCRIPTOR_FILE), error))?;
+        compare_digests(path, expected, digest)
+    }
+}
+
+fn compare_digests(path: &Path, expected: Digest, actual: Digest) -> Result<(), OsImageError> {
+    if expected != actual {
+        let path = path.to_owned();
+        return Err(OsImageError::Mismatch {
+            path,
+            expected,
+            actual,
+        });
+    }
+    Ok(())
+}
+
+fn read_file(path: &Path, max_bytes: u64) -> Result<Vec<u8>, OsImageError> {
+    open_regular(path)
+        .and_then(|file| read_limited(file, max_bytes))
+        .map_err(OsImageError::read(path))
+}

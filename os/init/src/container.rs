@@ -1,0 +1,153 @@
+//! Container mode: the host provides the kernel, the mounts, the network and the clock, and init only supervises.
+
+use std::ffi::OsString;
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use bulkhead_os_protocol::instance::{Enrollment, InstanceConfig, MachineRole};
+use bulkhead_os_protocol::system::BINARY_DIRECTORY;
+use rustix::fs::Mode;
+use rustix::process::{getpid, set_child_subreaper, umask};
+
+use crate::config;
+use crate::daemon::{DEFAULT_RUN_DIRECTORY, MachinePaths};
+use crate::error::{ErrorContext, InitError};
+use crate::events::ShutdownKind;
+use crate::machine::{InitContext, NodeMachine};
+
+/// The copy of the configuration in the data directory. It has no join token.
+const SAVED_CONFIG_FILE: &str = "instance.json";
+
+#[derive(Debug, PartialEq, Eq)]
+struct ContainerArgs {
+    config: PathBuf,
+    data: PathBuf,
+    run: PathBuf,
+    advertise: Option<IpAddr>,
+}
+
+impl ContainerArgs {
+    fn parse(mut arguments: impl Iterator<Item = OsString>) -> Result<Self, InitError> {
+        let (mut config, mut data, mut run, mut advertise) = (None, None, None, None);
+        while let Some(flag) = arguments.next() {
+            let flag = flag.to_string_lossy();
+            let target = match &*flag {
+                "--config" => &mut config,
+                "--data" => &mut data,
+                "--run" => &mut run,
+                "--advertise" => &mut advertise,
+                _ => return Err(InitError::Usage(format!("unknown argument {flag}"))),
+            };
+            *target = Some(
+                arguments
+                    .next()
+                    .ok_or_else(|| InitError::Usage(format!("{flag} needs a value")))?,
+            );
+        }
+        let path = |flag: &str, value: Option<OsString>| {
+            let value = value.ok_or_else(|| InitError::Usage(format!("{flag} is required")))?;
+            std::path::absolute(value).context(format!("resolve the path of {flag}"))
+        };
+        let advertise = advertise.map(|text| text.to_string_lossy().parse()).transpose();
+        Ok(Self {
+            config: path("--config", config)?,
+            data: path("--data", data)?,
+            run: path("--run", run.or_else(|| Some(DEFAULT_RUN_DIRECTORY.into())))?,
+            advertise: advertise
+                .map_err(|_| InitError::Usage("--advertise needs an IP address".to_owned()))?,
+        })
+    }
+}
+
+/// Runs the machine until SIGTERM or SIGINT.
+pub(crate) fn run() -> ExitCode {
+    let result = InitContext::start(ShutdownKind::PowerOff).and_then(|context| {
+        let result = supervise(&context);
+        context.log.flush();
+        result
+    });
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("init: {}", error.with_cause());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn supervise(context: &InitContext) -> Result<(), InitError> {
+    let arguments = ContainerArgs::parse(std::env::args_os().skip(1))?;
+    umask(Mode::from_raw_mode(0o022));
+    // Orphans become children of init, even if it is not PID 1.
+    set_child_subreaper(Some(getpid())).context("become a subreaper")?;
+    let config = load_config(&arguments.config, &arguments.data)?;
+    let address = match (arguments.advertise, config.role) {
+        (None, MachineRole::Manager) => Some(first_address()?),
+        (Some(_), _) | (None, MachineRole::Worker) => arguments.advertise,
+    };
+    let executable = std::env::current_exe().context("find the binary of init")?;
+    let paths = MachinePaths {
+        binaries: executable.with_file_name(BINARY_DIRECTORY.trim_start_matches('/')),
+        data: arguments.data,
+        run: arguments.run,
+    };
+    // The host is responsible for the hardening of its kernel.
+    let mut machine = NodeMachine::prepare(context, config, paths, address, Vec::new)?;
+    loop {
+        match machine.run() {
+            ShutdownKind::PowerOff => return machine.clean_up(),
+            ShutdownKind::Reboot => machine.record_reboot(),
+        }
+    }
+}
+
+/// Reads the configuration and saves a copy, or reads that copy if the provider has removed the original.
+fn load_config(path: &Path, data: &Path) -> Result<InstanceConfig, InitError> {
+    let saved_path = data.join(SAVED_CONFIG_FILE);
+    let Some(config) = config::read(path)? else {
+        return config::read(&saved_path)?.ok_or_else(|| InitError::NoConfigFile(path.to_owned()));
+    };
+    let saved = InstanceConfig {
+        enrollment: Enrollment::JoinToken(String::new().into()),
+        ..config.clone()
+    };
+    let action = format!("write {}", saved_path.display());
+    let temporary = saved_path.with_extension("tmp");
+    fs::create_dir_all(data).context(&action)?;
+    let file = fs::File::create(&temporary).context(&action)?;
+    serde_json::to_writer(&file, &saved).context(&action)?;
+    file.sync_all().context(&action)?;
+    fs::rename(temporary, saved_path).context(action)?;
+    Ok(config)
+}
+
+/// Returns the first IPv4 address that is not a loopback address.
+fn first_address() -> Result<IpAddr, InitError> {
+    let interfaces = nix::ifaddrs::getifaddrs().context("list the network interfaces")?;
+    let mut addresses = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
+    let address = addresses.find(|address| !address.is_loopback());
+    address.map(IpAddr::V4).ok_or(InitError::NoAddress)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_arguments_are_named_in_the_error() {
+        for (line, expected) in [
+            ("--data /d", "--config is required"),
+            ("--config /c --data", "--data needs a value"),
+            (
+                "--config /c --data /d --advertise host",
+                "--advertise needs an IP address",
+            ),
+            ("--config /c --data /d --join m", "unknown argument --join"),
+        ] {
+            let error = ContainerArgs::parse(line.split(' ').map(OsString::from)).expect_err(line);
+            assert!(error.to_string().starts_with(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The layout of a built OS image, which is a directory.
+//!
+//! The digest of an image is the SHA-256 of its descriptor. An image cannot contain its own digest, so the initramfs has two
+//! parts: the compressed root file system, which the descriptor lists, and a small archive that holds the descriptor itself.
+
+use serde::{Deserialize, Serialize};
+
+/// The descriptor, in the image directory.
+pub const DESCRIPTOR_FILE: &str = "image.json";
+/// The list of all files of the root file system, in the image directory.
+pub const MANIFEST_FILE: &str = "manifest.txt";
+/// The kernel, in the image directory.
+pub const KERNEL_FILE: &str = "kernel";
+/// The initramfs, in the image directory.
+pub const INITRAMFS_FILE: &str = "initramfs";
+/// The bootable disk with a unified kernel image, in the image directory.
+pub const DISK_FILE: &str = "disk.img";
+/// The root file system for containers, in the image directory.
+pub const ROOTFS_FILE: &str = "rootfs.tar.gz";
+/// The descriptor, in a booted machine.
+pub const DESCRIPTOR_PATH: &str = "/etc/bulkhead/image.json";
+
+/// The digests of an image's parts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImageDescriptor {
+    /// The image's name, a DNS label.
+    pub name: String,
+    /// [`MANIFEST_FILE`].
+    pub manifest: ImagePart,
+    /// [`ROOTFS_FILE`].
+    pub rootfs: ImagePart,
+    /// The parts that a machine boots. An image without a kernel runs only in containers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot: Option<BootParts>,
+}
+
+/// The parts of an image that a machine boots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BootParts {
+    /// [`KERNEL_FILE`].
+    pub kernel: ImagePart,
+    /// The kernel command line.
+    pub cmdline: String,
+    /// The start of [`INITRAMFS_FILE`], without the archive that holds the descriptor.
+    pub initramfs: ImagePart,
+}
+
+/// The digest and the size of a part.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImagePart {
+    /// `sha256:` and 64 hexadecimal digits.
+    pub digest: String,
+    /// The size in bytes.
+    pub size: u64,
+}

@@ -1,0 +1,88 @@
+//! The contents of the root file system that `bulkhead-init` relies on.
+
+use serde::{Deserialize, Serialize};
+
+/// The path of `bulkhead-init`.
+pub const INIT_PATH: &str = "/init";
+/// The directory of the daemons.
+pub const BINARY_DIRECTORY: &str = "/usr/bin";
+/// The path of the [`SystemConfig`], as JSON.
+pub const SYSTEM_CONFIG_PATH: &str = "/etc/bulkhead/system.json";
+/// The path of `mke2fs`, with which init formats the data disk and the launcher formats volumes.
+pub const MKE2FS_PATH: &str = "/usr/sbin/mke2fs";
+
+/// The kernel parameters that every image boots with. Init checks each of them at boot.
+pub const HARDENING_PARAMETERS: &[&str] = &[
+    // Zero memory when it is allocated and freed, so that secrets do not outlive their process.
+    "init_on_alloc=1",
+    "init_on_free=1",
+    // Make the layout of the kernel's heap and stack hard to predict.
+    "slab_nomerge",
+    "page_alloc.shuffle=1",
+    "randomize_kstack_offset=on",
+    // Keep the kernel's page tables out of user space, even if the CPU claims to be safe from Meltdown.
+    "pti=on",
+    // Remove interfaces that only exploits and debuggers use.
+    "vsyscall=none",
+    "debugfs=off",
+    // Not even root may read or change the running kernel.
+    "lockdown=confidentiality",
+    "module.sig_enforce=1",
+    // A failed exploit often causes an oops. Reboot instead of allowing another attempt.
+    "oops=panic",
+    "panic=-1",
+];
+
+/// The kernel parameters that select the console. Init does not check them.
+pub const CONSOLE_PARAMETERS: &[&str] = &["console=ttyS0", "quiet"];
+
+/// The kernel modules that every image contains, with their dependencies, unless the kernel has them built in.
+///
+/// As for `modprobe`, `-` and `_` are the same in a name.
+pub const DEFAULT_MODULES: &[&str] = &[
+    // The devices of a virtual machine.
+    "virtio_pci",
+    "virtio_net",
+    "virtio_blk",
+    "virtio_rng",
+    // The sources of the configuration: fw_cfg, and a NoCloud drive with ISO 9660 or FAT.
+    "qemu_fw_cfg",
+    "isofs",
+    "vfat",
+    "nls_cp437",
+    "nls_ascii",
+    // The power button.
+    "button",
+    "evdev",
+    // The state of Secure Boot.
+    "efivarfs",
+    // The root file systems of tasks, and encrypted volumes with a size.
+    "overlay",
+    "loop",
+    "xts",
+    "cts",
+];
+
+/// The settings that `os.yml` gives to every machine that boots the image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SystemConfig {
+    /// The paths of the uncompressed kernel modules, in the order in which they are loaded.
+    pub modules: Vec<String>,
+    /// The containers that run one after another before the daemon starts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub onboot: Vec<OnbootStep>,
+    /// The names of the containers that init keeps running next to the daemon.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
+}
+
+/// A container that must exit with code 0 before the daemon starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OnbootStep {
+    /// The name of the container.
+    pub name: String,
+    /// The time after which the step has failed, in milliseconds.
+    pub timeout_ms: u64,
+}

@@ -1,0 +1,7 @@
+//! Runs the drivers against real Docker, QEMU and network namespaces. A test that lacks its tool or root says that it is skipped.
+
+mod conformance;
+mod docker;
+mod netns;
+mod qemu;
+mod support;

@@ -1,0 +1,202 @@
+//! Tests node groups with real machines: `cluster up`, self-healing, rolling updates and `cluster down`.
+//!
+//! `make test-groups` runs the ignored tests.
+
+mod fixture;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::process::Stdio;
+use std::time::Duration;
+
+use bulkhead_tests::{eventually, installed, may_run, text, within};
+
+use self::fixture::{GroupCluster, MachineProvider};
+
+/// The time limit for replacing machines, which run debug builds.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(600);
+
+#[test]
+fn cluster_from_a_file_heals_and_replaces_every_machine_without_a_failed_request() {
+    if !may_run() || !installed("jq") {
+        return;
+    }
+    let machines = GroupCluster::new(MachineProvider::Namespaces);
+    interrupt_up_once_the_first_machine_exists(&machines);
+    let first = machines.existing();
+    machines.up();
+    assert!(
+        first.is_subset(&machines.instances()),
+        "the first manager is adopted"
+    );
+    assert_eq!(machines.existing(), machines.instances());
+    machines.deploy();
+    replace_a_killed_worker(&machines);
+    roll_every_machine(&machines);
+    machines.down();
+}
+
+#[test]
+#[ignore = "needs Docker; run by `make test-groups`"]
+fn same_cluster_file_works_with_the_docker_provider() {
+    if !may_run() || !installed("docker") {
+        return;
+    }
+    let machines = GroupCluster::new(MachineProvider::Docker);
+    machines.up();
+    machines.deploy();
+    roll_every_machine(&machines);
+    machines.down();
+}
+
+#[test]
+#[ignore = "takes minutes; run by `make test-groups`"]
+fn short_maximum_age_replaces_every_machine_twice_while_services_keep_working() {
+    if !may_run() || !installed("jq") {
+        return;
+    }
+    let machines = GroupCluster::new(MachineProvider::Namespaces);
+    machines.up();
+    machines.deploy();
+    machines.edit("# every group", "max_age: 45s");
+    machines.under_requests(|| {
+        machines.cluster.ok("group commit --detach");
+        for _ in 0..2 {
+            let old = machines.existing();
+            within(REPLACEMENT_TIMEOUT, "every machine is replaced", || {
+                let left = &old & &machines.existing();
+                left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+            });
+        }
+    });
+    machines.edit("max_age: 45s", "");
+    machines.cluster.ok("group commit --wait-timeout 10m");
+    machines.assert_rows_are_kept();
+    machines.down();
+}
+
+#[test]
+#[ignore = "takes minutes; run by `make test-groups`"]
+fn broken_image_stops_the_update_after_the_first_batch() {
+    if !may_run() || !installed("jq") {
+        return;
+    }
+    let machines = GroupCluster::new(MachineProvider::Namespaces);
+    machines.up();
+    machines.deploy();
+    let before = machines.instances();
+    machines.build_image("broken", "bulkhead-probe");
+    machines.edit(
+        "image: good-image # workers",
+        "image: broken-image\n    join_timeout: 15s",
+    );
+    machines.under_requests(|| {
+        machines
+            .cluster
+            .run("group commit --wait-timeout 5m")
+            .assert_error(5, "BH-E0101");
+        eventually("the error has the console output", || {
+            let error = machines.cluster.list("group inspect workers")[0]["last_error"].to_string();
+            error.contains("usage: bulkhead-probe").then_some(()).ok_or(error)
+        });
+        assert_eq!(machines.instances(), before);
+        machines
+            .cluster
+            .run("cluster status")
+            .assert_contains("group workers is paused");
+        machines.cluster.ok("group rollback workers");
+    });
+    assert_eq!(machines.instances(), before);
+    machines.down();
+}
+
+#[test]
+#[ignore = "takes minutes; run by `make test-groups`"]
+fn cluster_up_after_a_power_cut_starts_the_same_machines_and_the_provider() {
+    if !may_run() || !installed("jq") {
+        return;
+    }
+    let machines = GroupCluster::new(MachineProvider::Namespaces);
+    machines.edit("replace_after: 5s", "replace_after: 1m");
+    machines.up();
+    machines.deploy();
+    let before = machines.instances();
+    machines.kill_provider();
+    before.iter().for_each(|name| machines.kill(name));
+    machines.up();
+    machines.assert_rows_are_kept();
+    assert_eq!(machines.instances(), before);
+    machines.cluster.ok("group scale workers 3 --wait-timeout 5m");
+    // Without a quorum, `cluster down` still finds the machines.
+    before.iter().for_each(|name| machines.kill(name));
+    machines.down();
+}
+
+fn interrupt_up_once_the_first_machine_exists(machines: &GroupCluster) {
+    let mut command = machines.cluster.command("cluster up");
+    let mut up = command
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("the CLI starts");
+    eventually("the first machine exists", || {
+        machines.existing().pop_first().ok_or("no machine".into())
+    });
+    up.kill().expect("the CLI is our child");
+    up.wait().expect("the CLI is our child");
+}
+
+fn replace_a_killed_worker(machines: &GroupCluster) {
+    let cluster = &machines.cluster;
+    let holder = text(&cluster.list("volume ls")[0], "node");
+    let workers = cluster.list("node ls --filter role=worker");
+    let mut names = workers.iter().map(|worker| text(worker, "name"));
+    let victim = names.find(|name| *name != holder).expect("there are two workers");
+    machines.kill(&victim);
+    within(REPLACEMENT_TIMEOUT, "the dead worker is replaced", || {
+        let (group, existing) = (
+            cluster.list("group inspect workers").remove(0),
+            machines.existing(),
+        );
+        let is_healed = group["ready"] == 2 && existing.len() == 5 && !existing.contains(&victim);
+        is_healed.then_some(()).ok_or(format!("{group:#}"))
+    });
+    cluster.until_running("web", 2);
+}
+
+fn roll_every_machine(machines: &GroupCluster) {
+    let cluster = &machines.cluster;
+    let before = machines.instances();
+    let context = cluster.directory().join("config/bulkhead/contexts/demo");
+    let saved =
+        ["key", "managers"].map(|name| (name, fs::read(context.join(name)).expect("the context exists")));
+    machines.edit("generation: 1", "generation: 2");
+    let plan = cluster.run("group plan --exit-code");
+    assert_eq!(plan.code, 11, "{}", plan.describe());
+    assert!(
+        before.iter().all(|name| plan.out.contains(name)),
+        "{}",
+        plan.describe()
+    );
+    machines.under_requests(|| {
+        let commit = cluster.run("group commit --wait-timeout 10m");
+        commit
+            .assert_contains("Performing a rolling update on 5 instances")
+            .success();
+    });
+
+    // An administrator who has run no command in the meantime knows no current manager and no current root CA.
+    for (name, content) in saved {
+        fs::write(context.join(name), content).expect("the context is writable");
+    }
+    let after = machines.instances();
+    assert_eq!((after.len(), &before & &after), (5, BTreeSet::new()));
+    for node in cluster.list("node ls") {
+        assert_eq!(node["labels"]["generation"], "2", "{node}");
+        assert!(node["started_at"].is_string(), "{node}");
+    }
+    assert_eq!(cluster.ok("group commit").matches("nothing changes").count(), 2);
+    cluster.ok("group plan --exit-code");
+    assert_eq!(machines.instances(), after);
+    machines.assert_rows_are_kept();
+}

@@ -1,0 +1,326 @@
+//! A cluster whose machines a provider creates, with a web service and a database.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use bulkhead_tests::{CommandOutput, ResourceLeakCheck, TestCluster, bin_dir, eventually, get, text};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+const SECRET: &str = "correct horse";
+const WEB_PORT: u16 = 8080;
+/// The time that a group gives load balancers to notice the drain of a worker.
+const MIN_DRAIN_TIME: Duration = Duration::from_secs(2);
+const GROUPS: &str = "
+groups:
+  managers:
+    role: manager
+    size: 3
+    image: good-image
+    labels: {generation: 1}
+    update: {monitor: 1s}
+    # every group
+  workers:
+    role: worker
+    size: 2
+    image: good-image # workers
+    labels: {generation: 1}
+    replace_after: 5s
+    update: {monitor: 1s}
+    # every group
+";
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum MachineProvider {
+    /// The exec driver with `examples/providers/netns`.
+    Namespaces,
+    Docker,
+}
+
+/// A test directory with a cluster file and an image. Dropping it destroys the machines.
+#[derive(Debug)]
+pub(super) struct GroupCluster {
+    pub(super) cluster: TestCluster,
+    /// The first three octets of the machines' addresses.
+    network: String,
+}
+
+impl GroupCluster {
+    pub(super) fn new(provider: MachineProvider) -> Self {
+        let cluster = TestCluster::empty();
+        // RFC 2544 reserves 198.18.0.0/15 for tests. The second octet of the loopback network identifies the test's slot.
+        let network = format!(
+            "198.19.{}",
+            cluster.network().split('.').nth(1).expect("three octets")
+        );
+        let section = match provider {
+            MachineProvider::Docker => format!("{{type: docker, subnet: {network}.0/24}}"),
+            MachineProvider::Namespaces => format!(
+                "{{type: exec, command: {}/../examples/providers/netns, settings: {{subnet: {network}.0/24, directory: {}/m}}}}",
+                env!("CARGO_MANIFEST_DIR"),
+                cluster.directory().display()
+            ),
+        };
+        let file = format!("name: demo\nnode_timeout: 10s\nproviders:\n  local: {section}{GROUPS}");
+        fs::write(cluster.directory().join("cluster.yml"), file).expect("the directory is writable");
+        let this = Self { cluster, network };
+        this.build_image("good", "bulkhead-worker");
+        this
+    }
+
+    /// Builds `NAME-image` without a kernel. The binary `worker` takes the place of the worker.
+    pub(super) fn build_image(&self, name: &str, worker: &str) {
+        let binaries = self.path(&format!("{name}-bin"));
+        fs::create_dir(&binaries).expect("the directory is writable");
+        for binary in bulkhead_binaries() {
+            let source = bin_dir().join(if binary == "bulkhead-worker" {
+                worker
+            } else {
+                &binary
+            });
+            CommandOutput::run(
+                Command::new("strip")
+                    .arg(source)
+                    .arg("-o")
+                    .arg(binaries.join(binary)),
+                b"",
+            )
+            .success();
+        }
+        self.cluster
+            .ok(&format!("os init {name} --name {name} --binaries {name}-bin"));
+        self.cluster
+            .ok(&format!("os build {name}/os.yml -o {name}-image"));
+    }
+
+    /// Replaces text in the cluster file.
+    pub(super) fn edit(&self, old: &str, new: &str) {
+        let file = fs::read_to_string(self.path("cluster.yml")).expect("the file exists");
+        assert!(file.contains(old), "no '{old}' in {file}");
+        fs::write(self.path("cluster.yml"), file.replace(old, new)).expect("the file is writable");
+    }
+
+    pub(super) fn up(&self) {
+        self.cluster.ok("cluster up --wait-timeout 5m");
+        eventually("five nodes are ready", || {
+            let nodes = self.cluster.list("node ls");
+            let is_ready = nodes.len() == 5 && nodes.iter().all(|node| node["state"] == "ready");
+            is_ready.then_some(()).ok_or(format!("{nodes:?}"))
+        });
+    }
+
+    /// Deploys a service with a secret and a published port, and one that has written rows to a volume.
+    pub(super) fn deploy(&self) {
+        let cluster = &self.cluster;
+        cluster.pack("web:1");
+        cluster.secret("password", SECRET.as_bytes());
+        cluster.ok(&format!(
+            "service create --name web --replicas 2 --secret password --publish {WEB_PORT}:80 web:1"
+        ));
+        cluster.ok("service create --name db --volume rows:/data web:1");
+        for row in ["one", "two"] {
+            cluster.ok(&format!("exec db -- /bin/bulkhead-probe keep /data {row}"));
+        }
+        cluster
+            .run("cluster down")
+            .assert_contains("These volumes will be lost: rows");
+    }
+
+    pub(super) fn assert_rows_are_kept(&self) {
+        let listing = eventually("the database runs", || {
+            let listing = self.cluster.run("exec db -- /bin/bulkhead-probe keep /data");
+            if listing.code == 0 {
+                Ok(listing.out)
+            } else {
+                Err(listing.describe())
+            }
+        });
+        assert!(listing.contains(" one two"), "{listing}");
+    }
+
+    /// Returns the names of the instances, according to the managers.
+    pub(super) fn instances(&self) -> BTreeSet<String> {
+        let groups = self.cluster.list("group inspect managers workers");
+        let instances = groups
+            .iter()
+            .flat_map(|group| group["instances"].as_array().expect("a list"));
+        instances.map(|instance| text(instance, "name")).collect()
+    }
+
+    /// Returns the names of the machines that exist as namespaces.
+    pub(super) fn existing(&self) -> BTreeSet<String> {
+        let machines = subdirectories(&self.path("m"))
+            .into_iter()
+            .flat_map(|root| subdirectories(&root));
+        machines
+            .filter(|machine| machine.join("machine.json").exists())
+            .map(|machine| file_name(&machine))
+            .collect()
+    }
+
+    /// Cuts the power of a machine.
+    pub(super) fn kill(&self, name: &str) {
+        let pid = fs::read_to_string(subdirectories(&self.path("m"))[0].join(name).join("pid"));
+        kill_and_wait(pid.expect("the machine has started").trim());
+    }
+
+    /// Kills the process that holds the provider's lock.
+    pub(super) fn kill_provider(&self) {
+        let lock = self.state().join("clusters/demo/providers/local/lock");
+        let holds_lock = |process: &PathBuf| {
+            let mut files = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
+            files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target == lock))
+        };
+        let provider = subdirectories(Path::new("/proc")).into_iter().find(holds_lock);
+        kill_and_wait(&file_name(&provider.expect("the provider runs")));
+    }
+
+    /// Runs `change` while requests for the secret are sent, and asserts that none fails. Like a load balancer, the loop
+    /// sends them to the ready, active workers.
+    pub(super) fn under_requests(&self, change: impl FnOnce()) {
+        let list_targets = || {
+            let listed_at = Instant::now();
+            let listing = self.cluster.run("node ls --filter role=worker --filter state=ready --filter availability=active --format {{.Address}}");
+            (listing.code == 0).then(|| (listed_at, Vec::from_iter(listing.out.lines().map(str::to_owned))))
+        };
+        let targets = Mutex::new(list_targets().expect("the managers respond"));
+        let is_done = AtomicBool::new(false);
+        let (mut served, mut failures) = (0, Vec::new());
+        let changed = scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    if let Some(listed) = list_targets() {
+                        *targets.lock().expect("no panic") = listed;
+                    }
+                    sleep(Duration::from_millis(500));
+                }
+            });
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    let (listed_at, addresses) = targets.lock().expect("no panic").clone();
+                    for ip in addresses {
+                        let response = get(&format!("{ip}:{WEB_PORT}"), "/secret/password");
+                        // On a busy host, the list can be so old that a whole drain has happened since.
+                        let missed_drain = || {
+                            listed_at.elapsed() > MIN_DRAIN_TIME
+                                && list_targets().is_some_and(|(_, now)| !now.contains(&ip))
+                        };
+                        match response {
+                            Ok(body) if body == SECRET => served += 1,
+                            Err(_) if missed_drain() => {}
+                            other => failures.push(format!("{ip}: {other:?}")),
+                        }
+                    }
+                    sleep(Duration::from_millis(50));
+                }
+            });
+            let changed = catch_unwind(AssertUnwindSafe(change));
+            is_done.store(true, Ordering::Relaxed);
+            changed
+        });
+        changed.unwrap_or_else(|panic| resume_unwind(panic));
+        assert!(
+            served > 0 && failures.is_empty(),
+            "{served} requests were served, and these failed: {failures:#?}"
+        );
+    }
+
+    /// Runs `cluster down`, and asserts that nothing is left. A namespace ends with its last process.
+    pub(super) fn down(&self) {
+        let directory = self.cluster.directory();
+        let resources = ResourceLeakCheck::record_programs_in(directory);
+        let link_prefixes =
+            Vec::from_iter(subdirectories(&self.path("m")).iter().map(|root| file_name(root)));
+        self.cluster.ok("cluster down --yes");
+        let mut left = resources.leaks(directory);
+        let addresses = CommandOutput::run(Command::new("ip").arg("address"), b"").success();
+        let is_ours = |line: &&str| {
+            line.contains(&format!(" {}.", self.network))
+                || link_prefixes.iter().any(|name| line.contains(name))
+        };
+        left.extend(addresses.lines().filter(is_ours).map(str::to_owned));
+        let parents = [
+            "m",
+            "config/bulkhead/contexts",
+            "config/bulkhead/trust",
+            ".local/state",
+        ];
+        let files = parents
+            .iter()
+            .flat_map(|parent| subdirectories(&self.path(parent)));
+        left.extend(files.map(|path| path.display().to_string()));
+        assert_eq!(left, [""; 0]);
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.cluster.directory().join(name)
+    }
+
+    fn state(&self) -> PathBuf {
+        self.path(".local/state/bulkhead")
+    }
+}
+
+impl Drop for GroupCluster {
+    fn drop(&mut self) {
+        if !self.state().exists() {
+            return;
+        }
+        let machines = subdirectories(&self.path("m"))
+            .into_iter()
+            .flat_map(|root| subdirectories(&root));
+        let logs = machines.map(|machine| machine.join("console.log"));
+        for log in logs.chain([self.state().join("clusters/demo/providers/local/log")]) {
+            let content = fs::read_to_string(&log).unwrap_or_default();
+            let lines = Vec::from_iter(content.lines());
+            eprintln!(
+                "-- {}\n{}",
+                log.display(),
+                lines[lines.len().saturating_sub(25)..].join("\n")
+            );
+        }
+        eprintln!(
+            "{}",
+            self.cluster
+                .run("group inspect managers workers --pretty")
+                .describe()
+        );
+        eprintln!("{}", self.cluster.run("cluster down --yes").describe());
+    }
+}
+
+fn bulkhead_binaries() -> [String; 5] {
+    ["init", "manager", "launcher", "worker", "proxy"].map(|name| format!("bulkhead-{name}"))
+}
+
+fn kill_and_wait(pid: &str) {
+    kill(Pid::from_raw(pid.parse().expect("a pid")), Signal::SIGKILL).expect("the process runs");
+    eventually("the process has exited", || {
+        match fs::read_to_string(format!("/proc/{pid}/stat")) {
+            Ok(stat) if !stat.contains(") Z ") => Err(stat),
+            _ => Ok(()),
+        }
+    });
+}
+
+fn subdirectories(path: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    entries
+        .map(|entry| entry.path())
+        .filter(|path| path.is_dir())
+        .collect()
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name()
+        .expect("the path has a name")
+        .display()
+        .to_string()
+}

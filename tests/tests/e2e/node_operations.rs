@@ -1,0 +1,191 @@
+//! `node logs`, `node doctor` and `node reboot`, on a manager and a worker that run under `bulkhead-init` in container mode.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use bulkhead_proto::Digest;
+use bulkhead_tests::{CommandOutputReader, TestCluster, bin_dir, eventually, may_run, text};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+
+const DESCRIPTOR: &str =
+    r#"{"name":"demo","manifest":{"digest":"","size":0},"rootfs":{"digest":"","size":0}}"#;
+
+/// A machine that runs `bulkhead-init`. Dropping it shuts it down.
+struct InitMachine {
+    name: String,
+    role: &'static str,
+    join_token: String,
+    console: PathBuf,
+    init: Child,
+}
+
+impl InitMachine {
+    /// Starts a machine with this role, at this host number of the test's network, and waits until its node is ready.
+    fn join(cluster: &TestCluster, role: &'static str, host: u8) -> Self {
+        let name = format!("image-{role}");
+        let join_token = text(
+            &cluster.json(&format!("cluster join-token create --role {role}")),
+            "token",
+        );
+        let config = json!({ "name": name, "role": role, "enrollment": { "join_token": join_token }, "descriptor": DESCRIPTOR });
+        let directory = cluster.directory();
+        fs::write(directory.join(format!("{role}.json")), config.to_string())
+            .expect("write the configuration");
+        let console = directory.join(format!("{role}.log"));
+        let log = File::create(&console).expect("create the log");
+        let address = format!("{}.{host}", cluster.network());
+        let arguments =
+            format!("--config {role}.json --data {role}-data --run {role}-run --advertise {address}");
+        let init = Command::new(directory.join("image/init"))
+            .args(arguments.split(' '))
+            .current_dir(directory)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().expect("a descriptor"))
+            .stderr(log)
+            .spawn()
+            .expect("start init");
+        let machine = Self {
+            name,
+            role,
+            join_token,
+            console,
+            init,
+        };
+        eventually(&format!("{} is ready", machine.name), || {
+            let ready = cluster.ok(&format!(
+                "node ls -q --filter name={} --filter state=ready",
+                machine.name
+            ));
+            (!ready.is_empty()).then_some(()).ok_or("it is not".to_owned())
+        });
+        machine
+    }
+
+    fn boot_report(&self, cluster: &TestCluster) -> Value {
+        cluster.list(&format!("node inspect {}", self.name))[0]["os"].clone()
+    }
+}
+
+impl Drop for InitMachine {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", fs::read_to_string(&self.console).unwrap_or_default());
+        }
+        // Init may have exited already. Reap it in any case.
+        let _ = kill(Pid::from_raw(self.init.id().cast_signed()), Signal::SIGTERM);
+        let _ = self.init.wait();
+    }
+}
+
+/// Copies the binaries to their places in an image.
+fn install_image(cluster: &TestCluster) {
+    let daemons =
+        ["manager", "launcher", "worker", "proxy"].map(|name| (name, format!("usr/bin/bulkhead-{name}")));
+    for (name, path) in daemons.into_iter().chain([("init", "init".to_owned())]) {
+        let (source, target) = (
+            bin_dir().join(format!("bulkhead-{name}")),
+            cluster.directory().join("image").join(path),
+        );
+        // If this process wrote an executable, a concurrent fork could keep it open and cause ETXTBSY.
+        let status = Command::new("install").arg("-D").args([source, target]).status();
+        assert!(status.expect("run install").success());
+    }
+}
+
+fn logs_and_checks_are_readable(cluster: &TestCluster, machine: &InitMachine) {
+    let InitMachine { name, role, .. } = machine;
+    let report = machine.boot_report(cluster);
+    assert_eq!(
+        report["image"]["digest"],
+        Digest::of(DESCRIPTOR.as_bytes()).to_string()
+    );
+    assert!(text(&report, "attestation").contains("own claim"));
+
+    let all = cluster.ok(&format!("node logs {name}"));
+    assert!(
+        all.contains(" init: running the image demo") && all.contains(&format!(" {role}: ")),
+        "{all}"
+    );
+    let token_secret = machine.join_token.rsplit('-').next().expect("a last part");
+    assert!(!all.contains(token_secret));
+    let last = cluster.ok(&format!("node logs --tail 1 --source init {name}"));
+    assert!(last.lines().count() == 1 && last.contains(" init: "), "{last}");
+    CommandOutputReader::start(&mut cluster.command(&format!("node logs --follow {name}")))
+        .wait_for_line("running the image demo");
+
+    // The host's disk or memory may be nearly full, which fails a check.
+    let doctor = cluster
+        .run(&format!("node doctor {name}"))
+        .assert_contains("memory");
+    assert_eq!(
+        doctor.code,
+        i32::from(doctor.out.contains(" failed ")),
+        "{}",
+        doctor.describe()
+    );
+}
+
+/// Returns the detail of each audit record with this action about a node.
+fn audited(cluster: &TestCluster, node: &str, action: &str) -> Vec<String> {
+    let records = cluster.list(&format!("audit --filter action={action}"));
+    let about_node = records.iter().filter(|record| record["object"]["name"] == node);
+    about_node
+        .map(|record| record["detail"].as_str().unwrap_or_default().to_owned())
+        .collect()
+}
+
+#[test]
+fn only_administrators_operate_nodes_and_every_operation_is_audited() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 0);
+    install_image(&cluster);
+    let worker = InitMachine::join(&cluster, "worker", 202);
+    let manager = InitMachine::join(&cluster, "manager", 201);
+    cluster.add_user("reader", "--role logs");
+    cluster.add_user("tenant", "--role viewer --stack shop");
+    cluster
+        .run("node logs manager-1")
+        .assert_error(1, "BH-E0413")
+        .assert_contains("journalctl");
+
+    for machine in [&worker, &manager] {
+        let name = &machine.name;
+        for command in ["logs", "doctor", "reboot --yes --force"] {
+            cluster
+                .run(&format!("--context reader node {command} {name}"))
+                .assert_error(8, "BH-E0045");
+        }
+        assert_eq!(
+            cluster.list(&format!("--context tenant node inspect {name}"))[0]["os"],
+            Value::Null
+        );
+        logs_and_checks_are_readable(&cluster, machine);
+        assert_eq!(
+            audited(&cluster, name, "read"),
+            ["logs", "logs of init", "checks"]
+        );
+    }
+
+    eventually("both managers vote", || {
+        let node = cluster.list("node inspect image-manager").remove(0);
+        (node["voter"] == true).then_some(()).ok_or(node.to_string())
+    });
+    let refused = cluster
+        .run("node reboot --yes image-manager")
+        .assert_contains("not a quorum");
+    assert_ne!(refused.code, 0);
+    for (machine, flags) in [(&worker, ""), (&manager, "--force")] {
+        let before = machine.boot_report(&cluster);
+        cluster.ok(&format!(
+            "node reboot --yes --wait-timeout 2m {flags} {}",
+            machine.name
+        ));
+        assert_ne!(machine.boot_report(&cluster)["booted_at"], before["booted_at"]);
+        assert_eq!(audited(&cluster, &machine.name, "reboot").len(), 1);
+    }
+}
