@@ -146,6 +146,15 @@ impl TestCluster {
         command
     }
 
+    /// Returns the first three octets of a network for the machines of a provider. RFC 2544 reserves 198.18.0.0/15 for tests.
+    pub fn machine_network(&self) -> String {
+        // The second octet of the loopback network identifies the test's slot.
+        format!(
+            "198.19.{}",
+            self.network().split('.').nth(1).expect("three octets")
+        )
+    }
+
     /// Returns a `bulkhead` command with these arguments.
     pub fn command(&self, line: &str) -> Command {
         let mut command = self.binary("bulkhead");

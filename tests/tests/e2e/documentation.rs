@@ -2,7 +2,7 @@
 //!
 //! Blocks fenced with `sh` run in order, file by file. Each block gets its own shell, and the blocks of a
 //! file share a directory. Blocks that begin with `# needs:` are listed but not run. Transcripts are fenced
-//! with `text` or `console`. Only the local cluster's network is substituted, so that several clusters can
+//! with `text` or `console`. Only the networks of the nodes are substituted, so that several clusters can
 //! run concurrently.
 
 use std::os::unix::fs::DirBuilderExt;
@@ -15,6 +15,8 @@ use nix::unistd::Pid;
 
 /// The network that the documentation uses.
 const NETWORK: &str = "127.77.0";
+/// The network of the machines that a provider creates in the documentation.
+const MACHINE_NETWORK: &str = "198.19.77";
 
 #[test]
 fn shell_commands_in_the_documentation_run_successfully() {
@@ -54,7 +56,10 @@ fn shell_commands_in_the_documentation_run_successfully() {
 }
 
 fn run_block(cluster: &TestCluster, directory: &Path, name: &str, block: &str) {
-    let script = format!("set -euo pipefail\n{}", block.replace(NETWORK, cluster.network()));
+    let local_block = block
+        .replace(NETWORK, cluster.network())
+        .replace(MACHINE_NETWORK, &cluster.machine_network());
+    let script = format!("set -euo pipefail\n{local_block}");
     let mut command = cluster.binary("bulkhead");
     let environment: Vec<_> = command
         .get_envs()
@@ -68,6 +73,10 @@ fn run_block(cluster: &TestCluster, directory: &Path, name: &str, block: &str) {
         .current_dir(directory)
         .env_clear()
         .envs(environment)
+        .env(
+            "BULKHEAD_SOURCE",
+            Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
+        )
         .process_group(0);
     // Simulated workers saturate the CPUs, which the shortest timeouts do not tolerate. Use the defaults, as a reader does.
     if block.contains("--simulated-workers") {

@@ -55,11 +55,7 @@ pub(super) struct GroupCluster {
 impl GroupCluster {
     pub(super) fn new(provider: MachineProvider) -> Self {
         let cluster = TestCluster::empty();
-        // RFC 2544 reserves 198.18.0.0/15 for tests. The second octet of the loopback network identifies the test's slot.
-        let network = format!(
-            "198.19.{}",
-            cluster.network().split('.').nth(1).expect("three octets")
-        );
+        let network = cluster.machine_network();
         let section = match provider {
             MachineProvider::Docker => format!("{{type: docker, subnet: {network}.0/24}}"),
             MachineProvider::Namespaces => format!(
