@@ -13,7 +13,7 @@ BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
 	-p bulkhead-simulated-worker -p bulkhead-init
 
-.PHONY: all setup test test-kernels test-applications test-interop test-tuf test-rotation test-groups test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts lint bench bench-log clean
+.PHONY: all setup test test-kernels test-applications test-interop test-tuf test-rotation test-groups test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts test-os lint bench bench-log clean
 
 # Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
 # The second argument names further binaries.
@@ -186,6 +186,13 @@ test-hosts: package
 	@bash scripts/setup.sh hosts
 	lintian --fail-on error,warning "$(TARGET_DIR)"/package/*.deb
 	bash tests/guest/hosts.sh "$(TARGET_DIR)/package" $(PHASES)
+	$(if $(PHASES),,$(MAKE) test-os)
+
+# Builds the OS image, and boots it in QEMU: with Secure Boot, with DHCP and a NoCloud drive, and as the machines of node groups.
+# `make test-hosts` includes it. It needs root.
+test-os: all
+	@bash scripts/setup.sh hosts
+	BULKHEAD_BIN="$(TARGET_DIR)/release" bash tests/guest/os.sh
 
 # Checks the formatting, the dependencies (see deny.toml), clippy's lints and the API documentation. Any warning from clippy or
 # rustdoc is an error.
