@@ -5,8 +5,10 @@ use bulkhead_identity::enrollment::join_token::{
     JOIN_TOKEN_SECRET_BYTES, JoinToken as JoinTokenText, JoinTokenMetadata, JoinTokenSecret,
 };
 use bulkhead_platform::environment::millis;
-use bulkhead_proto::wire::{CreateJoinTokenRequest, CreateJoinTokenResponse, JoinToken, Kind, Node, Role};
-use bulkhead_proto::{ClusterId, limits};
+use bulkhead_proto::wire::{
+    CreateJoinTokenRequest, CreateJoinTokenResponse, Instance, JoinToken, Kind, Node, Role,
+};
+use bulkhead_proto::{ClusterId, Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 use zeroize::Zeroizing;
@@ -95,6 +97,9 @@ pub(super) fn create(
         return Err(check::invalid("add_to_node", why));
     }
     let replaced = ca::takeover::node_to_replace(state, &request.for_node, role);
+    if let Some(node) = machine.or(replaced) {
+        check_not_in_group(state, node)?;
+    }
     Ok(issuer.guard(PlannedTransaction::about(&id)).create(JoinToken {
         replaces_id: replaced.map(|node| node.id.clone()).unwrap_or_default(),
         companion_id: machine.map(|node| node.id.clone()).unwrap_or_default(),
@@ -109,6 +114,21 @@ pub(super) fn create(
         approve: request.approve,
         ..Default::default()
     }))
+}
+
+/// Fails if a node group owns the node's machine. The group knows only the node that it has admitted, so it would destroy
+/// the machine with the volumes or the Raft vote of any other node on it.
+fn check_not_in_group(state: &State, node: &Node) -> Result<(), Status> {
+    if state.users_of::<Instance>(node).next().is_none() {
+        return Ok(());
+    }
+    Err(Code::InUse.to_status(
+        format!(
+            "node {} belongs to a node group, so no other node can replace it or share its machine",
+            node.name
+        ),
+        "use a machine outside the groups, or add one with `bulkhead group scale`",
+    ))
 }
 
 /// Returns a plan that revokes all join tokens, and the ids of those tokens. If there are more tokens than
@@ -188,7 +208,7 @@ impl ControlService {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::Code;
+    use bulkhead_proto::wire::Group;
     use zeroize::Zeroizing;
 
     use super::super::testing::{apply_plan, assert_error, state};
@@ -248,6 +268,47 @@ mod tests {
             creates(&other),
             "another actor cannot replace the secret; apply rejects the duplicate id"
         );
+    }
+
+    #[test]
+    fn join_token_cannot_replace_or_share_the_machine_of_a_node_group() {
+        let group = Group {
+            id: vec![2; 16],
+            name: "workers".into(),
+            ..Default::default()
+        };
+        let node = Node {
+            id: vec![3; 16],
+            name: "workers-a".into(),
+            role: Role::Worker.into(),
+            ..Default::default()
+        };
+        let instance = Instance {
+            id: vec![4; 16],
+            name: node.name.clone(),
+            group_id: group.id.clone(),
+            node_id: node.id.clone(),
+            ..Default::default()
+        };
+        let state = crate::testing::state([
+            bulkhead_raft::state::create(group),
+            bulkhead_raft::state::create(node),
+            bulkhead_raft::state::create(instance),
+        ]);
+        let takeover = CreateJoinTokenRequest {
+            for_node: "workers-a".into(),
+            ..request()
+        };
+        let second_role = CreateJoinTokenRequest {
+            add_to_node: "workers-a".into(),
+            role: Role::Manager.into(),
+            ..request()
+        };
+        for denied in [takeover, second_role] {
+            let status =
+                create(&state, &denied, &secret(1), "", &IssuingUser::default(), 0).expect_err("in a group");
+            assert_error(&status, Code::InUse, "belongs to a node group", "group scale");
+        }
     }
 
     #[test]
