@@ -57,16 +57,16 @@ pub(super) fn orphans<'a>(state: &State, inventory: &MachineInventory<'a>) -> im
 }
 
 fn choose_action(state: &State, instance: &Instance, machine: MachineState) -> Option<MachineAction> {
-    let holds_volume = || {
-        let node = state.by_id::<Node>(&instance.node_id);
-        node.is_some_and(|node| state.users_of::<Volume>(node).next().is_some())
-    };
+    let node = state.by_id::<Node>(&instance.node_id);
+    let holds_volume = || node.is_some_and(|node| state.users_of::<Volume>(node).next().is_some());
     match (instance.phase(), machine) {
         (InstancePhase::Unspecified, _) | (_, MachineState::Gone) => None,
         (InstancePhase::Destroying, _) => Some(MachineAction::Destroy),
         (InstancePhase::Pending | InstancePhase::Starting, MachineState::Unspecified) => {
             instance.node_id.is_empty().then_some(MachineAction::Create)
         }
+        // The machine is not trusted, and its disk is evidence.
+        (_, MachineState::Stopped) if node.is_some_and(|node| node.quarantined_at != 0) => None,
         (InstancePhase::Retained, MachineState::Stopped) => Some(MachineAction::Start),
         (_, MachineState::Stopped) => holds_volume().then_some(MachineAction::Start),
         (_, MachineState::Unspecified | MachineState::Running) => None,

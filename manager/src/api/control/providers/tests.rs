@@ -353,6 +353,27 @@ async fn stopped_machine_is_started_only_if_it_holds_a_volume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopped_machine_in_quarantine_is_not_started() {
+    let cluster = ProviderTestCluster::start().await;
+    let token = claim(&cluster.cloud).await.expect("pending");
+    cluster.join(&token, "").await.expect("admitted");
+    cluster
+        .edit_instance(|instance| instance.set_phase(InstancePhase::Retained))
+        .await;
+    let stopped = || vec![report(NAME, MachineState::Stopped, |_| {})];
+    assert_eq!(
+        cluster.sync(&cluster.cloud, stopped()).await,
+        only(MachineAction::Start, NAME)
+    );
+    let state = cluster.manager.replica.state();
+    let mut node = state.named::<Node>(NAME).cloned().expect("joined");
+    node.quarantined_at = 1;
+    node.keys.clear();
+    cluster.manager.commit(vec![replace(node)]).await;
+    assert_eq!(cluster.sync(&cluster.cloud, stopped()).await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_an_unknown_machine_of_the_current_epoch_is_destroyed_as_an_orphan() {
     let cluster = ProviderTestCluster::start().await;
     let other_epoch = MachineReport {
