@@ -8,7 +8,8 @@ use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
 
 use crate::controllers::key_ring_renewal;
-use crate::controllers::scheduler::PlacementRequest;
+use crate::controllers::scheduler::{PlacementRequest, may_use};
+use crate::stack_limits;
 
 /// Returns the planner's view of the cluster. Only the leader's `raft` tells which managers are reachable.
 pub(super) fn build(state: &State, raft: &RaftMembership) -> ClusterSnapshot {
@@ -79,9 +80,13 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
         if volume.size_bytes > 0 {
             unsuitable_nodes.extend(state.nodes().filter(lacks_sizes).map(|node| node.id.clone()));
         }
-        for task in state.users_of::<Task>(volume) {
-            let rejected = rejected_by_service.entry(&task.service_id);
-            let rejected = rejected.or_insert_with(|| rejected_nodes(state, &task.service_id));
+        if !volume.stack.is_empty() {
+            let is_forbidden = |node: &&Node| stack_limits::check_node(state, &volume.stack, node).is_some();
+            unsuitable_nodes.extend(state.nodes().filter(is_forbidden).map(|node| node.id.clone()));
+        }
+        for service_id in services_of(state, volume) {
+            let rejected = rejected_by_service.entry(service_id);
+            let rejected = rejected.or_insert_with(|| rejected_nodes(state, service_id));
             unsuitable_nodes.extend(rejected.iter().cloned());
         }
         snapshots.push(VolumeSnapshot {
@@ -94,6 +99,20 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
         });
     }
     snapshots
+}
+
+/// Returns the ids of the services that mount a volume. A service counts even if it has no tasks.
+fn services_of<'a>(state: &'a State, volume: &'a Volume) -> BTreeSet<&'a [u8]> {
+    let mounts_volume = |service: &&Service| {
+        let spec = current_spec(service).filter(|_| !service.removing);
+        spec.is_some_and(|spec| spec.volumes.iter().any(|mount| may_use(mount, &volume.name)))
+    };
+    let mounting = state.services().filter(mounts_volume);
+    state
+        .users_of::<Task>(volume)
+        .map(|task| task.service_id.as_slice())
+        .chain(mounting.map(|service| service.id.as_slice()))
+        .collect()
 }
 
 /// Returns the nodes that cannot run a service, regardless of their load.

@@ -1,7 +1,7 @@
 use bulkhead_groups::{first_instance, new_group};
 use bulkhead_proto::wire::{
-    Availability, GroupSpec, InstanceTemplate, JoinToken, MachineState, MachineStatus, Network, NodeStatus,
-    Role, Transaction,
+    Availability, Constraint, GroupSpec, Image, InstanceTemplate, JoinToken, MachineState, MachineStatus,
+    Network, NodeStatus, Role, Service, ServiceSpec, ServiceVersion, Transaction, VolumeMount,
 };
 use bulkhead_raft::state::{create, replace};
 use prost::Message as _;
@@ -99,6 +99,72 @@ fn volume_created_while_its_node_is_removed_keeps_the_machine() {
     assert!(is_accepted(&mut state, next));
     let phases: Vec<_> = state.all::<Instance>().map(Instance::phase).collect();
     assert_eq!(phases, [InstancePhase::Retained]);
+}
+
+#[test]
+fn volume_does_not_move_to_a_node_that_a_service_without_tasks_excludes() {
+    let node = |id: u8, name: &str| Node {
+        id: vec![id; 16],
+        name: name.into(),
+        role: Role::Worker.into(),
+        ..Default::default()
+    };
+    let holder = Instance {
+        node_id: vec![1; 16],
+        ..instance(InstancePhase::Ready)
+    };
+    let volume = Volume {
+        id: vec![3; 16],
+        name: "data".into(),
+        node_id: vec![1; 16],
+        ..Default::default()
+    };
+    let image = Image {
+        id: vec![4; 16],
+        name: "db:1".into(),
+        manifest_digest: vec![4; 32],
+        ..Default::default()
+    };
+    let spec = ServiceSpec {
+        name: "db".into(),
+        image_id: image.id.clone(),
+        volumes: vec![VolumeMount {
+            source: "data".into(),
+            path: "/data".into(),
+            read_only: false,
+        }],
+        constraints: vec![Constraint {
+            key: "node.labels.zone".into(),
+            equal: true,
+            value: "trusted".into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let service = Service {
+        id: vec![5; 16],
+        versions: vec![ServiceVersion {
+            number: 1,
+            spec: Some(spec),
+            created_at: 0,
+        }],
+        ..Default::default()
+    };
+    let is_excluded = |state: &State| {
+        let cluster = snapshot::build(state, &RaftMembership::default());
+        cluster.volumes[0].unsuitable_nodes.contains(&[2_u8; 16][..])
+    };
+    let mut state = state([
+        create(workers(1)),
+        create(node(1, "old")),
+        create(node(2, "other")),
+        create(holder),
+        create(volume),
+        create(image),
+    ]);
+    assert!(!is_excluded(&state));
+    commit(&mut state, vec![create(service)]);
+    assert!(is_excluded(&state));
 }
 
 #[test]
