@@ -186,6 +186,6 @@ fn only_administrators_operate_nodes_and_every_operation_is_audited() {
             machine.name
         ));
         assert_ne!(machine.boot_report(&cluster)["booted_at"], before["booted_at"]);
-        assert_eq!(audited(&cluster, &machine.name, "reboot").len(), 1);
+        assert_eq!(audited(&cluster, &machine.name, "exec"), ["reboot"]);
     }
 }

@@ -36,7 +36,7 @@ impl ControlService {
         let state = self.view(caller);
         let node = find_node_with_init(&state, &request.selector)?;
         let (action, detail) = audit_entry(&operation);
-        let is_reboot = action == AuditAction::Reboot;
+        let is_reboot = matches!(operation, Operation::Reboot(_));
         if is_reboot && is_audited(&state, id) {
             return Err(reboot_outcome_unknown(
                 "this request has already been sent to the node",
@@ -115,7 +115,7 @@ fn audit_entry(operation: &Operation) -> (AuditAction, String) {
         Operation::Logs(logs) if logs.sources.is_empty() => (AuditAction::Read, "logs".to_owned()),
         Operation::Logs(logs) => (AuditAction::Read, format!("logs of {}", logs.sources.join(", "))),
         Operation::Diagnose(_) => (AuditAction::Read, "checks".to_owned()),
-        Operation::Reboot(_) => (AuditAction::Reboot, String::new()),
+        Operation::Reboot(_) => (AuditAction::Exec, "reboot".to_owned()),
     }
 }
 
@@ -216,7 +216,7 @@ mod tests {
         let request = RequestId::from_bytes([3; 16]);
         assert!(!is_audited(&state, request));
         let note = Change::Note(AuditNote {
-            action: AuditAction::Reboot.into(),
+            action: audit_entry(&Operation::Reboot(Default::default())).0.into(),
             actor: "local".into(),
             count: 1,
             ..Default::default()

@@ -194,7 +194,7 @@ fn check_node_is_up(state: &State, id: &[u8], side: &str) -> Result<(), Status> 
 fn audit_note(state: &State, attempt: &MoveAttempt, actor: &str, volume: &Volume, verb: &str) -> Change {
     let [source, destination] = [&attempt.source_id, &attempt.destination_id].map(|id| node_name(state, id));
     Change::Note(AuditNote {
-        action: AuditAction::Change.into(),
+        action: AuditAction::Exec.into(),
         actor: actor.to_owned(),
         object: Some(volume.reference()),
         detail: format!("{verb} from node {source} to node {destination}"),
