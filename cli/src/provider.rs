@@ -82,6 +82,10 @@ fn run(
     let directory = state.provider(name);
     // The lock outlives the runtime, which waits for the driver's running calls when it is dropped.
     let _lock = process::lock(&directory)?;
+    if state.record()?.is_some() {
+        // `cluster down` removes this directory, so it must find the machines of a provider that `cluster up` has not started.
+        directory.save_section_if_missing(section)?;
+    }
     let suppressed =
         logging::start(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info")));
     let runtime = crate::app::runtime()?;
@@ -91,7 +95,7 @@ fn run(
             (Some(context), _) => context,
             (None, Some(path)) => {
                 let token = input::read(&path, limits::MAX_JOIN_TOKEN_BYTES, LOGIN_HINT)?;
-                log_in(&directory, &parse_token(token.text())?).await?
+                log_in(&directory, &parse_token(token.text())?, None).await?
             }
             (None, None) => {
                 let reason = "the provider has no credential on this host";
@@ -121,24 +125,40 @@ pub(crate) fn has_credential_of(directory: &ProviderDirectory, user: &User) -> b
     })
 }
 
-/// Exchanges a login token for the provider's credential, and stores it.
-pub(crate) async fn log_in(directory: &ProviderDirectory, token: &JoinToken) -> Result<CliContext, CliError> {
+/// Exchanges a login token for the provider's credential, and stores it. If `cluster` is set, the token must belong to it.
+pub(crate) async fn log_in(
+    directory: &ProviderDirectory,
+    token: &JoinToken,
+    cluster: Option<ClusterId>,
+) -> Result<CliContext, CliError> {
     let context = directory.contexts().create(&directory.name)?;
     let login = exchange(token, Vec::new()).await?;
-    if login.name != directory.name {
-        let reason = format!(
-            "the token belongs to the user {}, not to {}",
-            login.name, directory.name
-        );
-        return Err(CliError::new(
-            Code::LoginTokenRejected,
-            "login token",
-            reason,
-            LOGIN_HINT,
-        ));
-    }
+    let issuer = login.credentials.certificate.subject().cluster;
+    check_login((&login.name, issuer), (&directory.name, cluster))
+        .map_err(|reason| CliError::new(Code::LoginTokenRejected, "login token", reason, LOGIN_HINT))?;
     context.save_login(login, None)?;
     Ok(context)
+}
+
+/// Compares the user and the cluster of a login with the expected ones.
+///
+/// The credential's cluster selects the provider's machines and its pinned trust metadata. With a token of another cluster,
+/// a manager could therefore make the provider accept a new TUF root.
+fn check_login(
+    (user, cluster): (&str, ClusterId),
+    (expected_user, expected_cluster): (&str, Option<ClusterId>),
+) -> Result<(), String> {
+    if let Some(expected) = expected_cluster.filter(|expected| *expected != cluster) {
+        return Err(format!(
+            "the token belongs to the cluster {cluster}, not to {expected}"
+        ));
+    }
+    if user != expected_user {
+        return Err(format!(
+            "the token belongs to the user {user}, not to {expected_user}"
+        ));
+    }
+    Ok(())
 }
 
 /// Runs the conformance check with the settings and the image of the provider's first group.
@@ -193,5 +213,42 @@ impl ProviderArgs {
                 let reason = format!("the file has these providers: {names}");
                 CliError::new(Code::NotFound, "provider", reason, "pass one of these names")
             })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_providers::ProviderConfig;
+
+    use super::*;
+
+    #[test]
+    fn provider_rejects_a_login_to_another_cluster_or_as_another_user() {
+        let (own, other) = (ClusterId::from_bytes([1; 16]), ClusterId::from_bytes([2; 16]));
+        assert!(check_login(("local", own), ("local", Some(own))).is_ok());
+        assert!(check_login(("local", other), ("local", None)).is_ok());
+        assert!(check_login(("local", other), ("local", Some(own))).is_err());
+        assert!(check_login(("admin", own), ("local", Some(own))).is_err());
+    }
+
+    #[test]
+    fn provider_stores_its_section_but_never_replaces_a_stored_one() {
+        let scratch = tempfile::tempdir().expect("create a directory");
+        let directory = ProviderDirectory {
+            name: "local".to_owned(),
+            path: scratch.path().join("local"),
+        };
+        let section = |subnet: &str| {
+            let value = serde_json::json!({"type": "docker", "subnet": subnet});
+            ProviderSection {
+                config: ProviderConfig::parse(&value, scratch.path()).expect("valid"),
+                is_remote: false,
+                images: None,
+            }
+        };
+        for subnet in ["192.0.2.0/24", "198.51.100.0/24"] {
+            directory.save_section_if_missing(&section(subnet)).expect("save");
+            assert_eq!(directory.section().expect("read"), Some(section("192.0.2.0/24")));
+        }
     }
 }

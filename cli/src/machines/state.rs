@@ -161,6 +161,14 @@ impl ProviderDirectory {
         save(&self.path, SECTION_FILE, section)
     }
 
+    /// Stores the provider's section, unless one is stored. Only `cluster up` replaces it, after checking the change.
+    pub(crate) fn save_section_if_missing(&self, section: &ProviderSection) -> Result<(), CliError> {
+        match self.section()? {
+            Some(_) => Ok(()),
+            None => self.save_section(section),
+        }
+    }
+
     /// Opens the provider's driver.
     pub(crate) fn driver(
         &self,

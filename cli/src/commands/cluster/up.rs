@@ -82,6 +82,7 @@ pub(super) async fn run(args: &CommitArgs, app: &mut CliInvocation<'_>) -> Resul
             &mut connection,
             &state.provider(name),
             section.is_remote,
+            record.cluster_id(),
         ))
         .await?;
     }
@@ -390,6 +391,7 @@ async fn register_provider(
     connection: &mut ApiConnection,
     provider: &ProviderDirectory,
     is_remote: bool,
+    cluster: ClusterId,
 ) -> Result<(), CliError> {
     let (name, subject) = (&provider.name, format!("user {}", provider.name));
     let bindings = vec![RoleBinding::new(UserRole::Provisioner, "")];
@@ -436,7 +438,9 @@ async fn register_provider(
         process::stop(provider).await?;
         provider.contexts().remove(name)?;
     }
-    provider::log_in(provider, &parse_token(&token)?).await.map(drop)
+    provider::log_in(provider, &parse_token(&token)?, Some(cluster))
+        .await
+        .map(drop)
 }
 
 fn join_timeout(group: &GroupSection) -> Duration {
