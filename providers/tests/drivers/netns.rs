@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use bulkhead_os_protocol::image::ROOTFS_FILE;
@@ -49,6 +50,17 @@ fn killed_machine_restarts_with_its_data_and_address() {
     run_isolated(|provider| {
         provider.check_restart(|| kill(&find_file(provider.directory.path(), "pid")));
         provider.destroy("w-1");
+    });
+}
+
+#[test]
+fn other_users_cannot_open_and_lock_the_directory_of_a_machine() {
+    run_isolated(|provider| {
+        provider.create("w-1", Some(TOKEN)).expect("create");
+        let record = find_file(provider.directory.path(), "machine.json");
+        let metadata = fs::metadata(record.parent().expect("parent")).expect("metadata");
+        provider.destroy("w-1");
+        assert_eq!(metadata.mode() & 0o777, 0o711);
     });
 }
 
