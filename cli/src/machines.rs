@@ -4,7 +4,6 @@ pub(crate) mod cluster_file;
 pub(crate) mod image_store;
 pub(crate) mod state;
 
-use bulkhead_os_builder::OsImageError;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::InstanceTemplate;
 use bulkhead_providers::{GroupSettings, ProviderError};
@@ -28,8 +27,4 @@ pub(crate) fn provider_error(name: &str, error: &ProviderError) -> CliError {
         error_chain(error),
         help,
     )
-}
-
-fn image_error(error: &OsImageError) -> CliError {
-    CliError::new(error.code(), "OS image", error_chain(error), error.hint())
 }

@@ -182,7 +182,8 @@ pub(super) fn print_plans(app: &mut CliInvocation<'_>, plans: &[GroupPlan]) -> R
 fn format_plan(plan: &GroupPlan) -> String {
     let summary = match &plan.before {
         None => "new",
-        Some(_) if has_changes(plan) => "changes",
+        Some(_) if plan.before != plan.after => "changes",
+        Some(_) if has_changes(plan) => "the definition is the same, but machines are still changing",
         Some(_) => "nothing changes",
     };
     let mut out = vec![format!("group {}: {summary}", plan.name)];
