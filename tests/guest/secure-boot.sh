@@ -73,7 +73,7 @@ mcopy -i "$disk@@$PARTITION_OFFSET" ::EFI/BOOT/BOOTX64.EFI "$work/boot.efi"
 sbverify --cert "$TEST_KEY.pem" "$work/boot.efi" || fail "sbverify rejects the signature"
 echo "ok: sbverify accepts the signature"
 
-boot "$disk" '^init: ' 'Access Denied'
+boot "$disk" 'init: ' 'Access Denied'
 echo "ok: the firmware boots the signed disk, and the kernel starts /init"
 
 # Nothing reads the owner of the initramfs's last entry, so only the signature can reveal a change to it.
@@ -82,5 +82,5 @@ printf 1 | dd of="$disk" bs=1 seek=$((offset - 81)) conv=notrunc status=none
 if "$work/first/bin/bulkhead" os inspect "$work/first/test-image" >/dev/null 2>&1; then
     fail "os inspect accepts a modified disk"
 fi
-boot "$disk" 'Access Denied' '^init: '
+boot "$disk" 'Access Denied' 'init: '
 echo "ok: os inspect and the firmware reject the disk with one flipped bit in the initramfs"
