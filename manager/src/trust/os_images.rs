@@ -131,6 +131,12 @@ pub(crate) fn check_joining_node(
     Ok(reported.map_or(Ok(()), |image| check_not_revoked(state, image))?)
 }
 
+/// Checks that the image of an instance is not revoked, before its provider gets a join token.
+pub(crate) fn check_instance(state: &State, instance: &Instance) -> Result<(), Status> {
+    let checked = image_of(instance).map_or(Ok(()), |image| check_not_revoked(state, image));
+    checked.map_err(|denial| denial_status(&format!("instance {}", instance.name), &denial))
+}
+
 fn check_not_revoked(state: &State, image: &OsImage) -> Result<(), AdmissionDenial> {
     match (digest_of(image), stored_policy(state)?) {
         (Some(digest), Some(policy)) if policy.revoked.contains(&digest.to_string()) => {

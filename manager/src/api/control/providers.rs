@@ -29,6 +29,7 @@ use super::users::IssuingUser;
 use super::{ControlService, audit, check};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::status_error::contention_error;
+use crate::trust::os_images;
 
 /// The rate at which the reports about one machine are written to the Raft log. A change beyond it is written later,
 /// because each request lists all machines again.
@@ -107,6 +108,10 @@ impl ControlService {
                 let why = format!("instance {} has been claimed too often", instance.name);
                 return Err(Code::Busy.to_status(why, "wait a minute and try again"));
             }
+            os_images::check_instance(state, instance).inspect_err(|_| {
+                let detail = format_args!("claim: instance {} has a revoked OS image", instance.name);
+                context.notes.record_denial(&caller.actor, caller.ip(), detail);
+            })?;
             let mut step = claim::plan(state, &provider, instance, &secret, self.now())?;
             step.preconditions.extend(audit::quota(&caller.access));
             Ok(Some(step))

@@ -8,7 +8,7 @@ use bulkhead_raft::state::{create, delete};
 
 use super::*;
 use crate::ca::admission::{self, AdmissionError};
-use crate::trust::os_images::admit_groups;
+use crate::trust::os_images::{admit_groups, check_instance};
 
 fn template(descriptor: &[u8]) -> InstanceTemplate {
     let image = OsImage {
@@ -232,4 +232,15 @@ fn node_that_reports_a_revoked_os_image_cannot_join_with_any_token() {
         );
     }
     assert_eq!(cluster.admit_node(&[], template(b"2").image), Ok(()));
+}
+
+#[test]
+fn instance_with_a_revoked_os_image_cannot_be_claimed() {
+    let mut cluster = TestCluster::new();
+    cluster.revoke(&[], b"1");
+    let denials = [b"1", b"2"].map(|image| {
+        let denial = check_instance(&cluster.state, &instance(template(image))).err();
+        denial.as_ref().and_then(crate::status_error::code)
+    });
+    assert_eq!(denials, [Some(Code::OsImageDenied), None]);
 }
