@@ -64,11 +64,20 @@ async fn open_pinned(
     config: &Path,
 ) -> Result<RemoteTufRepository, CliError> {
     let pin = PinnedTrustMetadata::of_provider(config, &credential)?;
-    Box::pin(RemoteTufRepository::open_with(
-        ApiConnection::with_credential(credential)?,
-        pin,
-    ))
-    .await
+    let connection = ApiConnection::with_credential(credential)?;
+    let remote = Box::pin(RemoteTufRepository::open_with(connection, pin)).await;
+    remote.map_err(|error| {
+        if error.code() != Code::UnverifiedMetadata {
+            return error;
+        }
+        // The usual hint names the pin of a user.
+        let help = format!(
+            "after a restore from a backup, run 'bulkhead trust renew'; after a 'trust reset' that an administrator \
+             confirms, delete {} on the provider's host; otherwise a manager may be compromised",
+            config.join("trust").display()
+        );
+        CliError::new(error.code(), error.subject(), error.reason(), help)
+    })
 }
 
 /// Opens the OS image in `directory`, and verifies its files against its descriptor.

@@ -50,6 +50,7 @@ mod removed_manager;
 mod roles;
 mod rootless;
 mod secret_exposure;
+mod signed_os_images;
 mod signed_services;
 mod stack_build;
 mod stack_chaos;

@@ -7,7 +7,7 @@ use bulkhead_tests::{CommandOutput, TestCluster, eventually, may_run, text};
 use crate::disaster_recovery::{empty_dir, restore};
 
 /// Runs `bulkhead` with the passphrase of the signing keys. Any other command cannot sign.
-fn sign(cluster: &TestCluster, line: &str) {
+pub(crate) fn sign(cluster: &TestCluster, line: &str) {
     let mut command = cluster.command(line);
     CommandOutput::run(command.env("BULKHEAD_PASSPHRASE", "correct horse"), b"").success();
 }

@@ -1,5 +1,7 @@
 //! Reads `os.yml` and the parts that it pins.
 
+mod containers;
+
 use std::path::{Path, PathBuf};
 
 use bulkhead_compose::{YamlDocument, YamlField};
@@ -36,13 +38,14 @@ impl<'a> OsFileReader<'a> {
         let root = self
             .document
             .root()?
-            .with_keys(&["name", "kernel", "init", "files", "trust"]);
+            .with_keys(&["name", "kernel", "init", "onboot", "services", "files", "trust"]);
         let name = root.require("name").and_then(|name| {
             name.parse(NAME_SYNTAX, |text| {
                 is_valid_image_name(text).then(|| text.to_owned())
             })
         });
         let init = Vec::from_iter(items(root.require("init")).filter_map(|part| self.read_init_part(part)));
+        let containers = self.read_containers(root);
         let files = Vec::from_iter(items(root.get("files")).filter_map(|file| self.read_static_file(file)));
 
         let trust = root
@@ -65,6 +68,7 @@ impl<'a> OsFileReader<'a> {
             name: name?,
             kernel,
             init,
+            containers,
             files,
             trust_pin,
         };

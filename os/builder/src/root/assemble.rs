@@ -80,7 +80,8 @@ impl RootAssembler {
         let files = match container.to_files(architecture) {
             Ok(files) => files,
             Err(error) => {
-                let hint = "name an OCI archive with one image, such as the output of 'bulkhead image save'";
+                let hint =
+                    "name an OCI archive with one image, such as the output of 'bulkhead image pack -o'";
                 return self.report(part, error, hint);
             }
         };
