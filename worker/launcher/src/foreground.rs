@@ -130,28 +130,46 @@ fn run_to_exit(
     let (connection, supervisor) = started.context("could not start a supervisor")?;
     assignment.record.supervisor = ProcessId::from_pid(supervisor.pid).ok();
     tasks.save(&assignment.record)?;
-    match receive(&connection)? {
+    let stop = || supervisor.signal(rustix::process::Signal::TERM);
+    let exit = follow(&connection, tasks.path(&task), signals, stop);
+    if exit.is_err() {
+        stop();
+    }
+    // The cleanup waits until the supervisor is gone, and a zombie is not.
+    drop(connection);
+    supervisor.reap()?;
+    exit
+}
+
+/// Copies the container's output until its supervisor reports the exit. Calls `stop` for each signal.
+fn follow(
+    connection: &SeqpacketConnection,
+    task_directory: PathBuf,
+    signals: &SignalFd,
+    stop: impl Fn(),
+) -> Result<ExitRecord, DaemonError> {
+    match receive(connection)? {
         SupervisorMessage::Started(result) => drop(result?),
         SupervisorMessage::Response(_) | SupervisorMessage::Exited(_) => return Err(supervisor_lost().into()),
     }
 
-    let mut log = LogFollower::open(tasks.path(&task)).context("could not open the container's log")?;
+    let mut log = LogFollower::open(task_directory).context("could not open the container's log")?;
     let mut has_message = false;
     while !has_message {
         log.copy_to(&mut io::stdout())?;
         let mut sources = [
-            PollFd::new(&connection, PollFlags::IN),
+            PollFd::new(connection, PollFlags::IN),
             PollFd::new(signals, PollFlags::IN),
             PollFd::new(&log.changes, PollFlags::IN),
         ];
         clock::wait(&mut sources, None)?;
         has_message = !sources[0].revents().is_empty();
         if signals.read_signal().map_err(io::Error::from)?.is_some() {
-            supervisor.signal(rustix::process::Signal::TERM);
+            stop();
         }
     }
     log.copy_to(&mut io::stdout())?;
-    match receive(&connection)? {
+    match receive(connection)? {
         SupervisorMessage::Exited(exit) => Ok(exit),
         SupervisorMessage::Started(_) | SupervisorMessage::Response(_) => Err(supervisor_lost().into()),
     }

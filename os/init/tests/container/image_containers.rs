@@ -8,6 +8,8 @@ use bulkhead_os_protocol::system::{OnbootStep, SYSTEM_CONFIG_PATH, SystemConfig}
 use super::*;
 
 const LONG_TIMEOUT_MS: u64 = 600_000;
+/// Ends a wait for a line that a restarting container never prints.
+const MAX_LOG_LINES: usize = 100;
 
 fn succeed(command: &mut Command) {
     assert!(
@@ -110,6 +112,7 @@ fn log_until(machine: &TestMachine, end: &str) -> Vec<String> {
             return lines;
         }
         assert!(!text.contains("does not start its daemon"), "{lines:#?}");
+        assert!(lines.len() < MAX_LOG_LINES, "{lines:#?}");
     }
     panic!("the log has ended: {lines:#?}");
 }
