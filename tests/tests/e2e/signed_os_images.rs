@@ -159,7 +159,7 @@ fn container_in_os_yml_is_built_into_a_directory_that_the_launcher_runs() {
         "usr/lib/bulkhead/containers/hello",
     ]);
     let output = CommandOutput::run(&mut launcher, b"").success();
-    assert!(output.contains("WORD=hi\n"), "{output}");
+    assert!(output.lines().any(|line| line == "WORD=hi"), "{output}");
 
     write(
         &cluster,

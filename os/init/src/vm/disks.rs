@@ -112,11 +112,14 @@ fn recognize(start: &[u8]) -> DiskContent {
 mod tests {
     use super::*;
 
+    /// An offset, and the bytes to write there.
+    type DiskWrite = (u64, &'static [u8]);
+
     #[test]
     fn disk_is_blank_only_if_both_ends_are_zero_and_known_only_with_its_label() {
         const SIZE: u64 = 4 << 20;
         let no_cloud = |file_system| DiskContent::NoCloud { file_system };
-        let cases: [(&[(u64, &[u8])], _); 8] = [
+        let cases: [(&[DiskWrite], _); 8] = [
             (&[], DiskContent::Blank),
             (&[(65_600, b"_BHRfS_M")], DiskContent::Unknown),
             (&[(SIZE - 512, b"EFI PART")], DiskContent::Unknown),
