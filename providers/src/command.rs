@@ -53,7 +53,7 @@ impl BoundedCommand {
         self
     }
 
-    /// Runs the program and returns its standard output.
+    /// Runs the command and returns its standard output.
     ///
     /// If the program exceeds a limit, its process group is killed. Otherwise its background processes keep running, and this
     /// function does not wait for them.

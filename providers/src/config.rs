@@ -82,7 +82,7 @@ pub struct ExecConfig {
     pub command: PathBuf,
     /// The settings that every request passes to the executable. They may contain credentials.
     pub settings: Map<String, Value>,
-    /// How long one call may take.
+    /// The timeout of one call.
     pub timeout: Duration,
 }
 

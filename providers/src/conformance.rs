@@ -1,6 +1,6 @@
 //! Checks that a provider follows the rules of [`Provider`], by creating and destroying two real machines.
 //!
-//! Each machine is the first manager of a cluster to which nobody can log in, so it keeps running and contacts nobody.
+//! Each machine is the first manager of a cluster to which no user can log in, so it keeps running and contacts nobody.
 
 use std::error::Error;
 use std::path::Path;

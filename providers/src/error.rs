@@ -34,7 +34,7 @@ pub enum ProviderError {
     /// A program exited with an error.
     #[error("'{command}' failed ({status}): {stderr}")]
     CommandFailed {
-        /// The program and its first arguments.
+        /// The executable and its first arguments.
         command: String,
         /// The exit code or the signal.
         status: std::process::ExitStatus,
@@ -44,7 +44,7 @@ pub enum ProviderError {
     /// A program did not finish in time, and was killed.
     #[error("'{command}' did not finish within {timeout:?}")]
     TimedOut {
-        /// The program and its first arguments.
+        /// The executable and its first arguments.
         command: String,
         /// The time that it had.
         timeout: Duration,
@@ -52,7 +52,7 @@ pub enum ProviderError {
     /// The output of a program is too long or malformed.
     #[error("the output of '{command}' is invalid: {reason}")]
     InvalidOutput {
-        /// The program and its first arguments.
+        /// The executable and its first arguments.
         command: String,
         /// What is wrong with the output.
         reason: String,

@@ -111,7 +111,8 @@ impl OrderExecutor {
         }
     }
 
-    /// Creates a machine, or starts a stopped one. Either way, the machine boots only a verified image.
+    /// Creates a machine, or starts a stopped one, after verifying the image that the order names. A stopped machine boots
+    /// the image that it was created with, which can be another one.
     async fn boot(
         &self,
         name: MachineName,

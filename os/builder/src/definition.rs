@@ -126,7 +126,7 @@ pub struct FileMode(u32);
 impl FileMode {
     /// The mode of a file that every user can read.
     pub const READABLE: Self = Self(0o644);
-    /// The mode of a program or a directory.
+    /// The mode of an executable or a directory.
     pub(crate) const EXECUTABLE: Self = Self(0o755);
 
     /// Returns the mode with these bits, or `None` if it has more than the permission bits.

@@ -29,7 +29,7 @@ pub struct BuildProblem {
     pub part: Option<PathBuf>,
     /// What is wrong. It can contain text from the part.
     pub reason: String,
-    /// What to do.
+    /// The hint that tells the user how to fix the error.
     pub hint: &'static str,
 }
 
