@@ -1,12 +1,11 @@
 //! The defaults and the validation of a group's spec. Errors name each field as a cluster file does.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use bulkhead_proto::text::{is_alphanumeric_or, is_printable};
+use bulkhead_proto::text::{is_printable, printable};
 use bulkhead_proto::wire::{FailureAction, GroupSpec, GroupUpdatePolicy, InstanceTemplate, Label, Role};
-use bulkhead_proto::{limits, selector};
+use bulkhead_proto::{label, limits, selector};
 use prost::Message as _;
 
 /// Number of random characters at the end of an instance's name.
@@ -200,25 +199,9 @@ impl SpecValidator {
 
     fn check_pairs(&mut self, field: &str, pairs: &[Label]) {
         self.at_most(field, pairs.len(), limits::MAX_LABELS);
-        let mut keys = BTreeSet::new();
-        for Label { key, value } in pairs.iter().take(limits::MAX_LABELS) {
-            if !(1..=limits::MAX_LABEL_CHARS).contains(&key.len()) || !is_alphanumeric_or(key, "._-/") {
-                let problem = format!("'{:.80}' is not a valid key", key.escape_default().to_string());
-                self.add(field, problem, "use letters, digits, '.', '_', '-' and '/'");
-                continue;
-            }
-            let field = format!("{field}.{key}");
-            self.at_most(&field, value.chars().count(), limits::MAX_LABEL_CHARS);
-            if !is_printable(value) {
-                self.add(
-                    &field,
-                    "the value has an unprintable character",
-                    "remove that character",
-                );
-            }
-            if !keys.insert(key) {
-                self.add(&field, "the key appears twice", "remove one of them");
-            }
+        for (position, error) in label::errors(pairs) {
+            let key = printable(&format!("{:.80}", pairs[position].key));
+            self.add(&format!("{field}.{key}"), error.to_string(), error.hint());
         }
     }
 }

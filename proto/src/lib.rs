@@ -7,11 +7,13 @@ pub mod code;
 #[cfg(test)]
 mod compatibility;
 pub mod constraint;
+pub mod describe;
 pub mod dns;
 mod docker_syntax;
 pub mod egress;
 pub mod grant;
 pub mod ids;
+pub mod label;
 pub mod limits;
 pub mod method;
 pub mod mount;
@@ -34,6 +36,7 @@ pub mod status_error;
 pub mod template;
 pub mod text;
 pub mod timeouts;
+pub mod usage;
 pub mod wire;
 
 pub use code::{CODE_KEY, Code, Exit, HINT_KEY};

@@ -7,10 +7,11 @@ pub(crate) use bulkhead_compose::value::keyword::{
 };
 use bulkhead_compose::value::port::PublishSpec;
 pub(crate) use bulkhead_compose::value::service::constraint;
-use bulkhead_proto::limits::{MAX_ENVIRONMENT_ENTRIES, MAX_ENVIRONMENT_ENTRY_BYTES, MAX_LABEL_CHARS};
+use bulkhead_proto::label::{self, LabelError};
+use bulkhead_proto::limits::{MAX_ENVIRONMENT_ENTRIES, MAX_ENVIRONMENT_ENTRY_BYTES};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::selector;
-use bulkhead_proto::text::{is_alphanumeric_or, variable_name};
+use bulkhead_proto::text::variable_name;
 use bulkhead_proto::wire::{Label, PublishedPort};
 
 use crate::error::{CliError, Code};
@@ -33,31 +34,23 @@ pub(crate) fn clap_parser<T: 'static, E: Into<CliError> + 'static>(
 /// Parses `key=value`. A bare `key` has an empty value.
 pub(crate) fn label(text: &str) -> Result<Label, CliError> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    if key.is_empty() || !is_alphanumeric_or(key, "._-/") {
-        let help = "use key=value, where the key consists of letters, digits, '.', '_', '-' and '/'";
-        return Err(field_error(
-            "label",
-            format!("'{key}' is not a valid label key"),
-            help,
-        ));
-    }
-    if key.len() > MAX_LABEL_CHARS || value.chars().count() > MAX_LABEL_CHARS {
-        let reason =
-            format!("label key or value is too long (the limit is {MAX_LABEL_CHARS} characters each)");
-        return Err(CliError::new(
-            Code::OverLimit,
-            "label",
-            reason,
-            "shorten the value to fit the limit",
-        ));
-    }
-    Ok(Label {
+    let parsed = Label {
         key: key.to_owned(),
         value: value.to_owned(),
-    })
+    };
+    let Some((_, error)) = label::errors(std::slice::from_ref(&parsed)).into_iter().next() else {
+        return Ok(parsed);
+    };
+    let code = match error {
+        LabelError::TooLong => Code::OverLimit,
+        LabelError::InvalidKey(_) | LabelError::UnprintableValue(_) | LabelError::DuplicateKey(_) => {
+            Code::BadField
+        }
+    };
+    Err(CliError::new(code, "label", error.to_string(), error.hint()))
 }
 
-/// Wraps [`label`] as a clap value parser.
+/// Wraps [`label()`] as a clap value parser.
 pub(crate) fn label_value(text: &str) -> Result<Label, String> {
     clap_parser(label)(text)
 }
