@@ -1,9 +1,11 @@
+use bulkhead_proto::egress::EgressDestination;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     Constraint, Label, PublishedPort, Resources, RestartPolicy, SecretReference, ServiceSpec, TmpfsMount,
     UpdatePolicy,
 };
 
+use super::lifecycle::DAY_MS;
 use super::*;
 
 fn valid_spec() -> ServiceSpec {

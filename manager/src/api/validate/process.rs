@@ -1,0 +1,116 @@
+//! Validates what a service's tasks run: the image, the command, the environment, the user and the sandbox.
+
+use std::collections::BTreeSet;
+
+use bulkhead_proto::limits;
+use bulkhead_proto::text::{is_printable, variable_name};
+use bulkhead_proto::wire::{self, ServiceSpec};
+
+use super::{FieldValidator, MAX_LIST_ENTRIES, TMPFS_BYTES, is_word, quoted};
+
+impl FieldValidator {
+    pub(super) fn check_image(&mut self, name: &str) {
+        if name.is_empty() || name.contains(char::is_whitespace) || !is_printable(name) {
+            let problem = format!("{} is not a valid image name", quoted(name));
+            self.add("image", problem, "use NAME:TAG, as shown by `image ls`");
+        }
+        self.at_most("image", name.chars().count(), limits::MAX_IMAGE_REFERENCE_CHARS);
+    }
+
+    pub(super) fn check_platform(&mut self, name: &str) {
+        if !name.is_empty() && bulkhead_proto::platform::parse(name).as_deref() != Ok(name) {
+            let problem = format!("{} is not a valid platform", quoted(name));
+            self.add("platform", problem, "use linux/amd64 or linux/arm64");
+        }
+    }
+
+    pub(super) fn check_command(&mut self, field: &str, words: &[String]) {
+        self.check_arguments(field, words);
+        if words.first().is_some_and(String::is_empty) {
+            let hint = "specify an executable, or omit the command to use the image's default";
+            self.add(field, "the executable name is empty", hint);
+        }
+    }
+
+    pub(super) fn check_arguments(&mut self, field: &str, words: &[String]) {
+        for (field, word) in self.checked_entries(field, words, limits::MAX_ARGUMENTS) {
+            self.check_exec_string(&field, word, limits::MAX_ARGUMENT_BYTES);
+        }
+    }
+
+    pub(super) fn check_environment(&mut self, entries: &[String]) {
+        let mut names = BTreeSet::new();
+        for (field, entry) in self.checked_entries("environment", entries, limits::MAX_ENVIRONMENT_ENTRIES) {
+            let name = variable_name(entry);
+            if name.is_none() {
+                let hint = "use NAME=value; pass confidential values as secrets";
+                self.add(&field, "not in the form NAME=value", hint);
+            }
+            self.check_exec_string(&field, entry, limits::MAX_ENVIRONMENT_ENTRY_BYTES);
+            if let Some(name) = name {
+                self.check_unique(names.insert(name), &field, name);
+            }
+        }
+    }
+
+    /// Checks `user` or `user:group`. Each part is a numeric id or a name defined in the image.
+    pub(super) fn check_user(&mut self, user: &str) {
+        if !user.is_empty() && !user.splitn(2, ':').all(is_account) {
+            let hint = "use USER or USER:GROUP, each a name defined in the image or an id from 0 to 65534";
+            self.add("user", format!("{} is not a valid user", quoted(user)), hint);
+        }
+    }
+
+    pub(super) fn check_groups(&mut self, groups: &[String]) {
+        for (field, group) in self.checked_entries("groups", groups, MAX_LIST_ENTRIES) {
+            if !is_account(group) {
+                let hint = "use a name defined in the image, or an id from 0 to 65534";
+                self.add(&field, format!("{} is not a valid group", quoted(group)), hint);
+            }
+        }
+    }
+
+    /// Checks the process settings. The node's launcher validates the names of ulimits, sysctls and
+    /// capabilities.
+    pub(super) fn check_process(&mut self, spec: &ServiceSpec) {
+        if !matches!(&*spec.working_dir, "" | "/") {
+            self.check_clean_path("working_dir", &spec.working_dir);
+        }
+        if spec.stop_signal > 64 {
+            let problem = format!("{} is not a valid signal", spec.stop_signal);
+            self.add("stop_signal", problem, "use 1 to 64");
+        }
+        if spec.sandbox() == wire::Sandbox::Restricted && !spec.capabilities_added.is_empty() {
+            let hint = "use the sandbox 'baseline', or do not add capabilities";
+            self.add(
+                "capabilities",
+                "the sandbox 'restricted' does not allow capabilities",
+                hint,
+            );
+        }
+        self.at_most("shm_size", spec.shm_bytes, *TMPFS_BYTES.end());
+        self.check_len("ulimits", &spec.ulimits, MAX_LIST_ENTRIES);
+        self.check_len("sysctls", &spec.sysctls, MAX_LIST_ENTRIES);
+        self.check_len("capabilities", &spec.capabilities_added, MAX_LIST_ENTRIES);
+        self.check_len("capabilities", &spec.capabilities_dropped, MAX_LIST_ENTRIES);
+    }
+
+    /// Checks a string that is passed to `execve`: an argument or an environment variable.
+    fn check_exec_string(&mut self, field: &str, text: &str, max_bytes: usize) {
+        self.at_most(field, text.len(), max_bytes);
+        if text.contains('\0') {
+            self.add(
+                field,
+                "contains a NUL byte",
+                "remove it: the kernel does not accept NUL bytes",
+            );
+        }
+    }
+}
+
+/// Returns whether `text` is the name or the numeric id of a user or group.
+fn is_account(text: &str) -> bool {
+    let is_number = text.bytes().all(|b| b.is_ascii_digit());
+    is_word(text, limits::MAX_NAME_CHARS)
+        && (!is_number || text.parse::<u32>().is_ok_and(|id| id <= limits::MAX_USER_ID))
+}
