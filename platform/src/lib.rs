@@ -10,12 +10,15 @@ pub mod fs;
 pub mod grpc;
 pub mod hardening;
 pub mod http_client;
+pub mod http_server;
 pub mod init_client;
 pub mod locked_memory;
 pub mod log_sink;
 pub mod logging;
+pub mod metrics;
 pub mod net;
 pub mod rate_limit;
+pub mod secret_variables;
 #[cfg(feature = "simulated")]
 pub mod simulated;
 pub mod sync;

@@ -1,4 +1,4 @@
-//! Runs other programs with a deadline and a limit on their output.
+//! Runs commands with a deadline and a limit on their output.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -16,14 +16,14 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use crate::ProviderError;
 use crate::error::IoErrorContext;
 
-/// Maximum size of a program's standard output.
+/// Maximum size of a command's standard output.
 const MAX_OUTPUT_BYTES: usize = 4 << 20;
-/// How much of the end of a program's standard error appears in an error message.
+/// How much of the end of a command's standard error appears in an error message.
 const MAX_ERROR_BYTES: usize = 1 << 10;
 /// How much is read from a pipe at a time. It is at least the capacity of a pipe, so one read empties the pipe.
 const READ_BYTES: u64 = 1 << 20;
 
-/// A program to run once. Its arguments must not contain secrets.
+/// A command to run once. Its arguments must not contain secrets.
 #[derive(Debug)]
 pub(crate) struct BoundedCommand {
     command: Command,
@@ -55,7 +55,7 @@ impl BoundedCommand {
 
     /// Runs the command and returns its standard output.
     ///
-    /// If the program exceeds a limit, its process group is killed. Otherwise its background processes keep running, and this
+    /// If the command exceeds a limit, its process group is killed. Otherwise its background processes keep running, and this
     /// function does not wait for them.
     pub(crate) fn run(mut self) -> Result<Vec<u8>, ProviderError> {
         let name = self.name();
@@ -77,7 +77,7 @@ impl BoundedCommand {
         })
     }
 
-    /// Returns the program with its first two arguments.
+    /// Returns the executable with its first two arguments.
     fn name(&self) -> String {
         let words = std::iter::once(self.command.get_program()).chain(self.command.get_args().take(2));
         words
@@ -178,7 +178,7 @@ pub(crate) fn wait_for_exit(process: &OwnedFd, timeout: Duration) -> io::Result<
     Ok(false)
 }
 
-/// Returns the end of a program's standard error as one printable line.
+/// Returns the end of a command's standard error as one printable line.
 pub(crate) fn error_text(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(&stderr[stderr.len().saturating_sub(MAX_ERROR_BYTES)..]);
     match text.trim() {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn program_that_exceeds_a_limit_is_killed() {
+    fn command_that_exceeds_a_limit_is_killed() {
         let endless = shell("yes", LONG).run();
         assert!(matches!(endless, Err(ProviderError::InvalidOutput { .. })));
         let hanging = shell("exec >&- 2>&-; sleep 1000", Duration::from_millis(100)).run();

@@ -1,6 +1,6 @@
 //! Checks that a provider follows the rules of [`Provider`], by creating and destroying two real machines.
 //!
-//! Each machine is the first manager of a cluster to which no user can log in, so it keeps running and contacts nobody.
+//! Each machine is the first manager of a cluster to which no user can log in, so it keeps running and contacts no other node.
 
 use std::error::Error;
 use std::path::Path;
@@ -244,8 +244,8 @@ impl CheckRun<'_> {
                     .map(|byte| format!("{byte:02x}"))
                     .collect::<Vec<_>>()
                     .concat(),
-                admin: "nobody".to_owned(),
-                // Nobody knows a secret with this hash.
+                admin: "check".to_owned(),
+                // No known secret has this hash.
                 login_token_hash: Digest::from_bytes([0; 32]).hex().into(),
                 election_timeout_ms: 0,
                 node_timeout_ms: 0,

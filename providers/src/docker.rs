@@ -5,12 +5,12 @@
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
-use std::process::Command;
 use std::time::Duration;
 
 use bulkhead_os_builder::OsImageDirectory;
 use bulkhead_os_protocol::image::ROOTFS_FILE;
 use bulkhead_os_protocol::instance::{InstanceConfig, MachineRole};
+use bulkhead_platform::secret_variables::child_command;
 use zeroize::Zeroizing;
 
 use crate::address::AddressPool;
@@ -383,7 +383,7 @@ impl Provider for DockerDriver {
 }
 
 fn docker(arguments: &[&str], further: &[String]) -> BoundedCommand {
-    let mut command = Command::new("docker");
+    let mut command = child_command("docker");
     command.args(arguments).args(further);
     BoundedCommand::new(command, DOCKER_TIMEOUT)
 }

@@ -8,7 +8,7 @@ use ipnet::Ipv4Net;
 
 use crate::MachineName;
 
-/// An error from a provider. Text that comes from a request, a machine or another program is already escaped.
+/// An error from a provider. Text that comes from a request, a machine or a command is already escaped.
 #[derive(Debug, thiserror::Error)]
 pub enum ProviderError {
     /// The name of a machine or of a provider is not allowed.
@@ -31,7 +31,7 @@ pub enum ProviderError {
     /// The subnet has no free address.
     #[error("all addresses of {0} are in use; give the provider a larger subnet")]
     SubnetFull(Ipv4Net),
-    /// A program exited with an error.
+    /// A command exited with an error.
     #[error("'{command}' failed ({status}): {stderr}")]
     CommandFailed {
         /// The executable and its first arguments.
@@ -41,7 +41,7 @@ pub enum ProviderError {
         /// The end of its standard error.
         stderr: String,
     },
-    /// A program did not finish in time, and was killed.
+    /// A command did not finish in time, and was killed.
     #[error("'{command}' did not finish within {timeout:?}")]
     TimedOut {
         /// The executable and its first arguments.
@@ -49,7 +49,7 @@ pub enum ProviderError {
         /// The time that it had.
         timeout: Duration,
     },
-    /// The output of a program is too long or malformed.
+    /// The output of a command is too long or malformed.
     #[error("the output of '{command}' is invalid: {reason}")]
     InvalidOutput {
         /// The executable and its first arguments.

@@ -1,10 +1,10 @@
 //! The driver that calls an executable. docs/reference/providers.md defines the protocol.
 
 use std::path::Path;
-use std::process::Command;
 
 use bulkhead_os_builder::OsImageDirectory;
 use bulkhead_os_protocol::image::ImageDescriptor;
+use bulkhead_platform::secret_variables::child_command;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -103,7 +103,7 @@ impl ExecDriver {
         let document =
             serde_json::to_vec(&request).context("encode the request for", &self.config.command)?;
         let input = memory_file(&Zeroizing::new(document))?;
-        let mut command = Command::new(&self.config.command);
+        let mut command = child_command(&self.config.command);
         command.arg(verb);
         BoundedCommand::new(command, self.config.timeout)
             .input(input)

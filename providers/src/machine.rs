@@ -96,6 +96,20 @@ pub struct CreateRequest<'a> {
     pub config: Option<&'a InstanceConfig>,
 }
 
+impl CreateRequest<'static> {
+    /// Returns the request that starts an existing machine with the image and the settings that it has.
+    pub fn start(name: MachineName, epoch: u64) -> Self {
+        static NO_SETTINGS: GroupSettings = GroupSettings::new();
+        Self {
+            name,
+            epoch,
+            settings: &NO_SETTINGS,
+            image: None,
+            config: None,
+        }
+    }
+}
+
 /// Returns the JSON document that a machine receives. It contains the join token.
 pub(crate) fn user_data(
     config: &InstanceConfig,

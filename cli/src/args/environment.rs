@@ -3,20 +3,12 @@
 use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 use std::path::PathBuf;
-use std::process::Command;
 
-/// The environment variable that holds a complete credential, for CI jobs that have no configuration files.
-pub(crate) const CREDENTIAL_VARIABLE: &str = "BULKHEAD_CREDENTIAL";
-/// The start of a credential in text form. Secret scanners can search for it.
-pub(crate) const CREDENTIAL_PREFIX: &str = "BULKHEAD-CREDENTIAL-1-";
-/// The environment variable that holds the TUF signing key of a CI pipeline.
-pub(crate) const SIGNING_KEY_VARIABLE: &str = "BULKHEAD_SIGNING_KEY";
-/// The prefix of a signing key in text form.
-pub(crate) const SIGNING_KEY_PREFIX: &str = "BULKHEAD-SIGNING-KEY-1-";
-/// The environment variable that holds the passphrase of a key file.
-pub(crate) const PASSPHRASE_VARIABLE: &str = "BULKHEAD_PASSPHRASE";
-/// The environment variable that names a file with the passphrase of a key file.
-pub(crate) const PASSPHRASE_FILE_VARIABLE: &str = "BULKHEAD_PASSPHRASE_FILE";
+use bulkhead_platform::secret_variables::is_secret;
+pub(crate) use bulkhead_platform::secret_variables::{
+    CREDENTIAL_PREFIX, CREDENTIAL_VARIABLE, PASSPHRASE_FILE_VARIABLE, PASSPHRASE_VARIABLE,
+    SIGNING_KEY_PREFIX, SIGNING_KEY_VARIABLE, child_command,
+};
 
 /// The process environment of one invocation.
 #[derive(Debug, Clone)]
@@ -71,30 +63,6 @@ pub(crate) fn variables() -> Vec<(String, String)> {
     public.filter_map(text).collect()
 }
 
-/// Returns a command for a child process that does not inherit the CLI's secrets.
-pub(crate) fn child_command(program: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os().filter(|(name, value)| is_secret(name, value)) {
-        command.env_remove(name);
-    }
-    command
-}
-
-/// Returns whether an environment variable holds a passphrase, a signing key or a credential. The value is
-/// checked too, because a CI job often has its credential under a second name.
-fn is_secret(name: &OsStr, value: &OsStr) -> bool {
-    let names = [
-        CREDENTIAL_VARIABLE,
-        SIGNING_KEY_VARIABLE,
-        PASSPHRASE_VARIABLE,
-        PASSPHRASE_FILE_VARIABLE,
-    ];
-    let value = value.to_string_lossy();
-    names.iter().any(|secret| name == *secret)
-        || value.contains(CREDENTIAL_PREFIX)
-        || value.contains(SIGNING_KEY_PREFIX)
-}
-
 /// Returns the user's data directory (`$XDG_DATA_HOME`).
 pub(crate) fn data_directory() -> PathBuf {
     directory_from_env("XDG_DATA_HOME").unwrap_or_else(|| home_directory().join(".local/share"))
@@ -115,26 +83,4 @@ fn directory_from_env(name: &str) -> Option<PathBuf> {
     std::env::var_os(name)
         .map(PathBuf::from)
         .filter(|path| path.is_absolute())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ci_credential_is_hidden_from_child_processes_under_any_variable_name() {
-        for (name, value, expected) in [
-            ("BULKHEAD_CREDENTIAL", "x", true),
-            ("BULKHEAD_PASSPHRASE", "x", true),
-            (
-                "ALL_SECRETS",
-                "{\"staging\": \"BULKHEAD-CREDENTIAL-1-abc\"}",
-                true,
-            ),
-            ("SHOP_KEY", "BULKHEAD-SIGNING-KEY-1-abc", true),
-            ("BULKHEAD_CONTEXT", "production", false),
-        ] {
-            assert_eq!(is_secret(name.as_ref(), value.as_ref()), expected, "{name}");
-        }
-    }
 }

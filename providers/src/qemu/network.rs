@@ -2,9 +2,9 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
+use bulkhead_platform::secret_variables::child_command;
 use ipnet::Ipv4Net;
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
@@ -72,7 +72,7 @@ impl GuestNetwork {
         Ok(())
     }
 
-    /// Removes the bridge if the driver has created it, and nobody else has added a port to it.
+    /// Removes the bridge if the driver has created it, and it has no other ports.
     pub(super) fn remove_bridge(&self) -> Result<(), ProviderError> {
         let bridge = self.bridge.as_str();
         if self.owner_marker.exists()
@@ -97,7 +97,7 @@ fn link_exists(name: &str) -> Result<bool, ProviderError> {
 }
 
 fn ip(arguments: &[&str]) -> Result<Vec<u8>, ProviderError> {
-    let mut command = Command::new("ip");
+    let mut command = child_command("ip");
     command.args(arguments);
     BoundedCommand::new(command, IP_TIMEOUT).run()
 }

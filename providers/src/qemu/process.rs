@@ -9,9 +9,10 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
+use bulkhead_platform::secret_variables::child_command;
 use rustix::io::Errno;
 use rustix::process::{
     Flock, FlockType, Pid, PidfdFlags, Signal, fcntl_getlk, pidfd_open, pidfd_send_signal,
@@ -90,7 +91,7 @@ fn lock_holder(file: &File) -> io::Result<Option<Pid>> {
 
 /// Checks that QEMU can be executed.
 pub(super) fn check_installed() -> Result<(), ProviderError> {
-    let mut command = Command::new(QEMU);
+    let mut command = child_command(QEMU);
     command.arg("-version");
     BoundedCommand::new(command, QEMU_TIMEOUT).run().map(drop)
 }
@@ -101,7 +102,7 @@ pub(super) fn check_installed() -> Result<(), ProviderError> {
 pub(super) fn start(directory: &Path, arguments: &[String]) -> Result<(), ProviderError> {
     let error_path = directory.join(ERROR_FILE);
     let errors = File::create(&error_path).context("create", &error_path)?;
-    let mut command = Command::new(QEMU);
+    let mut command = child_command(QEMU);
     command.args(arguments).current_dir(directory).process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
     let mut child = command.spawn().context("run", QEMU)?;

@@ -180,13 +180,13 @@ fn write_image(directory: &Path) -> OsImageDirectory {
         Vec::new(),
         flate2::Compression::fast(),
     ));
-    let programs = ["/bin/sh", "/bin/sleep"];
-    let libraries = output(Command::new("ldd").args(programs));
+    let executables = ["/bin/sh", "/bin/sleep"];
+    let libraries = output(Command::new("ldd").args(executables));
     let libraries = libraries
         .split_whitespace()
         .filter(|word| word.starts_with('/') && !word.ends_with(':'));
     for path in libraries
-        .chain(programs)
+        .chain(executables)
         .collect::<std::collections::BTreeSet<_>>()
     {
         archive
@@ -236,13 +236,13 @@ pub(crate) fn output(command: &mut Command) -> String {
 }
 
 /// Returns whether a command succeeds, and prints a notice if not.
-pub(crate) fn is_available(program: &str, argument: &str) -> bool {
-    let is_available = Command::new(program)
+pub(crate) fn is_available(executable: &str, argument: &str) -> bool {
+    let is_available = Command::new(executable)
         .arg(argument)
         .output()
         .is_ok_and(|output| output.status.success());
     if !is_available {
-        eprintln!("SKIPPED: the test needs {program}");
+        eprintln!("SKIPPED: the test needs {executable}");
     }
     is_available
 }
