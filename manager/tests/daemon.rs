@@ -47,6 +47,7 @@ fn start_with(data: &Path, configure: impl FnOnce(&mut ManagerConfig)) -> Runnin
         addresses: bulkhead_proto::wire::SetAddressesRequest::default(),
         unlock_key_file: None,
         audit_sink: None,
+        metrics_address: None,
         role: bulkhead_proto::Role::Manager,
     };
     configure(&mut config);
@@ -595,6 +596,8 @@ async fn bootstrap_file_creates_the_cluster_once_and_only_the_secret_logs_in() {
     }
     manager.shut_down().await;
 
+    // A crash right after the creation of the cluster leaves no marker.
+    std::fs::remove_file(data.join("bootstrapped")).expect("the marker exists");
     let manager = boot();
     assert_eq!(
         manager.wait_for_status(|status| status.ready).await.node_id,

@@ -3,6 +3,7 @@
 //! A machine receives the same file at every boot. A marker in the data directory therefore ensures that a manager that
 //! has left its cluster does not create a second one with the same id.
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -42,19 +43,24 @@ pub(super) async fn create_cluster_once(
     daemon: &Arc<ManagerDaemon>,
     options: &UnattendedInitOptions,
 ) -> Result<(), DaemonError> {
-    if !matches!(daemon.stage(), DaemonStage::Empty(_)) {
+    let data = &daemon.environment.data;
+    let marker = data.join(MARKER_FILE);
+    let is_marked = marker.try_exists().map_err(|error| disk_error(&marker, error))?;
+    if matches!(daemon.stage(), DaemonStage::Empty(_)) {
+        if is_marked {
+            tracing::warn!(
+                "ignoring --bootstrap-file, because this manager has left the cluster that it created"
+            );
+            return Ok(());
+        }
+        let created = create_cluster(daemon, options).await;
+        created.map_err(|error| DaemonError::Bootstrap(options.file.clone(), error_chain(&error)))?;
+    }
+    if is_marked {
         return Ok(());
     }
-    let marker = daemon.environment.data.join(MARKER_FILE);
-    if marker.try_exists().map_err(|error| disk_error(&marker, error))? {
-        tracing::warn!(
-            "ignoring --bootstrap-file, because this manager has left the cluster that it created"
-        );
-        return Ok(());
-    }
-    let created = create_cluster(daemon, options).await;
-    created.map_err(|error| DaemonError::Bootstrap(options.file.clone(), error_chain(&error)))?;
-    let written = std::fs::File::create(&marker).and_then(|file| file.sync_all());
+    // A member without a marker has crashed between the creation of the cluster and this step.
+    let written = File::create(&marker).and_then(|_| File::open(data)?.sync_all());
     written.map_err(|error| disk_error(&marker, error))
 }
 
