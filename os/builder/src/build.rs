@@ -71,6 +71,7 @@ fn assemble(definition: OsDefinition) -> Result<(RootFileSystem, Option<BootInpu
         init,
         containers,
         files,
+        daemons,
         trust_pin,
     } = definition;
     let mut root = RootAssembler::default();
@@ -84,6 +85,7 @@ fn assemble(definition: OsDefinition) -> Result<(RootFileSystem, Option<BootInpu
         .iter()
         .for_each(|container| root.add_container(container, architecture));
     files.into_iter().for_each(|file| root.add_static_file(file));
+    root.set_daemon_settings(daemons);
     if let Some(pin) = trust_pin {
         root.add_trust_pin(pin);
     }

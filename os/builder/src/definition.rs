@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use bulkhead_os_protocol::system::DaemonSettings;
 use bulkhead_proto::text::is_alphanumeric_or;
 
 use crate::container::ContainerDefinition;
@@ -26,12 +27,14 @@ pub struct OsDefinition {
     pub name: String,
     /// The kernel. An image without one runs only in containers.
     pub kernel: Option<KernelDefinition>,
-    /// The programs of the root file system.
+    /// The executables of the root file system.
     pub init: Vec<InitPart>,
     /// The `onboot` steps, in their order, and the `services`.
     pub containers: Vec<ContainerDefinition>,
     /// Further files of the root file system.
     pub files: Vec<StaticFile>,
+    /// The optional settings of the daemons.
+    pub daemons: DaemonSettings,
     /// The output of `bulkhead trust pin`.
     pub trust_pin: Option<PinnedFile>,
 }

@@ -1,7 +1,7 @@
 //! Opens and copies image directories.
 //!
-//! An [`OsImageDirectory`] proves that its files matched its descriptor when it was opened. It does not prove that anybody
-//! trusts the descriptor, and it does not stop the owner of the directory from changing the files later.
+//! An [`OsImageDirectory`] proves that its files matched its descriptor when it was opened. It does not prove that the
+//! descriptor is signed, and it does not stop the owner of the directory from changing the files later.
 
 use std::fs::File;
 use std::io::{self, Read as _};

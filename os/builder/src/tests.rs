@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use bulkhead_os_protocol::image::{
     DESCRIPTOR_FILE, DISK_FILE, INITRAMFS_FILE, KERNEL_FILE, MANIFEST_FILE, ROOTFS_FILE,
 };
+use bulkhead_os_protocol::system::DaemonSettings;
 use bulkhead_proto::Digest;
 use tempfile::TempDir;
 
 use self::parts::{
-    MODULE_SIGNATURE, TestEntry, deb, dynamic_program, kernel_deb, static_program, stub, tar_gz,
+    MODULE_SIGNATURE, TestEntry, deb, dynamic_executable, kernel_deb, static_executable, stub, tar_gz,
 };
 use crate::*;
 
@@ -51,19 +52,24 @@ impl Workspace {
             name: "demo".into(),
             kernel: None,
             init: BINARIES
-                .map(|name| self.part(name, &static_program(), &[]))
+                .map(|name| self.part(name, &static_executable(), &[]))
                 .into(),
             files: vec![static_file("/etc/motd")],
+            daemons: DaemonSettings::default(),
             trust_pin: Some(self.pin("trust", b"level signed\n")),
         }
     }
 
     fn machine_definition(&self) -> OsDefinition {
         let tools = deb(&[
-            TestEntry::File("sbin/mke2fs", 0o755, &dynamic_program(INTERPRETER, "libc.so.6")),
-            TestEntry::File("lib/libc.so.6", 0o755, &static_program()),
+            TestEntry::File(
+                "sbin/mke2fs",
+                0o755,
+                &dynamic_executable(INTERPRETER, "libc.so.6"),
+            ),
+            TestEntry::File("lib/libc.so.6", 0o755, &static_executable()),
             TestEntry::Symlink(&INTERPRETER[1..], "/lib/libc.so.6"),
-            TestEntry::File("bin/sh", 0o755, &static_program()),
+            TestEntry::File("bin/sh", 0o755, &static_executable()),
         ]);
         let kernel = kernel_deb(&[("extra", "depends=base"), ("base", ""), ("unused", "")]);
         let stub = deb(&[TestEntry::File(
@@ -202,12 +208,12 @@ fn builds_in_different_directories_with_reordered_parts_are_identical() {
 #[test]
 fn binaries_from_a_release_archive_give_the_same_image_as_single_files() {
     let workspace = Workspace::new();
-    let (program, paths) = (
-        static_program(),
+    let (executable, paths) = (
+        static_executable(),
         BINARIES.map(|name| format!("bulkhead-0.1.0/bin/{name}")),
     );
     let archive = tar_gz(&Vec::from_iter(
-        paths.iter().map(|path| TestEntry::File(path, 0o755, &program)),
+        paths.iter().map(|path| TestEntry::File(path, 0o755, &executable)),
     ));
     let mut definition = workspace.container_definition();
     let expected = workspace.build(definition.clone()).digest();
@@ -216,11 +222,23 @@ fn binaries_from_a_release_archive_give_the_same_image_as_single_files() {
 }
 
 #[test]
+fn daemon_settings_are_part_of_the_digest_and_name_only_files_of_the_image() {
+    let workspace = Workspace::new();
+    let mut definition = workspace.container_definition();
+    let without = workspace.build(definition.clone()).digest();
+    definition.daemons.send_logs_ca = Some("/etc/motd".into());
+    assert_ne!(workspace.build(definition.clone()).digest(), without);
+    definition.daemons.send_logs_ca = Some("/etc/absent".into());
+    let built = build(definition, &workspace.path("out/image"));
+    assert!(matches!(built, Err(BuildError::Parts(problems)) if problems[0].reason.contains("/etc/absent")));
+}
+
+#[test]
 fn defective_parts_are_all_reported_and_nothing_is_written() {
     let workspace = Workspace::new();
     let tools = deb(&[
-        TestEntry::File("bin/su", 0o4755, &static_program()),
-        TestEntry::File("bin/tool", 0o755, &dynamic_program(INTERPRETER, "libz.so.1")),
+        TestEntry::File("bin/su", 0o4755, &static_executable()),
+        TestEntry::File("bin/tool", 0o755, &dynamic_executable(INTERPRETER, "libz.so.1")),
     ]);
     let mut definition = workspace.machine_definition();
     definition.init.truncate(BINARIES.len() - 1);

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use bulkhead_os_protocol::control::SOCKET_VARIABLE;
 use bulkhead_os_protocol::instance::{Enrollment, MachineRole};
+use bulkhead_os_protocol::system::{
+    ALLOWLIST_PATH, BINARY_DIRECTORY, DaemonSettings, SYSTEM_CONFIG_PATH, SystemConfig, TRUST_PIN_PATH,
+};
 use rustix::process::Signal;
 
 use crate::error::{ErrorContext, InitError};
@@ -40,6 +43,24 @@ impl MachinePaths {
         self.run.join("init.sock")
     }
 
+    /// Resolves an absolute path of the image. In a network namespace, the image is unpacked in a directory of the host.
+    pub(crate) fn in_image(&self, path: &str) -> PathBuf {
+        let depth = Path::new(BINARY_DIRECTORY).components().count() - 1;
+        let root = self.binaries.ancestors().nth(depth);
+        root.expect("the binaries are inside the image")
+            .join(path.trim_start_matches('/'))
+    }
+
+    /// Reads the image's settings. A machine that runs no built image has the defaults.
+    pub(crate) fn read_system_config(&self) -> Result<SystemConfig, InitError> {
+        let path = self.in_image(SYSTEM_CONFIG_PATH);
+        let action = format!("read {}", path.display());
+        match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(SystemConfig::default()),
+            json => serde_json::from_slice(&json.context(&action)?).context(action),
+        }
+    }
+
     fn token_file(&self) -> PathBuf {
         self.run.join("join-token")
     }
@@ -59,6 +80,7 @@ impl MachinePaths {
 pub(crate) struct NodeDaemon {
     pub name: String,
     pub role: MachineRole,
+    pub settings: DaemonSettings,
     pub paths: MachinePaths,
 }
 
@@ -190,10 +212,17 @@ impl NodeDaemon {
                 }
             }
             MachineRole::Worker => {
+                command
+                    .arg("--trust-file")
+                    .arg(self.paths.in_image(TRUST_PIN_PATH));
+                command
+                    .arg("--allowlist")
+                    .arg(self.paths.in_image(ALLOWLIST_PATH));
                 command.args(["--worker-uid", &WORKER_UID.to_string(), "--"]);
                 command.args(address.map(|address| format!("--advertise={address}")));
             }
         }
+        command.args(self.optional_flags());
         for (flag, file) in [
             ("--token-file", self.paths.token_file()),
             ("--bootstrap-file", self.paths.bootstrap_file()),
@@ -203,6 +232,31 @@ impl NodeDaemon {
             }
         }
         command
+    }
+
+    /// Returns the flags for the image's settings that apply to this machine's role.
+    fn optional_flags(&self) -> Vec<String> {
+        let settings = &self.settings;
+        // The address of a machine can change, and init configures only IPv4.
+        let address = |port: Option<u16>| Some(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port?)).to_string());
+        let file = |path: Option<&str>| Some(self.paths.in_image(path?).display().to_string());
+        let of_role = match self.role {
+            MachineRole::Manager => vec![
+                ("--send-audit", settings.send_audit.clone()),
+                ("--send-audit-ca", file(settings.send_audit_ca.as_deref())),
+            ],
+            MachineRole::Worker => vec![
+                ("--health-address", address(settings.health_port)),
+                ("--send-logs", settings.send_logs.clone()),
+                ("--send-logs-ca", file(settings.send_logs_ca.as_deref())),
+            ],
+        };
+        let flags = [("--metrics-address", address(settings.metrics_port))]
+            .into_iter()
+            .chain(of_role);
+        flags
+            .filter_map(|(flag, value)| Some(format!("{flag}={}", value?)))
+            .collect()
     }
 }
 

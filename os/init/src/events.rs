@@ -75,7 +75,7 @@ impl EventQueue {
     }
 }
 
-/// Starts a thread that nobody joins. It ends with its input, or with the process.
+/// Starts a thread that is never joined. It ends with its input, or with the process.
 pub(crate) fn spawn_thread(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), InitError> {
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(body);
     thread.map(drop).context(format!("start the thread `{name}`"))

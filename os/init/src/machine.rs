@@ -82,9 +82,11 @@ impl<'a> NodeMachine<'a> {
                 failed.name, failed.actual, failed.expected
             ));
         }
+        let system = paths.read_system_config()?;
         let daemon = NodeDaemon {
             name: config.name,
             role: config.role,
+            settings: system.daemons.clone(),
             paths,
         };
         daemon.prepare(&config.enrollment)?;
@@ -98,7 +100,7 @@ impl<'a> NodeMachine<'a> {
         )?;
         Ok(Self {
             context,
-            containers: ImageContainers::read(&daemon.paths)?,
+            containers: ImageContainers::new(system, daemon.paths.clone()),
             daemon,
             reporter,
             address,

@@ -72,7 +72,7 @@ impl TestMachine {
         command
     }
 
-    /// Starts init with a console that nobody reads.
+    /// Starts init with a console that is never read.
     fn boot(&mut self) {
         self.init = Some(self.command().stdout(Stdio::piped()).spawn().expect("start init"));
         wait_until("init listens", || self.path("run/init.sock").exists());
@@ -201,6 +201,29 @@ fn removed_first_manager_does_not_create_the_cluster_again() {
     fs::remove_file(machine.path("data/manager/keys")).expect("leave the cluster");
     machine.boot();
     assert!(!machine.line("arguments: ", 0).contains("--bootstrap-file"));
+}
+
+#[test]
+fn daemons_get_the_settings_and_the_trust_pin_of_their_image_and_not_of_the_host() {
+    let settings = r#"{"modules":[],"daemons":{"health_port":7445,"metrics_port":7446,
+        "send_logs":"file:/l","send_logs_ca":"/l.pem","send_audit":"file:/a","send_audit_ca":"/a.pem"}}"#;
+    let worker = "--trust-file ROOT/etc/bulkhead/trust --allowlist ROOT/etc/bulkhead/allowlist --worker-uid 1879047936 -- \
+        --advertise=127.0.0.9 --metrics-address=0.0.0.0:7446 --health-address=0.0.0.0:7445 --send-logs=file:/l \
+        --send-logs-ca=ROOT/l.pem --name";
+    let manager =
+        ":7443 --metrics-address=0.0.0.0:7446 --send-audit=file:/a --send-audit-ca=ROOT/a.pem --name";
+    for (role, expected) in [("worker", worker), ("manager", manager)] {
+        let Some(mut machine) = TestMachine::start(role, TOKEN, PRINT_ARGUMENTS) else {
+            return;
+        };
+        machine.shut_down();
+        fs::create_dir_all(machine.path("etc/bulkhead")).expect("create the directory");
+        fs::write(machine.path("etc/bulkhead/system.json"), settings).expect("write the settings");
+        machine.boot();
+        let root = machine.directory.path().display().to_string();
+        let arguments = machine.line("arguments: ", 0).replace(&root, "ROOT");
+        assert!(arguments.contains(expected), "{arguments}");
+    }
 }
 
 #[test]

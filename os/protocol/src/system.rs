@@ -8,6 +8,10 @@ pub const INIT_PATH: &str = "/init";
 pub const BINARY_DIRECTORY: &str = "/usr/bin";
 /// The path of the [`SystemConfig`], as JSON.
 pub const SYSTEM_CONFIG_PATH: &str = "/etc/bulkhead/system.json";
+/// The path of the file that pins a TUF root. An image need not have it.
+pub const TRUST_PIN_PATH: &str = "/etc/bulkhead/trust";
+/// The path of the list of host paths that tasks may mount. An image need not have it.
+pub const ALLOWLIST_PATH: &str = "/etc/bulkhead/allowlist";
 /// The path of `mke2fs`, with which init formats the data disk and the launcher formats volumes.
 pub const MKE2FS_PATH: &str = "/usr/sbin/mke2fs";
 
@@ -75,6 +79,35 @@ pub struct SystemConfig {
     /// The names of the containers that init keeps running next to the daemon.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
+    /// The optional settings of the daemons.
+    #[serde(default)]
+    pub daemons: DaemonSettings,
+}
+
+/// The optional settings of the daemons, which init passes as flags. Each is off by default.
+///
+/// They are part of the signed image, so neither a manager nor a provider can open a port or redirect the logs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DaemonSettings {
+    /// The port of a worker's `--health-address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health_port: Option<u16>,
+    /// The port of a manager's or a worker's `--metrics-address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics_port: Option<u16>,
+    /// The URL of a worker's `--send-logs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub send_logs: Option<String>,
+    /// The path in the image of a worker's `--send-logs-ca`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub send_logs_ca: Option<String>,
+    /// The URL of a manager's `--send-audit`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub send_audit: Option<String>,
+    /// The path in the image of a manager's `--send-audit-ca`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub send_audit_ca: Option<String>,
 }
 
 /// A container that must exit with code 0 before the daemon starts.

@@ -1,6 +1,7 @@
 //! Reads `os.yml` and the parts that it pins.
 
 mod containers;
+mod daemons;
 
 use std::path::{Path, PathBuf};
 
@@ -35,10 +36,9 @@ impl<'a> OsFileReader<'a> {
 
     /// Returns the definition, or `None` if the document has errors.
     pub(super) fn read(&mut self) -> Option<OsDefinition> {
-        let root = self
-            .document
-            .root()?
-            .with_keys(&["name", "kernel", "init", "onboot", "services", "files", "trust"]);
+        let root = self.document.root()?.with_keys(&[
+            "name", "kernel", "init", "onboot", "services", "files", "daemons", "trust",
+        ]);
         let name = root.require("name").and_then(|name| {
             name.parse(NAME_SYNTAX, |text| {
                 is_valid_image_name(text).then(|| text.to_owned())
@@ -47,6 +47,7 @@ impl<'a> OsFileReader<'a> {
         let init = Vec::from_iter(items(root.require("init")).filter_map(|part| self.read_init_part(part)));
         let containers = self.read_containers(root);
         let files = Vec::from_iter(items(root.get("files")).filter_map(|file| self.read_static_file(file)));
+        let daemons = root.get("daemons").map(daemons::read_daemons).unwrap_or_default();
 
         let trust = root
             .get("trust")
@@ -70,6 +71,7 @@ impl<'a> OsFileReader<'a> {
             init,
             containers,
             files,
+            daemons,
             trust_pin,
         };
         self.document.errors().is_empty().then_some(definition)
@@ -265,6 +267,31 @@ trust:
                 (FileMode::new(0o644), &b"part"[..])
             ]
         );
+    }
+
+    #[test]
+    fn daemon_settings_that_would_keep_a_daemon_from_starting_are_rejected() {
+        let with = |section: &str| read(&format!("name: a\ninit: []\ndaemons: {{{section}}}"));
+        let daemons =
+            with("health_port: 7445, send_audit: 'syslog+tls://logs:6514', send_audit_ca: /etc/ca.pem");
+        let daemons = daemons.expect("the file is valid").daemons;
+        assert_eq!((daemons.health_port, daemons.metrics_port), (Some(7445), None));
+        assert_eq!(daemons.send_audit.as_deref(), Some("syslog+tls://logs:6514"));
+        assert_eq!(daemons.send_audit_ca.as_deref(), Some("/etc/ca.pem"));
+        for section in [
+            "health_port: 80",
+            "metrics_port: 7443",
+            "health_port: 9000, metrics_port: 9000",
+            "send_logs: 'syslog+tcp://logs:514'",
+            "send_logs_ca: /etc/ca.pem",
+            "join: m1",
+        ] {
+            assert_eq!(
+                with(section).err().map(|errors| errors.len()),
+                Some(1),
+                "{section}"
+            );
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use object::LittleEndian;
 use object::elf::{DT_NEEDED, EM_X86_64, FileHeader64};
 use object::read::elf::{FileHeader as _, ProgramHeader as _, SectionHeader as _};
 
-/// What a program or a library needs in order to run.
+/// What an executable or a library needs in order to run.
 #[derive(Debug)]
 pub(crate) struct ElfRequirements {
     pub(crate) is_x86_64: bool,
@@ -18,7 +18,7 @@ pub(crate) fn is_elf(file: &[u8]) -> bool {
     file.starts_with(b"\x7fELF")
 }
 
-/// Returns the requirements of a program or a library.
+/// Returns the requirements of an executable or a library.
 pub(crate) fn read_requirements(file: &[u8]) -> object::Result<ElfRequirements> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let header = FileHeader64::<LittleEndian>::parse(file)?;

@@ -1,4 +1,4 @@
-//! Puts the parts of a definition into a root file system, and checks that its programs can run.
+//! Puts the parts of a definition into a root file system, and checks that its executables can run.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use bulkhead_os_protocol::container::CONTAINER_DIRECTORY;
 use bulkhead_os_protocol::image::DESCRIPTOR_PATH;
 use bulkhead_os_protocol::system::{
-    BINARY_DIRECTORY, INIT_PATH, MKE2FS_PATH, OnbootStep, SYSTEM_CONFIG_PATH, SystemConfig,
+    BINARY_DIRECTORY, DaemonSettings, INIT_PATH, MKE2FS_PATH, OnbootStep, SYSTEM_CONFIG_PATH, SystemConfig,
+    TRUST_PIN_PATH,
 };
 
 use super::RootFileSystem;
@@ -18,8 +19,6 @@ use crate::input::kernel::KernelModule;
 use crate::input::package::Package;
 use crate::input::pinned::PinnedFile;
 
-/// The file from which the launcher reads the pinned TUF root.
-const TRUST_PIN_PATH: &str = "/etc/bulkhead/trust";
 const MODULE_DIRECTORY: &str = "/usr/lib/modules";
 /// The directories in which Debian's dynamic linker finds libraries without a cache.
 const LIBRARY_DIRECTORIES: [&str; 4] = [
@@ -102,6 +101,20 @@ impl RootAssembler {
         }
     }
 
+    /// Stores the settings for init, and checks that the files that they name have been added.
+    pub(crate) fn set_daemon_settings(&mut self, settings: DaemonSettings) {
+        for path in [&settings.send_logs_ca, &settings.send_audit_ca]
+            .into_iter()
+            .flatten()
+        {
+            if self.root.file(path).is_none() {
+                let reason = format!("'daemons' names {path}, which the image does not have");
+                self.report(None, reason, "add the certificate to 'files'");
+            }
+        }
+        self.config.daemons = settings;
+    }
+
     pub(crate) fn add_trust_pin(&mut self, pin: PinnedFile) {
         let part = pin.path().to_owned();
         self.add(Some(&part), TRUST_PIN_PATH, FileMode::READABLE, pin.into_bytes());
@@ -116,7 +129,7 @@ impl RootAssembler {
         }
     }
 
-    /// Checks what only a machine needs: `mke2fs`, and programs for the kernel's architecture.
+    /// Checks what only a machine needs: `mke2fs`, and executables for the kernel's architecture.
     pub(crate) fn check_bootable(&mut self) {
         if self.root.file(MKE2FS_PATH).is_none() {
             let hint = "add e2fsprogs and its libraries to 'init', as 'bulkhead os init --packages' does";

@@ -76,11 +76,11 @@ pub(crate) fn kernel_deb(modules: &[(&str, &str)]) -> Vec<u8> {
     deb(&entries)
 }
 
-pub(crate) fn static_program() -> Vec<u8> {
+pub(crate) fn static_executable() -> Vec<u8> {
     elf(None, &[])
 }
 
-pub(crate) fn dynamic_program(interpreter: &str, library: &str) -> Vec<u8> {
+pub(crate) fn dynamic_executable(interpreter: &str, library: &str) -> Vec<u8> {
     // DT_NEEDED with the string at offset 0, and DT_NULL.
     let dynamic = [1u64, 0, 0, 0].map(u64::to_le_bytes).concat();
     elf(

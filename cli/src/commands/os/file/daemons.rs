@@ -1,0 +1,69 @@
+//! Reads the section `daemons` of `os.yml`. A daemon does not start with an invalid flag, so each value is checked here.
+
+use bulkhead_compose::YamlField;
+use bulkhead_os_protocol::system::DaemonSettings;
+use bulkhead_platform::log_sink::LogSink;
+use bulkhead_proto::limits::{MANAGER_PORT, MESH_PORT};
+
+use super::read_image_path;
+
+const KEYS: &[&str] = &[
+    "health_port",
+    "metrics_port",
+    "send_logs",
+    "send_logs_ca",
+    "send_audit",
+    "send_audit_ca",
+];
+/// The daemons have no capability to listen on a lower port.
+const MIN_PORT: u16 = 1024;
+
+pub(super) fn read_daemons(section: YamlField<'_>) -> DaemonSettings {
+    section.with_keys(KEYS);
+    let health_port = section
+        .get("health_port")
+        .and_then(|field| read_port(field, None));
+    let (send_logs, send_logs_ca) = read_sink(section, "send_logs");
+    let (send_audit, send_audit_ca) = read_sink(section, "send_audit");
+    DaemonSettings {
+        health_port,
+        metrics_port: section
+            .get("metrics_port")
+            .and_then(|field| read_port(field, health_port)),
+        send_logs,
+        send_logs_ca,
+        send_audit,
+        send_audit_ca,
+    }
+}
+
+fn read_port(field: YamlField<'_>, taken: Option<u16>) -> Option<u16> {
+    let is_free = |port: &u16| {
+        *port >= MIN_PORT && ![Some(MANAGER_PORT), Some(MESH_PORT), taken].contains(&Some(*port))
+    };
+    let expected = format!("a port from {MIN_PORT} to 65535 that the daemons do not use otherwise");
+    field.parse(&expected, |text| text.parse().ok().filter(is_free))
+}
+
+/// Returns the destination under `key`, and the path of its CA certificate.
+fn read_sink(section: YamlField<'_>, key: &str) -> (Option<String>, Option<String>) {
+    let (sink, ca) = (section.get(key), section.get(&format!("{key}_ca")));
+    if let (None, Some(ca)) = (sink, ca) {
+        ca.report(
+            format!("the certificate has no effect without '{key}'"),
+            "add that key, or remove this one",
+        );
+    }
+    let read_url = |field: YamlField<'_>| {
+        let url = field.text()?;
+        let report = |reason| field.report(reason, "correct the destination");
+        url.parse::<LogSink>()
+            .map_err(report)
+            .ok()
+            .map(|_| url.to_owned())
+    };
+    (
+        sink.and_then(read_url),
+        ca.and_then(read_image_path).map(|path| path.to_string()),
+    )
+}
