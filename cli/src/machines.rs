@@ -1,6 +1,7 @@
 //! The files that describe a cluster's machines on this host: the cluster file, the state directory and the image store.
 
 pub(crate) mod cluster_file;
+pub(crate) mod image_records;
 pub(crate) mod image_store;
 pub(crate) mod state;
 

@@ -244,6 +244,7 @@ mod tests {
                 config: ProviderConfig::parse(&value, scratch.path()).expect("valid"),
                 is_remote: false,
                 images: None,
+                trust_file: None,
             }
         };
         for subnet in ["192.0.2.0/24", "198.51.100.0/24"] {

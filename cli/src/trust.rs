@@ -7,6 +7,7 @@ mod agent;
 pub(crate) mod keys;
 pub(crate) mod os_image;
 pub(crate) mod pin;
+pub(crate) mod provider;
 pub(crate) mod remote;
 pub(crate) mod review;
 mod session;

@@ -9,6 +9,7 @@ mod key_ring;
 mod lock;
 mod recover;
 pub(crate) mod recovery_key;
+mod restart;
 mod status;
 mod up;
 mod versions;
@@ -23,6 +24,7 @@ use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, HeartbeatTimeouts, NODE_TIMEOU
 use bulkhead_proto::wire::{EnrollResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase};
 use clap::{Args, Subcommand};
 
+pub(crate) use self::status::findings;
 use crate::app::CliInvocation;
 use crate::args::parsers::duration_in;
 use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
@@ -47,7 +49,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Create the machines of a cluster file and a cluster on them, or bring that cluster in line with the file
-    Up(super::group::CommitArgs),
+    Up(up::ClusterUpArgs),
     /// Destroy the machines of a cluster that 'cluster up' has created, with all their data
     Down(ClusterFileArgs),
     /// Create a cluster with the manager at --socket as its first node

@@ -80,6 +80,8 @@ pub(crate) struct ProviderSection {
     pub(crate) is_remote: bool,
     /// A directory whose subdirectories are OS images.
     pub(crate) images: Option<PathBuf>,
+    /// A file with the output of `bulkhead trust pin`.
+    pub(crate) trust_file: Option<PathBuf>,
 }
 
 /// One entry of `groups`.
@@ -188,12 +190,10 @@ fn read_timeout(field: Option<YamlField<'_>>, allowed: RangeInclusive<Duration>)
 
 fn read_provider(field: YamlField<'_>, base: &Path) -> Option<ProviderSection> {
     let is_remote = field.get("remote").and_then(YamlField::boolean).unwrap_or(false);
-    let images = field
-        .get("images")
-        .and_then(YamlField::text)
-        .map(|path| base.join(path));
+    let path = |key| Some(base.join(field.get(key)?.text()?));
+    let (images, trust_file) = (path("images"), path("trust_file"));
     let mut entries = field.entries();
-    entries.retain(|(key, _)| !["remote", "images"].contains(key));
+    entries.retain(|(key, _)| !["remote", "images", "trust_file"].contains(key));
     let section = entries
         .into_iter()
         .map(|(key, value)| (key, value.to_json()))
@@ -207,6 +207,7 @@ fn read_provider(field: YamlField<'_>, base: &Path) -> Option<ProviderSection> {
         config: config.ok()?,
         is_remote,
         images,
+        trust_file,
     })
 }
 

@@ -16,11 +16,13 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::cluster_file::ProviderSection;
+use super::image_records::{ImageRecordingDriver, MachineImageRecords};
 use super::image_store::OsImageStore;
 use super::provider_error;
 use crate::args::{environment, input};
 use crate::client::context::{CliContext, CliContextStore, replace, unwritable};
 use crate::error::{CliError, CliResultExt as _, Code};
+use crate::trust::provider::ProviderTrustStore;
 
 const RECORD_FILE: &str = "cluster.json";
 const SECTION_FILE: &str = "provider.json";
@@ -176,9 +178,23 @@ impl ProviderDirectory {
         cluster: ClusterId,
     ) -> Result<Arc<dyn Provider>, CliError> {
         let driver = bulkhead_providers::open(&section.config, cluster, &self.name, &self.path);
-        driver
-            .map(Arc::from)
-            .map_err(|error| provider_error(&self.name, &error))
+        Ok(Arc::new(ImageRecordingDriver {
+            driver: driver.map_err(|error| provider_error(&self.name, &error))?,
+            records: self.image_records(),
+        }))
+    }
+
+    pub(crate) fn image_records(&self) -> MachineImageRecords {
+        MachineImageRecords::at(self.path.join("machine-images"))
+    }
+
+    /// Opens the provider's trust state.
+    pub(crate) fn trust(
+        &self,
+        section: &ProviderSection,
+        cluster: ClusterId,
+    ) -> Result<ProviderTrustStore, CliError> {
+        ProviderTrustStore::open(&self.path, cluster, section.trust_file.as_deref())
     }
 }
 
@@ -199,7 +215,8 @@ pub(super) fn list_directory(path: &Path) -> Result<Vec<PathBuf>, CliError> {
         .collect()
 }
 
-fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, CliError> {
+/// Reads a JSON file, or returns `None` if it does not exist.
+pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, CliError> {
     if !path.try_exists().or_unreadable(path)? {
         return Ok(None);
     }
@@ -209,7 +226,8 @@ fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, CliError> {
     record.or_cli_error(Code::Unreadable, path.display(), "restore the file from a backup")
 }
 
-fn save(directory: &Path, name: &str, record: &impl Serialize) -> Result<(), CliError> {
+/// Replaces a JSON file atomically, and syncs it.
+pub(crate) fn save(directory: &Path, name: &str, record: &impl Serialize) -> Result<(), CliError> {
     let content = serde_json::to_vec_pretty(record).map_err(|error| unwritable(directory, error))?;
     replace(directory, name, &Zeroizing::new(content))?;
     let synced = File::open(directory).and_then(|directory| directory.sync_all());

@@ -7,6 +7,7 @@ use bulkhead_os_protocol::instance::{Enrollment, InstanceConfig, MachineRole};
 use bulkhead_platform::environment::blocking;
 use bulkhead_proto::wire::{ClaimInstanceRequest, Instance, MachineAction, MachineOrder, OsImage, Role};
 use bulkhead_providers::{CreateRequest, Machine, MachineName, Provider, ProviderError};
+use bulkhead_trust::{MetadataFiles, MetadataFreshness};
 use tokio::sync::Mutex;
 use tracing::{info, warn};
 use zeroize::Zeroizing;
@@ -21,7 +22,8 @@ use crate::machines::image_store::OsImageStore;
 use crate::machines::state::{ClusterStateDirectory, ProviderDirectory};
 use crate::machines::{provider_error, settings_of};
 use crate::output::text;
-use crate::trust::os_image::{pin_trust_metadata, verify_os_image};
+use crate::trust::os_image::OsImageIdentity;
+use crate::trust::provider::ProviderTrustStore;
 
 /// A provider's driver, credential and images.
 #[derive(Debug)]
@@ -30,8 +32,8 @@ pub(super) struct OrderExecutor {
     directory: ProviderDirectory,
     driver: Arc<dyn Provider>,
     stores: Vec<OsImageStore>,
-    /// Held while the pinned trust metadata is updated, so that an older version never overwrites a newer one.
-    pin: Mutex<()>,
+    /// Locked during an update, so that an older version of the metadata never overwrites a newer one.
+    trust: Mutex<ProviderTrustStore>,
 }
 
 impl OrderExecutor {
@@ -46,7 +48,7 @@ impl OrderExecutor {
         Ok(Self {
             driver: directory.driver(section, credential.cluster_id())?,
             stores: [state.images()].into_iter().chain(configured).collect(),
-            pin: Mutex::default(),
+            trust: Mutex::new(directory.trust(section, credential.cluster_id())?),
             credential,
             directory,
         })
@@ -57,10 +59,10 @@ impl OrderExecutor {
         self.call(|driver| driver.list()).await
     }
 
-    /// Updates the pinned trust metadata.
+    /// Updates the stored trust metadata, so that the provider learns a new root or a revocation even if it gets no order.
     pub(super) async fn update_pin(&self) -> Result<(), CliError> {
-        let _pin = self.pin.lock().await;
-        Box::pin(pin_trust_metadata(self.credential.clone(), &self.directory.path)).await
+        let trust = self.trust.lock().await;
+        self.update(&trust, None).await.map(drop)
     }
 
     /// Executes an order, and logs the result.
@@ -102,51 +104,60 @@ impl OrderExecutor {
                 }
                 self.call(move |driver| driver.destroy(&name)).await
             }
-            (action @ (MachineAction::Create | MachineAction::Start), Some(instance)) => {
-                self.boot(name, epoch, &instance, action).await
-            }
-            (MachineAction::Create | MachineAction::Start, None) | (MachineAction::Unspecified, _) => {
-                Err(unknown_order())
-            }
+            (MachineAction::Create, Some(instance)) => self.create(name, epoch, &instance).await,
+            (MachineAction::Start, _) => self.start(name, epoch).await,
+            (MachineAction::Create, None) | (MachineAction::Unspecified, _) => Err(unknown_order()),
         }
     }
 
-    /// Creates a machine, or starts a stopped one, after verifying the image that the order names. A stopped machine boots
-    /// the image that it was created with, which can be another one.
-    async fn boot(
-        &self,
-        name: MachineName,
-        epoch: u64,
-        instance: &Instance,
-        action: MachineAction,
-    ) -> Result<(), CliError> {
+    /// Creates a machine after verifying the image that the order names.
+    async fn create(&self, name: MachineName, epoch: u64, instance: &Instance) -> Result<(), CliError> {
         let template = instance.template.clone().unwrap_or_default();
         let image = match template.image.clone() {
             Some(wanted) => Some(self.find_image(wanted).await?),
             None => None,
         };
-        let pin = self.pin.lock().await;
-        Box::pin(verify_os_image(
-            self.credential.clone(),
-            &self.directory.path,
-            image.as_ref(),
-        ))
-        .await?;
-        drop(pin);
-        let config = match action {
-            MachineAction::Create => Some(self.claim(&name, instance).await?),
-            MachineAction::Start | MachineAction::Destroy | MachineAction::Unspecified => None,
-        };
+        Box::pin(self.verify(image.as_ref().map(OsImageIdentity::of))).await?;
+        let config = self.claim(&name, instance).await?;
         let create = move |driver: &dyn Provider| {
             driver.create(&CreateRequest {
                 name,
                 epoch,
                 settings: &settings_of(&template),
                 image: image.as_ref(),
-                config: config.as_ref(),
+                config: Some(&config),
             })
         };
         self.call(create).await.map(drop)
+    }
+
+    /// Starts a stopped machine after verifying the image that it was created with. The order may name another one.
+    async fn start(&self, name: MachineName, epoch: u64) -> Result<(), CliError> {
+        Box::pin(self.verify(self.directory.image_records().image_of(&name)?)).await?;
+        let request = CreateRequest::start(name, epoch);
+        self.call(move |driver| driver.create(&request)).await.map(drop)
+    }
+
+    async fn verify(&self, image: Option<OsImageIdentity>) -> Result<(), CliError> {
+        let trust = self.trust.lock().await;
+        let files = self.update(&trust, image.clone()).await?;
+        trust.check(
+            &files,
+            image.as_ref(),
+            MetadataFreshness::WithinGrace(text::now_ms()),
+        )
+    }
+
+    /// Stores and returns the current trust metadata for the images of all machines, and for `further_image`.
+    async fn update(
+        &self,
+        trust: &ProviderTrustStore,
+        further_image: Option<OsImageIdentity>,
+    ) -> Result<MetadataFiles, CliError> {
+        let mut images = self.directory.image_records().images()?;
+        images.extend(further_image);
+        let connection = ApiConnection::with_credential(self.credential.clone())?;
+        Box::pin(trust.update(connection, &images)).await
     }
 
     async fn find_image(&self, wanted: OsImage) -> Result<OsImageDirectory, CliError> {

@@ -1,83 +1,68 @@
-//! Signs OS images, and verifies their signatures for a provider.
+//! Signs OS images, and checks their signatures.
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 
 use bulkhead_os_builder::OsImageDirectory;
 use bulkhead_platform::error::error_chain;
+use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{Group, OsImage};
 use bulkhead_trust::{
     AdmissionDenial, MetadataFiles, MetadataFreshness, SignedContent, Target, TrustLevel, TrustedRepository,
     check_os_image,
 };
+use serde::{Deserialize, Serialize};
 
 use super::SigningSession;
-use super::pin::PinnedTrustMetadata;
-use super::remote::RemoteTufRepository;
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
-use crate::client::credential::ClientCredential;
 use crate::error::{CliError, Code};
-use crate::output::text;
 
-/// Verifies that a provider may boot `image`. `None` stands for a template without an image, which only the trust level
-/// `pinned` allows.
-///
-/// The metadata must descend from the root that is pinned under the directory `config`, and must not be older than the
-/// metadata that was verified there before. A manager therefore cannot lower the level or take back a revocation.
-pub(crate) async fn verify_os_image(
-    credential: Arc<ClientCredential>,
-    config: &Path,
-    image: Option<&OsImageDirectory>,
-) -> Result<(), CliError> {
-    let mut remote = open_pinned(credential, config).await?;
-    let content = image.map(content_of).transpose()?;
-    let freshness = MetadataFreshness::WithinGrace(text::now_ms());
-    let check = |repository: &mut TrustedRepository, files: &MetadataFiles| {
-        let (descriptor, disk) = match &content {
-            Some((descriptor, disk)) => (Some(descriptor), disk.as_ref()),
-            None => (None, None),
-        };
-        match check_os_image(repository, files, descriptor, disk, freshness) {
-            // `read` fetches a role that is missing.
-            Err(AdmissionDenial::Metadata(error)) => Err(error),
-            decision => Ok(decision),
-        }
-    };
-    let decision = Box::pin(remote.read(check)).await?;
-    remote.store_verified_files()?;
-    decision.map_err(denial_error)
+/// The name and the digests of an OS image. They select its TUF targets.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct OsImageIdentity {
+    name: String,
+    digest: [u8; 32],
+    disk_digest: Option<[u8; 32]>,
 }
 
-/// Pins the current trust metadata under the directory `config`. A provider calls this periodically, so that it learns the
-/// key holders' root soon after `trust init`, and not only when it next creates a machine.
-pub(crate) async fn pin_trust_metadata(
-    credential: Arc<ClientCredential>,
-    config: &Path,
-) -> Result<(), CliError> {
-    open_pinned(credential, config).await?.store_verified_files()
+impl OsImageIdentity {
+    pub(crate) fn of(image: &OsImageDirectory) -> Self {
+        Self {
+            name: image.name().to_owned(),
+            digest: *image.digest().as_bytes(),
+            disk_digest: image.disk_digest().map(|digest| *digest.as_bytes()),
+        }
+    }
+
+    /// Returns the signed content of the image's descriptor, and of its disk if it has one.
+    fn to_content(&self) -> Result<(SignedContent, Option<SignedContent>), AdmissionDenial> {
+        let descriptor = SignedContent::of_os_image(&OsImage {
+            name: self.name.clone(),
+            digest: self.digest.to_vec(),
+        })?;
+        let disk = self
+            .disk_digest
+            .map(|digest| descriptor.os_disk(Digest::from_bytes(digest)));
+        Ok((descriptor, disk))
+    }
 }
 
-async fn open_pinned(
-    credential: Arc<ClientCredential>,
-    config: &Path,
-) -> Result<RemoteTufRepository, CliError> {
-    let pin = PinnedTrustMetadata::of_provider(config, &credential)?;
-    let connection = ApiConnection::with_credential(credential)?;
-    let remote = Box::pin(RemoteTufRepository::open_with(connection, pin)).await;
-    remote.map_err(|error| {
-        if error.code() != Code::UnverifiedMetadata {
-            return error;
-        }
-        // The usual hint names the pin of a user.
-        let help = format!(
-            "after a restore from a backup, run 'bulkhead trust renew'; after a 'trust reset' that an administrator \
-             confirms, delete {} on the provider's host; otherwise a manager may be compromised",
-            config.join("trust").display()
-        );
-        CliError::new(error.code(), error.subject(), error.reason(), help)
-    })
+/// Checks that a machine may boot `image`. `None` stands for a template without an image.
+pub(super) fn check_identity(
+    repository: &mut TrustedRepository,
+    files: &MetadataFiles,
+    image: Option<&OsImageIdentity>,
+    freshness: MetadataFreshness,
+) -> Result<(), AdmissionDenial> {
+    let (descriptor, disk) = image.map(OsImageIdentity::to_content).transpose()?.unzip();
+    check_os_image(
+        repository,
+        files,
+        descriptor.as_ref(),
+        disk.flatten().as_ref(),
+        freshness,
+    )
 }
 
 /// Opens the OS image in `directory`, and verifies its files against its descriptor.
@@ -97,7 +82,7 @@ pub(crate) async fn sign_os_images(
     }
     let mut targets = Vec::new();
     for image in images {
-        let (descriptor, disk) = content_of(image)?;
+        let (descriptor, disk) = OsImageIdentity::of(image).to_content().map_err(denial_error)?;
         for content in [descriptor].into_iter().chain(disk) {
             content
                 .check_not_revoked(session.policy())
@@ -140,17 +125,6 @@ fn os_target(content: SignedContent, origin: &str) -> (String, Target, String) {
     (content.path, Target::of_digest(content.digest), origin.to_owned())
 }
 
-/// Returns the signed content of an image's descriptor, and of its disk if it has one.
-fn content_of(image: &OsImageDirectory) -> Result<(SignedContent, Option<SignedContent>), CliError> {
-    let named = OsImage {
-        name: image.name().to_owned(),
-        digest: image.digest().as_bytes().to_vec(),
-    };
-    let descriptor = SignedContent::of_os_image(&named).map_err(denial_error)?;
-    let disk = image.disk_digest().map(|digest| descriptor.os_disk(digest));
-    Ok((descriptor, disk))
-}
-
-fn denial_error(denial: AdmissionDenial) -> CliError {
+pub(super) fn denial_error(denial: AdmissionDenial) -> CliError {
     CliError::new(Code::OsImageDenied, "OS image", denial.to_string(), denial.hint())
 }

@@ -64,16 +64,6 @@ impl PinnedTrustMetadata {
         })
     }
 
-    /// Returns the pinned TUF metadata of a provider, which is always stored under `config`. Until the provider has stored
-    /// any, it starts from the TUF root in its credential.
-    pub(super) fn of_provider(config: &Path, credential: &ClientCredential) -> Result<Self, CliError> {
-        let mut pin = Self::load(config, &credential.cluster_id().to_string())?;
-        if let (None, Some(root)) = (pin.root(), credential.trust_root()) {
-            pin.store(role::ROOT, root)?;
-        }
-        Ok(pin)
-    }
-
     /// Returns a copy of the pinned metadata that keeps updates in memory and never writes to disk.
     pub(crate) fn read_only(self) -> Self {
         Self {

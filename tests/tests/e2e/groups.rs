@@ -9,6 +9,7 @@ use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
+use bulkhead_proto::Digest;
 use bulkhead_tests::{eventually, installed, may_run, text, within};
 
 use self::fixture::{GroupCluster, MachineProvider};
@@ -129,6 +130,41 @@ fn cluster_up_after_a_power_cut_starts_the_same_machines_and_the_provider() {
     machines.cluster.ok("group scale workers 3 --wait-timeout 5m");
     // Without a quorum, `cluster down` still finds the machines.
     before.iter().for_each(|name| machines.kill(name));
+    machines.down();
+}
+
+#[test]
+#[ignore = "takes minutes; run by `make test-groups`"]
+fn stopped_machine_with_a_revoked_image_does_not_start_even_without_managers() {
+    if !may_run() || !installed("jq") {
+        return;
+    }
+    let machines = GroupCluster::new(MachineProvider::Namespaces);
+    let cluster = &machines.cluster;
+    machines.edit("replace_after: 5s", "replace_after: 10m");
+    machines.up();
+    machines.deploy();
+    let descriptor = fs::read(cluster.directory().join("good-image/image.json")).expect("the image exists");
+    cluster.ok(&format!("trust revoke -y {}", Digest::of(&descriptor)));
+    // The managers order the start of a stopped machine that holds a volume.
+    machines.kill(&text(&cluster.list("volume ls")[0], "node"));
+    eventually("the provider denies the start", || {
+        let state = cluster.ok("group inspect workers");
+        state.contains("is revoked").then_some(()).ok_or(state)
+    });
+
+    machines.kill_provider();
+    machines.running().iter().for_each(|name| machines.kill(name));
+    // The file's image does not matter, because the machines boot the one that they have.
+    machines.build_image("other", "bulkhead-worker");
+    machines.edit("good-image", "other-image");
+    cluster
+        .run("cluster up")
+        .assert_contains("is revoked")
+        .assert_error(8, "BH-E0412");
+    assert_eq!(machines.running(), BTreeSet::new());
+    cluster.ok("cluster up --skip-image-check --detach");
+    assert!(machines.running().len() >= 5);
     machines.down();
 }
 

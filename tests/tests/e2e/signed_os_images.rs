@@ -10,6 +10,7 @@ use crate::signed_services::sign;
 
 const PROVIDER: &str = r#"#!/bin/sh
 request=$(cat)
+env >>"${0%/*}/environment"
 case $1 in
 list) echo '{"machines": []}' ;;
 create) echo "$request" | grep -o '"name": *"[^"]*"' >>"${0%/*}/created"; exit 1 ;;
@@ -66,13 +67,22 @@ fn until_created(cluster: &TestCluster, group: &str) {
     });
 }
 
+fn until_metadata_is_rejected(cluster: &TestCluster, group: &str) {
+    eventually("the provider rejects the managers' metadata", || {
+        let state = cluster.ok(&format!("group inspect {group}"));
+        state.contains("TUF metadata").then_some(()).ok_or(state)
+    });
+    assert!(!is_created(cluster, group));
+}
+
 #[test]
 fn provider_boots_only_signed_os_images_even_if_the_managers_lower_the_level() {
     if !may_run() {
         return;
     }
     let cluster = TestCluster::up(1, 0);
-    let [_, _, revoked] = ["first", "second", "third"].map(|name| build_image(&cluster, name, ""));
+    let [_, _, revoked, _] =
+        ["first", "second", "third", "fourth"].map(|name| build_image(&cluster, name, ""));
     write(&cluster, "provider", PROVIDER);
     fs::set_permissions(
         cluster.directory().join("provider"),
@@ -85,14 +95,19 @@ fn provider_boots_only_signed_os_images_even_if_the_managers_lower_the_level() {
         &cluster.ok("user create cloud --role provisioner"),
     );
     define_group(&cluster, "first");
-    let _provider = CommandOutputReader::start(cluster.binary("bulkhead-provider").args([
-        "run",
-        "--token-file",
-        "token",
-    ]));
+    let start_provider = || {
+        let mut command = cluster.binary("bulkhead-provider");
+        command
+            .env("BULKHEAD_PASSPHRASE", "secret")
+            .env("CLOUD_REGION", "north");
+        CommandOutputReader::start(command.args(["run", "--token-file", "token"]))
+    };
+    let provider = start_provider();
 
     cluster.ok("group commit --detach");
     until_created(&cluster, "first");
+    let environment = read(&cluster, "environment");
+    assert!(environment.contains("CLOUD_REGION") && !environment.contains("BULKHEAD_PASSPHRASE"));
     cluster.ok(&format!("trust revoke -y {revoked}"));
     define_group(&cluster, "third");
     cluster.run("group commit --detach").assert_error(8, "BH-E0412");
@@ -106,17 +121,27 @@ fn provider_boots_only_signed_os_images_even_if_the_managers_lower_the_level() {
     cluster.ok("group commit --detach");
     until_created(&cluster, "second");
     assert_eq!(cluster.ok("trust status").matches(" is signed\n").count(), 2);
+    write(&cluster, "pin", &cluster.ok("trust pin"));
 
     // After a reset, the managers present their own root at the level `pinned`, as a compromised manager would.
     let mut reset = cluster.command("trust reset -y --socket");
     CommandOutput::run(reset.arg(cluster.socket("manager-1")), b"").success();
     define_group(&cluster, "third");
     cluster.ok("group commit --detach");
-    eventually("the provider rejects the managers' metadata", || {
-        let state = cluster.ok("group inspect third");
-        state.contains("TUF metadata").then_some(()).ok_or(state)
-    });
-    assert!(!is_created(&cluster, "third"));
+    until_metadata_is_rejected(&cluster, "third");
+
+    // A provider that has never seen the key holders' root takes it from its trust file.
+    drop(provider);
+    let state = cluster
+        .directory()
+        .join(".local/state/bulkhead/clusters/signed/providers/cloud");
+    fs::remove_dir_all(state.join("trust")).expect("the provider has pinned a root");
+    define_group(&cluster, "fourth");
+    let file = read(&cluster, "cluster.yml").replace("remote: true", "remote: true, trust_file: pin");
+    write(&cluster, "cluster.yml", &file);
+    let _provider = start_provider();
+    cluster.ok("group commit --detach");
+    until_metadata_is_rejected(&cluster, "fourth");
 }
 
 #[test]

@@ -15,11 +15,11 @@ use bindings::TaskAndVolumeIdBindings;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::{limits, wire};
 use bulkhead_trust::{
-    AdmissionDenial, DefinitionError, ExpiryCheck, MetadataFiles, MetadataFreshness, RollbackCheck,
-    SignedContent, TrustError, TrustLevel, TrustedRepository, role,
+    AdmissionDenial, DefinitionError, ExpiryCheck, HostTrustPin, MetadataFiles, MetadataFreshness,
+    RollbackCheck, SignedContent, TrustError, TrustLevel, TrustedRepository, role,
 };
 use bytes::Bytes;
-use record::{HostTrustPin, PersistedTrustState};
+use record::PersistedTrustState;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -13,10 +13,12 @@ use bulkhead_proto::wire::{
     CreateLoginTokenRequest, CreateUserRequest, Group, Role, RoleBinding, User, UserRole,
 };
 use bulkhead_proto::{ClusterId, limits};
-use bulkhead_providers::{CreateRequest, GroupSettings, MachineName, MachineState, Provider};
+use bulkhead_providers::{CreateRequest, MachineName, MachineState, Provider};
+use clap::Args;
 use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
+use super::restart::{ImageCheck, start_stopped_machines};
 use super::{NO_ENTROPY_HINT, admin_name};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control};
@@ -36,7 +38,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of one attempt to reach the first manager while it boots.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(args: &CommitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+/// Arguments of `cluster up`.
+#[derive(Debug, Args)]
+pub(crate) struct ClusterUpArgs {
+    #[command(flatten)]
+    commit: CommitArgs,
+    /// Start stopped machines even if their OS image is revoked or cannot be verified
+    #[arg(long)]
+    skip_image_check: bool,
+}
+
+pub(super) async fn run(args: &ClusterUpArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let image_check = if args.skip_image_check {
+        ImageCheck::Skip
+    } else {
+        ImageCheck::Verify
+    };
+    let args = &args.commit;
     let file = args.file.read(ClusterFileScope::Everything, app)?;
     let managers = first_group(&file)?;
     select_context(&file, app)?;
@@ -68,12 +86,21 @@ pub(super) async fn run(args: &CommitArgs, app: &mut CliInvocation<'_>) -> Resul
         }
         state.save_record(&record)?;
     }
-    for provider in &providers {
-        start_stopped_machines(app, &file, provider, record.cluster_id())?;
-    }
     let context = app.contexts().find(Some(&file.name))?;
     context.share_managers_of(&state.provider(&managers.template().provider).context())?;
     app.contexts().select(&file.name)?;
+    let cluster = record.cluster_id();
+    for provider in &providers {
+        let section = &file.providers[&provider.name];
+        Box::pin(start_stopped_machines(
+            app,
+            provider,
+            section,
+            cluster,
+            image_check,
+        ))
+        .await?;
+    }
 
     let mut connection = Box::pin(wait_for_quorum(app, join_timeout(managers))).await?;
     for (name, section) in &file.providers {
@@ -82,9 +109,13 @@ pub(super) async fn run(args: &CommitArgs, app: &mut CliInvocation<'_>) -> Resul
             &mut connection,
             &state.provider(name),
             section.is_remote,
-            record.cluster_id(),
+            cluster,
         ))
         .await?;
+    }
+    for provider in &providers {
+        let trust = provider.trust(&file.providers[&provider.name], cluster)?;
+        trust.inherit_root(&app.environment.config)?;
     }
     let mut request = commit::request(&file);
     if connection.all::<Group>().await?.is_empty() {
@@ -228,6 +259,18 @@ async fn bootstrap(
 ) -> Result<(), CliError> {
     let (group, cluster) = (first_group(file)?, record.cluster_id());
     let provider = &group.template().provider;
+    let mut sections = file.providers.iter();
+    if let Some((name, _)) = sections.find(|(_, section)| !section.is_remote && section.trust_file.is_some())
+    {
+        let reason = "a new cluster has a new TUF root, which the provider's trust_file would reject";
+        let help = "remove the key until you have run 'bulkhead trust init'";
+        return Err(CliError::new(
+            Code::ClusterFile,
+            format!("provider {name}"),
+            reason,
+            help,
+        ));
+    }
     let failed = |error| provider_error(provider, &error);
     let driver = state
         .provider(provider)
@@ -331,41 +374,6 @@ async fn wait_for_first_manager(
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Starts a provider's stopped machines. After a reboot of this host, no manager runs that could order it.
-fn start_stopped_machines(
-    app: &mut CliInvocation<'_>,
-    file: &ClusterFile,
-    provider: &ProviderDirectory,
-    cluster: ClusterId,
-) -> Result<(), CliError> {
-    let driver = provider.driver(&file.providers[&provider.name], cluster)?;
-    let machines = driver
-        .list()
-        .map_err(|error| provider_error(&provider.name, &error))?;
-    for machine in machines
-        .into_iter()
-        .filter(|machine| machine.state == MachineState::Stopped)
-    {
-        let request = CreateRequest {
-            name: machine.name.clone(),
-            epoch: machine.epoch,
-            settings: &GroupSettings::new(),
-            image: None,
-            config: None,
-        };
-        match driver.create(&request) {
-            Ok(_) => app.info(&format!("started the stopped machine {}", machine.name)),
-            // The other machines may be enough for a quorum, and then the cluster replaces this one.
-            Err(error) => app.print_stderr(&format!(
-                "warning: could not start {}: {}",
-                machine.name,
-                provider_error(&provider.name, &error).reason()
-            )),
-        }
-    }
-    Ok(())
 }
 
 /// Waits until the cluster has a leader that has created the trust repository.

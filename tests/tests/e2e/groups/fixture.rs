@@ -1,6 +1,6 @@
 //! A cluster whose machines a provider creates, with a web service and a database.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
@@ -16,8 +16,8 @@ use nix::unistd::Pid;
 
 const SECRET: &str = "correct horse";
 const WEB_PORT: u16 = 8080;
-/// The time that a group gives load balancers to notice the drain of a worker.
-const MIN_DRAIN_TIME: Duration = Duration::from_secs(2);
+const HEALTH_PORT: u16 = 7445;
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const GROUPS: &str = "
 groups:
   managers:
@@ -92,6 +92,13 @@ impl GroupCluster {
         }
         self.cluster
             .ok(&format!("os init {name} --name {name} --binaries {name}-bin"));
+        let file = self.path(&format!("{name}/os.yml"));
+        let definition = fs::read_to_string(&file).expect("`os init` has written the file");
+        fs::write(
+            file,
+            format!("{definition}daemons:\n  health_port: {HEALTH_PORT}\n"),
+        )
+        .expect("the file is writable");
         self.cluster
             .ok(&format!("os build {name}/os.yml -o {name}-image"));
     }
@@ -161,6 +168,17 @@ impl GroupCluster {
             .collect()
     }
 
+    /// Returns the names of the machines that run. Each holds a lock on its directory.
+    pub(super) fn running(&self) -> BTreeSet<String> {
+        let root = subdirectories(&self.path("m")).remove(0);
+        let mut names = self.existing();
+        names.retain(|name| {
+            let directory = fs::File::open(root.join(name)).expect("the machine exists");
+            directory.try_lock_shared().is_err()
+        });
+        names
+    }
+
     /// Cuts the power of a machine.
     pub(super) fn kill(&self, name: &str) {
         let pid = fs::read_to_string(subdirectories(&self.path("m"))[0].join(name).join("pid"));
@@ -179,38 +197,33 @@ impl GroupCluster {
     }
 
     /// Runs `change` while requests for the secret are sent, and asserts that none fails. Like a load balancer, the loop
-    /// sends them to the ready, active workers.
+    /// sends them to the workers that have passed their latest health check, and never retries.
     pub(super) fn under_requests(&self, change: impl FnOnce()) {
-        let list_targets = || {
-            let listed_at = Instant::now();
-            let listing = self.cluster.run("node ls --filter role=worker --filter state=ready --filter availability=active --format {{.Address}}");
-            (listing.code == 0).then(|| (listed_at, Vec::from_iter(listing.out.lines().map(str::to_owned))))
+        let list_workers = || {
+            let listing = self
+                .cluster
+                .run("node ls --filter role=worker --filter state=ready --format {{.Address}}");
+            (listing.code == 0).then(|| Vec::from_iter(listing.out.lines().map(str::to_owned)))
         };
-        let targets = Mutex::new(list_targets().expect("the managers respond"));
+        let workers = Mutex::new(list_workers().expect("the managers respond"));
         let is_done = AtomicBool::new(false);
         let (mut served, mut failures) = (0, Vec::new());
         let changed = scope(|scope| {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
-                    if let Some(listed) = list_targets() {
-                        *targets.lock().expect("no panic") = listed;
+                    if let Some(listed) = list_workers() {
+                        *workers.lock().expect("no panic") = listed;
                     }
                     sleep(Duration::from_millis(500));
                 }
             });
             scope.spawn(|| {
+                let mut checks = HealthChecks::default();
                 while !is_done.load(Ordering::Relaxed) {
-                    let (listed_at, addresses) = targets.lock().expect("no panic").clone();
-                    for ip in addresses {
-                        let response = get(&format!("{ip}:{WEB_PORT}"), "/secret/password");
-                        // On a busy host, the list can be so old that a whole drain has happened since.
-                        let missed_drain = || {
-                            listed_at.elapsed() > MIN_DRAIN_TIME
-                                && list_targets().is_some_and(|(_, now)| !now.contains(&ip))
-                        };
-                        match response {
+                    let addresses = workers.lock().expect("no panic").clone();
+                    for ip in addresses.iter().filter(|ip| checks.is_healthy(ip)) {
+                        match get(&format!("{ip}:{WEB_PORT}"), "/secret/password") {
                             Ok(body) if body == SECRET => served += 1,
-                            Err(_) if missed_drain() => {}
                             other => failures.push(format!("{ip}: {other:?}")),
                         }
                     }
@@ -289,6 +302,24 @@ impl Drop for GroupCluster {
                 .describe()
         );
         eprintln!("{}", self.cluster.run("cluster down --yes").describe());
+    }
+}
+
+/// The time and the result of the latest node health check of each address.
+#[derive(Default)]
+struct HealthChecks(BTreeMap<String, (Instant, bool)>);
+
+impl HealthChecks {
+    /// Returns the latest result, after repeating the check if it is due.
+    fn is_healthy(&mut self, ip: &str) -> bool {
+        match self.0.get(ip) {
+            Some((checked_at, is_healthy)) if checked_at.elapsed() < HEALTH_CHECK_INTERVAL => *is_healthy,
+            Some(_) | None => {
+                let is_healthy = get(&format!("{ip}:{HEALTH_PORT}"), "/health").is_ok();
+                self.0.insert(ip.to_owned(), (Instant::now(), is_healthy));
+                is_healthy
+            }
+        }
     }
 }
 

@@ -3,10 +3,9 @@
 
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::{Digest, wire};
-use bulkhead_trust::{TrustLevel, TrustedRepository, role};
+use bulkhead_trust::{HostTrustPin, TrustedRepository, role};
 use bytes::Bytes;
 use prost::Message as _;
-use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -21,24 +20,6 @@ const MAX_ADMITTED: usize = 4_096;
 
 /// The latest verified metadata file of each TUF role, by the role's name.
 type AcceptedFiles = BTreeMap<String, Bytes>;
-
-/// The TUF root and the minimum trust level that the host's administrator has pinned in a local file. No
-/// manager can change them.
-#[derive(Debug, Default, PartialEq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct HostTrustPin {
-    /// The text of a TUF root.
-    root: Option<String>,
-    pub(super) minimum_level: Option<TrustLevel>,
-}
-
-impl HostTrustPin {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        serde_json::from_str(text).map_err(|error| {
-            format!("the host's trust file is invalid ({error}); replace it with the output of `bulkhead trust pin`")
-        })
-    }
-}
 
 /// The worker's on-disk record of its verified TUF metadata, and of the images and services that it has
 /// allowed to run.
