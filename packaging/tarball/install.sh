@@ -27,6 +27,6 @@ install -m 755 uninstall.sh /usr/local/share/bulkhead/uninstall.sh
 systemd-sysusers bulkhead.conf
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
-    systemctl try-restart bulkhead-manager.service bulkhead-worker.service
+    systemctl try-restart bulkhead-manager.service bulkhead-worker.service bulkhead-metrics.service 'bulkhead-provider@*.service'
 fi
 echo "Bulkhead is installed. Run 'bulkhead init' to create a cluster, or 'bulkhead join' to join one."

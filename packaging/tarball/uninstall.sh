@@ -4,7 +4,7 @@
 set -eu
 
 MANIFEST=/usr/local/share/bulkhead/manifest
-UNITS="bulkhead-backup.timer bulkhead-backup.service bulkhead-tasks.service bulkhead-worker.service bulkhead-manager.service"
+UNITS="bulkhead-backup.timer bulkhead-backup.service bulkhead-metrics.service bulkhead-tasks.service bulkhead-worker.service bulkhead-manager.service"
 
 fail() {
     echo "uninstall.sh: $1" >&2
@@ -31,12 +31,16 @@ if [ "$*" = --purge ]; then
     for unit in $UNITS; do
         rm -f /etc/systemd/system/*.wants/"$unit" /etc/systemd/system/*.requires/"$unit"
     done
+    # /var/lib/bulkhead-provider stays, because the machines of a provider keep running and may have their disks there.
+    rm -f /etc/systemd/system/*.wants/bulkhead-provider@*.service
     for directory in /var/lib/bulkhead-manager /var/lib/bulkhead-worker /etc/bulkhead; do
         [ -d "$directory" ] || continue
         find "$directory/" -xdev -mindepth 1 -delete
         # A mount point or a symbolic link stays, empty.
         rmdir "$directory" 2>/dev/null || true
     done
+    # systemd keeps the directory of a dynamic user in /var/lib/private, and links to it.
+    rm -rf /var/lib/private/bulkhead-metrics /var/lib/bulkhead-metrics
     rmdir /var/log/bulkhead-manager 2>/dev/null || true
     # A later user with the same ID must not inherit the backups or the forwarded audit log.
     [ ! -d /var/log/bulkhead-manager ] || chown -R root:root /var/log/bulkhead-manager
