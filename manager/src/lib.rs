@@ -1,5 +1,8 @@
 //! The manager: it makes the decisions about nodes, services and secrets, based on the replicated state.
 
+// The layout of the future that creates a cluster is nested deeper than the default limit of 128.
+#![recursion_limit = "256"]
+
 pub mod api;
 pub mod auth;
 pub mod ca;
@@ -11,6 +14,7 @@ mod enrollment;
 pub mod images;
 mod keyed_semaphore;
 pub mod keys;
+mod metrics;
 pub mod plan;
 pub mod queries;
 mod recovery;
