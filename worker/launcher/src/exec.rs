@@ -169,6 +169,7 @@ fn start_copy(
     // Use the working directory, because unlike a descriptor it carries over into a new mount namespace.
     rustix::process::fchdir(directory).step("enter the volume's directory")?;
     mounts::enter_volume(disk.as_ref())?;
+    let is_on_node_disk = disk.is_none();
     drop(disk);
     let (ours, mut theirs) = create_streams(None).step("create the standard streams")?;
     let pauses_tasks = launcher.is_some();
@@ -187,6 +188,7 @@ fn start_copy(
         sys::close(report);
         sys::exit_now(match copy {
             CopyOperation::Out { path } if pauses_tasks => snapshot::export(path),
+            CopyOperation::All if is_on_node_disk => archive::import_to_node_disk(),
             _ => archive::copy(copy),
         })
     })?;

@@ -4,12 +4,18 @@
 use crate::error::error_chain;
 use crate::safe_fs::ignore_not_found;
 use bulkhead_launcher_protocol::message::CopyOperation;
+use rustix::fs::{StatVfs, fstatvfs};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use tar::{Archive, Builder, Header};
+
+/// An import leaves one part in this many of the node's disk and of its inodes free, up to the two limits below.
+const RESERVE_DIVISOR: u64 = 20;
+const MAX_RESERVED_BYTES: u64 = 1 << 30;
+const MAX_RESERVED_INODES: u64 = 1 << 16;
 
 /// Copies files as a tar archive, which is read from stdin or written to stdout, and reports errors on
 /// stderr. Returns the exit code, which is 0 on complete success.
@@ -21,11 +27,39 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
         CopyOperation::In { path } => {
             extract(Path::new(path), BufReader::new(stream(io::stdin().as_fd())?)).map(|()| true)
         }
-        CopyOperation::All => {
-            extract_all(Path::new("/"), BufReader::new(stream(io::stdin().as_fd())?)).map(|()| true)
-        }
+        CopyOperation::All => import(|_| Ok(())),
     };
     exit_code(run())
+}
+
+/// Fills a volume that has no size, like [`copy`]. The archive may come from a compromised worker, so the import fails
+/// before it fills the node's disk.
+pub(crate) fn import_to_node_disk() -> i32 {
+    let run = || {
+        let root = File::open("/")?;
+        import(|bytes| check_reserve(&fstatvfs(&root)?, bytes))
+    };
+    exit_code(run())
+}
+
+fn import(check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<bool> {
+    let input = BufReader::new(stream(io::stdin().as_fd())?);
+    extract_all(Path::new("/"), input, check_space).map(|()| true)
+}
+
+/// Fails if a new file of `bytes` would use the reserve of the disk.
+fn check_reserve(disk: &StatVfs, bytes: u64) -> io::Result<()> {
+    let [total, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+    let reserve = (total / RESERVE_DIVISOR).min(MAX_RESERVED_BYTES);
+    let problem = if bytes.saturating_add(reserve) > free {
+        format!("a file needs {bytes} bytes, but {free} are free, and {reserve} must stay free")
+    } else if disk.f_favail < (disk.f_files / RESERVE_DIVISOR).min(MAX_RESERVED_INODES) {
+        format!("only {} inodes are free", disk.f_favail)
+    } else {
+        return Ok(());
+    };
+    let message = format!("the volume does not fit on the node's disk: {problem}");
+    Err(io::Error::new(io::ErrorKind::StorageFull, message))
 }
 
 /// Opens a standard stream as a file, to bypass the standard library's line buffering.
@@ -160,8 +194,8 @@ fn extract(path: &Path, input: impl Read) -> io::Result<()> {
 /// Extracts a whole archive into `root`, preserving owners and times. `root` gets the mode and owner of the
 /// archive's root entry. If the archive has no root entry, `root` gets the owner of the first entry. The mode
 /// and owner of `root` are set last, because the mode marks a volume as initialized. An interrupted copy
-/// therefore starts over.
-fn extract_all(root: &Path, input: impl Read) -> io::Result<()> {
+/// therefore starts over. `check_space` gets the size of each entry before it is extracted.
+fn extract_all(root: &Path, input: impl Read, check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
     let mut archive = Archive::new(TruncationDetectingReader(input));
     archive.set_preserve_permissions(true);
     archive.set_preserve_ownerships(true);
@@ -177,6 +211,7 @@ fn extract_all(root: &Path, input: impl Read) -> io::Result<()> {
             continue;
         }
         root_attributes.get_or_insert((0o755, owner));
+        check_space(entry.size())?;
         if !entry.unpack_in(root)? {
             return Err(io::Error::other("the archive has a path with '..'"));
         }
@@ -222,7 +257,7 @@ mod tests {
             Permissions::from_mode(crate::sandbox::mounts::UNINITIALIZED_MODE),
         )
         .expect("set the mode");
-        let error = extract_all(&volume, cut).expect_err("the archive is truncated");
+        let error = extract_all(&volume, cut, |_| Ok(())).expect_err("the archive is truncated");
         assert!(error.to_string().contains("is truncated"), "{error}");
         let mode = |path: &Path| fs::metadata(path).expect("the path exists").permissions().mode() & 0o7777;
         assert_eq!(
@@ -230,7 +265,29 @@ mod tests {
             crate::sandbox::mounts::UNINITIALIZED_MODE,
             "the volume still counts as new"
         );
-        extract_all(&volume, &archive[..]).expect("the archive is complete");
+        extract_all(&volume, &archive[..], |_| Ok(())).expect("the archive is complete");
         assert_eq!(mode(&volume), 0o755);
+    }
+
+    #[test]
+    fn import_fails_before_it_uses_the_reserve_of_the_disk() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let (from, to) = (directory.path().join("from"), directory.path().join("to"));
+        for path in [&from, &to] {
+            fs::create_dir(path).expect("create the directory");
+        }
+        fs::write(from.join("file"), [0; 1_000]).expect("write the file");
+        let mut archive = Vec::new();
+        write_archive(&from, &mut archive).expect("the source exists");
+        let mut disk = rustix::fs::statvfs(&to).expect("the directory exists");
+        // The reserve is 500 bytes and 50 inodes.
+        (disk.f_frsize, disk.f_blocks, disk.f_files) = (1, 10_000, 1_000);
+        let full = Err(io::ErrorKind::StorageFull);
+        for (free, expected) in [((1_499, 50), full), ((1_500, 49), full), ((1_500, 50), Ok(()))] {
+            (disk.f_bavail, disk.f_favail) = free;
+            let imported = extract_all(&to, &archive[..], |bytes| check_reserve(&disk, bytes));
+            assert_eq!(imported.map_err(|error| error.kind()), expected, "{free:?}");
+            assert_eq!(to.join("from/file").exists(), expected.is_ok(), "{free:?}");
+        }
     }
 }
