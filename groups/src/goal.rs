@@ -29,6 +29,19 @@ pub fn is_outdated(group: &Group, instance: &Instance) -> bool {
         .is_some_and(|spec| spec.template != instance.template)
 }
 
+/// Returns whether the volumes of `source`, an instance of `group`, may move to `destination`.
+///
+/// A provider can read the disks of its machines. A volume therefore stays with its provider, unless an administrator
+/// has given the group another one.
+pub fn may_receive_volumes(group: &Group, source: &Instance, destination: &Instance) -> bool {
+    let wanted = group.spec.as_ref().and_then(|spec| spec.template.as_ref());
+    let mut allowed = source.template.iter().chain(wanted);
+    destination
+        .template
+        .as_ref()
+        .is_some_and(|actual| allowed.any(|template| template.provider == actual.provider))
+}
+
 /// The reason why a ready instance must be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplacementCause {

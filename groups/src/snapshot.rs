@@ -74,6 +74,8 @@ pub struct VolumeSnapshot {
     pub pending_move: Option<VolumeMove>,
     /// The workers that cannot hold it, or cannot run a service that mounts it.
     pub unsuitable_nodes: BTreeSet<Vec<u8>>,
+    /// Whether the trust level forbids every worker to write a copy of it.
+    pub is_import_denied: bool,
 }
 
 impl ClusterSnapshot {

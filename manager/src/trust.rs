@@ -12,6 +12,7 @@ pub(crate) mod submission;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_oci::ImageReference;
@@ -74,6 +75,20 @@ pub(crate) fn role_of_file(name: &str) -> &str {
     }
 }
 
+/// Returns the time at which each TUF role's current metadata expires. The earliest of its hash bins stands for a role.
+pub(crate) fn role_expiries(state: &State) -> BTreeMap<&str, i64> {
+    let newest_root_name = MetadataFiles::root_name(root_version(state));
+    let mut expiries = BTreeMap::new();
+    for file in state.unrestricted().all::<TrustFile>() {
+        let name = role::without_hash_bin(role_of_file(&file.name));
+        if name != role::ROOT || file.name == newest_root_name {
+            let expires_at = expiries.entry(name).or_insert(file.expires_at);
+            *expires_at = file.expires_at.min(*expires_at);
+        }
+    }
+    expiries
+}
+
 /// Loads the cluster's TUF repository from `state` and verifies its top-level roles, accepting expired
 /// metadata. Returns `None` if the cluster has no repository yet.
 pub(crate) fn open(state: &State) -> Result<Option<TrustedRepository>, TrustError> {
@@ -89,7 +104,7 @@ pub(crate) fn open(state: &State) -> Result<Option<TrustedRepository>, TrustErro
 
 /// Returns the trust policy, or `None` if the cluster has no repository yet. Its signatures were verified before it was
 /// committed, and are not verified again.
-fn stored_policy(state: &State) -> Result<Option<TrustPolicy>, TrustError> {
+pub(crate) fn stored_policy(state: &State) -> Result<Option<TrustPolicy>, TrustError> {
     let policy = |file: &TrustFile| TargetsDocument::parse(role::TARGETS, &file.content)?.policy();
     file(state, role::TARGETS).map(policy).transpose()
 }
@@ -163,27 +178,23 @@ pub(crate) fn trust_error_status(error: &TrustError) -> Status {
 /// status, so this verifies no signature.
 pub(crate) fn warnings(state: &State, access: &UserAccess, now_ms: i64) -> TrustWarnings {
     let newest_root = root_version(state);
-    let newest_root_name = MetadataFiles::root_name(newest_root);
-    let mut expiring: Vec<ExpiringTrustRole> = Vec::new();
-    for file in state.unrestricted().all::<TrustFile>() {
-        let name = role::without_hash_bin(role_of_file(&file.name));
-        let warns_from = match name {
-            role::ROOT if file.name != newest_root_name => continue,
+    let is_expiring = |(name, expires_at): &(&str, i64)| {
+        let warns_from = match *name {
             // They are valid for less than the warning period, and the leader renews them.
-            role::SNAPSHOT | role::TIMESTAMP => file.expires_at,
-            _ => file.expires_at.saturating_sub(millis(EXPIRY_WARNING)),
+            role::SNAPSHOT | role::TIMESTAMP => *expires_at,
+            _ => expires_at.saturating_sub(millis(EXPIRY_WARNING)),
         };
-        if now_ms >= warns_from && may_read_role(access, name) {
-            expiring.push(ExpiringTrustRole {
-                role: name.to_owned(),
-                expires_at: file.expires_at,
-            });
-        }
-    }
-    // The earliest of its hash bins stands for a role.
-    expiring.sort_by(|a, b| (&a.role, a.expires_at).cmp(&(&b.role, b.expires_at)));
-    expiring.dedup_by(|later, earlier| later.role == earlier.role);
-    expiring.truncate(MAX_WARNINGS);
+        now_ms >= warns_from && may_read_role(access, name)
+    };
+    let expiring = role_expiries(state)
+        .into_iter()
+        .filter(is_expiring)
+        .take(MAX_WARNINGS);
+    let expiring = expiring.map(|(role, expires_at)| ExpiringTrustRole {
+        role: role.to_owned(),
+        expires_at,
+    });
+    let expiring = expiring.collect();
     if !access.allows(Permission::Read, "") {
         return TrustWarnings {
             expiring,

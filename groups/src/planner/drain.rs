@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{Availability, Instance, InstancePhase, Role};
 
 use super::{GroupPass, REPORT_DELAY_MS};
 use crate::bugs::{PlannerBug, is_injected};
-use crate::goal::GroupGoal;
+use crate::goal::{GroupGoal, may_receive_volumes};
 use crate::snapshot::{ManagerSnapshot, NodeSnapshot, VolumeSnapshot};
 use crate::step::GroupAction;
 
@@ -81,9 +81,9 @@ impl<'a> GroupPass<'a> {
     fn move_volumes(&mut self, instance: &Instance, node: &NodeSnapshot) {
         let volumes = self.goal.cluster.volumes_of(instance);
         let destination = self.destination(instance, &[]);
-        let problem = match destination {
-            None => Some(format!("no other worker can take {}", volume_names(&volumes))),
-            Some(_) => volumes.iter().find_map(|volume| {
+        let problem = match &destination {
+            Err(what) => Some(format!("the move needs {what}")),
+            Ok(_) => volumes.iter().find_map(|volume| {
                 let failed = volume
                     .pending_move
                     .as_ref()
@@ -102,7 +102,7 @@ impl<'a> GroupPass<'a> {
                 return self.set_phase(instance, InstancePhase::Ready, &problem);
             }
         }
-        let Some(destination) = destination else {
+        let Ok(destination) = destination else {
             return;
         };
         if node.availability != Availability::Drain {
@@ -124,10 +124,17 @@ impl<'a> GroupPass<'a> {
     }
 
     /// Returns the best worker for the instance's volumes, which stay together because a task may mount several.
-    /// The instances in `batch` leave at the same time.
-    pub(super) fn destination(&self, instance: &Instance, batch: &[&Instance]) -> Option<&'a [u8]> {
+    /// The instances in `batch` leave at the same time. If there is no such worker, returns what the move needs.
+    pub(super) fn destination(&self, instance: &Instance, batch: &[&Instance]) -> Result<&'a [u8], String> {
         let cluster = self.goal.cluster;
         let volumes = cluster.volumes_of(instance);
+        if let Some(volume) = volumes.iter().find(|volume| volume.is_import_denied) {
+            return Err(format!(
+                "a signed service that writes to volume {} and allows exec, because the trust level is \
+                 `services`; run `bulkhead service update --allow-exec SERVICE`",
+                volume.name
+            ));
+        }
         let owners: BTreeMap<&[u8], &Instance> = cluster
             .instances
             .iter()
@@ -137,14 +144,15 @@ impl<'a> GroupPass<'a> {
             node.accepts_tasks()
                 && **id != instance.node_id
                 && batch.iter().all(|leaving| leaving.node_id != **id)
-                && owners
-                    .get(id.as_slice())
-                    .is_none_or(|owner| owner.phase() == InstancePhase::Ready)
+                && owners.get(id.as_slice()).is_some_and(|owner| {
+                    owner.phase() == InstancePhase::Ready
+                        && may_receive_volumes(self.goal.group, instance, owner)
+                })
                 && volumes
                     .iter()
                     .all(|volume| !volume.unsuitable_nodes.contains(*id))
         });
-        candidates.map(|(id, _)| id.as_slice()).min_by_key(|id| {
+        let best = candidates.map(|(id, _)| id.as_slice()).min_by_key(|id| {
             let owner = owners.get(id);
             let mut moves = volumes.iter().filter_map(|volume| volume.pending_move.as_ref());
             let is_chosen = moves.any(|pending| pending.node_id == *id);
@@ -157,6 +165,15 @@ impl<'a> GroupPass<'a> {
                 is_replacement,
                 owner.map(|owner| owner.started_at),
             ))
+        });
+        best.ok_or_else(|| {
+            let template = self.goal.spec.template.as_ref();
+            format!(
+                "a worker of provider {} that can take {} from {}",
+                template.map_or("", |template| &template.provider),
+                volume_names(&volumes),
+                instance.name
+            )
         })
     }
 

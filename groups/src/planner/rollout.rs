@@ -9,7 +9,6 @@ use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::wire::{Instance, InstancePhase, UpdateState};
 
 use super::GroupPass;
-use super::drain::volume_names;
 use crate::bugs::{PlannerBug, is_injected};
 use crate::goal::{GroupGoal, RankedInstance, ReplacementCause, due_at, is_outdated};
 use crate::spec::NAME_SUFFIX_CHARS;
@@ -17,6 +16,9 @@ use crate::step::GroupAction;
 
 /// Time for which an instance serves again after the move of its volumes was given up.
 const MOVE_RETRY_DELAY_MS: u64 = 600_000;
+/// Maximum number of a group's workers that start to move their volumes together. The data of all moves passes through
+/// the leader, and a volume's service is stopped until its move ends.
+const MAX_MOVING_WORKERS: usize = 4;
 const LEAVING_PHASES: [InstancePhase; 2] = [InstancePhase::Draining, InstancePhase::Destroying];
 
 /// The next step in replacing a working manager.
@@ -185,7 +187,12 @@ impl GroupPass<'_> {
     /// Retires those working instances of a batch that can leave now.
     fn retire_batch(&mut self, batch: &[RankedInstance<'_>]) {
         let instances: Vec<&Instance> = batch.iter().map(|ranked| ranked.instance).collect();
+        let mut moving = 0;
         for ranked in batch {
+            let has_volumes = self.must_keep(ranked.instance);
+            if has_volumes && moving == MAX_MOVING_WORKERS {
+                continue;
+            }
             let obstacle = match self.goal.has_managers() {
                 true if self.goal.cluster.other_voters(ranked.instance).is_empty() => Some(format!(
                     "another manager, because {} is the last one",
@@ -196,7 +203,10 @@ impl GroupPass<'_> {
             };
             match obstacle {
                 Some(what) => self.wait_for(what),
-                None => self.retire(ranked.instance, ranked.reason()),
+                None => {
+                    moving += usize::from(has_volumes);
+                    self.retire(ranked.instance, ranked.reason());
+                }
             }
         }
         // The other instances of the batch may be the only workers that can take the first one's volumes.
@@ -231,10 +241,7 @@ impl GroupPass<'_> {
         if !instance.reason.is_empty() && !self.has_elapsed(instance.phase_since, MOVE_RETRY_DELAY_MS) {
             return Some(format!("the next attempt to drain {name}: {}", instance.reason));
         }
-        let volumes = volume_names(&cluster.volumes_of(instance));
-        self.destination(instance, batch)
-            .is_none()
-            .then(|| format!("a worker that can take {volumes} from {name}"))
+        self.destination(instance, batch).err()
     }
 
     /// Returns what must happen before a working manager may be replaced or removed.

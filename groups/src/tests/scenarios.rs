@@ -2,9 +2,9 @@
 
 use bulkhead_proto::wire::{FailureAction, GroupPlanAction, InstancePhase, OsCheck, Role, UpdateState};
 
-use super::simulation::{MANAGERS, Simulation, WORKERS};
+use super::simulation::{MANAGERS, Machine, Simulation, WORKERS};
 use super::{BROKEN_IMAGE, spec, template};
-use crate::{plan, preview};
+use crate::{new_group, plan, preview};
 
 fn cluster(workers: u32) -> Simulation {
     Simulation::start(3, &spec(Role::Worker, workers))
@@ -212,6 +212,96 @@ fn removal_of_a_group_waits_for_its_volumes_without_stopping_their_services() {
     simulation.cluster.volumes.clear();
     converge(&mut simulation);
     assert_eq!(simulation.cluster.groups.len(), 1);
+}
+
+#[test]
+fn volume_does_not_move_to_a_worker_of_another_provider_or_of_no_group() {
+    for is_in_group in [true, false] {
+        let mut simulation = cluster(1);
+        let holder = simulation.instances(WORKERS).remove(0);
+        simulation.add_volume(&holder.id);
+        let mut others = spec(Role::Worker, 1);
+        others.template.get_or_insert_default().provider = "other".into();
+        if is_in_group {
+            simulation
+                .cluster
+                .groups
+                .push(new_group([3; 16], "others", &others));
+            converge(&mut simulation);
+        } else {
+            let node = simulation.cluster.nodes[&holder.id].clone();
+            simulation.cluster.nodes.insert(vec![9; 16], node);
+            simulation.machines.insert(vec![9; 16], Machine::default());
+        }
+        simulation.edit(WORKERS, |spec| spec.size = 0);
+        simulation.run(50);
+        assert_eq!(
+            simulation.group(WORKERS).waiting_for,
+            format!(
+                "a worker of provider local that can take volume data-0 from {}",
+                holder.name
+            )
+        );
+        assert!(simulation.drained.is_empty());
+
+        let siblings = new_group([4; 16], "siblings", &spec(Role::Worker, 1));
+        simulation.cluster.groups.push(siblings);
+        converge(&mut simulation);
+        let sibling = simulation
+            .instances(simulation.cluster.groups.len() - 1)
+            .remove(0);
+        assert_eq!(simulation.cluster.volumes[0].node_id, sibling.id);
+    }
+}
+
+#[test]
+fn volume_follows_its_group_to_another_provider() {
+    let mut simulation = cluster(1);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.edit(WORKERS, |spec| {
+        spec.template.get_or_insert_default().provider = "other".into()
+    });
+    converge(&mut simulation);
+    assert_eq!(
+        simulation.cluster.volumes[0].node_id,
+        simulation.instances(WORKERS)[0].id
+    );
+}
+
+#[test]
+fn worker_is_not_drained_while_the_trust_level_denies_the_import_of_its_volume() {
+    let mut simulation = cluster(1);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.cluster.volumes[0].is_import_denied = true;
+    simulation.edit(WORKERS, |spec| spec.template = template(2));
+    simulation.run(50);
+    let reason = &simulation.group(WORKERS).waiting_for;
+    assert!(
+        reason.contains("volume data-0") && reason.contains("--allow-exec"),
+        "{reason}"
+    );
+    assert!(simulation.drained.is_empty());
+    simulation.cluster.volumes[0].is_import_denied = false;
+    converge(&mut simulation);
+}
+
+#[test]
+fn large_batch_drains_only_four_workers_with_volumes_at_a_time() {
+    let mut simulation = cluster(6);
+    for holder in simulation.instances(WORKERS) {
+        simulation.add_volume(&holder.id);
+    }
+    simulation.is_mover_failing = true;
+    simulation.edit(WORKERS, |spec| {
+        spec.template = template(2);
+        spec.update.get_or_insert_default().batch_size = 6;
+    });
+    simulation.run(30);
+    assert_eq!(simulation.drained.len(), 4);
+    simulation.is_mover_failing = false;
+    converge(&mut simulation);
 }
 
 #[test]

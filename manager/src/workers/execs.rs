@@ -118,7 +118,7 @@ fn build_request(
 
 /// Returns the signed definition of a service that writes to the volume `name` and allows exec. A worker
 /// needs it before it copies files into the volume. The result is empty if there is no such service.
-fn definition_that_allows_writes(state: &State, name: &str) -> Vec<u8> {
+pub(crate) fn definition_that_allows_writes(state: &State, name: &str) -> Vec<u8> {
     let writes = |mount: &VolumeMount| !mount.read_only && may_use(mount, name);
     let mut specs = state.services().filter_map(current_spec);
     let spec =

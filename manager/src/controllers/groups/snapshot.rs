@@ -1,15 +1,18 @@
 //! Builds the planner's input from the cluster state and the Raft membership.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_groups::{ClusterSnapshot, ManagerSnapshot, NodeSnapshot, VolumeSnapshot};
 use bulkhead_proto::wire::{Availability, Cluster, Group, Instance, Kind, Node, Service, Task, Volume};
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
+use bulkhead_trust::TrustLevel;
 
 use crate::controllers::key_ring_renewal;
 use crate::controllers::scheduler::{PlacementRequest, may_use};
-use crate::stack_limits;
+use crate::workers::execs::definition_that_allows_writes;
+use crate::{stack_limits, trust};
 
 /// Returns the planner's view of the cluster. Only the leader's `raft` tells which managers are reachable.
 pub(super) fn build(state: &State, raft: &RaftMembership) -> ClusterSnapshot {
@@ -72,6 +75,10 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
     let nodes = state
         .all::<Instance>()
         .filter_map(|instance| ObjectKey::parse(Kind::Node, &instance.node_id));
+    // The workers enforce the policy. If it cannot be read here, the move reports their denial.
+    let requires_definitions = LazyCell::new(
+        || matches!(trust::stored_policy(state), Ok(Some(policy)) if policy.level >= TrustLevel::Services),
+    );
     let mut rejected_by_service = BTreeMap::new();
     let mut snapshots = Vec::new();
     for volume in nodes.flat_map(|node| state.users::<Volume>(node)) {
@@ -96,6 +103,8 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
             is_temporary: volume.removing || !volume.replaces.is_empty(),
             pending_move: volume.r#move.clone(),
             unsuitable_nodes,
+            is_import_denied: *requires_definitions
+                && definition_that_allows_writes(state, &volume.name).is_empty(),
         });
     }
     snapshots

@@ -1,14 +1,15 @@
 use bulkhead_groups::{first_instance, new_group};
 use bulkhead_proto::wire::{
-    Availability, Constraint, GroupSpec, Image, InstanceTemplate, JoinToken, MachineState, MachineStatus,
-    Network, NodeStatus, Role, Service, ServiceSpec, ServiceVersion, Transaction, VolumeMount,
+    Availability, Change, Constraint, GroupSpec, Image, InstanceTemplate, JoinToken, MachineState,
+    MachineStatus, Network, NodeStatus, Role, Service, ServiceSpec, ServiceVersion, Transaction, VolumeMount,
 };
 use bulkhead_raft::state::{create, replace};
+use bulkhead_trust::{TrustLevel, TrustPolicy};
 use prost::Message as _;
 
 use super::*;
 use crate::plan::AtomicChangeSet;
-use crate::testing::{TestManager, commit, state, wait_until};
+use crate::testing::{InitialCluster, TestManager, commit, signed_policy, state, wait_until};
 
 const NOW: i64 = 1_000_000;
 
@@ -101,8 +102,9 @@ fn volume_created_while_its_node_is_removed_keeps_the_machine() {
     assert_eq!(phases, [InstancePhase::Retained]);
 }
 
-#[test]
-fn volume_does_not_move_to_a_node_that_a_service_without_tasks_excludes() {
+/// Returns the changes that create two workers, the first of which belongs to a group and holds a volume. Also returns a
+/// service that mounts the volume, and can run on neither.
+fn volume_with_service() -> (Vec<Change>, Service) {
     let node = |id: u8, name: &str| Node {
         id: vec![id; 16],
         name: name.into(),
@@ -110,13 +112,13 @@ fn volume_does_not_move_to_a_node_that_a_service_without_tasks_excludes() {
         ..Default::default()
     };
     let holder = Instance {
-        node_id: vec![1; 16],
+        node_id: vec![8; 16],
         ..instance(InstancePhase::Ready)
     };
     let volume = Volume {
         id: vec![3; 16],
         name: "data".into(),
-        node_id: vec![1; 16],
+        node_id: vec![8; 16],
         ..Default::default()
     };
     let image = Image {
@@ -150,21 +152,53 @@ fn volume_does_not_move_to_a_node_that_a_service_without_tasks_excludes() {
         }],
         ..Default::default()
     };
-    let is_excluded = |state: &State| {
-        let cluster = snapshot::build(state, &RaftMembership::default());
-        cluster.volumes[0].unsuitable_nodes.contains(&[2_u8; 16][..])
-    };
-    let mut state = state([
+    let changes = vec![
         create(workers(1)),
-        create(node(1, "old")),
+        create(node(8, "old")),
         create(node(2, "other")),
         create(holder),
         create(volume),
         create(image),
-    ]);
+    ];
+    (changes, service)
+}
+
+#[test]
+fn volume_does_not_move_to_a_node_that_a_service_without_tasks_excludes() {
+    let is_excluded = |state: &State| {
+        let cluster = snapshot::build(state, &RaftMembership::default());
+        cluster.volumes[0].unsuitable_nodes.contains(&[2_u8; 16][..])
+    };
+    let (holder, service) = volume_with_service();
+    let mut state = state(holder);
     assert!(!is_excluded(&state));
     commit(&mut state, vec![create(service)]);
     assert!(is_excluded(&state));
+}
+
+#[test]
+fn import_at_the_trust_level_services_needs_a_signed_service_that_allows_exec() {
+    let InitialCluster { mut state, ring, .. } = InitialCluster::new(NOW);
+    let (holder, mut service) = volume_with_service();
+    commit(&mut state, holder);
+    commit(&mut state, vec![create(service.clone())]);
+    let is_denied =
+        |state: &State| snapshot::build(state, &RaftMembership::default()).volumes[0].is_import_denied;
+    assert!(!is_denied(&state));
+    let policy = TrustPolicy {
+        level: TrustLevel::Services,
+        ..Default::default()
+    };
+    let raised = signed_policy(&state, &ring, &policy, NOW);
+    commit(&mut state, raised);
+    assert!(is_denied(&state));
+    let mut version = service.versions[0].clone();
+    version.number += 1;
+    let spec = version.spec.get_or_insert_default();
+    (spec.allow_exec, spec.definition) = (true, b"signed".to_vec());
+    service.versions.push(version);
+    commit(&mut state, vec![replace(service)]);
+    assert!(!is_denied(&state));
 }
 
 #[test]

@@ -231,7 +231,6 @@ fn adopt(state: &State, group: &Group, node: &Node, id: [u8; 16], now_ms: i64) -
             phase_since: now_ms,
             started_at: node.meta().map_or(now_ms, |meta| meta.created_at),
             node_id: node.id.clone(),
-            reason: "the group adopted its node".to_owned(),
             machine: Some(MachineStatus {
                 state: MachineState::Running.into(),
                 ..Default::default()

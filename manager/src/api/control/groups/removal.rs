@@ -1,5 +1,6 @@
 //! Plans the removal of a group. The leader then destroys its machines, and deletes the group after the last one.
 
+use bulkhead_groups::may_receive_volumes;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::{Availability, Group, Instance, Node, NodeStatus, Volume};
 use bulkhead_raft::state::State;
@@ -29,19 +30,28 @@ pub(in crate::api::control) fn remove(state: &State, group: &Group) -> Result<Pl
             "add other managers first, or destroy the whole cluster with `bulkhead cluster down`",
         ));
     }
-    let nodes = state
+    let is_active = |node: &&Node| node.role().runs_tasks() && node.availability() == Availability::Active;
+    let destinations: Vec<&Instance> = remaining()
+        .filter(is_active)
+        .flat_map(|node| state.users_of::<Instance>(node))
+        .collect();
+    let is_stranded = |source: &&Instance| {
+        !destinations
+            .iter()
+            .any(|destination| may_receive_volumes(group, source, destination))
+    };
+    let mut volumes = state
         .users_of::<Instance>(group)
-        .filter_map(|instance| state.by_id::<Node>(&instance.node_id));
-    let mut volumes = nodes.flat_map(|node| state.users_of::<Volume>(node));
-    let accepts_volumes =
-        |node: &Node| node.role().runs_tasks() && node.availability() == Availability::Active;
-    if let Some(volume) = volumes.next().filter(|_| !remaining().any(accepts_volumes)) {
+        .filter(is_stranded)
+        .filter_map(|instance| state.by_id::<Node>(&instance.node_id))
+        .flat_map(|node| state.users_of::<Volume>(node));
+    if let Some(volume) = volumes.next() {
         return Err(Code::InUse.to_status(
             format!(
-                "group {} holds volume {}, and no worker outside the group can take it",
+                "group {} holds volume {}, and no other group of its provider has a worker that can take it",
                 group.name, volume.name
             ),
-            "add a worker outside the group first, or remove the group's volumes with `bulkhead volume rm`",
+            "add such a group first, move the volume with `bulkhead volume move`, or remove it with `bulkhead volume rm`",
         ));
     }
     let plan = PlannedTransaction::edit(group, |group| (group.removing, group.suspended) = (true, false));

@@ -1,12 +1,13 @@
 //! Tests of the methods that change groups, over mTLS against a real manager without control loops.
 
+use bulkhead_groups::{ClusterSnapshot, GroupAction, NodeSnapshot, VolumeSnapshot};
 use bulkhead_identity::enrollment::join_token::JoinTokenSecret;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::authentication_client::AuthenticationClient;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::update_group_request::Change as RequestedChange;
 use bulkhead_proto::wire::{
-    GroupDefinition, GroupSpec, InstanceTemplate, Label, ListRequest, LoginRequest, LoginToken,
+    Availability, GroupDefinition, GroupSpec, InstanceTemplate, Label, ListRequest, LoginRequest, LoginToken,
     RemoveRequest, Role, RoleBinding, User, UserRole, Volume,
 };
 use bulkhead_raft::state::{create, replace};
@@ -350,12 +351,63 @@ async fn group_with_the_last_managers_or_with_stranded_volumes_cannot_be_removed
             hint,
         );
     }
-    cluster.0.add_node(bulkhead_proto::Role::Worker, "worker-2").await;
+    let provisioner = vec![RoleBinding::new(UserRole::Provisioner, "")];
+    cluster.0.add_user("other", provisioner).await;
+    for (node, provider) in [("worker-2", "other"), ("worker-3", "cloud")] {
+        cluster.0.add_node(bulkhead_proto::Role::Worker, node).await;
+        let denied = cluster.remove(Kind::Group, "workers").await.expect_err(node);
+        assert_error(&denied, Code::InUse, "of its provider", "volume move");
+        let group = definition(provider, Role::Worker, 1, |template| {
+            template.provider = provider.into()
+        });
+        cluster.commit(vec![adopting(node, group)]).await.expect("valid");
+    }
     cluster
         .remove(Kind::Group, "workers")
         .await
         .expect("the volume can move");
     assert!(cluster.group("workers").removing);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn adopted_worker_with_a_volume_can_be_drained_at_once() {
+    let cluster = GroupTestCluster::start().await;
+    for (node, group) in [("worker-1", "workers"), ("worker-2", "others")] {
+        cluster.0.add_node(bulkhead_proto::Role::Worker, node).await;
+        let group = adopting(node, definition(group, Role::Worker, 1, |_| {}));
+        cluster.commit(vec![group]).await.expect("valid");
+    }
+    cluster.commit(vec![workers(0)]).await.expect("valid");
+    let state = cluster.0.replica.state();
+    let adopted = state.named::<Instance>("worker-1").expect("adopted");
+    let node = NodeSnapshot {
+        status: NodeStatus::Ready,
+        availability: Availability::Active,
+        ..Default::default()
+    };
+    let mut snapshot = ClusterSnapshot {
+        groups: vec![cluster.group("workers")],
+        instances: state.all::<Instance>().cloned().collect(),
+        nodes: state
+            .all::<Instance>()
+            .map(|instance| (instance.node_id.clone(), node.clone()))
+            .collect(),
+        volumes: vec![VolumeSnapshot {
+            node_id: adopted.node_id.clone(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    // An earlier pass has recorded that the instances are healthy.
+    snapshot
+        .instances
+        .iter_mut()
+        .for_each(|instance| instance.healthy_since = 1);
+    let steps = bulkhead_groups::plan(&snapshot, adopted.phase_since, [0; 16]).steps;
+    assert!(
+        matches!(&steps[0].actions[..], [GroupAction::UpdateInstance(new)] if new.phase() == InstancePhase::Draining),
+        "{steps:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

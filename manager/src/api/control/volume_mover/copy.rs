@@ -1,7 +1,8 @@
 //! Streams the archive of a volume from its worker to the worker of its replacement.
 //!
 //! The source may be hostile. The leader does not parse the archive. The destination extracts it in a sandbox that contains
-//! only the new, empty volume, and that has a memory limit.
+//! only the new, empty volume, that has a memory limit, and that keeps a reserve of the disk free. The leader limits
+//! the duration.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use bulkhead_proto::wire::exec_output::Message as Output;
 use bulkhead_proto::wire::{CopyFiles, EndOfInput, ExecCommand, ExecInput, ExecStart};
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
-use tokio::time::{interval, timeout};
+use tokio::time::{Instant, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -28,6 +29,12 @@ use crate::workers::execs::ExecOutputStream;
 
 /// Maximum time in which the source sends nothing, or the destination accepts nothing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Minimum average speed of a copy, so that a source cannot keep a service stopped by sending a few bytes at a time.
+const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
+/// Time that a copy gets in addition to the time that its data needs at the minimum speed.
+const SPEED_GRACE_PERIOD: Duration = Duration::from_secs(300);
+/// Maximum time in which the source sends its archive.
+const MAX_COPY_DURATION: Duration = Duration::from_secs(12 * 3_600);
 /// Maximum time between the end of one side and the end of the other. The destination syncs its disk in this time.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Number and interval of the attempts to open a stream through a manager that has not applied the replacement yet.
@@ -79,10 +86,13 @@ async fn relay(mut export: CopyProcess, mut import: CopyProcess) -> Result<(), S
     };
     let one_has_ended = CancellationToken::new();
     let exported = async {
+        let (started, mut copied_bytes) = (Instant::now(), 0);
         while let Some(chunk) = timeout(IDLE_TIMEOUT, export.read())
             .await
             .map_err(|_| stalled(&export.subject, IDLE_TIMEOUT))??
         {
+            copied_bytes += chunk.len() as u64;
+            check_progress(copied_bytes, started.elapsed())?;
             send(Input::Data(chunk)).await?;
         }
         one_has_ended.cancel();
@@ -102,6 +112,20 @@ async fn relay(mut export: CopyProcess, mut import: CopyProcess) -> Result<(), S
         _ = overdue => Err(stalled("the copy did not finish", FINISH_TIMEOUT)),
         copied = futures::future::try_join(imported, exported) => copied.map(drop),
     }
+}
+
+/// Fails if a copy is too slow, or has taken too long.
+fn check_progress(copied_bytes: u64, elapsed: Duration) -> Result<(), Status> {
+    let problem = if elapsed > MAX_COPY_DURATION {
+        format!("took more than {} hours", MAX_COPY_DURATION.as_secs() / 3_600)
+    } else if elapsed > SPEED_GRACE_PERIOD + Duration::from_secs(copied_bytes / MIN_BYTES_PER_SECOND) {
+        format!("was slower than {} KiB/s", MIN_BYTES_PER_SECOND >> 10)
+    } else {
+        return Ok(());
+    };
+    Err(obstacle(format!(
+        "the copy {problem}; `bulkhead volume move` has no such limit"
+    )))
 }
 
 fn stalled(subject: &str, limit: Duration) -> Status {
@@ -242,6 +266,25 @@ mod tests {
     async fn copy_succeeds_if_both_sides_succeed() {
         let input = vec![Input::Data(b"data".to_vec()), Input::EndOfInput(EndOfInput {})];
         assert_eq!(copy(vec![data(), exit(0)], vec![exit(0)]).await, (Ok(()), input));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn source_that_never_stalls_is_stopped_if_it_is_slow_or_never_ends() {
+        const PAUSE: Duration = Duration::from_secs(100);
+        let fast_bytes = (MIN_BYTES_PER_SECOND * PAUSE.as_secs()) as usize;
+        for (chunk_bytes, expected) in [(1, "was slower than"), (fast_bytes, "took more than 12 hours")] {
+            let (mut export, _input) = process("export", Vec::new());
+            let chunk = move |_| async move {
+                tokio::time::sleep(PAUSE).await;
+                let message = Some(Output::Output(vec![0; chunk_bytes]));
+                Ok(ExecOutput { message })
+            };
+            export.output = stream::iter(0..1_000).then(chunk).boxed();
+            // A closed input accepts any amount of data.
+            let (import, _) = process("import", Vec::new());
+            let error = relay(export, import).await.expect_err(expected);
+            assert!(error.message().contains(expected), "{error}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

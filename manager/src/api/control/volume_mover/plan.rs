@@ -18,8 +18,8 @@ use super::super::change::PlannedTransaction;
 use super::super::object::{StateObject as _, id_text, node_name};
 use super::super::{volume_replacement, volumes};
 
-/// Maximum number of concurrent moves. The data of all of them passes through the leader.
-const MAX_CONCURRENT_MOVES: usize = 4;
+/// Maximum number of abandoned replacements that one transaction removes.
+const MAX_DISCARDS_PER_PASS: usize = 4;
 /// Maximum length of the reason for a failure, which may quote a worker.
 const MAX_ERROR_CHARS: usize = 512;
 /// The label that distinguishes the leader's replacements from those of users. A finished replacement has the labels of its
@@ -46,8 +46,8 @@ impl MoveAttempt {
     }
 }
 
-/// Returns the volumes for which an attempt should start now. A node is the source of one move at a time, so that a slow
-/// node does not delay the volumes of the others.
+/// Returns the volumes for which an attempt should start now. A node is the source of one move at a time, and never waits
+/// for another node, whose move may be slow. The planner of node groups limits the number of sources in each group.
 pub(super) fn due_volumes<'a>(state: &'a State, running: &[&MoveAttempt], now_ms: i64) -> Vec<&'a Volume> {
     let mut sources: BTreeSet<&[u8]> = running.iter().map(|attempt| &*attempt.source_id).collect();
     let is_due = |volume: &&Volume| {
@@ -62,7 +62,6 @@ pub(super) fn due_volumes<'a>(state: &'a State, running: &[&MoveAttempt], now_ms
         .volumes()
         .filter(is_due)
         .filter(|volume| sources.insert(&volume.node_id))
-        .take(MAX_CONCURRENT_MOVES.saturating_sub(running.len()))
         .collect()
 }
 
@@ -71,7 +70,7 @@ pub(super) fn discard_abandoned(state: &State, running: &[&MoveAttempt]) -> Plan
     let is_abandoned = |volume: &&Volume| {
         is_leaders_replacement(volume) && running.iter().all(|attempt| attempt.replacement_id != volume.id)
     };
-    let abandoned = state.volumes().filter(is_abandoned).take(MAX_CONCURRENT_MOVES);
+    let abandoned = state.volumes().filter(is_abandoned).take(MAX_DISCARDS_PER_PASS);
     abandoned.fold(PlannedTransaction::default(), |plan, volume| {
         volume_replacement::discard(plan, state, volume)
     })

@@ -95,7 +95,16 @@ fn node_is_the_source_of_one_move_at_a_time() {
     assert_eq!(due(&state, &[], 0), ["data", "cache"]);
     let attempt = start(&mut state);
     assert_eq!(due(&state, &[&attempt], 0), ["cache"]);
-    assert_eq!(due(&state, &[&attempt; MAX_CONCURRENT_MOVES], 0), [""; 0]);
+}
+
+#[test]
+fn move_does_not_wait_for_the_moves_of_other_nodes() {
+    let state = cluster();
+    let slow = Vec::from_iter((100..116).map(|node| MoveAttempt {
+        source_id: vec![node; 16],
+        ..MoveAttempt::new(data(&state), [node; 16])
+    }));
+    assert_eq!(due(&state, &Vec::from_iter(&slow), 0), ["data"]);
 }
 
 #[test]
