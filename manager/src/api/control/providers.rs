@@ -5,6 +5,7 @@
 
 mod claim;
 mod orders;
+mod quota;
 mod reports;
 #[cfg(test)]
 mod tests;
@@ -111,6 +112,11 @@ impl ControlService {
             os_images::check_instance(state, instance).inspect_err(|_| {
                 let detail = format_args!("claim: instance {} has a revoked OS image", instance.name);
                 context.notes.record_denial(&caller.actor, caller.ip(), detail);
+            })?;
+            quota::check(state, caller, self.now()).inspect_err(|_| {
+                context
+                    .notes
+                    .record_denial(&caller.actor, caller.ip(), "claim: audit quota exceeded");
             })?;
             let mut step = claim::plan(state, &provider, instance, &secret, self.now())?;
             step.preconditions.extend(audit::quota(&caller.access));

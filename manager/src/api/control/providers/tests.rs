@@ -1,19 +1,23 @@
 //! Tests of what a provider can and cannot do, over mTLS against a real manager without control loops.
 
+use std::sync::Arc;
+
 use bulkhead_identity::enrollment::join_token::JoinToken as JoinTokenText;
-use bulkhead_proto::status_error;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::{
-    self, EnrollRequest, GroupSpec, InstancePhase, InstanceTemplate, JoinToken, Kind, Label, MachineAction,
-    MachineReport, MachineState, MachineStatus, Node, RemoveUserRequest, RoleBinding, User, UserRole, Volume,
+    self, AuditAction, AuditNote, AuditRecord, EnrollRequest, GroupSpec, InstancePhase, InstanceTemplate,
+    JoinToken, Kind, Label, MachineAction, MachineReport, MachineState, MachineStatus, Node, OsImage,
+    RemoveUserRequest, RoleBinding, User, UserRole, Volume,
 };
+use bulkhead_proto::{Digest, limits, status_error};
 use bulkhead_raft::state::{create, replace};
+use bulkhead_trust::TrustPolicy;
 use tonic::transport::Channel;
 
 use super::reports::MAX_CONSOLE_BYTES;
 use super::*;
-use crate::testing::{TestManager, generate_key};
+use crate::testing::{TestManager, generate_key, signed_policy, wait_until};
 
 const GROUP: [u8; 16] = [1; 16];
 const INSTANCE: [u8; 16] = [2; 16];
@@ -86,6 +90,45 @@ impl ProviderTestCluster {
         let mut instance = self.instance();
         edit(&mut instance);
         self.manager.commit(vec![replace(instance)]).await;
+    }
+
+    async fn edit_provider(&self, edit: impl FnOnce(&mut User)) {
+        let state = self.manager.replica.state();
+        let mut user = state.named::<User>("cloud").cloned().expect("created");
+        edit(&mut user);
+        self.manager.commit(vec![replace(user)]).await;
+    }
+
+    async fn edit_group(&self, edit: impl FnOnce(&mut Group)) {
+        let state = self.manager.replica.state();
+        let mut group = state.by_id::<Group>(&GROUP).cloned().expect("created");
+        edit(&mut group);
+        self.manager.commit(vec![replace(group)]).await;
+    }
+
+    /// Gives the instance an OS image, and returns the image's digest.
+    async fn set_image(&self) -> Digest {
+        let digest = Digest::of(b"image");
+        let image = OsImage {
+            name: "demo".into(),
+            digest: digest.as_bytes().to_vec(),
+        };
+        self.edit_instance(|instance| instance.template.get_or_insert_default().image = Some(image))
+            .await;
+        digest
+    }
+
+    /// Waits until the audit log has a denial that starts with `prefix`, and returns it.
+    async fn denial(&self, prefix: &str) -> Arc<AuditRecord> {
+        let find = || {
+            let state = self.manager.replica.state();
+            let mut records = state.audit().records();
+            records
+                .find(|record| record.action() == AuditAction::Deny && record.detail.starts_with(prefix))
+                .cloned()
+        };
+        wait_until(|| find().is_some()).await;
+        find().expect("the record is retained")
     }
 
     /// Reports `machines` as a provider that is up to date, and returns its orders.
@@ -227,15 +270,9 @@ async fn instance_that_is_being_destroyed_cannot_join_or_be_claimed() {
 async fn instance_token_is_invalid_once_its_provider_loses_its_role_or_is_removed() {
     let cluster = ProviderTestCluster::start().await;
     let token = claim(&cluster.cloud).await.expect("pending");
-    let mut user = cluster
-        .manager
-        .replica
-        .state()
-        .named::<User>("cloud")
-        .cloned()
-        .expect("created");
-    user.bindings = vec![RoleBinding::new(UserRole::Viewer, "")];
-    cluster.manager.commit(vec![replace(user)]).await;
+    cluster
+        .edit_provider(|user| user.bindings = vec![RoleBinding::new(UserRole::Viewer, "")])
+        .await;
     assert_eq!(cluster.join(&token, "").await, Err(Some(Code::JoinTokenRejected)));
     let request = RemoveUserRequest {
         request_id: vec![9; 16],
@@ -253,15 +290,7 @@ async fn provider_that_expires_cannot_claim_a_manager() {
     cluster
         .edit_instance(|instance| instance.set_role(wire::Role::Manager))
         .await;
-    let mut user = cluster
-        .manager
-        .replica
-        .state()
-        .named::<User>("cloud")
-        .cloned()
-        .expect("created");
-    user.expires_at = i64::MAX - 1;
-    cluster.manager.commit(vec![replace(user)]).await;
+    cluster.edit_provider(|user| user.expires_at = i64::MAX - 1).await;
     assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::OutlivesIssuer)));
 }
 
@@ -399,20 +428,7 @@ async fn only_an_unknown_machine_of_the_current_epoch_is_destroyed_as_an_orphan(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suspended_group_gives_no_orders_and_no_tokens() {
     let cluster = ProviderTestCluster::start().await;
-    let group = cluster
-        .manager
-        .replica
-        .state()
-        .by_id::<Group>(&GROUP)
-        .cloned()
-        .expect("created");
-    cluster
-        .manager
-        .commit(vec![replace(Group {
-            suspended: true,
-            ..group
-        })])
-        .await;
+    cluster.edit_group(|group| group.suspended = true).await;
     assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::Conflict)));
     cluster
         .edit_instance(|instance| instance.set_phase(InstancePhase::Destroying))
@@ -444,4 +460,78 @@ async fn hostile_provider_cannot_flood_the_raft_log_or_the_audit_log() {
         sync_at(&cluster.cloud, 0, too_many).await,
         Err(Some(Code::OverLimit))
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn provider_that_keeps_replacing_machines_is_charged_for_the_records_of_the_managers() {
+    let cluster = ProviderTestCluster::start().await;
+    let template = cluster.instance().template;
+    cluster
+        .edit_group(|group| {
+            let spec = group.spec.get_or_insert_default();
+            (spec.size, spec.template) = (1, template);
+        })
+        .await;
+    let note = AuditNote {
+        action: AuditAction::Exec.into(),
+        count: 1,
+        actor: cluster.manager.proposer.own_actor().to_owned(),
+        ..Default::default()
+    };
+    for _ in 0..2 {
+        let notes = vec![wire::change::Change::Note(note.clone()).into(); limits::AUDIT_QUOTA as usize / 2];
+        cluster.manager.commit(notes).await;
+    }
+    for _ in 0..3 {
+        claim(&cluster.cloud)
+            .await
+            .expect("a group of one machine may need three claims");
+    }
+    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::AuditQuota)));
+    assert_eq!(cluster.denial("claim: audit quota").await.actor_name, "cloud");
+
+    cluster
+        .edit_group(|group| group.spec.get_or_insert_default().max_age_ms = 86_400_000)
+        .await;
+    claim(&cluster.cloud)
+        .await
+        .expect("the maximum age needs another one");
+    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::AuditQuota)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn claim_of_an_instance_with_a_revoked_os_image_is_denied_and_audited() {
+    let cluster = ProviderTestCluster::start().await;
+    let manager = &cluster.manager;
+    let policy = TrustPolicy {
+        revoked: [cluster.set_image().await.to_string()].into(),
+        ..Default::default()
+    };
+    let revocation = signed_policy(
+        &manager.replica.state(),
+        &manager.context.key_ring,
+        &policy,
+        manager.now_ms(),
+    );
+    manager.commit(revocation).await;
+    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::OsImageDenied)));
+    assert_eq!(cluster.instance().phase(), InstancePhase::Pending);
+    assert_eq!(manager.replica.state().list(Kind::JoinToken).count(), 0);
+    let record = cluster.denial("claim:").await;
+    assert_eq!(
+        (&*record.actor_name, &*record.detail),
+        ("cloud", "claim: instance workers-a has a revoked OS image")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn join_without_the_os_image_of_the_instance_is_denied_and_audited() {
+    let cluster = ProviderTestCluster::start().await;
+    cluster.set_image().await;
+    let token = claim(&cluster.cloud).await.expect("pending");
+    assert_eq!(cluster.join(&token, "").await, Err(Some(Code::OsImageDenied)));
+    let record = cluster
+        .denial(&format!("join: {}", Code::OsImageDenied.as_str()))
+        .await;
+    assert_eq!((&*record.actor, &*record.address), ("anonymous", "127.0.0.1"));
 }
