@@ -1,7 +1,6 @@
 //! Root rotation under load, and re-enrollment of nodes that were offline.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run, text};
@@ -43,19 +42,7 @@ fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
     let mut log = CommandOutputReader::start(&mut cluster.command("service logs -f web"));
     log.wait_for_line("listening on port 80");
 
-    let over = AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            // Every write must succeed. How many fit into the rotation depends on the host's speed.
-            for n in (0_u32..).take_while(|_| !over.load(Ordering::Relaxed)) {
-                cluster.secret(&format!("during-{n}"), b"value");
-            }
-        });
-        let rotated = cluster.run("cluster ca rotate");
-        over.store(true, Ordering::Relaxed);
-        assert_eq!(rotated.code, 0, "{}", rotated.describe());
-        rotated.assert_contains("no rotation is in progress");
-    });
+    rotate_during_writes(&cluster, &used[0]);
     let after = issuer(&cluster);
     assert_ne!(before, after);
     assert_eq!(cluster.pids("web"), pids, "no task was restarted");
@@ -96,6 +83,29 @@ fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
     assert_ne!(issuer(&cluster), after);
     cluster.ok(&format!("dev start {leader}"));
     cluster.until_all_ready();
+}
+
+/// Rotates the root CA while secrets are written, all of which must succeed. The worker `holder` keeps the rotation
+/// open until several writes have started and completed within it.
+fn rotate_during_writes(cluster: &TestCluster, holder: &str) {
+    const OVERLAPPING_WRITES: u32 = 4;
+    let write = |n: u32| cluster.secret(&format!("during-{n}"), b"value");
+    block_key_writes(cluster, holder, true);
+    thread::scope(|scope| {
+        let rotation = scope.spawn(|| cluster.run("cluster ca rotate"));
+        until_lagging(cluster, "bundle", &[holder]);
+        for n in 0..OVERLAPPING_WRITES {
+            write(n);
+        }
+        assert_eq!(cluster.json("cluster ca status")["phase"], "bundle");
+        block_key_writes(cluster, holder, false);
+        for n in (OVERLAPPING_WRITES..).take_while(|_| !rotation.is_finished()) {
+            write(n);
+        }
+        let rotated = rotation.join().expect("no panic");
+        assert_eq!(rotated.code, 0, "{}", rotated.describe());
+        rotated.assert_contains("no rotation is in progress");
+    });
 }
 
 pub(crate) fn issuer(cluster: &TestCluster) -> String {
