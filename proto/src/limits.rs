@@ -70,6 +70,13 @@ pub const MAX_TRAFFIC_ENTRIES_PER_NODE: usize = 2_048;
 pub const MAX_TRAFFIC_ENTRIES_PER_RESPONSE: usize = 8_000;
 /// Maximum length of the HTTP method and path in an entry of the traffic statistics.
 pub const MAX_TRAFFIC_REQUEST_CHARS: usize = 200;
+/// Interval between the points of a usage history. Their times are multiples of it, so that the histories of different
+/// tasks and nodes can be summed.
+pub const USAGE_HISTORY_INTERVAL: Duration = Duration::from_secs(15);
+/// Maximum number of points in a usage history, which covers one hour.
+pub const MAX_USAGE_HISTORY_POINTS: usize = 240;
+/// Maximum number of tasks, of nodes and of volumes in a usage report that is sent to a user.
+pub const MAX_USAGE_ENTRIES_PER_RESPONSE: usize = 8_000;
 /// Maximum size of a regular expression in a service's access policy.
 pub const MAX_RESOURCE_PATTERN_BYTES: usize = 512;
 /// Maximum number of volumes of a task, including those that its image declares. Each is a separate mount.
@@ -320,6 +327,10 @@ pub const TASK_LOG_BYTES: u64 = 16 << 20;
 pub const MAX_NETWORK_SERVICES: usize = 256;
 /// Maximum size of a log line. Longer lines are split.
 pub const MAX_LOG_LINE_BYTES: usize = 1 << 20;
+/// Maximum size of the latest log lines that a daemon keeps in memory.
+pub const MAX_DAEMON_LOG_BYTES: usize = 256 << 10;
+/// Maximum size of the metrics of a worker and its proxy, in the text format.
+pub const MAX_NODE_METRICS_BYTES: usize = 2 << 20;
 /// Minimum free disk space of a manager. A manager with less space rejects Raft proposals.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 

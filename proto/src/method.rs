@@ -124,6 +124,7 @@ impl Method {
                 | Method::ControlGetTrustMetadata
                 | Method::ControlExplain
                 | Method::ControlGetTrafficStats
+                | Method::ControlGetUsage
                 | Method::ControlLogs
                 | Method::ControlExec
                 | Method::ControlWatch

@@ -135,6 +135,16 @@ impl Method {
             M::ControlWatch => users(READ, B::STREAM),
             M::ControlExplain | M::ControlGetExposure => users(READ, B::SCAN),
             M::ControlGetTrafficStats => users(ReadOrMetrics, B::SCAN),
+            M::ControlGetUsage => users(ReadOrMetrics, B::SCAN),
+            // Monitoring and diagnosis must continue when the cluster has lost its quorum.
+            M::ControlGetMetrics | M::ControlListMetricsTargets => RpcAuthorizationRule {
+                key_check: CallerKeyCheck::ListedMaybeStale,
+                ..users(InCluster(Permission::Metrics), B::READ)
+            },
+            M::ControlGetDaemonLogs => RpcAuthorizationRule {
+                key_check: CallerKeyCheck::ListedMaybeStale,
+                ..users(ADMIN, B::SCAN)
+            },
             M::ControlGetRotation => users(InCluster(Permission::Read), B::READ),
             M::ControlLogs => users(InStack(Permission::Logs), B::STREAM),
             M::ControlExec => users(InStack(Permission::Exec), B::STREAM),
