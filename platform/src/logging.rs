@@ -4,6 +4,8 @@
 //! field is truncated and escaped, and each call site is rate-limited. Suppressed lines are counted and the
 //! count is logged. The cluster's audit log has the complete record of denied requests.
 
+mod recent;
+
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,12 +17,14 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::debug_fn;
+use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::environment::{Clock, SystemClock};
 use crate::sync::lock;
+use recent::RecentLines;
 
 /// Maximum length of a field in a log line. The limit is enough for an error with its causes, which typically
 /// has a few hundred characters.
@@ -32,12 +36,21 @@ const RATE_WINDOW: Duration = Duration::from_secs(300);
 /// Interval at which the number of log lines that the rate limit suppressed is reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The latest lines of this process's log. Like the subscriber that writes them, they belong to the whole process.
+static RECENT_LINES: RecentLines = RecentLines::new();
+
 /// Starts logging to standard error. The caller must run [`LogRateLimiter::report_suppressed`] in the
 /// background.
 pub fn start(filter: EnvFilter) -> LogRateLimiter {
     let counts = LogRateLimiter::new(Arc::new(SystemClock::start()));
-    subscriber(filter, counts.clone(), std::io::stderr).init();
+    subscriber(filter, counts.clone(), std::io::stderr.and(|| &RECENT_LINES)).init();
     counts
+}
+
+/// Returns the latest whole lines that this process has logged since [`start`], oldest first. The text has at most
+/// [`bulkhead_proto::limits::MAX_DAEMON_LOG_BYTES`] bytes.
+pub fn recent_lines() -> String {
+    RECENT_LINES.text()
 }
 
 fn subscriber<W>(filter: EnvFilter, counts: LogRateLimiter, writer: W) -> impl Subscriber + Send + Sync
