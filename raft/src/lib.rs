@@ -10,6 +10,7 @@ pub mod encryption;
 pub mod file_system;
 pub mod log_store;
 mod membership;
+mod metrics;
 mod replica;
 pub mod runtime;
 mod snapshot;

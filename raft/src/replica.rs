@@ -26,15 +26,16 @@ use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ReadPolicy};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::log_store::LogStore;
 use crate::membership::{MembershipChangeStep, RaftMembership, has_caught_up, next_step};
+use crate::metrics::ReplicaMetrics;
 use crate::runtime::watch::{DeterministicWatchReceiver, DeterministicWatchSender};
 use crate::runtime::{DeterministicRuntime, seeded};
 use crate::state::{EventsCompactedError, ObjectEvent, State};
 use crate::state_machine::{AppliedStateView, Raft, SnapshotStore, StateMachine};
-use crate::transport::LogRollbackDetector;
+use crate::transport::{LogRollbackDetector, RaftClientFactory};
 use crate::{LogId, RaftCommand, RaftMemberInfo, TypeConfig};
 use bulkhead_platform::environment::random;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -154,6 +155,8 @@ struct SharedReplicaState {
     watcher: Mutex<Option<JoinHandle<()>>>,
     snapshots: Arc<SnapshotStore>,
     rollback_detector: LogRollbackDetector,
+    network: RaftClientFactory,
+    metrics: ReplicaMetrics,
     /// The log store; `None` after shutdown.
     log: Mutex<Option<LogStore>>,
 }
@@ -213,6 +216,8 @@ impl RaftReplica {
             watcher: Mutex::default(),
             snapshots: keeper,
             rollback_detector: replica_config.rollback_detector,
+            network: network.clone(),
+            metrics: ReplicaMetrics::new(log.fsync_duration()),
             log: Mutex::new(Some(log)),
         }));
         let leadership = replica.clone().watch(leadership, timing.heartbeat_interval());
@@ -305,6 +310,18 @@ impl RaftReplica {
     /// See [`ProposeError`]. Only after [`ProposeError::Unknown`] or [`ProposeError::Stopped`] may the
     /// transaction have been committed.
     pub async fn propose(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
+        let started = Instant::now();
+        let outcome = self.write(transaction).await;
+        let metrics = &self.0.metrics;
+        if outcome.is_ok() {
+            metrics.commit_duration.observe(started.elapsed().as_secs_f64());
+        } else {
+            metrics.failed_proposals.inc();
+        }
+        outcome
+    }
+
+    async fn write(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
         let bytes = transaction.len();
         if bytes > limits::MAX_TRANSACTION_BYTES {
             return Err(ProposeError::TooLarge { bytes });
@@ -346,11 +363,24 @@ impl RaftReplica {
     /// outcome only while it still receives messages from its peers.
     pub async fn drain_proposals(&self, limit: Duration) -> bool {
         let all = async {
-            while self.0.proposals.available_permits() < MAX_PENDING_PROPOSALS {
+            while self.pending_proposals() > 0 {
                 sleep(SETTLE_POLL_INTERVAL).await;
             }
         };
         timeout(limit, all).await.is_ok()
+    }
+
+    pub(crate) fn pending_proposals(&self) -> usize {
+        MAX_PENDING_PROPOSALS - self.0.proposals.available_permits()
+    }
+
+    pub(crate) fn metrics(&self) -> &ReplicaMetrics {
+        &self.0.metrics
+    }
+
+    /// Returns why the latest completed attempt to call the Raft member `member` failed, if it did.
+    pub fn last_error_of(&self, member: u64) -> Option<String> {
+        self.0.network.last_error_of(member)
     }
 
     /// Confirms leadership with a quorum, and returns the index that a linearizable read must wait for

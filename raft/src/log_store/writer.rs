@@ -11,13 +11,16 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread::JoinHandle;
 
+use bulkhead_platform::metrics::latency_histogram;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::LogRecord;
 use futures::executor::block_on;
 use openraft::storage::IOFlushed;
 use openraft::type_config::TypeConfigExt as _;
+use prometheus_client::metrics::histogram::Histogram;
 use prost::Message as _;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::disk::LogDiskWriter;
 use super::files::SpareLogSegments;
@@ -164,6 +167,7 @@ pub(super) struct SharedLogState {
     /// Wakes callers that wait for space in the queue.
     space_available: Notify,
     inline: bool,
+    fsync_duration: Histogram,
     /// The channel to a background thread that preallocates and deletes log segment files, so that flushes do
     /// not wait for that work. If `None`, the flushing thread does the work itself.
     helper: Mutex<Option<SyncSender<SegmentFileJob>>>,
@@ -189,6 +193,11 @@ impl LogStore {
     /// Returns a handle that tracks the durable state of the log.
     pub(crate) fn durable(&self) -> DurableLogPosition {
         lock(&self.shared().disk).durable.clone()
+    }
+
+    /// Returns the histogram of the time that each flush takes, in seconds.
+    pub(crate) fn fsync_duration(&self) -> Histogram {
+        self.shared().fsync_duration.clone()
     }
 
     /// Waits until the current contents of the log are durable.
@@ -339,7 +348,9 @@ impl SharedLogState {
             return false;
         };
         let mut disk = lock(&self.disk);
+        let started = Instant::now();
         let written = disk.write(&record);
+        self.fsync_duration.observe(started.elapsed().as_secs_f64());
         let spare_for = disk.wants_spare().then_some(disk.tail.next.number);
         drop(disk);
         let mut queue = lock(&self.queue);
@@ -431,6 +442,7 @@ impl LogWriterShutdownGuard {
             work: Arc::default(),
             space_available: Notify::new(),
             inline: matches!(options.flushing, FlushMode::Inline),
+            fsync_duration: latency_histogram(),
             helper: Mutex::new(helper),
         });
         let (weak, work) = (Arc::downgrade(&shared), shared.work.clone());

@@ -64,6 +64,8 @@ impl RaftReplica {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut disk_checked: Option<Instant> = None;
         let mut handed_over: Option<Instant> = None;
+        // The latest term whose leader this replica has known.
+        let mut led_term: Option<u64> = None;
         loop {
             // All three branches are cancel-safe. Biased, so that simulations are deterministic.
             tokio::select! {
@@ -78,6 +80,13 @@ impl RaftReplica {
                 _ = tick.tick() => {}
             }
             let leadership = compute_leadership(self.leadership_inputs());
+            if leadership.leader.is_some()
+                && led_term
+                    .replace(leadership.term)
+                    .is_some_and(|term| term != leadership.term)
+            {
+                self.0.metrics.leader_changes.inc();
+            }
             published.send_if_modified(|old| std::mem::replace(old, leadership) != leadership);
             if let Err(error) = self.compact_by_size().await {
                 tracing::debug!(%error, "cannot trigger a snapshot: Raft has stopped");

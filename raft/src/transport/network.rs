@@ -1,11 +1,13 @@
 //! The client side of the Raft transport. Every RPC has a deadline.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{RaftMessage, VoteMessage};
 use bulkhead_proto::{Method, limits};
 use futures::future::BoxFuture;
@@ -101,6 +103,8 @@ pub struct RaftClientFactory {
     /// Signaled when the leader may have failed: an incoming stream of appends has broken, or a query from
     /// another voter has shown that the leader is unreachable.
     pub(super) leader_suspected: Arc<Notify>,
+    /// The error of each member whose latest call failed. It is kept only for the log.
+    last_errors: Arc<Mutex<BTreeMap<u64, String>>>,
 }
 
 impl std::fmt::Debug for RaftClientFactory {
@@ -124,6 +128,7 @@ impl RaftClientFactory {
             local: LocalRaftMember::new(binding, detector),
             acknowledged: AcknowledgedEntries::default(),
             leader_suspected: Arc::default(),
+            last_errors: Arc::default(),
         }
     }
 
@@ -135,6 +140,11 @@ impl RaftClientFactory {
             heartbeats: Arc::new(transport),
             ..self
         }
+    }
+
+    /// Returns why the latest completed attempt to call `member` failed, if it did.
+    pub(crate) fn last_error_of(&self, member: u64) -> Option<String> {
+        lock(&self.last_errors).get(&member).cloned()
     }
 
     pub(super) fn client(
@@ -189,8 +199,13 @@ impl RaftPeerClient {
             Method::RaftAppend | Method::RaftInstallSnapshot => &self.transport,
             _ => &self.network.heartbeats,
         };
-        let calling = transport.call(self.target, &self.member, method, requests);
-        calling.await.map_err(to_rpc_error)
+        let called = transport.call(self.target, &self.member, method, requests).await;
+        let mut last_errors = lock(&self.network.last_errors);
+        match &called {
+            Ok(_) => last_errors.remove(&self.target),
+            Err(status) => last_errors.insert(self.target, status.message().to_owned()),
+        };
+        called.map_err(to_rpc_error)
     }
 
     /// Makes a Raft RPC that has a single response, such as a vote request.
