@@ -97,14 +97,10 @@ impl CertificateValidity {
 
     /// Returns the validity of a new certificate for this role, according to the cluster's settings.
     pub fn of_role(role: Role, cluster: &Cluster, now_ms: i64) -> Self {
-        let settings = cluster.settings.as_ref();
-        let validity = match (
-            role,
-            settings.map_or(0, |settings| settings.node_certificate_validity_ms),
-        ) {
-            (Role::User, _) => limits::USER_CERTIFICATE_VALIDITY,
-            (_, 0) => limits::NODE_CERTIFICATE_VALIDITY,
-            (_, set) => Duration::from_millis(set),
+        let validity = if role.is_user() {
+            limits::USER_CERTIFICATE_VALIDITY
+        } else {
+            crate::queries::node_certificate_validity(cluster)
         };
         Self::from_now(now_ms, validity)
     }

@@ -12,6 +12,7 @@ use tonic::Status;
 use crate::auth::audit::AuditBuffer;
 use crate::auth::authz::Principal;
 use crate::keys::key_ring::KeyRing;
+use crate::metrics::ManagerMetrics;
 use crate::plan::AtomicChangeSet;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::proposer::RaftProposer;
@@ -43,6 +44,8 @@ pub struct ManagerContext {
     pub reports: StatusReportSender,
     /// The buffer of denied requests for the audit log.
     pub notes: AuditBuffer,
+    /// The counters and histograms of this manager.
+    pub(crate) metrics: Arc<ManagerMetrics>,
     /// The source of the current time.
     pub clock: Arc<dyn Clock>,
     /// The entropy source.

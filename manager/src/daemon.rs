@@ -16,6 +16,7 @@ mod key_store;
 mod local;
 mod maintenance;
 mod member;
+mod metrics_endpoint;
 mod readmit;
 mod recover;
 mod stage;
@@ -27,6 +28,7 @@ pub(crate) mod wiring;
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -83,6 +85,8 @@ pub struct ManagerConfig {
     pub role: Role,
     /// The destination to which this manager forwards the audit log.
     pub audit_sink: Option<AuditSinkConfig>,
+    /// The address at which to serve metrics over plain HTTP, without authentication.
+    pub metrics_address: Option<SocketAddr>,
 }
 
 /// The format version of the data directory. Raise it for any change that the previous release cannot read.
@@ -158,6 +162,9 @@ pub async fn run_on(
         stop: stop.clone(),
         failed,
     });
+    if let Some(address) = config.metrics_address {
+        metrics_endpoint::start(&daemon, address).await?;
+    }
     resume(&daemon, config.unlock_key_file.as_deref()).await?;
     if let Some(options) = &config.init {
         Box::pin(bootstrap_file::create_cluster_once(&daemon, options)).await?;

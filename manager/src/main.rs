@@ -1,5 +1,6 @@
 //! `bulkhead-manager`: one manager of a cluster.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -25,6 +26,9 @@ use tracing_subscriber::EnvFilter;
 #[global_allocator]
 static ALLOCATOR: zeroizing_alloc::ZeroAlloc<mimalloc::MiMalloc> =
     zeroizing_alloc::ZeroAlloc(mimalloc::MiMalloc);
+
+/// openraft warns about each failed message. The manager logs the start and the end of such an outage instead.
+const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
 
 /// Run a manager, which replicates the cluster state, issues certificates and schedules tasks.
 ///
@@ -75,14 +79,18 @@ struct ManagerArgs {
     /// CA certificate (PEM) to trust for --send-audit, in addition to the public roots
     #[arg(long, value_name = "FILE", requires = "send_audit")]
     send_audit_ca: Option<PathBuf>,
+    /// Serve Prometheus metrics at http://IP:PORT/metrics, without authentication. They include the names of
+    /// services, managers and node groups
+    #[arg(long, value_name = "IP:PORT")]
+    metrics_address: Option<SocketAddr>,
     /// Log filter, such as `info,bulkhead_raft=debug`
-    #[arg(long, value_name = "FILTER", default_value = "info,openraft=warn")]
+    #[arg(long, value_name = "FILTER", default_value = DEFAULT_LOG_FILTER)]
     log: String,
 }
 
 fn main() -> ExitCode {
     let arguments = ManagerArgs::parse();
-    let filter = EnvFilter::try_new(&arguments.log).unwrap_or_else(|_| EnvFilter::new("info,openraft=warn"));
+    let filter = EnvFilter::try_new(&arguments.log).unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG_FILTER));
     let dropped_logs = logging::start(filter);
     let prepared = confine(&arguments.data).and_then(|runtime| Ok((runtime, config(arguments)?)));
     let (runtime, config) = match prepared {
@@ -160,6 +168,7 @@ fn config(arguments: ManagerArgs) -> anyhow::Result<ManagerConfig> {
     });
     Ok(ManagerConfig {
         audit_sink,
+        metrics_address: arguments.metrics_address,
         data: arguments.data,
         socket: arguments.socket.unwrap_or(socket),
         join,

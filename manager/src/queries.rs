@@ -1,15 +1,17 @@
 //! Queries of the replicated state that several parts of the manager share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bulkhead_identity::Certificate;
 use bulkhead_proto::object::rollback_target;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
-    Kind, Node, NodeKey, NodeStatus, PublishMode, PublishedPort, Service, ServiceSpec, Task, Volume,
+    Cluster, Kind, Node, NodeKey, NodeStatus, PublishMode, PublishedPort, RestartCondition, Service,
+    ServiceSpec, Task, TaskState, Volume,
 };
-use bulkhead_proto::{NodeId, Role};
+use bulkhead_proto::{NodeId, Role, limits};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
 
 use crate::controllers::orchestrator::update;
@@ -23,6 +25,14 @@ pub(crate) fn machines(state: &State) -> impl Iterator<Item = &Node> {
 /// Returns the cluster's heartbeat timeouts for detecting failed nodes.
 pub fn timeouts(state: &State) -> HeartbeatTimeouts {
     HeartbeatTimeouts::of(state.cluster())
+}
+
+/// Returns the validity period of new node certificates.
+pub(crate) fn node_certificate_validity(cluster: &Cluster) -> Duration {
+    match cluster.settings.unwrap_or_default().node_certificate_validity_ms {
+        0 => limits::NODE_CERTIFICATE_VALIDITY,
+        set => Duration::from_millis(set),
+    }
 }
 
 /// Returns all managers, ordered by id.
@@ -39,6 +49,23 @@ pub fn tasks_of(state: &State, node: NodeId) -> impl Iterator<Item = &Task> {
 pub fn is_on_down_node(state: &State, task: &Task) -> bool {
     let node = state.by_id::<Node>(&task.node_id);
     node.is_some_and(|node| node.status() == NodeStatus::Down)
+}
+
+/// Returns the number of replicas whose latest task has completed, or 0 if the service's tasks do not run to completion.
+pub(crate) fn completed_replicas(state: &State, service: &Service) -> u32 {
+    if !current_spec(service).is_some_and(runs_to_completion) {
+        return 0;
+    }
+    let mut by_age: Vec<&Task> = state.users_of(service).collect();
+    by_age.sort_by_key(|task| task.meta.as_ref().map_or(0, |meta| meta.created_at));
+    let newest: BTreeMap<u32, TaskState> = by_age.iter().map(|task| (task.slot, task.state())).collect();
+    let done = newest.values().filter(|state| **state == TaskState::Complete);
+    u32::try_from(done.count()).unwrap_or(u32::MAX)
+}
+
+fn runs_to_completion(spec: &ServiceSpec) -> bool {
+    let restart = spec.restart.unwrap_or_default().condition();
+    spec.schedule.is_some() || matches!(restart, RestartCondition::None | RestartCondition::OnFailure)
 }
 
 /// Returns the volumes on a node.

@@ -5,3 +5,4 @@ pub mod freshness;
 pub(crate) mod membership;
 pub(crate) mod peers;
 pub mod proposer;
+pub(crate) mod quorum;

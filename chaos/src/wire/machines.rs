@@ -114,6 +114,7 @@ impl SimDaemonMachine {
     async fn run_manager(&self, plan: &SimulationPlan, seed: u64, managers: &[String]) -> Result<(), String> {
         let own_address = usize::try_from(self.id - 1).map_or("", |at| &managers[at]);
         let config = ManagerConfig {
+            metrics_address: None,
             init: None,
             data: self.directory.clone(),
             socket: self.socket(),
@@ -171,6 +172,7 @@ impl SimDaemonMachine {
             send_logs: None,
             send_logs_ca: None,
             health_address: None,
+            metrics_address: None,
         };
         let result = worker::run(machine, config, std::future::pending()).await;
         result.map_err(|error| bulkhead_platform::error::error_chain(&error))

@@ -29,8 +29,10 @@ mod join_tokens;
 mod list;
 mod log_merge;
 mod logs;
+mod monitoring;
 mod networks;
 pub(crate) mod node_operations;
+mod node_query;
 mod nodes;
 mod object;
 #[cfg(test)]
@@ -59,6 +61,7 @@ mod testing;
 mod tests;
 mod traffic;
 mod trust;
+mod usage;
 mod users;
 mod values;
 pub(crate) mod volume_mover;
@@ -319,7 +322,7 @@ impl Service for ControlService {
         request: Request<wire::CreateBackupRequest>,
     ) -> ControlResult<Self::CreateBackupStream> {
         let (caller, request) = split(request)?;
-        let chunks = backup::create(&self.context, &caller.actor, request.volumes)?;
+        let chunks = backup::create(&self.context, &caller.actor, self.own_request()?, request.volumes)?;
         self.record(&caller, AuditAction::Export, None, "backup".to_owned())
             .await?;
         Ok(Response::new(chunks))
@@ -534,6 +537,41 @@ impl Service for ControlService {
         let state = visibility::metrics_view(self.state(), &caller.access);
         let listed = traffic::list(&state, &request.service, self).await;
         listed.map(Response::new)
+    }
+
+    async fn get_usage(
+        &self,
+        request: Request<wire::GetUsageRequest>,
+    ) -> ControlResult<wire::GetUsageResponse> {
+        let (caller, request) = split(request)?;
+        let state = visibility::metrics_view(self.state(), &caller.access);
+        usage::get(&state, &request, self).await.map(Response::new)
+    }
+
+    async fn get_metrics(
+        &self,
+        request: Request<wire::GetMetricsRequest>,
+    ) -> ControlResult<wire::GetMetricsResponse> {
+        let (caller, request) = split(request)?;
+        let text = self.read_metrics(&caller, &request.worker).await?;
+        Ok(Response::new(wire::GetMetricsResponse { text }))
+    }
+
+    async fn list_metrics_targets(
+        &self,
+        request: Request<wire::ListMetricsTargetsRequest>,
+    ) -> ControlResult<wire::ListMetricsTargetsResponse> {
+        self.read_metrics_targets(&Principal::of(&request)?)
+            .map(Response::new)
+    }
+
+    async fn get_daemon_logs(
+        &self,
+        request: Request<wire::GetDaemonLogsRequest>,
+    ) -> ControlResult<wire::GetDaemonLogsResponse> {
+        let (caller, request) = split(request)?;
+        let logs = self.read_daemon_logs(&caller, &request.worker).await?;
+        Ok(Response::new(wire::GetDaemonLogsResponse { logs }))
     }
 
     async fn push_blob(

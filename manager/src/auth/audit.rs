@@ -12,14 +12,15 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bulkhead_platform::environment::Clock;
 use bulkhead_platform::rate_limit::{RateLimit, TokenBucket};
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::CallerClass;
 use bulkhead_proto::wire::{AuditAction, AuditNote, Change, change::Change as Step};
 use tokio_util::sync::CancellationToken;
 
 use crate::ca::clone_detection::{ClonedNodeReport, ClonedNodeReportQueue};
-use crate::replication::proposer::RaftProposer;
+use crate::context::ManagerContext;
+use crate::metrics::CallerCounters;
 use crate::ticker::Ticker;
 
 /// Interval at which buffered denials of requests are written to the audit log. Identical denials within an
@@ -184,13 +185,23 @@ impl AuditEventTable {
 pub struct AuditBuffer {
     pending: Arc<Mutex<PendingAuditEvents>>,
     pub(crate) clones: ClonedNodeReportQueue,
+    /// The number of denials, before they are aggregated and rate limited.
+    pub(crate) denials: CallerCounters,
 }
 
 impl AuditBuffer {
     /// Records a denied request. `what` must not contain text chosen by the client, so that identical denials
     /// are aggregated.
     pub(crate) fn record_denial(&self, actor: &str, from: Option<IpAddr>, what: impl fmt::Display) {
+        let is_class = |class: &CallerClass| actor.split('/').next() == Some(&class.to_string());
+        let class = CallerClass::ALL.into_iter().find(is_class);
+        self.denials.increment(class.unwrap_or(CallerClass::Anonymous));
         self.note(AuditAction::Deny, actor, from, what.to_string());
+    }
+
+    /// Records a read that was allowed although its audit record could not be committed first.
+    pub(crate) fn record_read(&self, actor: &str, from: Option<IpAddr>, what: &'static str) {
+        self.note(AuditAction::Read, actor, from, what.to_owned());
     }
 
     /// Records that this manager was unlocked with the unlock key.
@@ -223,15 +234,14 @@ impl AuditBuffer {
 
 /// Writes the buffered audit events to the audit log until `stop` is cancelled. Events that are buffered just
 /// before a crash are lost.
-pub(crate) async fn commit(
-    buffer: AuditBuffer,
-    proposer: RaftProposer,
-    clock: Arc<dyn Clock>,
-    stop: CancellationToken,
-) {
+pub(crate) async fn commit(context: Arc<ManagerContext>, stop: CancellationToken) {
     let mut ticker = Ticker::new(FLUSH_INTERVAL, &stop);
     while ticker.next().await {
-        let notes = buffer.lock().take(clock.monotonic());
+        // Without a quorum, the events stay in the buffer, because they could not be committed.
+        if !context.fresh.is_fresh() {
+            continue;
+        }
+        let notes = context.notes.lock().take(context.clock.monotonic());
         let changes: Vec<Change> = notes.into_iter().map(|note| Step::Note(note).into()).collect();
         if changes.is_empty() {
             continue;
@@ -240,7 +250,7 @@ pub(crate) async fn commit(
         let committed = tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            committed = proposer.propose_own_with_retry(changes) => committed,
+            committed = context.proposer.propose_own_with_retry(changes) => committed,
         };
         match committed.map(|outcome| outcome.rejection) {
             Ok(None) => {}

@@ -146,7 +146,11 @@ impl LeaderLoop<'_> {
         };
         let mut backoff = RETRY_BACKOFF.start();
         loop {
-            match self.pass(&mut queue).await {
+            let started = self.context.clock.monotonic();
+            let passed = self.pass(&mut queue).await;
+            let duration = self.context.clock.monotonic().saturating_sub(started);
+            self.context.metrics.record_pass(duration);
+            match passed {
                 Ok(()) => {
                     backoff.reset();
                     sleep(PASS_DELAY).await;

@@ -43,6 +43,9 @@ pub enum DaemonError {
         "cannot listen on {0}; check that it is a local address and not in use, or pass this host's new address to --listen and --advertise"
     )]
     Listen(String, #[source] io::Error),
+    /// The value of `--metrics-address` cannot be bound.
+    #[error("cannot listen on --metrics-address {0}; check that it is a local address and not in use")]
+    MetricsAddress(std::net::SocketAddr, #[source] io::Error),
     /// The value of `--listen` or `--advertise` is invalid.
     #[error("cannot change this manager's addresses: {0}")]
     Address(String),
@@ -126,6 +129,7 @@ impl DaemonError {
             | Self::Entropy(_) => SOFTWARE,
             Self::LocalSocket(..)
             | Self::Listen(..)
+            | Self::MetricsAddress(..)
             | Self::Address(_)
             | Self::Bootstrap(..)
             | Self::WrongRole(_)

@@ -22,9 +22,11 @@ use crate::enrollment::EnrollmentService;
 use crate::enrollment::authentication::AuthenticationService;
 use crate::images::{self, ImageRegistry};
 use crate::keys::key_ring::KeyRing;
+use crate::metrics::ManagerMetrics;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::peers::PeerManagers;
 use crate::replication::proposer::RaftProposer;
+use crate::replication::quorum;
 use crate::workers::{self, StatusReportCommitter, WorkerHeartbeats, WorkerSessionTable};
 
 /// The shared components of a running manager.
@@ -83,6 +85,7 @@ impl ManagerComponents {
                 fresh: FreshnessMonitor::new(replica.clone(), clock.clone()),
                 heartbeats: WorkerHeartbeats::default(),
                 notes: audit::AuditBuffer::default(),
+                metrics: Arc::new(ManagerMetrics::new(environment.data.clone())),
                 init: environment.init.clone(),
                 replica,
                 proposer,
@@ -115,14 +118,8 @@ impl ManagerComponents {
         let liveness = dispatcher::report_liveness(context(), self.peers.clone(), stop());
         tasks.spawn("liveness reports", liveness);
         tasks.spawn("clone detection", clone_alarms::watch(context(), stop()));
-        let ManagerContext {
-            notes,
-            proposer,
-            clock,
-            ..
-        } = &*self.context;
-        let audit_log = audit::commit(notes.clone(), proposer.clone(), clock.clone(), stop());
-        tasks.spawn("audit log", audit_log);
+        tasks.spawn("audit log", audit::commit(context(), stop()));
+        tasks.spawn("quorum log", quorum::log_changes(context(), stop()));
     }
 
     /// Builds the gRPC services, which stop together with `tasks`.
@@ -139,6 +136,7 @@ impl ManagerComponents {
             peers: self.peers.clone(),
             clock: context.clock.clone(),
             notes: context.notes.clone(),
+            metrics: context.metrics.clone(),
             limiter: RpcRateLimiter::default(),
             stop: tasks.stop_token(),
         }));

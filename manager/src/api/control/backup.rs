@@ -1,14 +1,18 @@
 //! The recovery key, and the backups that are encrypted to it.
 
+use std::future::ready;
+use std::sync::Arc;
+
 use bulkhead_identity::keys::recovery_key;
-use bulkhead_proto::Code;
 use bulkhead_proto::wire::{BackupChunk, Cluster, RecoveryKey, SetRecoveryKeyRequest};
+use bulkhead_proto::{Code, RequestId};
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use tonic::Status;
 
 use super::{check, cluster};
 use crate::context::ManagerContext;
+use crate::plan::AtomicChangeSet;
 use crate::recovery::backup::{CreateBackupError, create_backup};
 use crate::status_error::{failed_precondition, internal};
 
@@ -46,9 +50,11 @@ pub(super) fn set_key(
 }
 
 /// Streams a backup of the latest state. `volumes` is the number of volumes that the client appends to it.
+/// After the last chunk, the backup's time is committed with the id `request`.
 pub(super) fn create(
-    context: &ManagerContext,
+    context: &Arc<ManagerContext>,
     actor: &str,
+    request: RequestId,
     volumes: u32,
 ) -> Result<BoxStream<'static, Result<BackupChunk, Status>>, Status> {
     let state = context.replica.state();
@@ -81,7 +87,26 @@ pub(super) fn create(
             Err(crate::auth::authz::stale_replica_error())
         }
     };
-    Ok(stream::iter(parts).map(sent).boxed())
+    // The server stops reading the stream after an error, so this runs only for a complete backup.
+    let recorded = stream::once(record_success(context.clone(), actor.to_owned(), request));
+    let chunks = stream::iter(parts).map(sent);
+    Ok(chunks.chain(recorded.filter_map(|()| ready(None))).boxed())
+}
+
+/// Stores the time of a complete backup in the cluster state, from which every manager reports it. The backup is valid
+/// even if this fails.
+async fn record_success(context: Arc<ManagerContext>, actor: String, request: RequestId) {
+    let now_ms = context.now_ms();
+    let recorded = context.change(&actor, request, |state| {
+        let set_time = |cluster: &mut Cluster| cluster.last_backup_at = now_ms;
+        Ok(AtomicChangeSet::editing(cluster(state)?, set_time).if_any())
+    });
+    if let Err(status) = recorded.await {
+        tracing::warn!(
+            error = status.message(),
+            "cannot record the time of a backup; the metrics still show the previous one"
+        );
+    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ macro_rules! message {
 
 mod fixture;
 mod hostile_deployer;
+mod monitoring;
 mod requests;
 
 use bulkhead_proto::method::{RequiredPermission, Service as GrpcService};

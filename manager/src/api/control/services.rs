@@ -2,12 +2,12 @@
 //! ids, and the result becomes a new version.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bulkhead_proto::port::format_url_host;
 use bulkhead_proto::wire::{
     Availability, Config, CreateServiceRequest, Image, ListItem, Network, Node, PublishedPort, Registry,
-    RestartCondition, Secret, Service, ServiceSpec, Task, TaskState, UpdateServiceRequest,
+    Secret, Service, ServiceSpec, Task, UpdateServiceRequest,
 };
 use bulkhead_proto::{Code, ServiceId, limits, status_error};
 use bulkhead_raft::state::State;
@@ -19,7 +19,7 @@ use super::object::{StateObject, current_spec, find, label};
 use super::{check, default_limits, egress, grants, networks, references};
 use crate::controllers::orchestrator::cron;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
-use crate::queries::{find_port_conflict, is_on_down_node};
+use crate::queries::{completed_replicas, find_port_conflict, is_on_down_node};
 use crate::status_error::failed_precondition;
 
 /// Computes the state changes that create a service.
@@ -310,18 +310,11 @@ pub(super) fn check_port_conflicts<'a>(
 
 /// Returns the computed fields of a service's list item: replica counts, URLs and the next run.
 pub(super) fn summarize(state: &State, service: &Service, now_ms: i64) -> ListItem {
-    let tasks: Vec<&Task> = state.users_of(service).collect();
-    let running: Vec<&Task> = tasks
-        .iter()
-        .copied()
+    let running: Vec<&Task> = state
+        .users_of::<Task>(service)
         .filter(|task| task.is_serving() && !is_on_down_node(state, task))
         .collect();
     let spec = current_spec(service);
-    let done = if spec.is_some_and(runs_to_completion) {
-        replicas_done(&tasks)
-    } else {
-        0
-    };
     let mut urls = BTreeSet::new();
     for address in running
         .iter()
@@ -339,25 +332,10 @@ pub(super) fn summarize(state: &State, service: &Service, now_ms: i64) -> ListIt
         running: u32::try_from(running.len()).unwrap_or(u32::MAX),
         desired: spec.filter(|_| !service.removing).map_or(0, |spec| spec.replicas),
         urls: urls.into_iter().collect(),
-        done,
+        done: completed_replicas(state, service),
         next_run: spec.and_then(|spec| next_run(spec, now_ms)).unwrap_or(0),
         ..Default::default()
     }
-}
-
-/// Returns whether a service's tasks run to completion.
-fn runs_to_completion(spec: &ServiceSpec) -> bool {
-    let restart = spec.restart.unwrap_or_default().condition();
-    spec.schedule.is_some() || matches!(restart, RestartCondition::None | RestartCondition::OnFailure)
-}
-
-/// Returns the number of replicas whose latest task completed.
-fn replicas_done(tasks: &[&Task]) -> u32 {
-    let mut by_age = tasks.to_vec();
-    by_age.sort_by_key(|task| task.meta.as_ref().map_or(0, |meta| meta.created_at));
-    let newest: BTreeMap<u32, TaskState> = by_age.iter().map(|task| (task.slot, task.state())).collect();
-    let done = newest.values().filter(|state| **state == TaskState::Complete);
-    u32::try_from(done.count()).unwrap_or(u32::MAX)
 }
 
 /// Returns the next run time of a scheduled service.
@@ -381,7 +359,9 @@ fn address(node: &Node) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{DesiredState, PublishMode, PublishedPort, Role, SecretReference, TaskStatus};
+    use bulkhead_proto::wire::{
+        DesiredState, PublishMode, PublishedPort, Role, SecretReference, TaskState, TaskStatus,
+    };
 
     use bulkhead_raft::state::IntoObject as _;
 

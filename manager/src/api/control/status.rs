@@ -1,17 +1,16 @@
 //! Builds the `cluster status` response. A manager always responds, and marks the response if its Raft replica may
 //! be stale.
 
-use std::collections::BTreeSet;
-
+use bulkhead_proto::KeyId;
 use bulkhead_proto::timeouts::as_millis;
-use bulkhead_proto::wire::{Cluster, ClusterStatus, DesiredState, MemberStatus, Node, NodeStatus, TaskState};
-use bulkhead_proto::{KeyId, limits};
+use bulkhead_proto::wire::{ClusterStatus, DesiredState, MemberStatus, Node, TaskState};
 use bulkhead_raft::state::State;
 
 use crate::ca::external_signer::SignerClient;
 use crate::context::ManagerContext;
 use crate::controllers::key_ring_renewal;
 use crate::keys::autolock;
+use crate::replication::quorum::QuorumStatus;
 use crate::{ca, queries};
 
 /// Returns the cluster status according to Raft and the local replica.
@@ -20,17 +19,10 @@ pub(super) fn status(
     state: &State,
     signers: Option<&SignerClient>,
 ) -> ClusterStatus {
-    let raft = context.replica.members();
+    let quorum = QuorumStatus::read(context, state);
+    let raft = &quorum.members;
     let cluster = state.cluster().cloned().unwrap_or_default();
     let managers: Vec<&Node> = queries::managers(state).collect();
-    let stale = !context.fresh.is_fresh();
-    let is_reachable = |id: u64| {
-        let node = managers.iter().find(|node| node.member_id == id);
-        let is_down = node.is_some_and(|node| node.status() == NodeStatus::Down);
-        // Only the leader tracks heartbeats. A follower relies on the status that the leader committed.
-        let is_alive = raft.alive.contains(&id) || (raft.alive.is_empty() && !stale && !is_down);
-        id == context.replica.member() || is_alive
-    };
     let members = raft.nodes.iter().map(|(id, at)| {
         let node = state.node(at.node).cloned().unwrap_or_default();
         MemberStatus {
@@ -47,7 +39,7 @@ pub(super) fn status(
             leader: raft.leader == Some(*id),
             unlock_key_generation: node.unlock_key_generation,
             resealed: node.resealed,
-            reachable: is_reachable(*id),
+            reachable: quorum.is_reachable(*id),
         }
     });
     let own = raft.nodes.get(&context.replica.member());
@@ -59,10 +51,10 @@ pub(super) fn status(
     };
     ClusterStatus {
         index: state.index(),
-        stale,
+        stale: !quorum.has_quorum,
         term: raft.term,
         leader_member: raft.leader.unwrap_or(0),
-        failure_tolerance: failure_tolerance(&raft.voters, is_reachable),
+        failure_tolerance: quorum.failure_tolerance(),
         members: members.collect(),
         allow_fault_injection: cluster.allow_fault_injection,
         autolock: autolock::generation(&cluster) != 0,
@@ -74,7 +66,7 @@ pub(super) fn status(
         roots: ca::roots(&cluster),
         issuer: ca::trust::key_id(ca::trust::issuer(&cluster).root)
             .map_or_else(|_| Vec::new(), KeyId::to_wire),
-        node_certificate_validity_ms: validity_ms(&cluster),
+        node_certificate_validity_ms: as_millis(queries::node_certificate_validity(&cluster)),
         oldest_certificate_not_after: certificates.min().unwrap_or(0),
         pending_tasks: tasks().filter(|task| task.node_id.is_empty()).count() as u64,
         running_tasks: tasks()
@@ -97,24 +89,6 @@ pub(super) fn status(
     }
 }
 
-/// Returns the validity period of new node certificates, in milliseconds.
-fn validity_ms(cluster: &Cluster) -> u64 {
-    match cluster
-        .settings
-        .as_ref()
-        .map_or(0, |settings| settings.node_certificate_validity_ms)
-    {
-        0 => u64::try_from(limits::NODE_CERTIFICATE_VALIDITY.as_millis()).unwrap_or(u64::MAX),
-        set => set,
-    }
-}
-
-/// Returns how many more voters can fail without losing quorum.
-fn failure_tolerance(voters: &BTreeSet<u64>, is_up: impl Fn(u64) -> bool) -> u32 {
-    let up = voters.iter().filter(|id| is_up(**id)).count();
-    u32::try_from(up.saturating_sub(voters.len() / 2 + 1)).unwrap_or(u32::MAX)
-}
-
 fn format_key_ring_status(ring: &[bulkhead_proto::wire::KeyRingEpoch], managers: &[&Node]) -> String {
     let Some(newest) = ring.last() else {
         return "none".to_owned();
@@ -128,29 +102,4 @@ fn format_key_ring_status(ring: &[bulkhead_proto::wire::KeyRingEpoch], managers:
         "epoch {}, decrypted by {decrypted} of {all} managers",
         newest.epoch
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn number_of_tolerated_manager_failures_is_the_number_of_voters_beyond_quorum() {
-        let check = |voters: u64, down: &[u64], expected| {
-            let voters: BTreeSet<u64> = (1..=voters).collect();
-            assert_eq!(
-                failure_tolerance(&voters, |id| !down.contains(&id)),
-                expected,
-                "{voters:?} {down:?}"
-            );
-        };
-        check(0, &[], 0);
-        check(1, &[], 0);
-        check(2, &[], 0);
-        check(3, &[], 1);
-        check(3, &[2], 0);
-        check(3, &[2, 3], 0);
-        check(5, &[], 2);
-        check(5, &[1], 1);
-    }
 }

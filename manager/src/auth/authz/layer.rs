@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bulkhead_identity::{ConnectInfo, PeerIdentity};
 use bulkhead_platform::environment::Clock;
@@ -29,6 +30,7 @@ use super::{
 use crate::auth::audit::AuditBuffer;
 use crate::auth::users::{self, AuthenticateError};
 use crate::ca::clone_detection::{self, ClonedNodeReport};
+use crate::metrics::ManagerMetrics;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::peers::PeerManagers;
 use crate::status_error::error_status;
@@ -50,6 +52,7 @@ pub(crate) struct RpcAuthorizer {
     pub(crate) peers: PeerManagers,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) notes: AuditBuffer,
+    pub(crate) metrics: Arc<ManagerMetrics>,
     pub(crate) limiter: RpcRateLimiter,
     /// A token that closes all open streams when it is cancelled.
     pub(crate) stop: CancellationToken,
@@ -99,9 +102,13 @@ where
             };
             let path = request.uri().path().to_owned();
             let method = Method::from_path(&path);
+            let started = authorizer.clock.monotonic();
             let permit = match authorizer.admit(&path, method, &mut principal).await {
                 Ok(permit) => permit,
-                Err(status) => return Ok(status.into_http()),
+                Err(status) => {
+                    authorizer.record_request(method, status.code(), started);
+                    return Ok(status.into_http());
+                }
             };
             let stop = authorizer.stop.clone();
             let authorization = method
@@ -122,6 +129,10 @@ where
                 request = request.map(|body| Body::new(AuthorizedRequestBody { body, authorization }));
             }
             let response = ready.call(request).await?;
+            // The headers have a status only if the handler has failed.
+            let status = response.headers().get(Status::GRPC_STATUS);
+            let code = status.map_or(tonic::Code::Ok, |code| tonic::Code::from_bytes(code.as_bytes()));
+            authorizer.record_request(method, code, started);
             // A handler denies a request about a stack in which the user lacks the permission.
             let is_denied = response
                 .headers()
@@ -204,6 +215,7 @@ impl RpcAuthorizer {
             let path = known_path(method);
             let what = format_args!("rpc: {path}: over the rate limit");
             self.notes.record_denial(&principal.actor, principal.ip(), what);
+            self.metrics.record_rate_limited(principal.caller);
             over_budget_error(path)
         })
     }
@@ -214,6 +226,12 @@ impl RpcAuthorizer {
             CallerClass::User => self.read_user(principal, users::access).unwrap_or_default(),
             _ => principal.access.clone(),
         }
+    }
+
+    /// Counts a request that arrived at the monotonic time `started`, and whose response starts now.
+    fn record_request(&self, method: Option<Method>, code: tonic::Code, started: Duration) {
+        let duration = self.clock.monotonic().saturating_sub(started);
+        self.metrics.record_request(method, code, duration);
     }
 
     fn record_denial(&self, method: Option<Method>, principal: &Principal) {

@@ -68,6 +68,7 @@ fn authorizer(
         peers: manager.peers.clone(),
         clock: manager.clock.clone(),
         notes: AuditBuffer::default(),
+        metrics: manager.metrics.clone(),
         limiter: RpcRateLimiter::default(),
         stop: stop.clone(),
     })
