@@ -116,6 +116,8 @@ impl SimTaskLauncher {
             | Request::SetDestinations { .. }
             | Request::DeniedTraffic { .. }
             | Request::Logs { .. }
+            | Request::MeasureTasks { .. }
+            | Request::MeasureVolume { .. }
             | Request::Inspect { .. } => {
                 return Err(LauncherError::new(
                     LauncherErrorCode::Unsupported,

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | echo | download | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | fail PATH | exit CODE | crash |
        keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb [SECONDS] | log LINES | lines LENGTH COUNT | reopen | ignore-term |
-       threads COUNT | replace-directory PATH | hold-memory MIB | leak PATH | tamper PATH... | chown ID PATH";
+       threads COUNT | replace-directory PATH | hold-memory MIB | load MIB | leak PATH | tamper PATH... | chown ID PATH";
 
 fn main() {
     // Record the inherited descriptors before opening anything else.
@@ -104,6 +104,7 @@ fn main() {
         }
         Some("hog-memory") => hog_memory(),
         Some("hold-memory") => hold_memory(number(2, 1)),
+        Some("load") => generate_load(number(2, 1)),
         Some("leak") => leak_to_file(Path::new(&text(2))),
         Some("fork-bomb") => calls::fork_bomb(Duration::from_secs(number(2, 0))),
         Some("log") => {
@@ -159,6 +160,14 @@ fn hold_memory(mebibytes: u64) {
     std::hint::black_box(&held);
     println!("allocated");
     std::thread::sleep(Duration::from_secs(3_600));
+}
+
+/// Holds memory, and keeps one CPU busy until the process is killed.
+fn generate_load(mebibytes: u64) {
+    std::thread::spawn(move || hold_memory(mebibytes));
+    loop {
+        std::hint::spin_loop();
+    }
 }
 
 /// Slowly appends to a file until the process is killed. On a tmpfs, that uses memory that belongs to no process.

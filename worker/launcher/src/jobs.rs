@@ -1,4 +1,4 @@
-//! The queue of jobs that unpack, verify and remove layers and volumes, and of the requests that wait for them.
+//! The queue of jobs that unpack, verify, measure and remove layers and volumes, and of the requests that wait for them.
 //!
 //! Each job runs in a confined process; nothing else touches files that come from images or tasks. Each layer
 //! or volume has at most one running job, and a few jobs run concurrently.
@@ -37,7 +37,7 @@ pub(crate) enum StorageJobTarget {
 }
 
 impl StorageJobTarget {
-    fn is_layer(&self) -> bool {
+    pub(crate) fn is_layer(&self) -> bool {
         matches!(self, StorageJobTarget::Layer(_))
     }
 }
@@ -91,10 +91,11 @@ impl JobQueue {
         Ok(())
     }
 
-    /// Returns whether a job for `job_target` is running or queued.
-    pub(crate) fn has_job_for(&self, job_target: &StorageJobTarget) -> bool {
-        let mut waiting = self.waiting.iter();
-        self.is_busy(job_target) || waiting.any(|queued| queued.target == *job_target)
+    /// Returns whether the removal of `job_target` is running or queued.
+    pub(crate) fn is_removing(&self, job_target: &StorageJobTarget) -> bool {
+        let running = self.running.iter().map(|entry| &entry.job_request);
+        let mut all = running.chain(&self.waiting);
+        all.any(|request| request.target == *job_target && request.job == ImageLayerJob::Remove)
     }
 
     fn is_busy(&self, job_target: &StorageJobTarget) -> bool {
@@ -135,7 +136,9 @@ impl JobQueue {
                         StorageJobTarget::Layer(_) => {
                             LauncherError::new(LauncherErrorCode::HostileLayer, over)
                         }
-                        StorageJobTarget::Volume(_) => LauncherError::busy("timed out removing the volume"),
+                        StorageJobTarget::Volume(_) => {
+                            LauncherError::busy("the operation on the volume timed out")
+                        }
                     })
                 }
             };
@@ -182,6 +185,19 @@ mod tests {
             blob: None,
             requesters: Vec::new(),
         }
+    }
+
+    #[test]
+    fn volume_that_is_being_measured_is_not_treated_as_being_removed() {
+        let (mut jobs, volume) = (JobQueue::default(), removal("data").target);
+        let measurement = JobRequest {
+            job: ImageLayerJob::Measure,
+            ..removal("data")
+        };
+        jobs.submit(measurement).expect("the queue is not full");
+        assert!(!jobs.is_removing(&volume));
+        jobs.submit(removal("data")).expect("the queue is not full");
+        assert!(jobs.is_removing(&volume));
     }
 
     #[test]

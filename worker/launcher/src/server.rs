@@ -24,7 +24,7 @@ use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
     DiffId, ExecSpec, ExitCause, ExitRecord, HostInfo, LIST_PAGE_SIZE, LauncherError, LauncherErrorCode,
     LauncherEvent, LauncherMessage, LauncherReply, Request, TaskId, TaskSpec, TaskState, TaskStatus,
-    UnpackLayerRequest, VolumeId,
+    UnpackLayerRequest, VolumeId, VolumeSpace,
 };
 use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -54,6 +54,7 @@ mod pressure;
 mod shutdown;
 mod starts;
 mod supervised;
+mod usage;
 mod work;
 
 pub(crate) use handover::ProxyUpgradeDeadlines;
@@ -342,6 +343,8 @@ impl LauncherServer {
                 let (tasks, more) = page(rest.map(|(_, task)| task.status()));
                 Ok(Some(LauncherReply::Tasks { tasks, more }))
             }
+            Request::MeasureTasks { after } => Ok(Some(self.measure_tasks(after.as_ref()))),
+            Request::MeasureVolume { volume } => self.measure_volume(requester, &volume),
             Request::Inspect { task } => self.inspect(&task),
             Request::Remove { task } => self.remove(requester, &task),
         }
@@ -454,6 +457,7 @@ mod tests {
             (Request::Remove { task }, false),
             (Request::List { after: None }, false),
             (Request::RemoveLayer { diff_id }, false),
+            (Request::MeasureTasks { after: None }, false),
             (Request::Probe, false),
             (Request::EndProxy, false),
             (Request::ShutdownReported, false),

@@ -42,6 +42,8 @@ const MAX_CPU_SECONDS: u64 = 300;
 /// The address space limit of the process that unpacks layers. It leaves room for the largest zstd window,
 /// I/O buffers and file names.
 const MAX_MEMORY_BYTES: u64 = 1 << 30;
+/// Maximum number of files and directories in a volume that is measured. Visiting them takes a few seconds.
+const MAX_MEASURED_ENTRIES: u64 = 1_000_000;
 
 /// An operation on a layer's directory, performed by a confined helper process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +54,8 @@ pub enum ImageLayerJob {
     Verify,
     /// Empties the directory.
     Remove,
+    /// Computes the disk space of a volume's files.
+    Measure,
 }
 
 /// The result of successfully unpacking, verifying or removing a layer.
@@ -61,7 +65,7 @@ pub struct ImageLayerJobResult {
     pub tree_digest: String,
     /// The number of entries that were written.
     pub entries: u64,
-    /// The total size of the files that were written.
+    /// The total size of the files that were written or measured.
     pub bytes: u64,
     /// Whether the layer has whiteouts.
     pub masks: bool,
@@ -149,7 +153,14 @@ fn run_job(job: &ImageLayerJob, blob: Option<File>, limits: &LayerLimits) -> Job
         }
         return Ok(ImageLayerJobResult::default());
     }
-    let root = open("root").step("open the layer")?;
+    let root = open("root").step("open the layer or volume directory")?;
+    if *job == ImageLayerJob::Measure {
+        let bytes = tree::disk_usage(root.as_fd(), MAX_MEASURED_ENTRIES);
+        return Ok(ImageLayerJobResult {
+            bytes: bytes.step_as(LauncherErrorCode::Unsupported, "measure the volume")?,
+            ..ImageLayerJobResult::default()
+        });
+    }
     let mask = open("mask").step("open the layer")?;
     let mut totals = ImageLayerJobResult::default();
     if let ImageLayerJob::Unpack(request) = job {

@@ -12,7 +12,8 @@ pub mod testing;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
     DeniedTraffic, HostInfo, LauncherError, LauncherEvent, LauncherMessage, LauncherReply, Request,
-    RequestEnvelope, SandboxProfile, TaskId, TaskSpec, TaskStatus, UnpackedLayerMetadata,
+    RequestEnvelope, SandboxProfile, TaskId, TaskMeasurement, TaskSpec, TaskStatus, UnpackedLayerMetadata,
+    VolumeId, VolumeSpace,
 };
 use bulkhead_platform::sync::lock;
 use futures::future::BoxFuture;
@@ -308,6 +309,31 @@ impl LauncherClient {
             }
         }
         Err(RuntimeError::UnexpectedResponse)
+    }
+
+    /// Measures the resources that each running task uses.
+    pub async fn measure_tasks(&self) -> Result<Vec<TaskMeasurement>, RuntimeError> {
+        let mut all: Vec<TaskMeasurement> = Vec::new();
+        for _ in 0..MAX_PAGES {
+            let after = all.last().map(|measurement| measurement.task.clone());
+            let (reply, _) = self.call(Request::MeasureTasks { after }, vec![]).await?;
+            let LauncherReply::Measurements { tasks, more } = reply else {
+                return Err(RuntimeError::UnexpectedResponse);
+            };
+            all.extend(tasks);
+            if !more {
+                return Ok(all);
+            }
+        }
+        Err(RuntimeError::UnexpectedResponse)
+    }
+
+    /// Measures the disk space of a volume that a running task uses. This can take seconds.
+    pub async fn measure_volume(&self, volume: VolumeId) -> Result<VolumeSpace, RuntimeError> {
+        match self.call(Request::MeasureVolume { volume }, vec![]).await?.0 {
+            LauncherReply::VolumeSpace(space) => Ok(space),
+            _ => Err(RuntimeError::UnexpectedResponse),
+        }
     }
 
     async fn call(

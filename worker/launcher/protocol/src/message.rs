@@ -19,6 +19,7 @@ mod layer;
 mod network;
 mod spec;
 mod status;
+mod usage;
 
 pub use bulkhead_layer::LayerCompression;
 pub use error::{LauncherError, LauncherErrorCode};
@@ -36,6 +37,7 @@ pub use spec::{
 };
 pub use status::{ExitCause, ExitRecord, SandboxProfile, TaskState, TaskStatus};
 use std::io;
+pub use usage::{ResourceCounters, TaskMeasurement, VolumeSpace};
 
 /// Maximum size of an encoded message. It is below the kernel's default socket buffer size (212,992), so that
 /// sending needs no privilege.
@@ -199,6 +201,17 @@ pub enum Request {
         /// The pagination cursor: only tasks after this id are listed.
         after: Option<TaskId>,
     },
+    /// Reads the cgroups of all running tasks. Reply: [`LauncherReply::Measurements`].
+    MeasureTasks {
+        /// The pagination cursor: only tasks after this id are measured.
+        after: Option<TaskId>,
+    },
+    /// Measures the disk space of a volume that a running task uses. For a volume without a size limit, this visits every
+    /// file, and fails if there are too many. Reply: [`LauncherReply::VolumeSpace`].
+    MeasureVolume {
+        /// The volume's id.
+        volume: VolumeId,
+    },
     /// Queries the sandbox of a running task as the kernel reports it. Reply: [`LauncherReply::Profile`].
     Inspect {
         /// The task's id.
@@ -260,6 +273,15 @@ pub enum LauncherReply {
         /// Whether another page follows.
         more: bool,
     },
+    /// The reply to `MeasureTasks`: one page of the running tasks.
+    Measurements {
+        /// The tasks, ordered by id.
+        tasks: Vec<TaskMeasurement>,
+        /// Whether another page follows.
+        more: bool,
+    },
+    /// The reply to `MeasureVolume`.
+    VolumeSpace(VolumeSpace),
     /// The reply to `Inspect`: the sandbox settings of the task.
     Profile(Box<SandboxProfile>),
 }

@@ -1,4 +1,4 @@
-//! Hashes, removes and copies unpacked directory trees.
+//! Hashes, measures, removes and copies unpacked directory trees.
 
 use crate::safe_fs::{change_owner, create_file, open_directory};
 use blake3::Hasher;
@@ -16,6 +16,10 @@ const READ: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXE
 /// Maximum number of directory entries to read and remove in one batch. A task may have created more entries
 /// than fit in memory.
 const NAME_BATCH_SIZE: usize = 4_096;
+/// Maximum depth of a tree that is measured. Each level holds a descriptor.
+const MAX_MEASURED_DEPTH: usize = 256;
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
 
 /// Returns a BLAKE3 digest of directory trees. It covers each entry's name, type, mode, owner, link target
 /// and content, in name order. Each field is length-prefixed, so that different trees never produce the same
@@ -66,6 +70,50 @@ fn digest_metadata(hash: &mut Hasher, stat: &Stat) {
     for number in [stat.st_mode, stat.st_uid, stat.st_gid] {
         hash.update(&number.to_le_bytes());
     }
+}
+
+/// Returns the disk space of everything in a directory, as `du` does. A task may change the tree meanwhile. Fails if the
+/// tree has more than `max_entries` entries or is too deep.
+pub(crate) fn disk_usage(root: BorrowedFd<'_>, max_entries: u64) -> io::Result<u64> {
+    let (mut bytes, mut entries) = (0_u64, 0);
+    let mut ancestors = vec![Dir::read_from(root)?];
+    while let Some(directory) = ancestors.last_mut() {
+        let Some(entry) = directory.read().transpose()? else {
+            ancestors.pop();
+            continue;
+        };
+        let (parent, name) = (directory.fd()?, entry.file_name());
+        if matches!(name.to_bytes(), b"." | b"..") {
+            continue;
+        }
+        entries += 1;
+        let stat = match statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => None,
+            result => Some(result?),
+        };
+        if let Some(stat) = stat {
+            let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+            let allocated = u64::try_from(stat.st_blocks)
+                .unwrap_or(0)
+                .saturating_mul(BLOCK_BYTES);
+            // Each hard link to a file counts for its share.
+            let links = if is_directory {
+                1
+            } else {
+                u128::from(stat.st_nlink).max(1)
+            };
+            bytes = bytes.saturating_add(u64::try_from(u128::from(allocated) / links).unwrap_or(0));
+            match is_directory.then(|| open_directory(parent, name)) {
+                Some(Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) | None => {}
+                Some(opened) => ancestors.push(Dir::new(opened?)?),
+            }
+        }
+        if entries > max_entries || ancestors.len() > MAX_MEASURED_DEPTH {
+            let reason = format!("it has more than {max_entries} files or {MAX_MEASURED_DEPTH} levels");
+            return Err(io::Error::other(reason));
+        }
+    }
+    Ok(bytes)
 }
 
 /// Removes everything in a directory, which a task may have nested arbitrarily deep. Each subdirectory's
@@ -156,4 +204,28 @@ fn read_names(directory: BorrowedFd<'_>, limit: usize) -> io::Result<Vec<CString
     let is_child =
         |name: &io::Result<CString>| !matches!(name.as_deref().map(CStr::to_bytes), Ok(b"." | b".."));
     names.filter(is_child).take(limit).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn disk_usage_counts_allocated_space_once_and_is_bounded() {
+        let tree = tempfile::tempdir().expect("a temporary directory");
+        let path = |name: &str| tree.path().join(name);
+        fs::create_dir(path("inner")).expect("writable");
+        fs::write(path("inner/data"), vec![1; 1 << 20]).expect("writable");
+        fs::hard_link(path("inner/data"), path("link")).expect("writable");
+        std::os::unix::fs::symlink("/usr", path("outside")).expect("writable");
+        let sparse = File::create(path("sparse")).expect("writable");
+        sparse.set_len(1 << 30).expect("writable");
+        let root = File::open(tree.path()).expect("readable");
+        let bytes = disk_usage(root.as_fd(), 5).expect("within the limits");
+        assert!(((1 << 20)..(1 << 20) + (64 << 10)).contains(&bytes), "{bytes}");
+        assert!(disk_usage(root.as_fd(), 4).is_err());
+        fs::create_dir_all(path(&"d/".repeat(MAX_MEASURED_DEPTH))).expect("writable");
+        assert!(disk_usage(root.as_fd(), u64::MAX).is_err());
+    }
 }

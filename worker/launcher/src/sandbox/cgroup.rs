@@ -4,6 +4,7 @@
 //! parent is named after the data directory, so that several launchers on one host do not conflict. Pure
 //! functions decide which files get which values; the rest works on any directory tree.
 
+mod counters;
 mod discover;
 mod freezer;
 mod proxy;

@@ -107,7 +107,7 @@ impl LauncherServer {
 
     /// Creates or opens a volume for use, unless it is being removed. See [`crate::storage::volumes`].
     pub(super) fn open_volume(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
-        if self.jobs.has_job_for(&StorageJobTarget::Volume(name.to_owned())) {
+        if self.jobs.is_removing(&StorageJobTarget::Volume(name.to_owned())) {
             Err(io::Error::other(
                 "a volume that this request needs is being removed",
             ))
@@ -149,7 +149,7 @@ impl LauncherServer {
             match started.step_as(LauncherErrorCode::Internal, "start the unpacker") {
                 Ok(process) => self.jobs.mark_started(job_request, process),
                 // Retry, because nothing else would request the removal of an anonymous volume again.
-                Err(error) if matches!(job_request.target, StorageJobTarget::Volume(_)) => {
+                Err(error) if !job_request.target.is_layer() && job_request.job == ImageLayerJob::Remove => {
                     tracing::warn!(%error, "could not start removing a volume; retrying");
                     postponed.push(job_request);
                 }
@@ -162,6 +162,15 @@ impl LauncherServer {
     fn finish_job(&mut self, mut job_request: JobRequest, outcome: JobResult) {
         let result = match &job_request.target {
             StorageJobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &job_request.job, outcome),
+            // The worker logs a failed measurement.
+            StorageJobTarget::Volume(_) if job_request.job == ImageLayerJob::Measure => {
+                let space = outcome.map(|totals| VolumeSpace {
+                    used_bytes: totals.bytes,
+                    size_bytes: 0,
+                });
+                return self
+                    .send_reply_to_all(job_request.requesters, &space.map(LauncherReply::VolumeSpace));
+            }
             StorageJobTarget::Volume(name) => outcome.and_then(|_| {
                 let removed = self.volumes.remove_emptied(name).map(|()| LauncherReply::Done);
                 removed.step_as(LauncherErrorCode::Busy, "remove the volume")

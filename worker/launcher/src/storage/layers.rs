@@ -156,6 +156,7 @@ impl LayerStore {
                 removed.step_as(LauncherErrorCode::Internal, "remove a layer")?;
                 Ok(LauncherReply::Done)
             }
+            ImageLayerJob::Measure => Err(LauncherError::invalid("only volumes can be measured")),
         }
     }
 

@@ -10,7 +10,7 @@ use crate::safe_fs;
 use crate::sandbox::disk;
 use crate::sandbox::mounts::UNINITIALIZED_MODE;
 use crate::storage::layers::create_image_owned_dirs;
-use bulkhead_launcher_protocol::message::{LauncherError, TaskId, TaskSpec, VolumeId};
+use bulkhead_launcher_protocol::message::{LauncherError, TaskId, TaskSpec, VolumeId, VolumeSpace};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -109,6 +109,20 @@ impl VolumeStore {
             return Err(io::Error::other(message));
         }
         (bytes > 0).then(|| disk::mount(&file)).transpose()
+    }
+
+    /// Returns the space in a volume's own file system, or `None` if the volume has no size limit.
+    pub(crate) fn file_system_space(&self, name: &str) -> io::Result<Option<VolumeSpace>> {
+        let file = self.path(name).join(DISK_FILE);
+        if !file.exists() {
+            return Ok(None);
+        }
+        let space = rustix::fs::fstatvfs(disk::mount(&file)?)?;
+        let used_blocks = space.f_blocks.saturating_sub(space.f_bfree);
+        Ok(Some(VolumeSpace {
+            used_bytes: used_blocks.saturating_mul(space.f_frsize),
+            size_bytes: (used_blocks + space.f_bavail).saturating_mul(space.f_frsize),
+        }))
     }
 
     /// Removes what remains of a volume's directory after its content, in the subdirectory `root`, has been deleted.
