@@ -5,6 +5,7 @@ pub mod assignment;
 pub mod assignments;
 pub(crate) mod exec;
 pub mod health;
+mod inventory;
 mod names;
 pub mod plan;
 pub mod records;
@@ -18,6 +19,7 @@ pub mod trust;
 
 pub use assignment::{AssignedImage, AssignedImageLayer, TaskAssignment};
 pub use assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
+pub(crate) use inventory::{InventoryTask, TaskInventory};
 pub use plan::{AgentAction, AgentActionPlan, AgentState, plan};
 pub use reporter::TaskStatusReporter;
 pub use run::{AgentError, AgentMessage, AgentOutput, AgentStateSummary, BlobFetcher, WorkerAgent};

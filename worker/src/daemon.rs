@@ -11,6 +11,7 @@ pub(crate) mod local_api;
 mod manager_addresses;
 pub(crate) mod member;
 pub(crate) mod node_description;
+mod node_queries;
 mod proxy_client;
 
 pub use error::{CleanupError, WorkerError};

@@ -13,4 +13,6 @@ pub mod daemon;
 mod host;
 pub mod images;
 pub mod logs;
+mod metrics;
 pub mod session;
+mod usage;

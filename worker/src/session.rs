@@ -106,6 +106,12 @@ enum SessionError {
 /// The reply channel of a request for this node's traffic statistics.
 pub(crate) type StatsReply = tokio::sync::oneshot::Sender<Vec<wire::TrafficStats>>;
 
+/// A manager's query about this node, and the channel for the report or for the reason why there is none.
+pub(crate) type PendingQuery = (
+    wire::node_query::Query,
+    tokio::sync::oneshot::Sender<Result<wire::node_report::Report, String>>,
+);
+
 /// The component that keeps a session open between this worker and one of the managers.
 #[derive(Debug)]
 pub struct ManagerSession {
@@ -131,6 +137,8 @@ pub struct ManagerSession {
     pub init: Option<InitClient>,
     /// Sends requests for this node's traffic statistics.
     pub stats_requests: mpsc::Sender<StatsReply>,
+    /// Sends queries for this node's usage, metrics and daemon logs.
+    pub queries: mpsc::Sender<PendingQuery>,
     /// The agent's state, for the first message of a session.
     pub agent_summary: watch::Receiver<AgentStateSummary>,
     /// Messages to the agent.
@@ -315,6 +323,7 @@ impl ManagerSession {
         let logs = Arc::new(LogStreams {
             runtime: self.runtime.clone(),
             stats_requests: self.stats_requests.clone(),
+            queries: self.queries.clone(),
             rate_limiter: LogRateLimiter::new(),
         });
         let period = match welcome.heartbeat_ms {

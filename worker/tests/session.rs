@@ -90,6 +90,7 @@ impl WorkerUnderTest {
             trust: WorkerTrustStore::open(tempfile::tempdir().unwrap().path(), None),
             init: None,
             stats_requests: mpsc::channel(1).0,
+            queries: mpsc::channel(1).0,
             agent_summary: known_seen,
             inputs: to_agent,
             outputs: from_agent,

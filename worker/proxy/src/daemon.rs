@@ -15,12 +15,17 @@ use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
 use crate::mesh::ServiceMesh;
 use bulkhead_launcher_client::{LauncherClient, LauncherConnection, RuntimeError};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
-use bulkhead_platform::hardening::descriptor_limit;
+use bulkhead_platform::hardening::{DaemonKind, descriptor_limit};
+use bulkhead_platform::logging;
+use bulkhead_platform::metrics::Scrape;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as From;
+use bulkhead_proto::wire::node_query::Query;
+use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
-    FailedPort, FailedPorts, FromProxy, Membership, ProxyConfig, StatsResponse, ToProxy,
+    DaemonLog, FailedPort, FailedPorts, FromProxy, GetDaemonLogsResponse, Membership, NodeReport,
+    ProxyConfig, StatsResponse, ToProxy,
 };
 use bulkhead_proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
@@ -101,9 +106,11 @@ async fn run_proxy(
     let mesh = ServiceMesh::new(runtime.clone(), cluster, worker, forward_proxy, budget.limiter);
     mesh.key_ring.send_replace(member.key_ring);
     let (configured, started) = (CancellationToken::new(), CancellationToken::new());
+    let has_certificates = CancellationToken::new();
     let mut state = ProxyState {
         configured: configured.clone(),
         started: started.clone(),
+        has_certificates: has_certificates.clone(),
         is_publishing: false,
         member,
         ports: IngressProxy::new(mesh_address.ip(), mesh.clone()),
@@ -112,13 +119,14 @@ async fn run_proxy(
         pending: BTreeMap::new(),
         config: ProxyConfig::default(),
         port_errors: PortErrors::new(),
+        has_reported_ports: false,
     };
     let mut serving = Box::pin(async {
         configured.cancelled().await;
         let certified = mesh_loop::obtain_certificates(&mesh, node);
         handover::take_over(&mesh.runtime, &mesh.listeners, certified).await?;
         started.cancel();
-        let running = mesh_loop::run(mesh.clone(), node, mesh_address);
+        let running = mesh_loop::run(mesh.clone(), node, mesh_address, has_certificates);
         let (never, ()) = tokio::join!(running, mesh.listeners.close_unclaimed());
         match never {}
     });
@@ -154,6 +162,8 @@ struct ProxyState {
     /// A one-time signal that this proxy may open ports. The token is canceled once this proxy has inherited
     /// the listening sockets of the proxy that it replaces, if any.
     started: CancellationToken,
+    /// A one-time signal that this proxy has obtained its first certificates, and can forward connections to other nodes.
+    has_certificates: CancellationToken,
     is_publishing: bool,
     member: Membership,
     ports: IngressProxy,
@@ -163,13 +173,15 @@ struct ProxyState {
     pending: BTreeMap<u64, oneshot::Sender<To>>,
     config: ProxyConfig,
     port_errors: PortErrors,
+    /// Whether the current worker has received `port_errors`.
+    has_reported_ports: bool,
 }
 
 impl ProxyState {
     /// Serves one connection from the worker daemon to the proxy, until it closes.
     async fn serve_worker(&mut self, worker: &mut WorkerChannel) -> Result<(), ProxyError> {
         self.pending.clear();
-        self.port_errors.clear(); // a new worker must be sent these errors again
+        self.has_reported_ports = false;
         loop {
             let retries = !self.port_errors.is_empty();
             let sent = tokio::select! {
@@ -187,6 +199,9 @@ impl ProxyState {
                 }
                 () = self.started.cancelled(), if !self.is_publishing => {
                     self.is_publishing = true;
+                    self.publish(worker).await
+                }
+                () = self.has_certificates.cancelled(), if self.is_publishing && !self.has_reported_ports => {
                     self.publish(worker).await
                 }
                 () = sleep(RETRY_INTERVAL), if retries => self.publish(worker).await,
@@ -232,6 +247,14 @@ impl ProxyState {
                 let stats = mesh.traffic_stats().await;
                 return Ok(notify_worker(worker, From::Stats(StatsResponse { stats })).await);
             }
+            To::Query(query) => {
+                let report = query.query.and_then(|query| report(mesh, &query));
+                let response = FromProxy {
+                    number: message.number,
+                    message: Some(From::Report(NodeReport { report })),
+                };
+                return Ok(worker.send(&response).await);
+            }
             response @ (To::Certified(_) | To::Discovery(_) | To::Failure(_)) => {
                 if let Some(reply) = self.pending.remove(&message.number) {
                     let _ = reply.send(response); // the request may have been canceled
@@ -261,22 +284,45 @@ impl ProxyState {
         port_errors
     }
 
-    /// Opens and closes ports, and reports bind errors to the worker.
+    /// Opens and closes ports, and reports bind errors to the worker. The first report, which may be empty, tells the
+    /// worker that the published ports work, so it waits for the certificates.
     async fn publish(&mut self, worker: &mut WorkerChannel) -> io::Result<()> {
         if !self.is_publishing {
             return Ok(());
         }
         let port_errors = self.update_ports();
-        if port_errors == self.port_errors {
+        let is_reported = self.has_reported_ports && port_errors == self.port_errors;
+        self.port_errors = port_errors;
+        if is_reported || !self.has_certificates.is_cancelled() {
             return Ok(());
         }
-        self.port_errors = port_errors;
+        self.has_reported_ports = true;
         let ports = self.port_errors.iter().map(|(port, reason)| FailedPort {
             port: port.number(),
             reason: reason.clone(),
         });
         let ports = ports.collect();
         notify_worker(worker, From::FailedPorts(FailedPorts { ports })).await
+    }
+}
+
+/// Answers a query about this proxy. Returns `None` for a query that only the worker can answer.
+fn report(mesh: &ServiceMesh, query: &Query) -> Option<Report> {
+    match query {
+        Query::Metrics(_) => {
+            let mut scrape = Scrape::default();
+            scrape.process(DaemonKind::Proxy);
+            mesh.stats.metrics.collect(&mut scrape);
+            Some(Report::Metrics(scrape.encode()))
+        }
+        Query::DaemonLogs(_) => {
+            let logs = vec![DaemonLog {
+                daemon: DaemonKind::Proxy.to_string(),
+                text: logging::recent_lines(),
+            }];
+            Some(Report::DaemonLogs(GetDaemonLogsResponse { logs }))
+        }
+        Query::Usage(_) => None,
     }
 }
 

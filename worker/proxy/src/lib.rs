@@ -23,6 +23,7 @@ mod inbound;
 mod ingress;
 mod ipc;
 mod mesh;
+mod metrics;
 mod outbound;
 mod peer_trust;
 mod queued_chunk;

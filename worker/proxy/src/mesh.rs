@@ -100,6 +100,9 @@ impl ServiceMesh {
         self.identities.set_restartable(&config.restartable_task_ids);
         let before = self.table();
         let now = Arc::new(before.updated(config));
+        let local_services = now.local_tasks.values().map(|routes| &routes.service);
+        let services = now.services.keys().chain(local_services);
+        self.stats.metrics.set_services(services.cloned().collect());
         send_if_changed(&self.table, now.clone());
         now.changed_policies(&before)
             .for_each(|service| self.stats.reset_audit_counts(service));

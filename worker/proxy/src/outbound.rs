@@ -179,6 +179,7 @@ impl LocalTask {
             }
         };
         if let Some(mut client) = client.accept().await {
+            let _counted = self.mesh.stats.metrics.pair(edge).open_connection();
             let _open = self.mesh.stats.record_allowed(edge.clone(), true);
             connect::relay(&mut client, &mut server, permit, revoked).await;
         }
@@ -319,6 +320,7 @@ impl LocalTask {
                 let revoked = self.grant_revoked(target.route.clone());
                 match target.connect_udp().await {
                     Ok(mut server) => {
+                        let _counted = mesh.stats.metrics.pair(&edge).open_connection();
                         let _open = mesh.stats.record_allowed(edge, true);
                         return udp::relay(&mut client, &mut server, revoked).await;
                     }

@@ -1,6 +1,7 @@
 //! Statistics of the traffic that this node has allowed, denied or failed to deliver since the proxy started: source,
 //! destination, count and duration.
 
+use crate::metrics::TrafficMetrics;
 use crate::routing_table::TaskRoutes;
 use bulkhead_launcher_protocol::message::{DeniedTraffic, NetworkDestination};
 use bulkhead_platform::sync::lock;
@@ -92,6 +93,7 @@ type KernelDenials = BTreeMap<(NetworkDestination, bool), u64>;
 pub(crate) struct TrafficCounters {
     edges: Arc<Mutex<BTreeMap<ServiceGraphEdge, ServicePairTrafficCounters>>>,
     denied_by_kernel: Arc<Mutex<BTreeMap<TaskId, KernelDenials>>>,
+    pub(crate) metrics: TrafficMetrics,
 }
 
 /// A guard that counts a connection or request as open until it is dropped.
@@ -168,6 +170,7 @@ impl TrafficCounters {
 
     /// Records denied connections or requests. `reference` is the identifier that was returned to the client.
     pub(crate) fn record_denied(&self, edge: &ServiceGraphEdge, denied: u64, reference: &str) {
+        self.metrics.pair(edge).denials.inc_by(denied);
         self.update(edge, |count| {
             count.stats.denied += denied;
             count.last_seen = Some(Instant::now());
@@ -177,6 +180,7 @@ impl TrafficCounters {
 
     /// Records connections or datagrams that were allowed, but did not reach their destination.
     pub(crate) fn record_failed(&self, edge: &ServiceGraphEdge, failed: u64) {
+        self.metrics.pair(edge).failures.inc_by(failed);
         self.update(edge, |count| {
             count.stats.failed += failed;
             count.last_seen = Some(Instant::now());

@@ -78,7 +78,7 @@ impl AgentState {
     }
 
     /// Returns the restart count of a task that this worker has restarted, and 0 for any other task.
-    fn restarts_of(&self, task: TaskId) -> u32 {
+    pub(super) fn restarts_of(&self, task: TaskId) -> u32 {
         self.observed.get(&task).map_or(0, |status| status.restarts)
     }
 

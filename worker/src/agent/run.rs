@@ -15,7 +15,7 @@ use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
 use super::start::{expand_template, task_spec};
 use super::trust::{TrustDenial, WorkerTrustStore};
-use super::{AssignedImageLayer, TaskAssignment};
+use super::{AssignedImageLayer, TaskAssignment, TaskInventory};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
 use crate::images::{BlobStore, BlobWriter};
@@ -145,6 +145,8 @@ pub struct WorkerAgent<F, N> {
     pub(crate) proxy_config: watch::Sender<Option<Arc<wire::ProxyConfig>>>,
     /// The tasks that have a log, for the log forwarder.
     pub(crate) log_sources: watch::Sender<Arc<Vec<LogSource>>>,
+    /// The assigned tasks, for the metrics.
+    pub(crate) inventory: watch::Sender<TaskInventory>,
     /// Ports that are published on every worker. `None` until a manager has sent the list.
     published_ports: Option<wire::Published>,
     /// Removed volumes that have not been reported yet. If a report is lost, the managers request the removal
@@ -189,6 +191,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             summary: watch::Sender::default(),
             proxy_config: watch::Sender::default(),
             log_sources: watch::Sender::default(),
+            inventory: watch::Sender::default(),
             published_ports: None,
             removed_volumes: Vec::new(),
             announcement: ShutdownNotificationState::Unsent,
@@ -336,6 +339,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.prune_state()?;
         self.publish_proxy_config();
         self.publish_log_sources();
+        self.publish_inventory();
         let now_ms = (self.now_ms)();
         self.world.now_ms = now_ms;
         self.admit_tasks()?;
@@ -429,6 +433,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         let Some(status) = task_state::apply_event(&before, event, now_ms) else {
             return Ok(());
         };
+        if matches!(event, TaskLifecycleEvent::Exited { exit, .. } if exit.out_of_memory) {
+            self.inventory
+                .send_modify(|inventory| inventory.count_oom_kill(task));
+        }
         if let TaskLifecycleEvent::Restarting { restarts } = event {
             tracing::warn!(task.id = %task, restarts, reason = before.message, "restarting a task while no manager is reachable");
             self.forget_previous_run(task)?;

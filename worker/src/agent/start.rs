@@ -35,8 +35,8 @@ pub fn task_spec(
         bind_mounts,
         uploads,
         host_network,
-        limit,
-        default_limit,
+        limit: _,
+        default_limit: _,
         reservation,
         stop_signal,
         stop_grace_ms,
@@ -130,11 +130,7 @@ pub fn task_spec(
         image_mounts: uploads.iter().map(image_mount).collect(),
         host_network: *host_network,
         options: options(assignment, image, services),
-        limits: task_limits(
-            limit.unwrap_or_default(),
-            default_limit.unwrap_or_default(),
-            reservation.unwrap_or_default(),
-        ),
+        limits: task_limits(assignment.spec.effective_limit(), reservation.unwrap_or_default()),
         secrets: assignment
             .file_mounts
             .iter()
@@ -257,22 +253,17 @@ pub(super) fn expand_template(text: &str, assignment: &TaskAssignment) -> String
     values.expand(text)
 }
 
-/// Returns a task's resource limits: those of its service, or else the cluster's defaults. The launcher
-/// chooses a value for each limit that is still 0.
-fn task_limits(
-    requested: wire::Resources,
-    default: wire::Resources,
-    reserved: wire::Resources,
-) -> TaskResourceLimits {
+/// Converts a task's resource limits. The launcher chooses a value for each limit that is 0.
+fn task_limits(requested: wire::Resources, reserved: wire::Resources) -> TaskResourceLimits {
     let wire::Resources {
         cpu_millis,
         memory_bytes,
         pids,
     } = requested;
     TaskResourceLimits {
-        memory_bytes: or_default(memory_bytes, default.memory_bytes),
+        memory_bytes,
         reserved_memory_bytes: reserved.memory_bytes,
-        pids: or_default(pids, default.pids),
+        pids,
         // A value above `u32::MAX` millicores exceeds any machine and is treated as unlimited.
         cpu_millis: u32::try_from(cpu_millis).ok().filter(|millis| *millis > 0),
         log_bytes: limits::TASK_LOG_BYTES,

@@ -44,6 +44,9 @@ pub struct WorkerConfig {
     /// Serve GET /health on this address for load balancers. The check fails while the node is drained
     #[arg(long, value_name = "IP:PORT")]
     pub health_address: Option<SocketAddr>,
+    /// Serve Prometheus metrics at /metrics on this address, over plain HTTP and without authentication
+    #[arg(long, value_name = "IP:PORT")]
+    pub metrics_address: Option<SocketAddr>,
     /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,

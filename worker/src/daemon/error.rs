@@ -23,6 +23,10 @@ pub enum WorkerError {
         "could not listen on --health-address {0}; choose a free port above 1023 on an address of this host"
     )]
     HealthAddress(SocketAddr, #[source] io::Error),
+    #[error(
+        "could not listen on --metrics-address {0}; choose a free port above 1023 on an address of this host"
+    )]
+    MetricsAddress(SocketAddr, #[source] io::Error),
     #[error("the connection to the launcher failed")]
     LauncherConnection(#[source] io::Error),
     #[error(transparent)]

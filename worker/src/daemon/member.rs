@@ -11,11 +11,13 @@ use crate::daemon::health_endpoint::{self, NodeHealth};
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{ClusterMembershipState, LocalApiCommand, ProgressSender};
 use crate::daemon::manager_addresses;
-use crate::daemon::proxy_client;
+use crate::daemon::node_queries::{self, NodeReporter};
+use crate::daemon::proxy_client::{self, ProxyQuery};
 use crate::daemon::{NodeContext, WorkerError, remove_all_tasks};
 use crate::images::BlobStore;
 use crate::logs::forward;
 use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession};
+use crate::usage::UsageMonitor;
 use bulkhead_launcher_protocol::message::LauncherEvent;
 use bulkhead_platform::environment::random;
 use bulkhead_platform::log_sink;
@@ -65,6 +67,10 @@ pub(crate) struct JoinedWorker {
     /// Additional addresses at which to look for the managers, from `--join` or from the host's
     /// administrator.
     pub(crate) candidate_addresses: watch::Sender<BTreeSet<String>>,
+    /// Becomes `true` when the proxy first reports its published ports, or when the node needs no proxy.
+    pub(crate) serves_published_ports: watch::Sender<bool>,
+    /// The queue of queries on the latest connection to the proxy. It closes with that connection.
+    pub(crate) proxy_queries: watch::Sender<Option<mpsc::Sender<ProxyQuery>>>,
 }
 
 /// Runs until the node has left the cluster or a component fails. If the node has just joined, `joined`
@@ -85,6 +91,8 @@ pub(crate) async fn run(
         connected: watch::Sender::default(),
         identities: watch::Sender::default(),
         candidate_addresses: watch::Sender::new(node.config.join.iter().cloned().collect()),
+        serves_published_ports: watch::Sender::default(),
+        proxy_queries: watch::Sender::default(),
         node,
         key_store,
     });
@@ -186,6 +194,7 @@ async fn spawn_components(
 ) -> Result<JoinSet<Result<(), AgentError>>, WorkerError> {
     let node = &member.node;
     let health_listener = health_endpoint::bind(node).await?;
+    let metrics_listener = node_queries::bind(node).await?;
     let clock = member.node.clock.clone();
     let records = TaskRecords::open(&node.config.records()).map_err(AgentError::Disk)?;
     let blobs =
@@ -205,6 +214,7 @@ async fn spawn_components(
     )
     .map_err(AgentError::Disk)?;
     let (count, counts) = mpsc::channel(CHANNEL_CAPACITY);
+    let (queries, pending_queries) = mpsc::channel(CHANNEL_CAPACITY);
     let (inputs, from_session) = mpsc::channel(CHANNEL_CAPACITY);
     let (to_session, outputs) = mpsc::channel(CHANNEL_CAPACITY);
     let session = ManagerSession {
@@ -218,6 +228,7 @@ async fn spawn_components(
         trust,
         init: node.init.clone(),
         stats_requests: count,
+        queries,
         agent_summary: agent.summary.subscribe(),
         inputs: inputs.clone(),
         outputs,
@@ -252,10 +263,24 @@ async fn spawn_components(
     if let Some(listener) = health_listener {
         let health = NodeHealth {
             availability: session.availability.subscribe(),
+            serves_published_ports: member.serves_published_ports.subscribe(),
             agent_summary: agent.summary.subscribe(),
         };
         components.spawn(health_endpoint::serve(listener, health).map(Ok));
     }
+    let (monitor, usage) =
+        UsageMonitor::new(node.runtime.clone(), node.clock.clone(), node.config.data.clone());
+    components.spawn(monitor.run(agent.inventory.subscribe()).map(Ok));
+    let reporter = Arc::new(NodeReporter {
+        member: member.clone(),
+        usage,
+        inventory: agent.inventory.subscribe(),
+        proxy_config: agent.proxy_config.subscribe(),
+    });
+    if let Some(listener) = metrics_listener {
+        components.spawn(reporter.clone().serve_metrics(listener).map(Ok));
+    }
+    components.spawn(reporter.serve_queries(pending_queries).map(Ok));
     components.spawn(session.run(seed).map(Ok));
     components.spawn(report_outages(member.clone(), inputs).map(Ok));
     components.spawn(manager_addresses::search_while_disconnected(member.clone()).map(Ok));

@@ -14,16 +14,18 @@ use bulkhead_proto::wire::discovery_client::DiscoveryClient;
 use bulkhead_proto::wire::discovery_response::Payload;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::from_proxy::Message as From;
+use bulkhead_proto::wire::node_query::Query;
+use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
-    DiscoveryResponse, FromProxy, Kind, Membership, ProxyConfig, StatsRequest, ToProxy,
+    DiscoveryResponse, FromProxy, Kind, Membership, NodeQuery, ProxyConfig, StatsRequest, ToProxy,
 };
 use bulkhead_proxy::{IpcChannel, PortErrors};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -35,6 +37,22 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of requests from the proxy that the worker forwards to a manager concurrently. The proxy
 /// enforces its own timeouts on these requests.
 const MAX_PENDING_REQUESTS: usize = 64;
+/// Maximum time to wait for the proxy's response to a query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A query to the proxy, and the channel for its report.
+pub(crate) type ProxyQuery = (Query, oneshot::Sender<Report>);
+
+/// Returns the proxy's report, or `None` if the proxy is not connected or does not respond in time.
+pub(super) async fn query(member: &JoinedWorker, query: Query) -> Option<Report> {
+    let queries = member.proxy_queries.borrow().clone()?;
+    let (reply, report) = oneshot::channel();
+    let response = async {
+        queries.send((query, reply)).await.ok()?;
+        report.await.ok()
+    };
+    timeout(QUERY_TIMEOUT, response).await.ok()?
+}
 
 /// Sends each proxy configuration that the worker's agent publishes to the proxy, until the agent exits.
 /// Ports that the proxy fails to bind are reported through `port_errors`, so that they appear in task
@@ -53,11 +71,12 @@ pub(crate) async fn run(
     if is_unneeded && let Err(error) = member.node.runtime.execute(Request::EndProxy).await {
         tracing::debug!(%error, "could not stop the proxy");
     }
-    while configs
-        .wait_for(|config| config.as_deref().is_some_and(needs_proxy))
-        .await
-        .is_ok()
-    {
+    while configs.has_changed().is_ok() {
+        if !configs.borrow_and_update().as_deref().is_some_and(needs_proxy) {
+            member.serves_published_ports.send_replace(true);
+            let _ = configs.changed().await; // an error ends the loop
+            continue;
+        }
         let (result, pause) = match member.node.runtime.connect_peer().await {
             Ok(socket) => (
                 serve_proxy(&member, socket, &mut configs, &port_errors, &mut stats_requests).await,
@@ -73,7 +92,7 @@ pub(crate) async fn run(
 }
 
 /// Returns whether the configuration has any local task or published port.
-fn needs_proxy(config: &ProxyConfig) -> bool {
+pub(super) fn needs_proxy(config: &ProxyConfig) -> bool {
     let published = config.published.as_ref();
     !config.tasks.is_empty() || published.is_some_and(|published| !published.services.is_empty())
 }
@@ -95,6 +114,9 @@ async fn serve_proxy(
     carried.mark_changed();
     port_errors.send_replace(PortErrors::new()); // a new proxy may be able to bind them
     let (mut pending, mut counting) = (JoinSet::new(), VecDeque::new());
+    let (sender, mut queries) = mpsc::channel(1);
+    member.proxy_queries.send_replace(Some(sender));
+    let (mut last_query, mut replies) = (0, BTreeMap::<u64, oneshot::Sender<Report>>::new());
     loop {
         let (number, message) = tokio::select! {
             biased;
@@ -115,6 +137,12 @@ async fn serve_proxy(
                 counting.push_back(counts);
                 (0, To::GetStats(StatsRequest {}))
             }
+            Some((query, reply)) = queries.recv() => {
+                last_query += 1;
+                replies.retain(|_, reply| !reply.is_closed()); // drop the queries that timed out
+                replies.insert(last_query, reply);
+                (last_query, To::Query(NodeQuery { query: Some(query) }))
+            }
             received = link.recv() => {
                 let FromProxy { number, message } = received?;
                 match message.ok_or(io::ErrorKind::InvalidData)? {
@@ -122,11 +150,17 @@ async fn serve_proxy(
                         let ports = received.ports.into_iter();
                         let ports = ports.map(|error| (HostPort::from_number(error.port), error.reason));
                         port_errors.send_replace(ports.collect());
+                        member.serves_published_ports.send_replace(true);
                     }
                     // The proxy responds to statistics requests in order.
                     From::Stats(counted) => {
                         let counts: StatsReply = counting.pop_front().ok_or(io::ErrorKind::InvalidData)?;
                         let _ = counts.send(counted.stats); // the requester may be gone
+                    }
+                    From::Report(response) => {
+                        if let (Some(reply), Some(report)) = (replies.remove(&number), response.report) {
+                            drop(reply.send(report)); // the query may have timed out
+                        }
                     }
                     request @ (From::Certify(_) | From::Discovery(_)) => {
                         let connected = member.connected.borrow().clone();
@@ -172,7 +206,7 @@ async fn forward_to_manager(connected: Option<ManagerConnection>, message: From)
                 return Ok(To::Certified(response.into_inner()));
             }
             From::Discovery(request) => request,
-            From::FailedPorts(_) | From::Stats(_) => {
+            From::FailedPorts(_) | From::Stats(_) | From::Report(_) => {
                 return Err(Status::internal(
                     "the proxy's message is not a request for a manager",
                 ));

@@ -1,9 +1,9 @@
-//! Serves a manager's requests for logs. The worker responds to each request on a separate stream, until the
+//! Serves a manager's log requests and queries. The worker responds to each request on a separate stream, until the
 //! manager closes that stream.
 
 use super::budget::LogRateLimiter;
 use crate::logs;
-use crate::session::StatsReply;
+use crate::session::{PendingQuery, StatsReply};
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{TaskId, limits, wire};
@@ -17,8 +17,8 @@ use tonic::transport::Channel;
 
 /// Maximum number of concurrent log streams per node.
 const MAX_STREAMS: usize = 64;
-/// Maximum time to wait for the proxy's traffic statistics.
-const STATS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time to wait for the proxy's traffic statistics, or for the report that a query requests.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Capacity of a log stream's send queue. If the client stops reading, the full queue blocks the worker's log
 /// reader, but never the task that writes the log.
 const SEND_QUEUE_CAPACITY: usize = 2;
@@ -28,6 +28,7 @@ const SEND_QUEUE_CAPACITY: usize = 2;
 pub(super) struct LogStreams {
     pub(super) runtime: LauncherClient,
     pub(super) stats_requests: mpsc::Sender<StatsReply>,
+    pub(super) queries: mpsc::Sender<PendingQuery>,
     pub(super) rate_limiter: LogRateLimiter,
 }
 
@@ -41,6 +42,16 @@ impl LogStreams {
         manager: Channel,
     ) -> Result<(), Status> {
         let mut client = DispatcherClient::new(manager);
+        if let Some(query) = &request.query {
+            let part = match self.report(query.clone()).await {
+                Ok(report) => wire::LogUp {
+                    report: Some(report),
+                    ..log_message(&request, Vec::new(), "")
+                },
+                Err(reason) => log_message(&request, Vec::new(), &reason),
+            };
+            return client.push_logs(tokio_stream::once(part)).await.map(drop);
+        }
         if request.traffic_stats {
             let part = self.traffic_stats(&request).await;
             return client.push_logs(tokio_stream::once(part)).await.map(drop);
@@ -69,6 +80,21 @@ impl LogStreams {
         response.map(drop)
     }
 
+    /// Returns the report that a query requests, or the reason why there is none.
+    async fn report(&self, query: wire::NodeQuery) -> Result<wire::NodeReport, String> {
+        let query = query
+            .query
+            .ok_or("the worker does not know this query; upgrade it")?;
+        let (reply, response) = oneshot::channel();
+        let report = async {
+            self.queries.send((query, reply)).await.ok()?;
+            response.await.ok()
+        };
+        let report = timeout(REPORT_TIMEOUT, report).await.ok().flatten();
+        let report = report.ok_or("the worker is busy or shutting down; try again")??;
+        Ok(wire::NodeReport { report: Some(report) })
+    }
+
     /// Returns this node's traffic statistics in a single message.
     async fn traffic_stats(&self, request: &wire::LogRequest) -> wire::LogUp {
         let (reply, response) = oneshot::channel();
@@ -76,7 +102,7 @@ impl LogStreams {
             self.stats_requests.send(reply).await.ok()?;
             response.await.ok()
         };
-        match timeout(STATS_TIMEOUT, stats).await {
+        match timeout(REPORT_TIMEOUT, stats).await {
             Ok(Some(traffic)) => wire::LogUp {
                 stats: traffic,
                 ..log_message(request, Vec::new(), "")

@@ -5,6 +5,7 @@ use crate::inbound::application::ApplicationConnection;
 use crate::inbound::connect::{self, ClientKind, ProxiedStreamEndpoint};
 use crate::inbound::http;
 use crate::mesh::ServiceMesh;
+use crate::metrics::PairMetrics;
 use crate::routing_table::RoutingTable;
 use crate::stats::{ServiceGraphEdge, TrafficCounters};
 use crate::udp;
@@ -39,6 +40,11 @@ impl InboundAuthorizer {
     /// Returns the access that the destination's current inbound policy grants to the source.
     pub(crate) fn access(&self) -> PortAccess {
         self.access_in(&self.table.borrow())
+    }
+
+    /// Returns the metrics of the traffic from the source to the destination's service.
+    pub(crate) fn metrics(&self) -> Arc<PairMetrics> {
+        self.stats.metrics.pair(&self.edge)
     }
 
     fn access_in(&self, table: &RoutingTable) -> PortAccess {
@@ -195,6 +201,7 @@ impl InboundConnection<UdpSocket> {
     /// Relays datagrams without inspecting them.
     pub(crate) async fn relay(mut self, client: &mut impl udp::DatagramEndpoint) -> io::Result<()> {
         let listed = self.authorizer.would_allow_all();
+        let _counted = self.authorizer.metrics().open_connection();
         let _open = self
             .authorizer
             .stats
@@ -225,6 +232,7 @@ impl InboundConnection<ApplicationConnection> {
     async fn proxy_plaintext<C: ProxiedStreamEndpoint>(self, mut client: C, permit: &Arc<ConnectionPermit>) {
         let server = self.server;
         let authorizer = self.authorizer;
+        let _counted = authorizer.metrics().open_connection();
         match authorizer.access() {
             PortAccess::Denied => client.reset(),
             PortAccess::Any => {

@@ -322,11 +322,17 @@ impl HttpProxy {
             authorizer.request_revoked(&method, &resource).await;
         });
         let from_client = hyper::upgrade::on(&mut request);
-        let mut response = tokio::select! {
+        let started = tokio::time::Instant::now();
+        let response = tokio::select! {
             biased;
             () = &mut forbidden => return Err(io::Error::from(io::ErrorKind::PermissionDenied).into()),
-            response = self.send(request, wants_upgrade) => response?,
+            response = self.send(request, wants_upgrade) => response,
         };
+        let status = response.as_ref().ok().map(Response::status);
+        self.authorizer
+            .metrics()
+            .record_request(status, started.elapsed());
+        let mut response = response?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             if !(wants_upgrade && is_web_socket(response.headers())) {
                 return Err(io::Error::from(io::ErrorKind::InvalidData).into()); // the client did not request this upgrade

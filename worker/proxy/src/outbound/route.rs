@@ -7,6 +7,7 @@ use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
 use crate::inbound::connect::{self, ClientKind};
 use crate::mesh::ServiceMesh;
+use crate::stats::ServiceGraphEdge;
 use crate::tunnel::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING, TunnelStream, frame_datagrams};
 use crate::udp;
 use bulkhead_platform::net::limiter::ConnectionPermit;
@@ -46,6 +47,7 @@ impl ServiceMesh {
         balancer: &Mutex<LoadBalancer>,
         permit: &Arc<ConnectionPermit>,
     ) -> Result<(), io::ErrorKind> {
+        let started = Instant::now();
         let (_lease, connection) = match self.pick_replica::<ApplicationConnection>(from, balancer).await {
             Ok(picked) => picked,
             Err(error) => {
@@ -53,6 +55,7 @@ impl ServiceMesh {
                 return Err(error);
             }
         };
+        self.record_connect(from, started.elapsed());
         let Some(mut client) = client.accept().await else {
             return Ok(());
         };
@@ -67,6 +70,18 @@ impl ServiceMesh {
             }
         }
         Ok(())
+    }
+
+    /// Records how long a task waited for a replica. The wait of an external client is not recorded.
+    fn record_connect(&self, from: ConnectionOrigin, duration: Duration) {
+        let ConnectionOrigin::Task { task, to } = from else {
+            return;
+        };
+        let table = self.table();
+        if let (Ok(routes), Some(target)) = (table.task_routes(task), table.resolve_target(task, to)) {
+            let edge = ServiceGraphEdge::new(&routes.service, target.service, to.port());
+            self.stats.metrics.pair(&edge).record_connect(duration);
+        }
     }
 
     /// Connects a UDP flow to a replica and relays its datagrams. Fails only if no replica accepts the flow.

@@ -141,6 +141,8 @@ async fn http_get(runtime: &LauncherClient, task: TaskId, port: u32, path: &str)
         io::Result::Ok(line)
     };
     let line = line.await.map_err(|error| format!("port {port}: {error}"))?;
+    // The error becomes the task's status, which must not show a token in the query string.
+    let path = path.split_once('?').map_or(path, |(path, _query)| path);
     match parse_status_code(&line) {
         Some(200..=399) => Ok(()),
         Some(status) => Err(format!("GET {path} on port {port} returned status {status}")),

@@ -1,5 +1,5 @@
-//! Publishes the agent's state to the other components of the worker: the session, the proxy and the log
-//! forwarder.
+//! Publishes the agent's state to the other components of the worker: the session, the proxy, the log
+//! forwarder and the metrics.
 
 use super::{AgentStateSummary, BlobFetcher, WorkerAgent};
 use crate::agent::TaskAssignment;
@@ -89,6 +89,13 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             .iter()
             .filter(move |status| predicate(&status.state));
         matching.filter_map(|status| self.world.assignments.task_by_launcher_id(&status.task))
+    }
+
+    pub(super) fn publish_inventory(&self) {
+        if self.world.assignments.has_full_set {
+            let inventory = self.inventory.borrow().updated(&self.world);
+            send_if_changed(&self.inventory, inventory);
+        }
     }
 
     pub(super) fn publish_log_sources(&self) {

@@ -1,0 +1,132 @@
+//! Answers the queries for this node's usage, metrics and daemon logs, from a manager or from `--metrics-address`.
+
+use crate::agent::TaskInventory;
+use crate::daemon::member::JoinedWorker;
+use crate::daemon::{NodeContext, WorkerError, proxy_client};
+use crate::metrics::{self, DaemonHealth};
+use crate::session::PendingQuery;
+use crate::usage::UsageReader;
+use bulkhead_platform::hardening::DaemonKind;
+use bulkhead_platform::metrics::Scrape;
+use bulkhead_platform::net::limiter::LimitedListener;
+use bulkhead_platform::{http_server, logging};
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::node_query::Query;
+use bulkhead_proto::wire::node_report::Report;
+use bulkhead_proto::wire::{DaemonLog, DaemonLogsQuery, GetDaemonLogsResponse, MetricsQuery, ProxyConfig};
+use futures::StreamExt as _;
+use std::sync::Arc;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
+
+/// Maximum number of queries that are answered concurrently.
+const MAX_CONCURRENT_QUERIES: usize = 8;
+
+/// The sources of this node's reports.
+#[derive(Debug)]
+pub(super) struct NodeReporter {
+    pub(super) member: Arc<JoinedWorker>,
+    pub(super) usage: UsageReader,
+    pub(super) inventory: watch::Receiver<TaskInventory>,
+    pub(super) proxy_config: watch::Receiver<Option<Arc<ProxyConfig>>>,
+}
+
+impl NodeReporter {
+    /// Answers the managers' queries until the session exits.
+    pub(super) async fn serve_queries(self: Arc<Self>, queries: mpsc::Receiver<PendingQuery>) {
+        let answer = |(query, reply): PendingQuery| {
+            let reporter = self.clone();
+            async move { drop(reply.send(reporter.report(query).await)) } // the session may have closed
+        };
+        ReceiverStream::new(queries)
+            .for_each_concurrent(MAX_CONCURRENT_QUERIES, answer)
+            .await;
+    }
+
+    /// Answers scrapes on `--metrics-address` until the worker exits.
+    pub(super) async fn serve_metrics(self: Arc<Self>, listener: LimitedListener) {
+        let scrape = move || {
+            let reporter = self.clone();
+            async move { reporter.metrics().await }
+        };
+        bulkhead_platform::metrics::serve(listener, scrape).await;
+    }
+
+    async fn report(&self, query: Query) -> Result<Report, String> {
+        match query {
+            Query::Usage(query) => {
+                self.usage.refresh().await?;
+                Ok(Report::Usage(self.usage.read(|usage| usage.report(&query))))
+            }
+            Query::Metrics(_) => match self.metrics().await {
+                text if text.len() <= limits::MAX_NODE_METRICS_BYTES => Ok(Report::Metrics(text)),
+                _ => Err(format!(
+                    "the node's metrics exceed {} bytes; scrape the worker's --metrics-address instead",
+                    limits::MAX_NODE_METRICS_BYTES
+                )),
+            },
+            Query::DaemonLogs(_) => Ok(Report::DaemonLogs(self.daemon_logs().await)),
+        }
+    }
+
+    /// Returns the metrics of the worker and the proxy in the text format.
+    async fn metrics(&self) -> String {
+        let proxy = proxy_client::query(&self.member, Query::Metrics(MetricsQuery {}));
+        let (refreshed, proxy) = tokio::join!(self.usage.refresh(), proxy);
+        if let Err(error) = refreshed {
+            tracing::warn!(error, "the metrics of this node's usage are missing or outdated");
+        }
+        let proxy_text = match proxy {
+            Some(Report::Metrics(text)) => Some(text),
+            Some(Report::Usage(_) | Report::DaemonLogs(_)) | None => None,
+        };
+        let needs_proxy = self
+            .proxy_config
+            .borrow()
+            .as_deref()
+            .is_some_and(proxy_client::needs_proxy);
+        let health = DaemonHealth {
+            has_session: self.member.connected.borrow().is_some(),
+            certificate_expiry_ms: self
+                .member
+                .key_store
+                .identity
+                .current()
+                .certificate
+                .not_after_ms(),
+            is_proxy_up: (needs_proxy || proxy_text.is_some()).then_some(proxy_text.is_some()),
+        };
+        let mut scrape = Scrape::default();
+        scrape.process(DaemonKind::Worker);
+        self.usage
+            .read(|usage| metrics::collect(&mut scrape, health, &self.inventory.borrow(), usage));
+        scrape.encode() + &proxy_text.unwrap_or_default()
+    }
+
+    /// Returns the latest log lines of the worker, and of the proxy if it responds.
+    async fn daemon_logs(&self) -> GetDaemonLogsResponse {
+        let mut logs = vec![DaemonLog {
+            daemon: DaemonKind::Worker.to_string(),
+            text: logging::recent_lines(),
+        }];
+        let proxy = proxy_client::query(&self.member, Query::DaemonLogs(DaemonLogsQuery {})).await;
+        if let Some(Report::DaemonLogs(proxy)) = proxy {
+            logs.extend(proxy.logs.into_iter().take(1).map(|log| DaemonLog {
+                daemon: DaemonKind::Proxy.to_string(),
+                text: log.text,
+            }));
+        }
+        GetDaemonLogsResponse { logs }
+    }
+}
+
+/// Listens on the worker's `--metrics-address`. Returns `None` if the flag is not set.
+pub(super) async fn bind(node: &NodeContext) -> Result<Option<LimitedListener>, WorkerError> {
+    let Some(address) = node.config.metrics_address else {
+        return Ok(None);
+    };
+    let listener = http_server::bind("metrics", address).await;
+    listener
+        .map(Some)
+        .map_err(|error| WorkerError::MetricsAddress(address, error))
+}
