@@ -6,6 +6,7 @@
 //! are simulated: they run from the moment they are assigned until they are no longer desired. Each worker
 //! therefore reports that it is simulated, and only a test cluster admits it.
 
+mod reports;
 mod session;
 mod tasks;
 

@@ -12,16 +12,19 @@ use bulkhead_platform::environment::{Clock as _, SystemClock, SystemEntropy};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::exec_output::Message as Output;
+use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
-use bulkhead_proto::wire::{ExecEnd, ExecOutput, Heartbeat, LogUp, Managers, SessionHello, SessionUp};
+use bulkhead_proto::wire::{
+    ExecEnd, ExecOutput, Heartbeat, LogUp, Managers, NodeReport, SessionHello, SessionUp,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{RETRY_DELAY, RETRY_TIMEOUT, STOPPED_MESSAGE, WorkerSessionState, description, tasks};
+use super::{RETRY_DELAY, RETRY_TIMEOUT, STOPPED_MESSAGE, WorkerSessionState, description, reports, tasks};
 
 /// The capacity of a session's outgoing message queue.
 const QUEUE_CAPACITY: usize = 64;
@@ -101,7 +104,15 @@ async fn run_session(
                     return Ok(());
                 }
             }
-            Some(Down::Logs(request)) => drop(tokio::spawn(reject_logs(request.stream, client.clone()))),
+            Some(Down::Logs(request)) => {
+                let query = request.query.and_then(|query| query.query);
+                let report = query.map(|query| reports::respond(&query, name, clock.now_ms()));
+                drop(tokio::spawn(respond_to_logs(
+                    request.stream,
+                    report,
+                    client.clone(),
+                )));
+            }
             Some(Down::Exec(request)) => drop(tokio::spawn(reject_exec(request.stream, client.clone()))),
             Some(Down::StatusAck(_) | Down::Heartbeat(_) | Down::Published(_) | Down::Identities(_))
             | None => {}
@@ -156,11 +167,17 @@ pub async fn renew(identity: &Identity, channel: &Channel) -> anyhow::Result<usi
     Ok(deferrals)
 }
 
-/// Responds to a log request with an error. The client may have disconnected.
-async fn reject_logs(stream: u64, mut client: DispatcherClient<Channel>) {
+/// Responds to a query with its report, and to any other log request with an error. The client may have disconnected.
+async fn respond_to_logs(stream: u64, report: Option<Report>, mut client: DispatcherClient<Channel>) {
+    let error = if report.is_some() {
+        ""
+    } else {
+        tasks::SIMULATED_MESSAGE
+    };
     let part = LogUp {
         stream,
-        error: tasks::SIMULATED_MESSAGE.into(),
+        error: error.into(),
+        report: Some(NodeReport { report }),
         ..Default::default()
     };
     let _ = client.push_logs(tokio_stream::once(part)).await;

@@ -259,7 +259,7 @@ impl Peer for PeerService {
 
     async fn relay_logs(&self, request: Request<wire::RelayLogsRequest>) -> RpcResult<Self::RelayLogsStream> {
         let none = || {
-            let why = "the worker of this task has no session with this manager";
+            let why = "the worker has no session with this manager";
             error_status(
                 Code::NotFound,
                 tonic::Code::NotFound,
@@ -267,10 +267,15 @@ impl Peer for PeerService {
                 "try the other managers",
             )
         };
-        let request = request.into_inner().request.ok_or_else(none)?;
-        let task = TaskId::try_from(request.task_id.as_slice()).map_err(|_| none())?;
+        let wire::RelayLogsRequest { request, node_id } = request.into_inner();
+        let request = request.ok_or_else(none)?;
         let state = self.context.replica.state();
-        let node = &state.task(task).ok_or_else(none)?.node_id;
+        let node = if request.query.is_some() {
+            &node_id
+        } else {
+            let task = TaskId::try_from(request.task_id.as_slice()).map_err(|_| none())?;
+            &state.task(task).ok_or_else(none)?.node_id
+        };
         let node = NodeId::try_from(node.as_slice()).map_err(|_| none())?;
         let parts = self.context.sessions.logs(&state, node, request);
         Ok(Response::new(parts.ok_or_else(none)?.map(Ok).boxed()))

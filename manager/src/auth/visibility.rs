@@ -5,7 +5,7 @@
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{Cluster, Meta, Node, NodeDescription, RoleBinding, Service, Task, UserRole};
-use bulkhead_raft::state::{ObjectFilter, State, current_spec};
+use bulkhead_raft::state::{IntoObject as _, ObjectFilter, State, current_spec};
 
 use super::ownership::{owner_stack, shared_with};
 use crate::trust::may_read_role;
@@ -28,6 +28,11 @@ pub(crate) fn metrics_view(state: State, access: &UserAccess) -> State {
     } else {
         view(state, access)
     }
+}
+
+/// Returns whether `view` belongs to a user who may read the services of all stacks.
+pub(crate) fn shows_all_stacks(view: &State) -> bool {
+    view.shows(&Service::default().into_object())
 }
 
 /// Returns whether a user may read everything about `object`, including who changed it. This is not the case for an object

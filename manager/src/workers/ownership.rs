@@ -46,10 +46,11 @@ pub(crate) fn assigned_task(
 /// lines of all tasks.
 pub(crate) fn validate_log(
     mut part: LogUp,
-    requested: TaskId,
+    requested: Option<TaskId>,
     now_ms: i64,
 ) -> Result<LogUp, TaskOwnershipError> {
-    let foreign = part.lines.iter().any(|line| line.task_id != requested.as_bytes());
+    let is_requested = |id: &[u8]| requested.is_some_and(|task| id == task.as_bytes());
+    let foreign = !part.lines.iter().all(|line| is_requested(&line.task_id));
     if foreign && !is_injected(Bug::AcceptsForeignLogLines) {
         return Err(TaskOwnershipError::Line);
     }
@@ -67,6 +68,9 @@ pub(crate) fn validate_log(
 /// rules that `bulkhead policy suggest` and the hints for denied traffic derive from the counters of other
 /// nodes' services.
 pub(crate) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<TrafficStats>) {
+    if traffic.is_empty() {
+        return;
+    }
     let tasks = queries::tasks_of(state, node).filter(|task| queries::spec_of(state, task).is_some());
     let specs = tasks.filter_map(|task| queries::newest_spec_of(state, task));
     let local_services: BTreeSet<&str> = specs.map(|spec| &*spec.name).collect();

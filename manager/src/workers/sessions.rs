@@ -82,7 +82,8 @@ pub(crate) struct SharedSessionState {
 
 struct LogStream {
     node: NodeId,
-    task: TaskId,
+    /// `None` for a query about the node.
+    task: Option<TaskId>,
     parts: mpsc::Sender<LogUp>,
 }
 
@@ -191,17 +192,22 @@ impl WorkerSessionTable {
         self.open().contains_key(&node)
     }
 
-    /// Requests a task's log from a worker, and assigns the stream id. Returns `None` if the worker has no
-    /// session here or a limit is reached. Dropping the returned stream cancels the request.
+    /// Requests a task's log or the response to a query from a worker, and assigns the stream id. Returns `None` if
+    /// the worker has no session here or a limit is reached. Dropping the returned stream cancels the request.
     pub(crate) fn logs(
         &self,
         state: &State,
         node: NodeId,
         request: LogRequest,
     ) -> Option<BoxStream<'static, LogUp>> {
-        let task = TaskId::try_from(request.task_id.as_slice()).ok()?;
+        let task = match request.query {
+            Some(_) => None,
+            None => Some(TaskId::try_from(request.task_id.as_slice()).ok()?),
+        };
         // A request for traffic statistics is short, and names a task only to select the worker.
-        let logged_task = state.task(task).filter(|_| !request.traffic_stats);
+        let logged_task = task
+            .filter(|_| !request.traffic_stats)
+            .and_then(|task| state.task(task));
         let permit = match logged_task.and_then(|task| newest_spec_of(state, task)) {
             Some(spec) if !spec.stack.is_empty() => Some(
                 self.0
@@ -266,9 +272,13 @@ impl WorkerSessionTable {
         lock(&self.0.execs)
     }
 
-    /// Returns the task of a log stream and the channel to the client that reads it. Returns `None` unless
+    /// Returns the task of a log stream, if it has one, and the channel to the client that reads it. Returns `None` unless
     /// this manager requested the stream from this worker.
-    pub(crate) fn requested_log(&self, node: NodeId, stream: u64) -> Option<(TaskId, mpsc::Sender<LogUp>)> {
+    pub(crate) fn requested_log(
+        &self,
+        node: NodeId,
+        stream: u64,
+    ) -> Option<(Option<TaskId>, mpsc::Sender<LogUp>)> {
         let logs = lock(&self.0.logs);
         let log = logs.get(&stream).filter(|log| log.node == node)?;
         Some((log.task, log.parts.clone()))

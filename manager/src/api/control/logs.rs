@@ -11,7 +11,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::State;
 use futures::StreamExt as _;
-use futures::stream::{BoxStream, unfold};
+use futures::stream::{BoxStream, FuturesUnordered, unfold};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
@@ -53,11 +53,17 @@ impl WorkerLogClient for ControlService {
         if let Some(parts) = local {
             return Some(parts.map(Ok).boxed());
         }
-        for (_, channel) in self.peers.others() {
-            let mut peer = peers::client(channel);
-            let request = Some(request.clone());
-            if let Ok(Ok(parts)) = timeout(RELAY_TIMEOUT, peer.relay_logs(RelayLogsRequest { request })).await
-            {
+        // The managers are asked concurrently, so that one that does not respond delays nothing.
+        let relay = |(_, channel)| {
+            let request = RelayLogsRequest {
+                request: Some(request.clone()),
+                node_id: node.to_wire(),
+            };
+            async move { timeout(RELAY_TIMEOUT, peers::client(channel).relay_logs(request)).await }
+        };
+        let mut relays: FuturesUnordered<_> = self.peers.others().into_iter().map(relay).collect();
+        while let Some(response) = relays.next().await {
+            if let Ok(Ok(parts)) = response {
                 return Some(parts.into_inner().boxed());
             }
         }

@@ -2,26 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::time::Duration;
 
 use bulkhead_proto::wire::{
     GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TaskState, TrafficStats,
 };
 use bulkhead_proto::{limits, policy};
-use bulkhead_raft::state::{IntoObject as _, State};
+use bulkhead_raft::state::State;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use tokio::time::timeout;
 use tonic::Status;
 
-use super::logs::{LogQuery, WORKER_UNREACHABLE, WorkerLogClient as _};
+use super::logs::LogQuery;
+use super::node_query::MAX_CONCURRENT_QUERIES;
 use super::object::{StateObject, find_if_named};
 use super::{ControlService, egress};
+use crate::auth::visibility::shows_all_stacks;
 use crate::queries;
-
-/// Number of workers that are queried concurrently.
-const MAX_CONCURRENT_QUERIES: usize = 64;
-/// Time limit for a worker's response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns whether workers count any of this service's network traffic.
 fn has_counted_traffic(spec: &ServiceSpec) -> bool {
@@ -51,16 +46,8 @@ fn queries(state: &State, only: Option<&str>) -> Vec<LogQuery> {
 
 /// Returns a node's counters, or the reason why they are unavailable.
 async fn query_node(query: LogQuery, workers: &ControlService) -> Result<Vec<TrafficStats>, String> {
-    let response = async {
-        let parts = workers.open(query.node, &query.request).await;
-        match parts.ok_or(WORKER_UNREACHABLE)?.next().await {
-            Some(Ok(part)) if part.error.is_empty() => Ok(part.stats),
-            Some(Ok(part)) => Err(part.error),
-            Some(Err(_)) | None => Err("the connection to the worker was closed".to_owned()),
-        }
-    };
-    let response = timeout(RESPONSE_TIMEOUT, response).await;
-    let response = response.unwrap_or_else(|_| Err("the worker did not respond in time".into()));
+    let response = workers.first_response(query.node, &query.request).await;
+    let response = response.map(|part| part.stats);
     response.map_err(|why| format!("node {}: {why}", query.node_name))
 }
 
@@ -110,8 +97,7 @@ pub(super) async fn list(
 fn is_readable(state: &State, stats: &TrafficStats) -> bool {
     let exists = |name: &str| state.named::<Service>(name).is_some();
     // The counters of a removed service no longer have a stack.
-    let reads_all_stacks = || state.shows(&Service::default().into_object());
-    exists(&stats.source) || exists(&stats.destination) || reads_all_stacks()
+    exists(&stats.source) || exists(&stats.destination) || shows_all_stacks(state)
 }
 
 type TrafficTotals = BTreeMap<(String, String, u32, String), TrafficStats>;
