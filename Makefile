@@ -13,7 +13,7 @@ BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
 	-p bulkhead-simulated-worker -p bulkhead-init
 
-.PHONY: all setup test test-kernels test-applications test-interop test-tuf test-rotation test-groups test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts test-os lint bench bench-log clean
+.PHONY: all setup test test-kernels test-applications test-monitoring test-dashboard test-interop test-tuf test-rotation test-groups test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts test-os lint bench bench-log clean
 
 # Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
 # The second argument names further binaries.
@@ -127,6 +127,23 @@ test-applications: setup
 		BULKHEAD_BIN="$(DEBUG)" APPLICATION_CACHE="$(TARGET_DIR)/applications" bash "tests/applications/$$application.sh"; \
 	done
 
+# Tests the alert rules with promtool, lets Debian's Prometheus scrape real clusters, and deploys the example monitoring stack. It takes
+# about 15 minutes and needs root.
+test-monitoring: setup
+	@bash scripts/setup.sh networks
+	@bash scripts/setup.sh monitoring
+	promtool check rules examples/prometheus/alerts.yml
+	promtool test rules tests/monitoring/alerts.test.yml
+	cargo build --locked $(PACKAGES) --bins
+	BULKHEAD_BIN="$(DEBUG)" bash tests/monitoring/alerts.sh
+	BULKHEAD_BIN="$(DEBUG)" bash tests/monitoring/stack.sh
+
+# Drives Debian's Chromium through the dashboard of a real cluster. It takes a few minutes and needs root.
+test-dashboard: setup
+	@bash scripts/setup.sh dashboard
+	cargo build --locked $(PACKAGES) --bins
+	BULKHEAD_BIN="$(DEBUG)" /usr/bin/python3 -B tests/dashboard/test_dashboard.py
+
 # Tests images produced by other tools. Except for the signing tools, they are Debian packages, which are installed with apt when run as root.
 test-interop: setup
 	@missing=; for binary in umoci skopeo busybox docker-registry openssl buildah; do command -v "$$binary" >/dev/null || missing=1; done; \
@@ -188,8 +205,8 @@ test-hosts: package
 	bash tests/guest/hosts.sh "$(TARGET_DIR)/package" $(PHASES)
 	$(if $(PHASES),,$(MAKE) test-os)
 
-# Builds the OS image, and boots it in QEMU: with Secure Boot, with DHCP and a NoCloud drive, and as the machines of node groups.
-# `make test-hosts` includes it. It needs root.
+# Builds the OS image, and boots it in QEMU: with Secure Boot, with the sandbox's attack tests, with DHCP and a NoCloud drive, and as
+# the machines of node groups. `make test-hosts` includes it. It needs root.
 test-os: all
 	@bash scripts/setup.sh hosts
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash tests/guest/os.sh

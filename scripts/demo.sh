@@ -30,7 +30,12 @@ cleanup() {
         printf '\nThe cluster is still running. To use it:\n'
         printf '  export PATH=%q:$PATH XDG_CONFIG_HOME=%q BULKHEAD_DEV_DIR=%q BULKHEAD_PASSPHRASE=demo\n' "$bin" "$XDG_CONFIG_HOME" "$BULKHEAD_DEV_DIR"
         printf '  bulkhead %s\n' 'node ls' 'service ps web' 'service scale web=5' 'service logs web'
-        printf 'To stop it: bulkhead dev down; rm -r %q\n' "$work"
+        # In its own session, so that it outlives this script and does not read from the terminal.
+        setsid bulkhead ui --no-open </dev/null >"$work/dashboard-link" 2>"$work/dashboard.log" &
+        printf 'To stop it and its dashboard: kill %d; bulkhead dev down; rm -r %q\n' $! "$work"
+        within 30 grep -q login "$work/dashboard-link"
+        printf "\nThis link opens the dashboard. It works once, within 10 minutes; 'bulkhead ui' starts another dashboard.\n"
+        cat "$work/dashboard-link"
         exit 0
     fi
     if [ $code != 0 ] && [ -d "$work/dev" ]; then

@@ -5,6 +5,8 @@
 # `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
 # The arguments `package` and `hosts` add the tools for `make package` and `make test-hosts`. `lint` adds rustfmt and clippy.
 # `applications` adds the tools for `make test-applications`, and updates the package index from which its images are built.
+# `monitoring` adds Prometheus for `make test-monitoring`, without starting its service.
+# `dashboard` adds Chromium and Selenium for `make test-dashboard`.
 set -eu
 
 fail() { printf 'setup: %s\n' "$1" >&2; exit 1; }
@@ -71,6 +73,21 @@ if [ "${1:-}" = applications ]; then
     done
     [ -x /usr/sbin/dnsmasq ] || missing+=(dnsmasq-base)
     command -v busybox >/dev/null || missing+=(busybox-static)
+fi
+if [ "${1:-}" = monitoring ]; then
+    [ "$(id -u)" = 0 ] || fail "these tests need root: sudo make test-monitoring"
+    command -v strip >/dev/null || missing+=(binutils)
+    if [ ! -x /usr/bin/prometheus ]; then
+        missing+=(prometheus)
+        # The package would start a server that listens on all addresses.
+        [ ! -d /run/systemd/system ] || systemctl mask prometheus.service
+    fi
+fi
+if [ "${1:-}" = dashboard ]; then
+    [ "$(id -u)" = 0 ] || fail "this test needs root: sudo make test-dashboard"
+    command -v chromium >/dev/null || missing+=(chromium)
+    command -v chromedriver >/dev/null || missing+=(chromium-driver)
+    /usr/bin/python3 -c 'import selenium' 2>/dev/null || missing+=(python3-selenium)
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0
 

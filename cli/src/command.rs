@@ -17,8 +17,8 @@ use crate::app::{CliInvocation, GlobalOptions, runtime};
 use crate::args::environment;
 use crate::commands::{
     audit, auth, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, group, health,
-    host, image, login, network, node, object, os, policy, registry, secret, service, stack, task, traffic,
-    trust, user, volume,
+    host, image, login, metrics, network, node, object, os, policy, registry, secret, service, stack, stats,
+    support_bundle, task, traffic, trust, ui, user, volume,
 };
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 
@@ -88,6 +88,8 @@ enum RootCommand {
     Policy(policy::PolicyCommand),
     /// Show the traffic between services, including denied traffic
     Traffic(traffic::TrafficOptions),
+    /// Show the live CPU and memory usage of tasks or nodes
+    Stats(stats::StatsArgs),
     /// List and inspect tasks, the containers of services
     #[command(subcommand)]
     Task(task::TaskCommand),
@@ -142,10 +144,20 @@ enum RootCommand {
     /// Show stored objects of any kind, including kinds that have no command of their own
     #[command(subcommand)]
     Object(object::ObjectCommand),
+    /// Open the dashboard in a browser
+    ///
+    /// The dashboard listens on 127.0.0.1 and uses your credential, so it shows only what you may see. It runs until you stop
+    /// this command.
+    Ui(ui::UiArgs),
     /// Print cluster events
     Events(events::EventsArgs),
     /// Show, follow and verify the audit log of changes, commands and denied requests
     Audit(audit::AuditOptions),
+    /// Export metrics to Prometheus
+    #[command(subcommand)]
+    Metrics(metrics::MetricsCommand),
+    /// Write an archive with the cluster's status, events, metrics and daemon logs, and without secrets
+    SupportBundle(support_bundle::SupportBundleArgs),
     /// Check whether the daemon at --socket is ready
     #[command(hide = true)]
     Health(health::HealthArgs),
@@ -206,6 +218,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Network(subcommand) => network::run(subcommand, app).await?,
         RootCommand::Policy(subcommand) => return policy::run(subcommand, app).await,
         RootCommand::Traffic(options) => return traffic::run(options, app).await,
+        RootCommand::Stats(options) => stats::run(options, app).await?,
         RootCommand::Task(subcommand) => task::run(subcommand, app).await?,
         RootCommand::Api(subcommand) => return docker::run(subcommand, app).await,
         RootCommand::Ps(which) => task::ls(app, which).await?,
@@ -226,8 +239,11 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Dev(options) => return dev::run(options, app).await,
         RootCommand::Chaos(subcommand) => chaos::run(subcommand, app).await?,
         RootCommand::Object(subcommand) => object::run(subcommand, app).await?,
+        RootCommand::Ui(options) => return Box::pin(ui::run(options, app)).await,
         RootCommand::Events(options) => return events::run(options, app).await,
         RootCommand::Audit(options) => audit::run(options, app).await?,
+        RootCommand::Metrics(subcommand) => return metrics::run(subcommand, app).await,
+        RootCommand::SupportBundle(options) => Box::pin(support_bundle::run(options, app)).await?,
         RootCommand::Health(options) => return health::run(options, app).await,
         RootCommand::Version => {
             let version = env!("CARGO_PKG_VERSION");

@@ -159,7 +159,7 @@ impl ClientCredential {
     }
 
     /// Adopts the root CAs in `status`, records a warning if the user expires soon, and returns whether the certificate should be renewed.
-    pub(super) fn review(&self, status: &ClusterStatus) -> bool {
+    pub(crate) fn review(&self, status: &ClusterStatus) -> bool {
         let now = text::now_ms();
         if let Some(warning) = status.caller.as_ref().and_then(|user| expiry_warning(user, now)) {
             self.warn(warning);

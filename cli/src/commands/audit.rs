@@ -120,7 +120,8 @@ fn format_object(reference: &ObjectRef, name: &str) -> String {
     }
 }
 
-fn format_actor(record: &AuditRecord) -> String {
+/// Formats who caused an audit log record.
+pub(crate) fn format_actor(record: &AuditRecord) -> String {
     let (class, id) = record.actor.split_once('/').unwrap_or((&record.actor, ""));
     let who = match (id, record.actor_name.as_str()) {
         ("", _) => class.to_owned(),
@@ -134,7 +135,7 @@ fn format_actor(record: &AuditRecord) -> String {
 }
 
 /// Formats the fields of an audit log record that are specific to the recorded action.
-fn detail(record: &AuditRecord) -> String {
+pub(crate) fn detail(record: &AuditRecord) -> String {
     // Omit the related object if it is the actor.
     let other = |_: &&ObjectRef| record.related_name.is_empty() || record.related_name != record.actor_name;
     let related = record.related.as_ref().filter(other);

@@ -71,7 +71,7 @@ pub(crate) async fn run(events: EventsArgs, app: &mut CliInvocation<'_>) -> Resu
 }
 
 /// Formats an event as a line. Returns `None` for an object of an unknown kind.
-fn render(event: &Event, format: OutputFormat) -> Option<String> {
+pub(crate) fn render(event: &Event, format: OutputFormat) -> Option<String> {
     let (action, kind, id, object) = match event.change.as_ref()? {
         event::Change::Put(object) => {
             let object = object.object.as_ref()?;
@@ -100,7 +100,8 @@ fn render(event: &Event, format: OutputFormat) -> Option<String> {
     Some(lines(&[format!("{words} (by {})", event.actor)]))
 }
 
-fn detail(object: &Any) -> String {
+/// Describes the state of an object after a change.
+pub(crate) fn detail(object: &Any) -> String {
     match object {
         Any::Node(node) => crate::commands::node::summary(node),
         Any::JoinToken(join_token) => format!("{} uses left", join_token.uses_left),

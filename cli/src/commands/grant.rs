@@ -146,21 +146,26 @@ async fn create(args: CreateGrantArgs, app: &mut CliInvocation<'_>) -> Result<()
     app.print_id(&response.id)
 }
 
+/// Formats the host resource that a grant allows.
+pub(crate) fn format_resource(grant: &Grant) -> String {
+    let read_only = if grant.read_only { ", read-only" } else { "" };
+    match (grant.host_network, is_device(&grant.host_path)) {
+        _ if grant.host_port != 0 => format!("host-port {}", grant.host_port),
+        (true, _) => "host-network".to_owned(),
+        (false, true) => format!("device {}{read_only}", grant.host_path),
+        (false, false) => format!("bind-mount {}{read_only}", grant.host_path),
+    }
+}
+
 impl PrintableObject for Grant {
     const HEADERS: &'static [&'static str] =
         &["ID", "ACCESS", "GRANTEE", "NODE", "EXPIRES", "USED BY", "REASON"];
     const KEYS: &'static [&'static str] = &["id", "host_path", "stack", "service", "node"];
 
     fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
-        let read_only = if self.read_only { ", read-only" } else { "" };
         vec![
             app.id_cell(&text::id(&self.id)),
-            match (self.host_network, is_device(&self.host_path)) {
-                _ if self.host_port != 0 => format!("host-port {}", self.host_port),
-                (true, _) => "host-network".to_owned(),
-                (false, true) => format!("device {}{read_only}", self.host_path),
-                (false, false) => format!("bind-mount {}{read_only}", self.host_path),
-            },
+            format_resource(self),
             if self.stack.is_empty() {
                 format!("service {}", self.service)
             } else {

@@ -2,7 +2,7 @@
 
 pub(crate) mod commit;
 pub(crate) mod follow;
-mod view;
+pub(crate) mod view;
 
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::update_group_request::Change;

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_platform::environment::millis;
+use bulkhead_proto::describe::{availability as availability_word, node_state as state};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
 use bulkhead_proto::wire::{
@@ -296,7 +297,7 @@ fn report_manager_exposure(secrets: Vec<Secret>, app: &mut CliInvocation<'_>) {
 }
 
 /// Changes a node's role or membership, and returns its ID.
-async fn send_node_change(
+pub(crate) async fn send_node_change(
     connection: &mut ApiConnection,
     selector: &str,
     change: NodeChange,
@@ -411,7 +412,7 @@ async fn quarantine(
 }
 
 /// Returns an update that sets only the availability.
-fn availability_update(availability: Availability) -> UpdateNodeRequest {
+pub(crate) fn availability_update(availability: Availability) -> UpdateNodeRequest {
     UpdateNodeRequest {
         availability: availability.into(),
         ..Default::default()
@@ -422,17 +423,25 @@ fn availability_update(availability: Availability) -> UpdateNodeRequest {
 async fn update_nodes(
     app: &mut CliInvocation<'_>,
     nodes: &[String],
-    mut update: UpdateNodeRequest,
+    update: UpdateNodeRequest,
 ) -> Result<(), CliError> {
     for selector in nodes {
-        update.request_id = text::new_id().to_vec();
-        update.selector.clone_from(selector);
-        let mut connection = app.connect()?;
-        let subject = format!("node {selector}");
-        let changed = connection.change(&subject, update.clone(), Control::update_node);
-        app.print_id(&changed.await?.id)?;
+        let id = send_update(&mut app.connect()?, selector, update.clone()).await?;
+        app.print_id(&id)?;
     }
     Ok(())
+}
+
+/// Applies an update to one node, and returns its ID.
+pub(crate) async fn send_update(
+    connection: &mut ApiConnection,
+    selector: &str,
+    mut update: UpdateNodeRequest,
+) -> Result<Vec<u8>, CliError> {
+    update.request_id = text::new_id().to_vec();
+    update.selector = selector.to_owned();
+    let subject = format!("node {selector}");
+    Ok(connection.change(&subject, update, Control::update_node).await?.id)
 }
 
 async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
@@ -542,7 +551,7 @@ pub(crate) async fn fallbacks(app: &CliInvocation<'_>, name: &str) -> Result<Vec
 }
 
 /// Returns a warning if another machine has connected with an old key of this node.
-fn clone_warning(node: &Node) -> Option<String> {
+pub(crate) fn clone_warning(node: &Node) -> Option<String> {
     let clone = node.clone_alarm.as_ref()?;
     let (name, from) = (&node.name, or_unknown(&clone.address));
     let at = text::date(clone.at);
@@ -621,25 +630,6 @@ fn issued_at(node: &Node) -> i64 {
 /// Returns whether the node is a simulated worker.
 fn is_simulated(node: &Node) -> bool {
     node.description.as_ref().is_some_and(|about| about.simulated)
-}
-
-fn state(node: &Node) -> &'static str {
-    match node.status() {
-        NodeStatus::Unspecified | NodeStatus::Unknown => "unknown",
-        NodeStatus::Ready => "ready",
-        NodeStatus::NotReady => "not-ready",
-        NodeStatus::Suspect => "suspect",
-        NodeStatus::Down => "down",
-    }
-}
-
-fn availability_word(node: &Node) -> &'static str {
-    match node.availability() {
-        _ if node.quarantined_at != 0 => "quarantine",
-        Availability::Unspecified | Availability::Active => "active",
-        Availability::Pause => "pause",
-        Availability::Drain => "drain",
-    }
 }
 
 /// Returns a short description of a node, for events.

@@ -415,7 +415,7 @@ async fn send_update(
 }
 
 /// Returns the spec to roll back to: the one with number `to`, or the previous one.
-fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, CliError> {
+pub(crate) fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, CliError> {
     let subject = format!("service {}", newest(service).name);
     let state = service.update.as_ref().map(|update| update.state());
     if to.is_none() && state == Some(UpdateState::RolledBack) {

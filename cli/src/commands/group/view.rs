@@ -58,7 +58,7 @@ impl PrintableObject for Group {
     }
 }
 
-fn state(group: &Group, item: &ListItem) -> &'static str {
+pub(crate) fn state(group: &Group, item: &ListItem) -> &'static str {
     match group
         .update
         .as_ref()
@@ -121,7 +121,7 @@ pub(super) fn inspect_json(item: &ListItem, instances: &[ListItem]) -> Option<Va
     Some(json)
 }
 
-pub(super) fn phase(instance: &Instance) -> &'static str {
+pub(crate) fn phase(instance: &Instance) -> &'static str {
     match instance.phase() {
         InstancePhase::Unspecified => "unknown",
         InstancePhase::Pending => "pending",

@@ -1,0 +1,160 @@
+"""Starts a development cluster, its dashboard and a browser, for test_dashboard.py."""
+
+import contextlib
+import json
+import os
+import select
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+from selenium import webdriver
+from selenium.common.exceptions import NoSuchElementException, StaleElementReferenceException
+from selenium.webdriver.chrome.service import Service
+from selenium.webdriver.common.by import By
+
+BIN = Path(os.environ["BULKHEAD_BIN"]).resolve()
+SUBNET = os.environ.get("DASHBOARD_SUBNET", "127.77.49")
+TIMEOUT_SECONDS = 90
+
+
+def until(what, check):
+    """Repeats `check` until it returns a true value, and returns that value."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while time.monotonic() < deadline:
+        try:
+            if value := check():
+                return value
+        except (NoSuchElementException, StaleElementReferenceException):
+            pass  # the page is loading or changing
+        time.sleep(0.1)
+    raise AssertionError(f"timed out waiting for {what}")
+
+
+@contextlib.contextmanager
+def suspended(pid):
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+class Cluster:
+    """Three managers and two workers, with their own directory and contexts."""
+
+    def __init__(self):
+        self.directory = Path(tempfile.mkdtemp(prefix="bulkhead-dashboard."))
+        self.directory.chmod(0o711)  # every node's user must be able to traverse it
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("BULKHEAD_")}
+        self.environment.update(XDG_CONFIG_HOME=f"{self.directory}/config", BULKHEAD_DEV_DIR=f"{self.directory}/dev")
+
+    def up(self):
+        self.run(f"dev up --managers 3 --workers 2 --subnet {SUBNET}")
+
+    def down(self):
+        self.run("dev down")
+        shutil.rmtree(self.directory)
+
+    def run(self, line, stdin=""):
+        """Runs a command of the CLI that must succeed, and returns its output."""
+        command = [BIN / "bulkhead", *line.split()]
+        result = subprocess.run(command, env=self.environment, input=stdin, capture_output=True, text=True, timeout=300)
+        assert result.returncode == 0, f"bulkhead {line}: {result.stderr}"
+        return result.stdout.strip()
+
+    @contextlib.contextmanager
+    def start(self, line, binary="bulkhead"):
+        """Runs a command in the background, and kills it at the end of the block."""
+        process = subprocess.Popen([BIN / binary, *line.split()], env=self.environment, stdout=subprocess.DEVNULL,
+                                   stderr=subprocess.DEVNULL)
+        try:
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+    @contextlib.contextmanager
+    def uninitialized_manager(self):
+        """Runs a manager that has not joined, and yields the path of its socket."""
+        data = self.directory / "spare"
+        data.mkdir(mode=0o700)
+        with self.start(f"--data {data}", "bulkhead-manager"):
+            until("the socket", (data / "manager.sock").exists)
+            yield data / "manager.sock"
+
+    def json(self, line):
+        return json.loads(self.run(f"{line} --format json"))
+
+
+class Dashboard:
+    """A running `bulkhead ui`."""
+
+    def __init__(self, cluster, flags=""):
+        command = [BIN / "bulkhead", "ui", "--no-open", *flags.split()]
+        self.process = subprocess.Popen(command, env=cluster.environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                                        stderr=subprocess.DEVNULL, text=True)
+        self.link = self._read_link()
+        self.base = self.link.split("login?")[0]
+
+    def _read_link(self):
+        assert select.select([self.process.stdout], [], [], TIMEOUT_SECONDS)[0], "bulkhead ui printed nothing"
+        link = self.process.stdout.readline().strip()
+        assert link, "bulkhead ui has exited"
+        return link
+
+    def new_link(self):
+        self.process.send_signal(signal.SIGUSR1)
+        return self._read_link()
+
+    def stop(self):
+        self.process.terminate()
+        self.process.communicate(timeout=TIMEOUT_SECONDS)
+
+
+class Browser(webdriver.Chrome):
+    """Headless Chromium, which can reach only 127.0.0.1."""
+
+    def __init__(self, javascript=True):
+        options = webdriver.ChromeOptions()
+        options.binary_location = shutil.which("chromium")
+        for flag in ["headless=new", "window-size=1280,900", "disable-gpu", "disable-dev-shm-usage", "no-proxy-server",
+                     "disable-background-networking", "disable-component-update", "disable-sync",
+                     "host-resolver-rules=MAP rebound.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+                     "no-sandbox"]:  # Chromium's sandbox does not run as root
+            options.add_argument(f"--{flag}")
+        if not javascript:
+            options.add_experimental_option("prefs", {"profile.managed_default_content_settings.javascript": 2})
+        options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+        super().__init__(service=Service(shutil.which("chromedriver")), options=options)
+
+    def find(self, selector):
+        return self.find_element(By.CSS_SELECTOR, selector)
+
+    def text(self, selector="main"):
+        return self.find(selector).text
+
+    def follow(self, label):
+        until(f"the link {label}", lambda: self.find_element(By.LINK_TEXT, label).click() or True)
+
+    def until_shown(self, words, selector="main"):
+        try:
+            until(f"'{words}' in {selector}", lambda: words in self.text(selector))
+        except AssertionError as error:
+            raise AssertionError(f"{error}; {self.current_url} shows:\n{self.text('body')}") from None
+
+    def open(self, url):
+        """Opens a page, waits until it is live, and marks it so that `was_reloaded` can tell."""
+        self.get(url)
+        self.until_shown("Live", "#connection")
+        self.execute_script("window.marked = true")
+
+    def was_reloaded(self):
+        return not self.execute_script("return window.marked")
+
+    def console(self):
+        """Returns the warnings and errors since the last call. They include violations of the Content Security Policy."""
+        return [entry["message"] for entry in self.get_log("browser") if entry["level"] in ("WARNING", "SEVERE")]
