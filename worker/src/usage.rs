@@ -22,8 +22,10 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-/// The age at which a reader gets a new sample. This limits the cost of any number of readers.
-const MAX_SAMPLE_AGE: Duration = Duration::from_secs(2);
+/// The shortest interval at which readers get new samples. This limits the cost of any number of readers.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which readers get new samples, for each running task. Measuring a task takes about 0.1 ms.
+const REFRESH_INTERVAL_PER_TASK: Duration = Duration::from_millis(40);
 
 /// The channel on which a reader learns that the store is up to date, or why it is not.
 type RefreshReply = oneshot::Sender<Result<(), String>>;
@@ -37,6 +39,8 @@ pub(crate) struct UsageMonitor {
     data: PathBuf,
     store: Arc<Mutex<UsageStore>>,
     refreshes: mpsc::Receiver<RefreshReply>,
+    /// The age at which the latest sample is replaced for a reader.
+    refresh_interval: Duration,
 }
 
 /// A handle for reading the samples of a [`UsageMonitor`].
@@ -47,7 +51,7 @@ pub(crate) struct UsageReader {
 }
 
 impl UsageReader {
-    /// Waits until the latest sample is at most two seconds old. Returns the reason if the node cannot be measured.
+    /// Takes a new sample unless the latest one is recent. Returns the reason if the node cannot be measured.
     pub(crate) async fn refresh(&self) -> Result<(), String> {
         let (reply, refreshed) = oneshot::channel();
         let _ = self.refreshes.send(reply).await; // a failed send drops the sender, which is handled below
@@ -74,6 +78,7 @@ impl UsageMonitor {
             data,
             store: reader.store.clone(),
             refreshes,
+            refresh_interval: MIN_REFRESH_INTERVAL,
         };
         (monitor, reader)
     }
@@ -95,7 +100,7 @@ impl UsageMonitor {
                     next_point = self.next_history_point();
                 }
                 Some(reply) = self.refreshes.recv() => {
-                    if sampled_at.elapsed() >= MAX_SAMPLE_AGE {
+                    if sampled_at.elapsed() >= self.refresh_interval {
                         (sampled_at, result) = (Instant::now(), self.sample(None).await);
                     }
                     drop(reply.send(result.clone())); // the reader may have given up
@@ -112,9 +117,11 @@ impl UsageMonitor {
         (Instant::now() + Duration::from_millis(at.abs_diff(now_ms)), at)
     }
 
-    async fn sample(&self, history_point: Option<i64>) -> Result<(), String> {
+    async fn sample(&mut self, history_point: Option<i64>) -> Result<(), String> {
         let tasks = self.runtime.measure_tasks().await;
         let tasks = tasks.map_err(|error| format!("could not measure the tasks: {error}"))?;
+        let count = u32::try_from(tasks.len()).unwrap_or(u32::MAX);
+        self.refresh_interval = MIN_REFRESH_INTERVAL.max(REFRESH_INTERVAL_PER_TASK * count);
         let time = SampleTime {
             now_ms: self.clock.now_ms(),
             history_point,
