@@ -17,6 +17,7 @@ QUICK_TESTS=(
     "sandbox task_starts_with_exactly dangerous_system_calls secrets_are_read_only memory_and_pids task_connects_only"
     "exec exec_stops_on_disconnect"
     "volumes new_volume_is_initialized"
+    "usage task_counters_agree"
     "start three_linux_capabilities"
     "restart task_survives_launcher_crash"
 )
@@ -48,19 +49,10 @@ trap 'rm -rf "$work"' EXIT
 root=$work/root
 log=$GUEST_CACHE/kernel-$version.log
 
-targets=(--bin bulkhead-launcher --bin bulkhead-probe --example hand_over --test kernel)
-for line in "${selection[@]}"; do targets+=(--test "${line%% *}"); done
-cargo build --locked --workspace "${targets[@]}" --message-format json-render-diagnostics >"$work/build.json"
-
-# The tests contain absolute paths, so each file has the same path in the guest as on the host.
 create_initramfs_tree "$root"
-mkdir -p "$root/suites" "$root$repository/worker/launcher"
+add_launcher_tests "$root" "${selection[@]}"
+mkdir -p "$root$repository/worker/launcher"
 install -D tests/as-non-root.sh "$root$repository/tests/as-non-root.sh"
-while read -r binary; do
-    install -D -s "$binary" "$root$binary"
-    name=$(basename "$binary")
-    [[ $binary != */deps/* ]] || ln -s "$binary" "$root/suites/${name%-*}"
-done < <(sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' "$work/build.json")
 for tool in "${HOST_TOOLS[@]}"; do
     path=$(command -v "$tool")
     cp --remove-destination --preserve=mode "$path" "$root/bin/$tool"
@@ -69,7 +61,6 @@ done
 ln -sf dash "$root/bin/sh"
 echo 'root:x:0:0::/:/bin/sh' >"$root/etc/passwd"
 chmod 1777 "$root/tmp"
-printf '%s\n' "${selection[@]}" >"$root/selection"
 install tests/guest/kernel-init "$root/init"
 mke2fs -q -t ext4 -O ^has_journal -d "$root" "$work/disk" 8G >/dev/null
 
