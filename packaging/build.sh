@@ -45,7 +45,8 @@ stage_prefix() {
     done
     install -D -m 644 -t "$prefix/lib/systemd/system" "$packaging"/systemd/*.{service,timer}
     install -D -m 644 "$packaging/systemd/bulkhead.sysusers" "$prefix/lib/sysusers.d/bulkhead.conf"
-    install -D -m 644 -t "$prefix/share/doc/bulkhead" "$repository/NOTICE"
+    install -D -m 644 -t "$prefix/share/doc/bulkhead" "$repository/NOTICE" "$repository/docs/how-to/respond-to-alerts.md"
+    install -D -m 644 -t "$prefix/share/bulkhead" "$repository/examples/prometheus/alerts.yml"
 
     write_man_pages "$prefix/share/man/man1"
     install -D -m 644 -t "$prefix/share/man/man8" "$packaging"/man/*.8
@@ -98,7 +99,6 @@ build_tarball() {
     cp -a "$1" "$root"
     sed -i 's|/usr/bin/bulkhead|/usr/local/bin/bulkhead|g' "$root"/lib/systemd/system/*
     install -m 644 "$repository/LICENSE" "$root/share/doc/bulkhead/"
-    mkdir "$root/share/bulkhead"
     : >"$root/share/bulkhead/manifest"
     (cd "$root" && find bin lib share ! -type d | LC_ALL=C sort >share/bulkhead/manifest)
     install -m 644 "$packaging/bulkhead.conf" "$root/"

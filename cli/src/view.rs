@@ -1,6 +1,7 @@
 //! Formats the objects that several commands print, so that those commands do not import each other.
 
 pub(crate) mod differences;
+pub(crate) mod message;
 pub(crate) mod policy_file;
 pub(crate) mod spec;
 pub(crate) mod task;

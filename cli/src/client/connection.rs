@@ -4,6 +4,8 @@
 //! connection or an election. If there is still no response, the outcome is reported as unknown, never as
 //! failed.
 
+mod daemon_query;
+
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
@@ -123,8 +125,8 @@ pub(crate) struct ManagerStatusResult {
     pub(crate) status: Result<ClusterStatus, String>,
 }
 
-/// A connection to the managers of one cluster, or to the local socket of one daemon.
-#[derive(Debug)]
+/// A connection to the managers of one cluster, or to the local socket of one daemon. Clones share the channels.
+#[derive(Debug, Clone)]
 pub(crate) struct ApiConnection {
     endpoints: Vec<ManagerEndpoint>,
     /// Index of the manager endpoint that requests are sent to, or `None` if none has been selected yet.

@@ -1,19 +1,16 @@
 //! `object`: shows stored objects of any kind by their protobuf fields. A new kind needs no code here.
 
-use std::sync::LazyLock;
-
 use bulkhead_proto::object::ObjectKindInfo;
 use bulkhead_proto::wire::{self, ListItem, ListRequest};
 use clap::{Args, Subcommand};
-use prost::Message as _;
-use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value as Field};
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
 use crate::app::CliInvocation;
 use crate::commands::events::kind;
 use crate::error::CliError;
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::resource::{self, RemoveCommandOutputFormat};
+use crate::view::message::message_json;
 
 /// Subcommands of `object`.
 #[derive(Debug, Subcommand)]
@@ -86,52 +83,16 @@ fn row(app: &CliInvocation<'_>, listed: &ListItem) -> Option<OutputTableRow> {
 
 /// Converts an object to JSON with the field names of `object.proto`. Unset fields are omitted.
 fn object_json(object: &wire::Object) -> Value {
-    static ALL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-        DescriptorPool::decode(wire::DESCRIPTORS).expect("the embedded descriptors are valid")
-    });
-    let described = ALL.get_message_by_name("bulkhead.v1.Object");
-    let described = described.expect("object.proto defines Object");
-    let read =
-        DynamicMessage::decode(described, &*object.encode_to_vec()).expect("the object was just encoded");
-    let whole = read.fields().next();
-    whole.map_or(Value::Null, |(field, content)| value(&field, content))
-}
-
-fn value(field: &FieldDescriptor, content: &Field) -> Value {
-    match content {
-        Field::Bool(content) => json!(content),
-        Field::I32(content) => json!(content),
-        Field::I64(content) => json!(content),
-        Field::U32(content) => json!(content),
-        Field::U64(content) => json!(content),
-        Field::F32(content) => json!(content),
-        Field::F64(content) => json!(content),
-        Field::String(content) => json!(content),
-        Field::Bytes(content) => json!(text::id(content)),
-        Field::EnumNumber(number) => {
-            let kind = field.kind();
-            let word = kind.as_enum().and_then(|content| content.get_value(*number));
-            word.map_or_else(|| json!(number), |content| json!(content.name()))
-        }
-        Field::Message(content) => {
-            let named =
-                |(field, content): (FieldDescriptor, _)| (field.name().to_owned(), value(&field, content));
-            content.fields().map(named).collect()
-        }
-        Field::List(all) if field.name() == "labels" => {
-            let labels = all.iter().map(|content| value(field, content));
-            let pair = |content: Value| Some((content["key"].as_str()?.to_owned(), content["value"].clone()));
-            Value::Object(labels.filter_map(pair).collect::<Map<_, _>>())
-        }
-        Field::List(all) => all.iter().map(|content| value(field, content)).collect(),
-        Field::Map(_) => Value::Null, // our messages have no map fields
-    }
+    let whole = message_json("Object", object, |_, text| text);
+    let content = whole.as_object().and_then(|kinds| kinds.values().next());
+    content.cloned().unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::object::IntoObject as _;
     use bulkhead_proto::wire::{Label, Network, Node, Role};
+    use serde_json::json;
 
     use super::*;
 

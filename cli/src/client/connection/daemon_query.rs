@@ -1,0 +1,106 @@
+//! Asks one particular daemon about itself, for its metrics or its logs.
+
+use std::time::Duration;
+
+use bulkhead_proto::Code;
+use bulkhead_proto::wire::{
+    DaemonLog, GetDaemonLogsRequest, GetMetricsRequest, ListMetricsTargetsRequest,
+    ListMetricsTargetsResponse, MetricsTarget, Role,
+};
+use tokio::time::timeout;
+use tonic::{Response, Status};
+
+use super::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
+use super::{endpoints, may_need_new_certificate, root_cause};
+use crate::error::{CliError, from_status};
+use crate::output::text;
+
+/// Timeout of a query, with all retries. It is below the timeout of a Prometheus scrape, which is 10 seconds.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
+const STATUS_HINT: &str = "'bulkhead cluster status' and 'bulkhead node ls' show which nodes are up";
+
+impl ApiConnection {
+    /// Lists the managers and the workers. This needs no quorum.
+    pub(crate) async fn list_daemons(&mut self) -> Result<ListMetricsTargetsResponse, CliError> {
+        let request = ListMetricsTargetsRequest {};
+        self.query("nodes", request, Control::list_metrics_targets).await
+    }
+
+    /// Returns a daemon's metrics in Prometheus's text format. A worker's text is untrusted.
+    pub(crate) async fn daemon_metrics(&self, daemon: &MetricsTarget) -> Result<String, CliError> {
+        let request = |worker| GetMetricsRequest { worker };
+        Ok(self
+            .query_daemon(daemon, request, Control::get_metrics)
+            .await?
+            .text)
+    }
+
+    /// Returns the latest log lines of a manager, or of a worker and its proxy. A worker's text is untrusted.
+    pub(crate) async fn daemon_logs(&self, daemon: &MetricsTarget) -> Result<Vec<DaemonLog>, CliError> {
+        let request = |worker| GetDaemonLogsRequest { worker };
+        Ok(self
+            .query_daemon(daemon, request, Control::get_daemon_logs)
+            .await?
+            .logs)
+    }
+
+    /// Queries a manager directly, and a worker through any manager. `request` takes the worker's selector.
+    async fn query_daemon<Q: Clone, R>(
+        &self,
+        daemon: &MetricsTarget,
+        request: impl FnOnce(String) -> Q,
+        method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
+    ) -> Result<R, CliError> {
+        let subject = format!("{} {}", text::role(daemon.role()), daemon.node_name);
+        let is_manager = daemon.role() == Role::Manager;
+        let request = request(if is_manager {
+            String::new()
+        } else {
+            text::id(&daemon.node_id)
+        });
+        let call = async |mut control| method(&mut control, request.clone()).await;
+        let query = async {
+            if is_manager {
+                let control = self.connect_to_manager(daemon, &subject).await?;
+                let response = call(control)
+                    .await
+                    .map_err(|status| from_status(&status, &subject))?;
+                return Ok(response.into_inner());
+            }
+            let timeouts = RequestTimeouts {
+                attempt: QUERY_TIMEOUT,
+                total: QUERY_TIMEOUT,
+            };
+            self.clone()
+                .call(RequestSideEffect::Read, timeouts, &subject, call)
+                .await
+        };
+        timeout(QUERY_TIMEOUT, Box::pin(query)).await.unwrap_or_else(|_| {
+            let reason = format!("no response within {} s", QUERY_TIMEOUT.as_secs());
+            Err(CliError::new(Code::Unreachable, &subject, reason, STATUS_HINT))
+        })
+    }
+
+    /// Opens a new connection to `manager`, and renews the user's certificate if the manager rejects it.
+    async fn connect_to_manager(&self, manager: &MetricsTarget, subject: &str) -> Result<Control, CliError> {
+        let mut direct = self.clone();
+        if let Some(credential) = &self.credential {
+            direct.endpoints = endpoints(credential, vec![manager.address.clone()])?;
+        }
+        let mut status = direct.probe(0).await;
+        if status.as_ref().is_err_and(may_need_new_certificate) && direct.renew(direct.addresses()).await? {
+            status = direct.probe(0).await;
+        }
+        let address = &direct.endpoints[0].address;
+        let (reason, help) = match status {
+            Ok(status) if status.node_id == manager.node_id => return Ok(direct.client(0)),
+            Ok(_) if self.credential.is_none() => (
+                format!("{address} is the socket of another manager"),
+                "use a context from 'bulkhead login', which reaches all managers",
+            ),
+            Ok(_) => (format!("another manager listens at {address}"), STATUS_HINT),
+            Err(status) => (format!("{address}: {}", root_cause(&status)), STATUS_HINT),
+        };
+        Err(CliError::new(Code::Unreachable, subject, reason, help))
+    }
+}

@@ -1,0 +1,164 @@
+//! `metrics`: the exporter through which Prometheus scrapes all daemons, and Prometheus's configuration for it.
+
+mod bearer_token;
+mod exporter;
+mod targets;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use bulkhead_platform::net::NetworkListener;
+use bulkhead_platform::net::limiter::LimitedListener;
+use bulkhead_proto::limits;
+use clap::{Args, Subcommand};
+use http::uri::Authority;
+use serde_json::json;
+
+use self::bearer_token::BearerToken;
+use crate::app::CliInvocation;
+use crate::args::input;
+use crate::client::connection::ApiConnection;
+use crate::client::login::parse_token;
+use crate::commands::login::create_context;
+use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code, Exit};
+
+const DEFAULT_ADDRESS: &str = "127.0.0.1:9743";
+/// Maximum number of open connections. Prometheus spreads its scrapes over the scrape interval, but the scrape of an
+/// unresponsive worker stays open for seconds.
+const MAX_CONNECTIONS: usize = 512;
+
+/// Subcommands of `metrics`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum MetricsCommand {
+    /// Serve the metrics of all managers and workers to Prometheus, until interrupted; needs the role 'metrics'
+    Serve(ServeArgs),
+    /// Print the Prometheus configuration that scrapes the cluster through 'metrics serve'
+    Config {
+        /// Address at which Prometheus reaches 'metrics serve'
+        #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_ADDRESS)]
+        exporter: Authority,
+        #[command(flatten)]
+        token: BearerTokenArgs,
+    },
+}
+
+/// Flags of `metrics serve`.
+#[derive(Debug, Args)]
+pub(crate) struct ServeArgs {
+    /// Address to listen on, with plain HTTP
+    #[arg(long, value_name = "IP:PORT", default_value = DEFAULT_ADDRESS)]
+    listen: SocketAddr,
+    #[command(flatten)]
+    token: BearerTokenArgs,
+    /// File with a login token, for an unattended first start. It is read only if the context has no credential yet
+    #[arg(long, value_name = "FILE")]
+    login_token_file: Option<PathBuf>,
+}
+
+/// The `--bearer-token-file` flag.
+#[derive(Debug, Args)]
+pub(crate) struct BearerTokenArgs {
+    /// File with the token that Prometheus must send; 'metrics serve' creates it if it is missing [default:
+    /// ~/.config/bulkhead/metrics.token]
+    #[arg(long, value_name = "FILE")]
+    bearer_token_file: Option<PathBuf>,
+}
+
+impl BearerTokenArgs {
+    fn path(self, app: &CliInvocation<'_>) -> Result<PathBuf, CliError> {
+        let path = self.bearer_token_file;
+        let path = path.unwrap_or_else(|| app.environment.config.join("metrics.token"));
+        std::path::absolute(&path).or_unreadable(&path)
+    }
+}
+
+pub(crate) async fn run(command: MetricsCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
+    match command {
+        MetricsCommand::Serve(args) => Box::pin(serve(args, app)).await,
+        MetricsCommand::Config { exporter, token } => {
+            app.print(&scrape_configuration(&exporter, &token.path(app)?))?;
+            Ok(Exit::Done)
+        }
+    }
+}
+
+async fn serve(args: ServeArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
+    let token = BearerToken::load_or_create(&args.token.path(app)?)?;
+    let listener = NetworkListener::bind(&args.listen.to_string()).await;
+    let listener = listener.or_cli_error(
+        Code::CannotListen,
+        args.listen,
+        "choose another address with --listen",
+    )?;
+    if let Some(path) = &args.login_token_file {
+        log_in_once(path, app).await?;
+    }
+    let connection = ApiConnection::with_credential(app.credential()?)?;
+    if !args.listen.ip().is_loopback() {
+        app.print_stderr("warning: the bearer token and the metrics cross the network unencrypted");
+    }
+    app.info(&format!(
+        "serving metrics at http://{}; 'bulkhead metrics config' prints the configuration for Prometheus",
+        args.listen
+    ));
+    let listener = LimitedListener::new("metrics exporter", listener, MAX_CONNECTIONS);
+    exporter::run(listener, token, connection, app).await
+}
+
+/// Logs in with the token in `path` unless an earlier start has done so, and makes the command use that context.
+async fn log_in_once(path: &Path, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let context = app.new_context_name();
+    if !app.contexts().at(&context).key_file().exists() {
+        let token = input::read(path, limits::MAX_JOIN_TOKEN_BYTES, CHECK_PATH_HINT)?;
+        create_context(app, &parse_token(token.text())?, Vec::new(), None).await?;
+    }
+    app.global.context = Some(context);
+    Ok(())
+}
+
+/// Returns a complete `prometheus.yml`.
+fn scrape_configuration(exporter: &Authority, token_file: &Path) -> String {
+    // A JSON string is also a YAML string. In service discovery, Prometheus 2.42 has no default `type`.
+    let url = json!(format!("http://{exporter}{}", targets::DISCOVERY_PATH));
+    let token_file = json!(token_file.to_string_lossy());
+    format!(
+        "\
+scrape_configs:
+  - job_name: bulkhead
+    scrape_interval: 15s
+    http_sd_configs:
+      - url: {url}
+        refresh_interval: 15s
+        authorization:
+          type: Bearer
+          credentials_file: {token_file}
+    authorization:
+      type: Bearer
+      credentials_file: {token_file}
+    # Keep the following settings. Without them, a compromised worker could pose as another node, forge
+    # `up` and `ALERTS`, or send any number of series.
+    honor_labels: false
+    honor_timestamps: false
+    sample_limit: 50000
+    label_limit: 16
+    label_value_length_limit: 512
+    metric_relabel_configs:
+      - source_labels: [__name__]
+        regex: (bulkhead|process)_.+
+        action: keep
+"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn example_stack_uses_the_printed_scrape_configuration() {
+        let exporter = Authority::from_static("exporter:9743");
+        let printed = scrape_configuration(&exporter, Path::new("/run/secrets/bearer-token"));
+        let example = include_str!("../../../examples/prometheus/prometheus.yml");
+        assert!(example.ends_with(&printed), "{printed}");
+    }
+}

@@ -1,0 +1,47 @@
+#!/usr/bin/env bash
+# Deploys examples/prometheus with the commands of docs/how-to/monitor-a-cluster.md. A task cannot connect to the loopback
+# addresses of a `dev` cluster, so each node has its own network namespace.
+# shellcheck source=tests/hosts/lib.sh
+. "$(dirname "$0")/../hosts/lib.sh"
+
+# Loads this host's Prometheus and its libraries as the image prometheus:1, which runs as `nobody` like the official one.
+load_prometheus() {
+    local image=$work/image
+    mkdir -p "$image/root"
+    # shellcheck disable=SC2046 # one argument per library
+    cp --parents --dereference -t "$image/root" /usr/bin/prometheus $(ldd /usr/bin/prometheus | grep -o '/[^ ]*')
+    install -d -o 65534 -g 65534 "$image/root/prometheus"
+    tar -C "$image/root" --numeric-owner -cf "$image/layer.tar" .
+    jq -n --arg architecture "$(dpkg --print-architecture)" --arg layer "sha256:$(sha256sum <"$image/layer.tar" | cut -c 1-64)" \
+        '{$architecture, os: "linux", config: {User: "65534", Entrypoint: ["/usr/bin/prometheus"]},
+          rootfs: {type: "layers", diff_ids: [$layer]}}' >"$image/config.json"
+    echo '[{"Config": "config.json", "RepoTags": ["prometheus:1"], "Layers": ["layer.tar"]}]' >"$image/manifest.json"
+    tar -C "$image" -cf "$image.tar" manifest.json config.json layer.tar
+    bulkhead image load "$image.tar" >/dev/null
+}
+api() { on b curl -fsS "http://127.0.0.1:9090/api/v1/$1" | jq -er "$2"; }
+scraped_since() { api "query?query=timestamp(up)>$1+and+up==1" '[.data.result[].metric.instance] | sort | join(" ")'; }
+
+add_host a 192.0.2.11
+add_host b 192.0.2.12
+init_cluster a
+join_cluster worker b
+load_prometheus
+# Without its symbols, a debug build is much smaller.
+strip -o "$work/bulkhead" "$bin/bulkhead"
+
+bulkhead image pack "$work/bulkhead" -t bulkhead:1 >/dev/null
+bulkhead grant create host-port 7443 --service monitoring_exporter >/dev/null
+LOGIN_TOKEN=$(bulkhead user create prometheus --role metrics)
+BEARER_TOKEN=$(head -c 24 /dev/urandom | base64)
+export LOGIN_TOKEN BEARER_TOKEN MANAGER_NETWORK=192.0.2.0/24 PROMETHEUS_IMAGE=prometheus:1
+bulkhead stack deploy -c "$(dirname "$0")/../../examples/prometheus/docker-compose.yml" monitoring
+bulkhead stack logs --follow monitoring >"$work/b/stack.log" 2>&1 &
+
+eventually "Prometheus scrapes both nodes" prints "manager/manager-a worker/worker-b" scraped_since 0
+eventually "Prometheus evaluates the rules" prints ok api rules '[.data.groups[].rules[].health] | unique | join(" ")'
+
+# The login token is used up, so the new task needs the credential in the volume.
+bulkhead service restart monitoring_exporter
+eventually "scraping continues" prints "manager/manager-a worker/worker-b" scraped_since "$(date +%s)"
+echo "stack: passed"
