@@ -5,6 +5,7 @@ mod calls;
 mod churn;
 mod connections;
 mod crash_loop;
+mod dashboard;
 mod endure;
 mod failover;
 mod growth;
@@ -75,6 +76,8 @@ pub(crate) enum BenchmarkKind {
     Renew,
     /// Reconnection of 1,000 workers after the leader is killed
     Reconnect,
+    /// The dashboard and a scrape with 1,000 simulated workers, and the cost of sampling 100 tasks
+    Dashboard,
     /// Durable replicated writes, compared with etcd
     Write,
     /// The write performance of the Raft log store alone
@@ -176,6 +179,7 @@ impl BenchmarkRun {
             BenchmarkKind::Renew => Box::pin(renew::measure(self)).await,
             BenchmarkKind::Rotate => Box::pin(rotate::measure(self)).await,
             BenchmarkKind::Reconnect => Box::pin(reconnect::measure(self)).await,
+            BenchmarkKind::Dashboard => Box::pin(dashboard::measure(self)).await,
             BenchmarkKind::Write => Box::pin(write::measure(self)).await,
             BenchmarkKind::Log => tools::log_store(self).await,
             BenchmarkKind::Start => tools::task_start().await,
