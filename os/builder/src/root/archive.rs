@@ -10,6 +10,9 @@ use crate::definition::FileMode;
 
 /// Higher levels take much longer and save little. The level hardly affects the time to decompress.
 const ZSTD_LEVEL: i32 = 12;
+/// The binary logarithm of the compression window. The static binaries repeat the same libraries many megabytes apart, so a
+/// window of 32 MiB saves a quarter of the size. The kernel allocates the window while it unpacks the archive.
+const ZSTD_WINDOW_LOG: u32 = 25;
 /// The kernel finds an uncompressed archive only at a multiple of this offset.
 const CPIO_ALIGNMENT: u64 = 4;
 
@@ -47,7 +50,10 @@ impl RootFileSystem {
             };
             append_cpio_entry(&mut archive, path.as_str(), kind, mode, contents)?;
         }
-        zstd::bulk::compress(&newc::trailer(archive)?, ZSTD_LEVEL)
+        let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
+        compressor.long_distance_matching(true)?;
+        compressor.window_log(ZSTD_WINDOW_LOG)?;
+        compressor.compress(&newc::trailer(archive)?)
     }
 }
 
