@@ -75,3 +75,21 @@ create_initramfs_tree() {
 pack_initramfs() {
     (cd "$1" && find . | LC_ALL=C sort | cpio --quiet -o -H newc -R 0:0) >"$2"
 }
+
+# Builds the launcher's integration tests, and adds them to a tree: add_launcher_tests DIRECTORY 'SUITE [FILTER...]'...
+# The guest runs them with the functions in /run-suites. The working directory must be the repository.
+add_launcher_tests() {
+    local root=$1 targets=(--bin bulkhead-launcher --bin bulkhead-probe --example hand_over --test kernel) line messages binary name
+    shift
+    for line in "$@"; do targets+=(--test "${line%% *}"); done
+    messages=$(cargo build --locked --workspace "${targets[@]}" --message-format json-render-diagnostics)
+    mkdir -p "$root/suites"
+    # The tests contain absolute paths, so each file has the same path in the guest as on the host.
+    while read -r binary; do
+        install -D -s "$binary" "$root$binary"
+        name=$(basename "$binary")
+        [[ $binary != */deps/* ]] || ln -s "$binary" "$root/suites/${name%-*}"
+    done < <(sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' <<<"$messages")
+    printf '%s\n' "$@" >"$root/selection"
+    install -m 644 tests/guest/run-suites "$root/run-suites"
+}

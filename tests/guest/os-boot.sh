@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Boots the OS image in QEMU as a worker and as a manager, and tests what init does in a virtual machine. Run it as root.
+# The image must have the containers that os-build.sh adds.
 # Usage: BULKHEAD_BIN=DIRECTORY tests/guest/os-boot.sh IMAGE-DIRECTORY
-# Needs: qemu-system-x86 dnsmasq-base genisoimage mtools busybox-static jq
+# Needs: qemu-system-x86 dnsmasq-base genisoimage mtools busybox-static curl jq
 image=$(realpath "${1:?usage: BULKHEAD_BIN=DIRECTORY $0 IMAGE-DIRECTORY}")
 . "$(dirname "$0")/../hosts/lib.sh"
 
@@ -44,6 +45,7 @@ console_count() { grep -ac -- "$1" "$guest/console.log"; }
 is_ready() { prints ready bulkhead node ls --filter "name=$1" --format '{{.State}}'; }
 in_task() { bulkhead exec -T box -- /bin/busybox sh -c "$1"; }
 node_log_has() { bulkhead node logs "$1" | grep -- "$2"; }
+agent_responds() { curl --silent --show-error --max-time 30 "http://$1:8000/" | grep 'hello from agent'; }
 was_renewed() { [ "$(grep -c "DHCPACK.* $WORKER_ADDRESS " "$work/servers/dnsmasq.log")" -ge 2 ]; }
 is_clean() { ! dumpe2fs -h "$guest/data.img" | grep needs_recovery; }
 has_two_managers() { bulkhead cluster status | grep '^managers *2 of 2 reachable'; }
@@ -91,6 +93,8 @@ bulkhead service create --detach --name box --volume kept:/data busybox:1 -- sle
 check "a task runs and writes to an encrypted volume" in_task 'echo kept >/data/file'
 check "a task sees no disk, no fw_cfg item and no file of init" \
     prints '' in_task 'for path in /dev/vd* /sys/firmware/* /run/bulkhead-init /run/nocloud; do [ ! -e $path ] || echo $path; done'
+check "the onboot step writes to the data disk" node_log_has os-worker 'count-boots.* kept .* boot *$'
+check "the image's service responds on the machine's network" agent_responds $WORKER_ADDRESS
 check "all checks of the worker pass" bulkhead node doctor os-worker
 check "init keeps the kernel's log" node_log_has os-worker 'Linux version'
 check "init renews the lease" was_renewed
@@ -101,6 +105,7 @@ mcopy -i "$work/fat.img" "$work/seed/user-data" ::
 dd if="$work/fat.img" of="$work/seed.img" conv=notrunc status=none
 bulkhead node reboot --detach --yes os-worker >/dev/null
 check "the worker reboots, and reads a FAT drive" prints 2 console_count 'init: started worker'
+check "the onboot step runs again, and finds its file" console_has 'count-boots.* kept .* boot boot'
 check "the volume survives the reboot" prints kept in_task 'read -r line </data/file && echo $line'
 monitor system_powerdown
 check "the power button powers off the worker" has_stopped
@@ -113,6 +118,7 @@ truncate -s 8M "$work/other.img"
 boot manager 52:54:00:00:00:12 -fw_cfg "name=opt/bulkhead/config,file=$work/manager.json" -no-reboot \
     -drive "file=$work/other.img,format=raw,if=virtio" -device virtio-blk-pci,drive=data,serial=bulkhead-data
 check "the manager joins with the token from fw_cfg" has_two_managers
+check "the image's service also runs on a manager" agent_responds $MANAGER_ADDRESS
 check "all checks of the manager pass" bulkhead node doctor os-manager
 monitor 'sendkey ctrl-alt-delete'
 check "Ctrl-Alt-Del stops the manager gracefully" console_has 'init: manager exited with code 0'

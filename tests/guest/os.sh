@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
-# Builds the OS image from Debian's packages, and runs the tests that boot it. Run it as root.
+# Builds the OS image from Debian's packages, and runs the tests that boot it. Run it as root, with release binaries.
 # Usage: BULKHEAD_BIN=DIRECTORY tests/guest/os.sh
 set -euo pipefail
-. "$(dirname "$0")/lib.sh"
 
+here=$(dirname "$0")
 BULKHEAD_BIN=$(realpath "${BULKHEAD_BIN:?name the directory of the binaries}")
 export BULKHEAD_BIN
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+images=$(mktemp -d)
+trap 'rm -rf "$images"' EXIT
 
-bash "$repository/tests/guest/secure-boot.sh"
-# That test has downloaded the packages.
-"$BULKHEAD_BIN/bulkhead" os init "$work" --name test --packages "$GUEST_CACHE/os-packages"
-"$BULKHEAD_BIN/bulkhead" os build "$work/os.yml"
-bash "$repository/tests/guest/os-boot.sh" "$work/test-image"
-bash "$repository/tests/guest/groups.sh" "$work/test-image"
+bash "$here/os-build.sh" "$images"
+bash "$here/secure-boot.sh" "$images/signed"
+bash "$here/os-sandbox.sh" "$images/signed"
+bash "$here/os-boot.sh" "$images/containers"
+bash "$here/groups.sh" "$images/signed"

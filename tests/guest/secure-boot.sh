@@ -1,19 +1,18 @@
 #!/usr/bin/env bash
-# Builds a signed OS image twice from Debian's packages, and boots its disk in OVMF with Secure Boot. Run it as root.
-# Usage: BULKHEAD_BIN=DIRECTORY tests/guest/secure-boot.sh
-# Needs: qemu-system-x86 ovmf sbsigntool osslsigncode mtools openssl binutils
+# Boots the disk of an OS image in OVMF with Secure Boot, before and after a change of one bit. os-build.sh signs the image.
+# Usage: BULKHEAD_BIN=DIRECTORY tests/guest/secure-boot.sh IMAGE-DIRECTORY
+# Needs: qemu-system-x86 ovmf sbsigntool mtools
 set -euo pipefail
-. "$(dirname "$0")/lib.sh"
+image=${1:?usage: BULKHEAD_BIN=DIRECTORY $0 IMAGE-DIRECTORY}
+bulkhead=${BULKHEAD_BIN:?name the directory of the binaries}/bulkhead
 
-# Debian's ovmf package ships this public test key, and a variable store that trusts it.
-readonly TEST_KEY=/usr/share/ovmf/PkKek-1-snakeoil
+readonly CERTIFICATE=/usr/share/ovmf/PkKek-1-snakeoil.pem
 readonly PARTITION_OFFSET=32768
 # An emulated guest on a busy host is slow.
 readonly TIMEOUT=${TIMEOUT:-600}
 work=$(mktemp -d)
 guest_pid=
 trap '[ -z "$guest_pid" ] || kill "$guest_pid" 2>/dev/null; rm -rf "$work"' EXIT
-chmod 755 "$work"
 
 fail() { echo "FAIL: $1" >&2; exit 1; }
 
@@ -39,39 +38,12 @@ boot() {
     fi
 }
 
-packages=$GUEST_CACHE/os-packages
-if [ ! -d "$packages" ]; then
-    bash "$repository/examples/os/download-packages.sh" "$work/download"
-    mkdir -p "$GUEST_CACHE"
-    mv "$work/download" "$packages"
-fi
-mkdir -p "$work/first/bin"
-for name in bulkhead bulkhead-{init,manager,launcher,worker,proxy}; do
-    install -s "${BULKHEAD_BIN:?name the directory of the binaries}/$name" "$work/first/bin/"
-done
-cp -r "$packages" "$work/first/packages"
-cp "$TEST_KEY.pem" "$work/first/db.pem"
-openssl pkey -in "$TEST_KEY.key" -passin pass:snakeoil -out "$work/first/db.key"
-"$work/first/bin/bulkhead" os init "$work/first" --name test --packages "$work/first/packages"
-cat >>"$work/first/os.yml" <<EOF
-trust:
-  secure_boot:
-    key: db.key
-    certificate: {source: db.pem, sha256: $(sha256sum <"$TEST_KEY.pem" | cut -d ' ' -f 1)}
-EOF
-cp -r "$work/first" "$work/second"
-chown -R 65534:65534 "$work/second"
-
-"$work/first/bin/bulkhead" os build "$work/first/os.yml"
-(cd "$work/second" && umask 077 && TZ=Asia/Tokyo LC_ALL=C.UTF-8 HOME=$PWD TMPDIR=$PWD \
-    setpriv --reuid 65534 --regid 65534 --clear-groups bin/bulkhead os build)
-diff -r "$work"/{first,second}/test-image || fail "the two builds differ"
-disk=$work/first/test-image/disk.img
-echo "ok: another user builds the same files in another directory; disk.img has $(stat -c %s "$disk") bytes"
-
+cp -r "$image" "$work/image"
+disk=$work/image/disk.img
 mcopy -i "$disk@@$PARTITION_OFFSET" ::EFI/BOOT/BOOTX64.EFI "$work/boot.efi"
-sbverify --cert "$TEST_KEY.pem" "$work/boot.efi" || fail "sbverify rejects the signature"
-echo "ok: sbverify accepts the signature"
+sbverify --cert "$CERTIFICATE" "$work/boot.efi" || fail "sbverify rejects the signature"
+"$bulkhead" os inspect "$work/image" >/dev/null
+echo "ok: sbverify and os inspect accept the disk"
 
 boot "$disk" 'init: ' 'Access Denied'
 echo "ok: the firmware boots the signed disk, and the kernel starts /init"
@@ -79,7 +51,7 @@ echo "ok: the firmware boots the signed disk, and the kernel starts /init"
 # Nothing reads the owner of the initramfs's last entry, so only the signature can reveal a change to it.
 offset=$(LC_ALL=C grep -aob 'TRAILER!!!' "$disk" | tail -n 1 | cut -d : -f 1)
 printf 1 | dd of="$disk" bs=1 seek=$((offset - 81)) conv=notrunc status=none
-if "$work/first/bin/bulkhead" os inspect "$work/first/test-image" >/dev/null 2>&1; then
+if "$bulkhead" os inspect "$work/image" >/dev/null 2>&1; then
     fail "os inspect accepts a modified disk"
 fi
 boot "$disk" 'Access Denied' 'init: '
