@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{GetUsageRequest, Group, Node, UpdateState};
+use bulkhead_proto::wire::{GetUsageRequest, Group, Kind, Node, UpdateState};
 use maud::{Markup, html};
 
 use super::{Page, events, links, replicas, usage};
@@ -178,12 +178,13 @@ fn managers(cx: &PageContext<'_>) -> Markup {
 }
 
 fn recent_events(cx: &PageContext<'_>) -> Markup {
-    // One change to a task causes several events in a row, so only the latest of each object is shown.
+    // One change to a task causes several events in a row, so only the latest of each object is shown. The
+    // managers update trust files by themselves.
     let mut seen = BTreeSet::new();
     let latest = cx
         .cluster
         .events()
-        .filter(|event| seen.insert((event.key.kind(), &event.name)));
+        .filter(|event| event.key.kind() != Kind::TrustFile && seen.insert((event.key.kind(), &event.name)));
     let rows = Vec::from_iter(latest.take(MAX_ITEMS).map(|event| {
         html! {
             .event {

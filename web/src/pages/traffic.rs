@@ -187,7 +187,7 @@ fn counters(cx: &PageContext<'_>, flows: &[Flow<'_>]) -> Markup {
         [
             source(cx, stats),
             destination(cx, stats),
-            html! { (flow.per_second.map(format_rate).unwrap_or_default()) },
+            html! { @if let Some(rate) = flow.per_second { (format_rate(rate)) } @else { span.muted { "measuring" } } },
             html! { (ui::number(stats.allowed)) },
             html! { (ui::number(stats.open)) },
             problems(Tone::Warning, stats.failed),

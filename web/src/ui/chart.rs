@@ -41,7 +41,9 @@ impl Unit {
             Self::CpuMillis => (1..18)
                 .flat_map(|exponent| [1, 2, 4, 6].map(|digit| digit * 10_u64.pow(exponent)))
                 .find(|round| *round >= value),
-            Self::Bytes => value.max(1 << 20).checked_next_power_of_two(),
+            Self::Bytes => (19..62)
+                .flat_map(|exponent| [2 << exponent, 3 << exponent])
+                .find(|round| *round >= value),
         }
         .unwrap_or(u64::MAX)
     }
@@ -130,7 +132,7 @@ pub(crate) fn chart(chart: &Chart<'_>) -> Markup {
                 @if draws_limit {
                     @let height = format!("{:.1}%", y(limit) * 100.0 / PLOT_SIZE);
                     line.limit x2="100%" y1=(height) y2=(height) {}
-                    text x="100%" y=(height) dy="-4" text-anchor="end" { (limit_name) }
+                    text x="4" y=(height) dy="13" { (limit_name) }
                 }
             }
             .x-axis aria-hidden="true" { span { (ago(window)) } span { (ago(window / 2)) } span { "now" } }

@@ -89,6 +89,7 @@ pub(crate) fn number(value: impl TryInto<u64>) -> String {
 pub(crate) fn count(value: impl TryInto<u64>, noun: &str) -> String {
     match number(value).as_str() {
         "1" => format!("1 {noun}"),
+        value if noun.ends_with("ey") => format!("{value} {noun}s"),
         value => format!("{value} {}", plural(noun)),
     }
 }
@@ -186,6 +187,7 @@ mod tests {
             assert_eq!(number(value), want);
         }
         assert_eq!([count(1, "task"), count(2, "task")], ["1 task", "2 tasks"]);
+        assert_eq!([count(0, "key"), count(2, "entry")], ["0 keys", "2 entries"]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use bulkhead_proto::permission::Permission;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::Service;
 use maud::{Markup, html};
@@ -221,6 +222,7 @@ fn vertex(cx: &PageContext<'_>, name: &str, (x, y): Point) -> Markup {
             )
         }
         None if name.is_empty() => (Tone::Neutral, "published ports".to_owned()),
+        None if cx.cluster.access.allows(Permission::Read, "") => (Tone::Neutral, "external".to_owned()),
         None => (Tone::Neutral, "external or hidden".to_owned()),
     };
     let is_selected = health.is_some() && name == cx.parameter("service");
