@@ -1,17 +1,11 @@
 //! Formats wire values for human-readable and JSON output.
 
-use std::time::Duration;
-
 use bulkhead_platform::environment::{Entropy, SystemEntropy};
-use bulkhead_proto::ids::{ID_BYTES, base32_lower};
+pub(crate) use bulkhead_proto::describe::{bytes, id, relative_time, role, rough_duration};
+use bulkhead_proto::ids::ID_BYTES;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
-use bulkhead_proto::wire::{Label, Role};
+use bulkhead_proto::wire::Label;
 use serde_json::Value;
-
-/// Formats an object ID. An empty ID gives an empty string.
-pub(crate) fn id(bytes: &[u8]) -> String {
-    base32_lower().encode(bytes)
-}
 
 /// Truncates an ID for display in a table.
 pub(crate) fn short(id: &str) -> String {
@@ -60,60 +54,14 @@ pub(crate) fn or<'a>(text: &'a str, instead: &'a str) -> &'a str {
     if text.is_empty() { instead } else { text }
 }
 
-/// Formats `at` relative to `now`, in the largest unit that fits: `3m ago`, `in 89d`.
-pub(crate) fn relative_time(at: i64, now: i64) -> String {
-    if at == 0 {
-        return "-".into();
-    }
-    let span = rough_duration(Duration::from_millis(at.abs_diff(now)));
-    if at > now {
-        format!("in {span}")
-    } else {
-        format!("{span} ago")
-    }
-}
-
 /// Formats `at` relative to the current time; see [`relative_time`].
 pub(crate) fn from_now(at: i64) -> String {
     relative_time(at, now_ms())
 }
 
-/// Formats a duration in its largest unit.
-pub(crate) fn rough_duration(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    match seconds {
-        0..60 => format!("{seconds}s"),
-        60..3_600 => format!("{}m", seconds / 60),
-        3_600..172_800 => format!("{}h", seconds / 3_600),
-        _ => format!("{}d", seconds / 86_400),
-    }
-}
-
-/// Formats a size in binary units that Docker's syntax accepts.
-pub(crate) fn bytes(bytes: u64) -> String {
-    const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
-    let fitting = UNITS.into_iter().find(|(_, scale)| bytes >= *scale);
-    let (unit, scale) = fitting.unwrap_or(("B", 1));
-    match (bytes * 10 / scale) % 10 {
-        0 => format!("{}{unit}", bytes / scale),
-        tenth => format!("{}.{tenth}{unit}", bytes / scale),
-    }
-}
-
 /// Converts labels to a JSON object.
 pub(crate) fn labels(labels: &[Label]) -> Value {
     labels.iter().map(|label| (&*label.key, &*label.value)).collect()
-}
-
-/// Returns a role's name.
-pub(crate) fn role(role: Role) -> &'static str {
-    match role {
-        Role::Unspecified => "unknown",
-        Role::Manager => "manager",
-        Role::Worker => "worker",
-        Role::User => "user",
-        Role::Standby => "standby",
-    }
 }
 
 /// Formats bytes as hex, for digests and key IDs.

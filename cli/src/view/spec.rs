@@ -4,6 +4,7 @@ use bulkhead_compose::value::file::SECRETS_DIR;
 use bulkhead_compose::value::quantity::millis_or_never_text;
 use bulkhead_compose::value::service::{egress_text, extra_host_text};
 use bulkhead_proto::constraint;
+pub(crate) use bulkhead_proto::describe::service_port as format_service_port;
 use bulkhead_proto::wire::{
     ConfigReference, FileOwner, HealthCheck, PublishMode, PublishedPort, Schedule, SecretReference,
     ServiceSpec, UpdatePolicy, Upstream,
@@ -174,14 +175,6 @@ fn config_json(reference: &ConfigReference) -> Value {
 
 fn owner_json(file_owner: FileOwner) -> Value {
     json!({ "uid": file_owner.uid, "gid": file_owner.gid, "mode": format!("{:04o}", file_owner.mode) })
-}
-
-/// Formats an upstream's service and port: `db:5432`.
-pub(crate) fn format_service_port(service: &str, port: u32) -> String {
-    match port {
-        0 => service.to_owned(),
-        port => format!("{service}:{port}"),
-    }
 }
 
 /// Formats an upstream with its alias: `database=db:5432`.

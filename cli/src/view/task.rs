@@ -1,7 +1,8 @@
 //! Formats a task: its name, its state, the reason for that state, its table row and its JSON.
 
-use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{DesiredState, ListItem, Task, TaskState, TaskStatus};
+pub(crate) use bulkhead_proto::describe::task_state as state;
+use bulkhead_proto::describe::{desired_state, task_reason};
+use bulkhead_proto::wire::{ListItem, Task};
 use serde_json::{Value, json};
 
 use super::spec::spec_json;
@@ -25,7 +26,7 @@ impl PrintableObject for Task {
             } else {
                 list_item.node_name.clone()
             },
-            desired(self.desired()).into(),
+            desired_state(self.desired()).into(),
             format!("{} {since}", state(status)),
             reason(list_item),
         ]
@@ -45,7 +46,7 @@ impl PrintableObject for Task {
             "node": list_item.node_name,
             "node_id": text::id(&self.node_id),
             "image": list_item.image_name,
-            "desired": desired(self.desired()),
+            "desired": desired_state(self.desired()),
             "desired_since": text::time(self.desired_since),
             "state": state(Some(&status)),
             "since": text::time(status.at),
@@ -75,72 +76,16 @@ pub(crate) fn title(listed: &ListItem) -> String {
     format!("{}.{slot}", listed.service_name)
 }
 
-/// Returns the name of a task's state.
-pub(crate) fn state(status: Option<&TaskStatus>) -> &'static str {
-    match status.map(TaskStatus::state).unwrap_or_default() {
-        TaskState::Unspecified | TaskState::Pending => "pending",
-        TaskState::Assigned => "assigned",
-        TaskState::Preparing => "preparing",
-        TaskState::Ready => "ready",
-        TaskState::Starting => "starting",
-        TaskState::Running => "running",
-        TaskState::Complete => "complete",
-        TaskState::Shutdown => "shutdown",
-        TaskState::Failed => "failed",
-        TaskState::Rejected => "rejected",
-        TaskState::Lost => "lost",
-    }
-}
-
-fn desired(desired: DesiredState) -> &'static str {
-    match desired {
-        DesiredState::Unspecified => "-",
-        DesiredState::Ready => "ready",
-        DesiredState::Running => "running",
-        DesiredState::Shutdown => "shutdown",
-        DesiredState::Remove => "remove",
-    }
-}
-
-/// Returns the reason for a task's state: why it cannot be scheduled, or how it exited.
+/// Returns the reason for a task's state; see [`task_reason`].
 pub(crate) fn reason(listed: &ListItem) -> String {
-    let Some(task) = listed.of::<Task>() else {
-        return String::new();
-    };
-    let status = task.status.clone().unwrap_or_default();
-    let state = status.state();
-    if state <= TaskState::Pending {
-        return task.pending_reasons.join("; ");
-    }
-    if listed.node_is_down && task.is_live() {
-        return "its node is down, so this is the last known state".to_owned();
-    }
-    // For a task that exited on its own, the eviction reason would hide the real cause.
-    if !task.eviction_reason.is_empty() && state <= TaskState::Shutdown && state != TaskState::Complete {
-        return task.eviction_reason.clone();
-    }
-    if !task.preempted_task_ids.is_empty() && state <= TaskState::Running {
-        return format!(
-            "waiting for {} preempted tasks to stop",
-            task.preempted_task_ids.len()
-        );
-    }
-    if !status.message.is_empty() {
-        return printable(&status.message); // a line break would let a worker forge a line of output
-    }
-    if status.out_of_memory {
-        return "out of memory".to_owned();
-    }
-    match (status.signal, status.exit_code) {
-        (Some(signal), _) => format!("killed by signal {signal}"),
-        (None, Some(code)) if state >= TaskState::Complete => format!("exit code {code}"),
-        (None, _) => String::new(),
-    }
+    let task = listed.of::<Task>();
+    task.map_or_else(String::new, |task| task_reason(task, listed.node_is_down))
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::object::IntoObject as _;
+    use bulkhead_proto::wire::{TaskState, TaskStatus};
 
     use super::*;
 

@@ -2,7 +2,9 @@
 
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus, TrustWarnings};
+use bulkhead_proto::wire::{ClusterStatus, Group, MemberStatus, Node, NodeStatus, TrustWarnings};
+use bulkhead_web::Finding;
+use bulkhead_web::FindingKind::{Advice, InProgress, NoQuorum, NodeUnavailable, PendingTasks, Warning};
 use serde_json::{Value, json};
 
 use super::ca;
@@ -11,7 +13,7 @@ use crate::app::CliInvocation;
 use crate::args::quantity::millis_or_never_text;
 use crate::client::credential::expiry_warning;
 use crate::commands::group;
-use crate::commands::node::{ClusterHost, degraded_warning};
+use crate::commands::node::{ClusterHost, clone_warning, degraded_warning};
 use crate::error::CliError;
 use crate::output::{lines, table, text};
 use crate::trust::os_image::readable_groups;
@@ -48,14 +50,8 @@ pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         Vec::new()
     };
     let machines = ClusterHost::group(&nodes);
-    let now = text::now_ms();
-    let mut items = attention_items(&status, &machines, now);
-    items.extend(
-        groups
-            .iter()
-            .filter_map(group::attention_item)
-            .take(MAX_LISTED_NAMES),
-    );
+    let findings = findings(&status, &nodes, &groups, text::now_ms());
+    let items = Vec::from_iter(findings.into_iter().map(|finding| finding.message));
     app.show(
         || format_text(&status, &machines, tasks, &items),
         || {
@@ -137,65 +133,84 @@ fn count_ready(machines: &[ClusterHost]) -> usize {
         .count()
 }
 
+/// Returns what needs attention in the cluster and in its groups.
+pub(crate) fn findings(status: &ClusterStatus, nodes: &[Node], groups: &[Group], now: i64) -> Vec<Finding> {
+    let mut items = attention_items(status, &ClusterHost::group(nodes), now);
+    let clones = nodes.iter().filter_map(clone_warning).take(MAX_LISTED_NAMES);
+    let groups = groups
+        .iter()
+        .filter_map(group::attention_item)
+        .take(MAX_LISTED_NAMES);
+    items.extend(clones.chain(groups).map(|message| Warning.with(message)));
+    items
+}
+
 /// Returns one sentence for each condition that an administrator should know about or act on.
-fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> Vec<String> {
+fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> Vec<Finding> {
     let mut items = Vec::new();
+    let warning = |message: String| Warning.with(message);
     if status.stale {
-        items.push(
-            "start the other managers, or restore the network between them; running tasks are not affected"
-                .into(),
-        );
+        items.push(NoQuorum.with(
+            "start the other managers, or restore the network between them; running tasks are not affected",
+        ));
     }
     for member in status
         .members
         .iter()
         .filter(|member| !member.reachable && !status.stale)
     {
-        items.push(format!(
+        items.push(NodeUnavailable(member.name.clone()).with(format!(
             "manager {} ({}) is unreachable",
             member.name, member.address
-        ));
+        )));
     }
     let records = machines.iter().flat_map(ClusterHost::records);
     let unready = records.filter(|node| !node.role().is_raft_member() && node.status() != NodeStatus::Ready);
     let unready: Vec<&Node> = unready.collect();
     for node in unready.iter().take(MAX_LISTED_NAMES) {
         let reason = text::or(&node.status_reason, "it has not connected yet");
-        items.push(format!(
+        items.push(NodeUnavailable(node.name.clone()).with(format!(
             "{} {} is not ready: {reason}",
             text::role(node.role()),
             node.name
-        ));
+        )));
     }
     if let more @ 1.. = unready.len().saturating_sub(MAX_LISTED_NAMES) {
-        items.push(format!("{more} more nodes are not ready; see 'bulkhead node ls'"));
+        items.push(Warning.with(format!("{more} more nodes are not ready; see 'bulkhead node ls'")));
     }
     let degraded = machines
         .iter()
         .filter_map(|machine| degraded_warning(&machine.node));
-    items.extend(degraded.take(MAX_LISTED_NAMES));
+    items.extend(degraded.take(MAX_LISTED_NAMES).map(warning));
     let rejected = machines
         .iter()
         .filter_map(|machine| rejected_address(&machine.node));
-    items.extend(rejected.take(MAX_LISTED_NAMES));
-    items.extend(ClusterVersions::of(machines).skew_warning());
-    items.extend(quorum_advice(
-        status.members.iter().filter(|member| member.voter).count(),
-    ));
+    items.extend(rejected.take(MAX_LISTED_NAMES).map(warning));
+    items.extend(ClusterVersions::of(machines).skew_warning().map(warning));
+    let voters = status.members.iter().filter(|member| member.voter).count();
+    items.extend(quorum_advice(voters).map(|advice| Advice.with(advice)));
     if status.pending_tasks > 0 {
         items.push(
-            "some tasks are not scheduled on any node; 'bulkhead service explain SERVICE' shows why".into(),
+            PendingTasks.with(
+                "some tasks are not scheduled on any node; 'bulkhead service explain SERVICE' shows why",
+            ),
         );
     }
     let expires = status.oldest_certificate_not_after;
     let overdue = status.node_certificate_validity_ms / OVERDUE_CERTIFICATE_DIVISOR;
     if expires != 0 && expires < now.saturating_add_unsigned(overdue) {
-        items.push(format!(
+        items.push(Warning.with(format!(
             "a node certificate is close to its expiry ({}); see 'bulkhead node ls'",
             text::relative_time(expires, now)
-        ));
+        )));
     }
-    items.extend(status.trust.iter().flat_map(|trust| trust_warnings(trust, now)));
+    items.extend(
+        status
+            .trust
+            .iter()
+            .flat_map(|trust| trust_warnings(trust, now))
+            .map(warning),
+    );
     // Only an administrator gets the list of all users that expire soon.
     let users = match &status.expiring_users[..] {
         [] => status.caller.as_slice(),
@@ -205,27 +220,33 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
         users
             .iter()
             .filter_map(|user| expiry_warning(user, now))
-            .take(MAX_LISTED_NAMES),
+            .take(MAX_LISTED_NAMES)
+            .map(warning),
     );
     if let more @ 1.. = users.len().saturating_sub(MAX_LISTED_NAMES) {
-        items.push(format!(
+        items.push(Warning.with(format!(
             "{more} more users expire soon or have expired; see 'bulkhead user ls'"
-        ));
+        )));
     }
     if status.roots.len() > 1 {
-        items.push("a root CA rotation is in progress; see 'bulkhead cluster ca status'".into());
+        items.push(InProgress.with("a root CA rotation is in progress; see 'bulkhead cluster ca status'"));
     }
     let failing = status.signers.iter().filter(|signer| signer.failing_since != 0);
-    items.extend(failing.map(|signer| format!("external signer {}", ca::format_signer_status(signer, now))));
+    items.extend(failing.map(|signer| {
+        warning(format!(
+            "external signer {}",
+            ca::format_signer_status(signer, now)
+        ))
+    }));
     if status.key_ring_epochs > 1 {
-        items.push(format!("the key ring is being rotated: {}", key_ring(status)));
+        items.push(InProgress.with(format!("the key ring is being rotated: {}", key_ring(status))));
     }
     if status
         .members
         .iter()
         .any(|member| member.resealed < status.reseal)
     {
-        items.push(describe_reencryption(status));
+        items.push(InProgress.with(describe_reencryption(status)));
     }
     if status.unlock_generation == 0
         && (status.unlock_pending != 0
@@ -234,13 +255,15 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
                 .iter()
                 .any(|member| member.unlock_key_generation != 0))
     {
-        items.push(format!("autolock is {}", autolock(status)));
+        items.push(Warning.with(format!("autolock is {}", autolock(status))));
     }
     if status.reenroll_until > now {
-        items.push(format!("epoch {}", epoch(status, now)));
+        items.push(InProgress.with(format!("epoch {}", epoch(status, now))));
     }
     if status.recovery_key.is_none() {
-        items.push("backups need a recovery key: see 'bulkhead help cluster recovery-key create'".into());
+        items.push(
+            Advice.with("backups need a recovery key: see 'bulkhead help cluster recovery-key create'"),
+        );
     }
     if machines.iter().any(|machine| {
         machine
@@ -248,7 +271,7 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
             .as_ref()
             .is_some_and(|node| node.role().is_raft_member())
     }) {
-        items.push("managers also run tasks, and root on a manager controls the cluster; 'bulkhead node drain' moves the tasks".into());
+        items.push(Advice.with("managers also run tasks, and root on a manager controls the cluster; 'bulkhead node drain' moves the tasks"));
     }
     items
 }
@@ -416,7 +439,10 @@ mod tests {
     use super::*;
 
     fn text_of(status: &ClusterStatus, tasks: Option<String>) -> String {
-        format_text(status, &[], tasks, &attention_items(status, &[], 0))
+        let items = findings(status, &[], &[], 0)
+            .into_iter()
+            .map(|finding| finding.message);
+        format_text(status, &[], tasks, &Vec::from_iter(items))
     }
 
     #[test]
