@@ -69,7 +69,8 @@ echo "ok: the worker has booted with Secure Boot"
 
 bulkhead image pack "$bin/bulkhead-probe" -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve >/dev/null
 printf %s "$SECRET" | bulkhead secret create password - >/dev/null
-bulkhead service create --wait-timeout 10m --name web --secret password --publish 8080:80 web:1 >/dev/null
+# A drain stops a service's only replica before its replacement runs, unless the order is start-first.
+bulkhead service create --wait-timeout 10m --name web --update-order start-first --secret password --publish 8080:80 web:1 >/dev/null
 
 before=$(node_names)
 sed -i 's/generation: 1/generation: 2/' cluster.yml
@@ -90,7 +91,7 @@ bulkhead group scale --detach workers 2 >/dev/null
 rejection() { bulkhead group inspect workers | grep 'initramfs'; }
 eventually "the provider rejects the modified image" rejection
 [ "$(pgrep -cf 'qemu-system.*bootindex' --ns $$ --nslist net)" = 1 ] || fail "the provider has started another guest"
-echo "ok: the provider rejects an image with one flipped bit: $(rejection)"
+echo "ok: the provider rejects an image with one flipped bit"
 
 bulkhead cluster down --yes
 ! pgrep qemu-system --ns $$ --nslist net >/dev/null || fail "a guest still runs"
