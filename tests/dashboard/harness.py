@@ -78,11 +78,11 @@ class Cluster:
             process.wait()
 
     @contextlib.contextmanager
-    def uninitialized_manager(self):
-        """Runs a manager that has not joined, and yields the path of its socket."""
+    def unjoined_standby(self):
+        """Runs a standby that has not joined, and yields the path of its socket."""
         data = self.directory / "spare"
         data.mkdir(mode=0o700)
-        with self.start(f"--data {data}", "bulkhead-manager"):
+        with self.start(f"--standby --data {data}", "bulkhead-manager"):
             until("the socket", (data / "manager.sock").exists)
             yield data / "manager.sock"
 

@@ -51,7 +51,8 @@ class DashboardTest(unittest.TestCase):
     def confirm(self, label):
         self.browser.follow(label)
         until("the form", lambda: self.browser.find("form[method=post] button[type=submit]")).click()
-        until("the result", lambda: self.browser.find("#done"))
+        result = until("the result", lambda: self.browser.find("#done, #failure"))
+        self.assertEqual(result.get_attribute("id"), "done", result.text)
 
     def scale(self, browser, replicas):
         browser.follow("Scale")
@@ -124,7 +125,7 @@ class DashboardTest(unittest.TestCase):
 
     def test_pending_join_is_rejected_or_approved(self):
         self.open("topology")
-        with self.cluster.uninitialized_manager() as path:
+        with self.cluster.unjoined_standby() as path:
             for label, exit_code in [("Reject", 8), ("Approve", 0)]:
                 token = self.cluster.json("cluster join-token create --role standby --approve --for-node spare")["token"]
                 address = f"{SUBNET}.200:7443"

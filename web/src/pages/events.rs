@@ -56,9 +56,10 @@ impl<'a> Entry<'a> {
     /// Returns the time, the action, the actor and the details.
     fn describe(self, cx: &PageContext<'_>) -> (i64, String, String, String) {
         match self {
+            // The audit log names actions in the present tense.
             Self::Change(event) => (
                 event.at,
-                event.action.to_owned(),
+                event.action.trim_end_matches('d').to_owned(),
                 actor(cx, event),
                 event.detail.clone(),
             ),

@@ -42,7 +42,13 @@ pub(in crate::pages) fn render(cx: &PageContext<'_>, name: &str) -> Page {
         @if is_manager(node) { (manager(cx)) } @else { (worker(cx, node)) }
         (ui::card("If this node is compromised", html! {
             p { "Revoke its keys. Then change each secret that it holds or has held, at the secret's source." }
-            (ui::command(&format!("bulkhead node quarantine {name}")))
+            @if is_manager(node) {
+                p { "First disconnect the machine from the network. Then run both commands without a pause." }
+                (ui::command(&format!("bulkhead node quarantine --force {name}")))
+                (ui::command("bulkhead cluster ca rotate --compromised"))
+            } @else {
+                (ui::command(&format!("bulkhead node quarantine {name}")))
+            }
         }))
     };
     Page { title, body }
@@ -134,7 +140,7 @@ fn worker(cx: &PageContext<'_>, node: &Node) -> Markup {
         )
     };
     let limits = if node.role().runs_tasks() {
-        "A worker cannot read other nodes' secrets, use the API, or choose its tasks. It also gets the tasks that are scheduled on it later."
+        "The attacker also gets the tasks that are scheduled here later, but cannot choose them or read other nodes' secrets."
     } else {
         "A standby holds no cluster state. It gets the whole cluster if an administrator promotes it."
     };
