@@ -75,7 +75,7 @@ pub(super) async fn start_stopped_machines(
     if denied == 0 {
         return Ok(());
     }
-    let help = "if the cluster needs these machines, pass --skip-image-check, and then commit another image";
+    let help = "if the cluster needs these machines, name another image in the cluster file, and pass --skip-image-check";
     if denied < machines.len() {
         app.info(help);
         return Ok(());
