@@ -201,12 +201,18 @@ mod tests {
     }
 
     #[test]
-    fn all_read_rpcs_for_users_are_linearizable_except_cluster_status() {
+    fn all_read_rpcs_for_users_are_linearizable_except_status_and_monitoring() {
         let reads = ["Get", "List", "Explain", "Logs", "Exec", "Watch", "CreateBackup"];
         for &method in Method::ALL {
             let called = method.path().strip_prefix("/bulkhead.v1.Control/");
             let reads = called.is_some_and(|name| reads.iter().any(|read| name.starts_with(read)));
-            let may_be_old = method == Method::ControlGetClusterStatus;
+            let may_be_old = matches!(
+                method,
+                Method::ControlGetClusterStatus
+                    | Method::ControlGetMetrics
+                    | Method::ControlListMetricsTargets
+                    | Method::ControlGetDaemonLogs
+            );
             assert_eq!(
                 method.is_linearizable_read(),
                 reads && !may_be_old,
