@@ -77,6 +77,12 @@ fn tiles(cx: &PageContext<'_>, services: &[ServiceHealth<'_>]) -> Markup {
         amount => ui::status(Tone::Warning, &format!("{} {problem}", ui::number(amount))),
     };
     let reachable = status.members.iter().filter(|member| member.reachable).count();
+    // Without a leader, nobody knows which managers are reachable.
+    let managers = if status.stale {
+        html! { (status.members.len()) small { " members" } }
+    } else {
+        share(reachable, status.members.len(), "reachable")
+    };
     let margin = match status.failure_tolerance {
         _ if status.stale => ui::status(Tone::Bad, "no quorum"),
         0 => ui::status(Tone::Warning, "can lose none"),
@@ -89,7 +95,7 @@ fn tiles(cx: &PageContext<'_>, services: &[ServiceHealth<'_>]) -> Markup {
     let pending = services.iter().map(|health| health.pending.len()).sum();
     html! {
         .stats {
-            (ui::stat("Managers", share(reachable, status.members.len(), "reachable"), margin))
+            (ui::stat("Managers", managers, margin))
             (ui::stat("Nodes", share(hosts - unready, hosts, "ready"),
                 html! { a href=(Route::Topology) { (shortfall(unready, "not ready", "all ready")) } }))
             (ui::stat("Services", share(services.len() - unhealthy, services.len(), "healthy"),
