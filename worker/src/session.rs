@@ -186,11 +186,19 @@ impl ManagerSession {
                         continue;
                     }
                     end => {
-                        tracing::warn!(manager, error = %error_chain(&end), "the session with a manager closed")
+                        let error = error_chain(&end);
+                        if retry.is_new_error(manager, &error, was_connected) {
+                            tracing::warn!(manager, %error, "the session with a manager closed");
+                        }
                     }
                 }
             }
             let wait = sleep(retry.next_delay(was_connected, managers.len()));
+            if retry.has_just_backed_off(managers.len()) {
+                tracing::warn!(
+                    "no manager accepts a session; the tasks keep running, and the worker keeps trying"
+                );
+            }
             if self.while_draining_agent(wait).await.is_none() {
                 return;
             }

@@ -420,11 +420,9 @@ fn cluster_recovers_from_one_surviving_manager() {
     });
     // The worker backs off: after five rounds over all three managers, it waits for seconds.
     eventually("the worker has backed off", || {
-        let tries = cluster
-            .log("worker-1")
-            .matches("the session with a manager closed")
-            .count();
-        (tries >= 15).then_some(()).ok_or(format!("{tries} times"))
+        let log = cluster.log("worker-1");
+        let has_backed_off = log.contains("no manager accepts a session");
+        has_backed_off.then_some(()).ok_or(log)
     });
     cluster.run(&recover).assert_error(2, "BH-E0130");
     assert_eq!(

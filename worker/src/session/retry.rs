@@ -4,6 +4,7 @@ use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::limits;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The reconnect backoff, before jitter, that applies after the worker has tried every manager without
@@ -15,6 +16,8 @@ const RECONNECT_BACKOFF: BackoffPolicy = BackoffPolicy {
 };
 /// Minimum timeout for opening a session, which applies after one attempt to each manager has failed.
 const MIN_LATER_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of failed rounds over all managers after which the worker logs that the outage lasts.
+const ROUNDS_BEFORE_WARNING: usize = 5;
 
 /// Tries the managers round-robin, and backs off exponentially after each failed round.
 #[derive(Debug)]
@@ -22,6 +25,8 @@ pub(super) struct ReconnectPolicy {
     random: SmallRng,
     turn: usize,
     failures: usize,
+    /// The latest error of each manager since the last session.
+    errors: BTreeMap<String, String>,
 }
 
 impl ReconnectPolicy {
@@ -32,11 +37,13 @@ impl ReconnectPolicy {
             turn: random.random_range(0..1 << 16),
             random,
             failures: 0,
+            errors: BTreeMap::new(),
         }
     }
 
     /// Returns the next manager to try.
     pub(super) fn next<'a>(&mut self, managers: &'a [String]) -> Option<&'a str> {
+        self.errors.retain(|manager, _| managers.contains(manager));
         self.turn += 1;
         let at = self.turn.checked_rem(managers.len())?;
         managers.get(at).map(String::as_str)
@@ -61,6 +68,21 @@ impl ReconnectPolicy {
         }
     }
 
+    /// Records why an attempt ended, and returns whether to log it: the same error of the same manager is logged only
+    /// once between two sessions.
+    pub(super) fn is_new_error(&mut self, manager: &str, error: &str, was_connected: bool) -> bool {
+        if was_connected {
+            self.errors.clear();
+        }
+        let previous = self.errors.insert(manager.to_owned(), error.to_owned());
+        previous.as_deref() != Some(error)
+    }
+
+    /// Returns whether the latest failure has completed [`ROUNDS_BEFORE_WARNING`] rounds over all managers.
+    pub(super) fn has_just_backed_off(&self, managers: usize) -> bool {
+        self.failures == ROUNDS_BEFORE_WARNING * managers.max(1)
+    }
+
     /// Returns the delay before the next connection attempt, after a session closed or failed to open. The
     /// delay grows only after every manager has been tried once. The worker therefore finds a recovered
     /// manager on its next pass through the list, even if many other managers are down.
@@ -82,6 +104,22 @@ impl ReconnectPolicy {
 mod tests {
     use super::*;
     use bulkhead_proto::timeouts::HeartbeatTimeouts;
+
+    #[test]
+    fn repeated_connection_error_is_logged_once_between_two_sessions() {
+        let mut retry = ReconnectPolicy::new(7);
+        for (manager, error, was_connected, expected) in [
+            ("a", "refused", false, true),
+            ("b", "refused", false, true),
+            ("a", "refused", false, false),
+            ("a", "no quorum", false, true),
+            ("a", "no quorum", true, true),
+            ("b", "refused", false, true),
+        ] {
+            let is_new = retry.is_new_error(manager, error, was_connected);
+            assert_eq!(is_new, expected, "{manager} {error} {was_connected}");
+        }
+    }
 
     #[test]
     fn reconnecting_worker_tries_every_manager() {
