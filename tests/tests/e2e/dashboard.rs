@@ -19,7 +19,9 @@ struct Dashboard {
 
 impl Dashboard {
     fn log_in(cluster: &TestCluster, flags: &str) -> Self {
-        let mut command = CommandOutputReader::start(&mut cluster.command(&format!("ui --no-open {flags}")));
+        let mut command = CommandOutputReader::start(
+            &mut cluster.command(&format!("ui --no-open --progress none {flags}")),
+        );
         let link = command.wait_for_line("/login?token=");
         let [_, _, address, prefix, login] = link.split('/').collect::<Vec<_>>()[..] else {
             panic!("unexpected link: {link}");
@@ -103,9 +105,11 @@ fn dashboard_follows_the_cluster_within_the_permissions_of_its_user() {
     let id = text(&cluster.list("service ls")[0], "id");
     let admin = Dashboard::log_in(&cluster, "");
 
-    eventually("the task answers", || {
-        cluster.get("worker-1", 8080, "/<script>log\u{202e}")
-    });
+    eventually("the task answers", || cluster.get("worker-1", 8080, "/health"));
+    // The task logs the path, and responds with 404.
+    cluster
+        .get("worker-1", 8080, "/<script>log\u{202e}")
+        .expect_err("an unknown path");
     let logs = admin.until("services/web?view=logs", "&lt;script&gt;log\\u{202e}");
     assert!(logs.contains("content-security-policy: default-src 'none'"));
     assert!(admin.get("security/nodes/worker-1").contains("password"));
