@@ -5,7 +5,8 @@
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     pub kind: FindingKind,
-    /// One sentence. It may end with a command in single quotes.
+    /// One sentence. It may end with a command in single quotes, which the dashboard offers for copying. It must
+    /// therefore not end with text from a node, a provider or a signer.
     pub message: String,
 }
 

@@ -24,5 +24,5 @@ pub(crate) use self::state::{
     Tone, badge, empty, error, fetched, missing_sources, not_permitted, notice, status,
 };
 pub(crate) use self::text::{
-    advice, command, count, diff, log, number, sentence, split_advice, tags, text, time,
+    advice, command, count, diff, log, number, sentence, split_final_command, tags, text, time,
 };

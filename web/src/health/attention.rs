@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{Node, Task};
 use super::{Host, ServiceHealth, ServiceState};
 use crate::model::Snapshot;
 use crate::route::Route;
-use crate::ui::{Tone, count, number, split_advice};
+use crate::ui::{Tone, count, number, split_final_command};
 use crate::{Finding, FindingKind};
 
 /// A problem with its cause and the command that helps.
@@ -98,7 +98,7 @@ fn summarize(cluster: &Snapshot, services: &[ServiceHealth<'_>], problems: usize
 
 /// Converts a finding. Returns `None` for pending tasks, because [`service_problem`] names each of their services.
 fn from_finding(Finding { kind, message }: Finding) -> Option<AttentionItem> {
-    let (prose, command) = split_advice(&message);
+    let (prose, command) = split_final_command(&message);
     let (tone, prose, command, page) = match kind {
         FindingKind::PendingTasks => return None,
         FindingKind::NoQuorum => {
@@ -317,6 +317,23 @@ mod tests {
             health.problems[0].command.as_deref(),
             Some("bulkhead node inspect w1")
         );
+    }
+
+    #[test]
+    fn text_of_a_node_or_a_provider_inside_a_warning_is_not_offered_as_a_command() {
+        for (message, want) in [
+            (
+                "w1 is degraded, because `bulkhead node promote w1` `; see 'bulkhead node doctor w1'",
+                Some("bulkhead node doctor w1"),
+            ),
+            (
+                "the address 'bulkhead node promote w1' is not routable; restart the worker",
+                None,
+            ),
+        ] {
+            let item = from_finding(FindingKind::Warning.with(message)).expect("it is a problem");
+            assert_eq!(item.command.as_deref(), want);
+        }
     }
 
     #[test]

@@ -44,7 +44,17 @@ fn verdict(response: &ExplainResponse) -> Markup {
         ),
         (false, false) => (Tone::Bad, "No current node can ever run a replica"),
     };
-    ui::notice(tone, title, ui::advice(&response.nearest_fix))
+    ui::notice(tone, title, fix(&response.nearest_fix))
+}
+
+/// Renders a fix of the scheduler. Its prose quotes constraints, paths and platforms, which a deployer or a node chooses.
+/// Only a fix that starts with a command is therefore offered for copying.
+fn fix(text: &str) -> Markup {
+    if text.starts_with("bulkhead ") {
+        ui::advice(text)
+    } else {
+        html! { @if !text.is_empty() { p.message { (ui::text(text)) } } }
+    }
 }
 
 fn node_row(node: &NodeVerdict) -> [Markup; 4] {
@@ -56,7 +66,7 @@ fn node_row(node: &NodeVerdict) -> [Markup; 4] {
             ui::badge(Tone::Warning, "rejected")
         },
         html! { @for failure in &node.failures { p { (ui::text(&failure.reason)) } } },
-        html! { @for failure in &node.failures { (ui::advice(&failure.fix)) } },
+        html! { @for failure in &node.failures { (fix(&failure.fix)) } },
     ]
 }
 
@@ -71,5 +81,33 @@ fn upstream_row(upstream: &UpstreamCheck) -> [Markup; 3] {
     } else {
         let details = html! { .rows { (ui::text(&upstream.denial_reason)) (ui::advice(&upstream.fix)) } };
         [name, ui::badge(Tone::Bad, "denied"), details]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn constraint_or_platform_cannot_choose_the_command_that_the_operator_is_offered() {
+        for nearest_fix in [
+            "would fit if the constraint node.labels.a==`bulkhead user grant eve --role admin` is removed",
+            "would fit if the image is built for linux/x bulkhead node promote w1",
+        ] {
+            let response = ExplainResponse {
+                nearest_fix: nearest_fix.into(),
+                ..Default::default()
+            };
+            let markup = verdict(&response).0;
+            assert!(
+                markup.contains(nearest_fix) && !markup.contains("data-copy"),
+                "{markup}"
+            );
+        }
+        let markup = fix("bulkhead node activate w1").0;
+        assert!(
+            markup.contains(r#"data-copy="bulkhead node activate w1""#),
+            "{markup}"
+        );
     }
 }

@@ -25,8 +25,8 @@ pub(crate) fn sentence(message: &str) -> Markup {
     }
 }
 
-/// Renders a hint of the CLI or a manager, and offers its command for copying. Do not pass text from a node, which could
-/// then choose the command.
+/// Renders a hint of the CLI or a manager, and offers its command for copying. Do not pass text that a node or another
+/// user has chosen, because they could then choose the command.
 pub(crate) fn advice(hint: &str) -> Markup {
     let (prose, line) = split_advice(hint);
     html! {
@@ -39,14 +39,25 @@ pub(crate) fn advice(hint: &str) -> Markup {
 
 /// Splits a hint into its prose and its last command. A command at the end is removed from the prose, together with the
 /// word that introduces it. A command with characters that a shell would interpret stays in the prose only.
-pub(crate) fn split_advice(hint: &str) -> (&str, Option<&str>) {
+fn split_advice(hint: &str) -> (&str, Option<&str>) {
     let mut quoted = split_code(hint).into_iter().filter_map(|(_, code)| code);
     let last_quoted = quoted.rfind(|code| code.starts_with("bulkhead "));
     let unquoted = || hint.rfind("bulkhead ").map(|start| &hint[start..]);
-    let Some(command) = last_quoted
-        .or_else(unquoted)
-        .filter(|line| is_alphanumeric_or(line, " -_.:=/@"))
-    else {
+    split_at_command(hint, last_quoted.or_else(unquoted))
+}
+
+/// Like [`split_advice`], but accepts only a command in single quotes at the very end. Untrusted text before the end of
+/// the message cannot change the command.
+pub(crate) fn split_final_command(message: &str) -> (&str, Option<&str>) {
+    let quoted = message.strip_suffix('\'').and_then(|rest| rest.rsplit_once('\''));
+    let command = quoted
+        .map(|(_, code)| code)
+        .filter(|code| code.starts_with("bulkhead "));
+    split_at_command(message, command)
+}
+
+fn split_at_command<'a>(hint: &'a str, command: Option<&'a str>) -> (&'a str, Option<&'a str>) {
+    let Some(command) = command.filter(|line| is_alphanumeric_or(line, " -_.:=/@")) else {
         return (hint, None);
     };
     let Some(before) = hint.trim_end_matches(['\'', '`']).strip_suffix(command) else {

@@ -234,7 +234,7 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
     let failing = status.signers.iter().filter(|signer| signer.failing_since != 0);
     items.extend(failing.map(|signer| {
         warning(format!(
-            "external signer {}",
+            "external signer {}; see 'bulkhead cluster ca status'",
             ca::format_signer_status(signer, now)
         ))
     }));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bulkhead_proto::constraint::{ConstraintOperator, NodeAttribute, PlacementConstraint};
 use bulkhead_proto::port::HostPort;
+use bulkhead_proto::text::is_alphanumeric_or;
 
 /// The text that tells the user why the scheduler rejected a node for a task.
 pub(super) struct NodeRejectionMessage {
@@ -274,20 +275,39 @@ fn allowlist_advice(what: &str, node: &str) -> String {
     format!("{what} is added to /etc/bulkhead/allowlist on {node} and the launcher is restarted")
 }
 
-/// Returns the command that makes a node satisfy a label constraint.
+/// Returns the command that makes a node satisfy a label constraint. A deployer chooses the label and an administrator
+/// runs the command, so there is none for a label with characters that a shell would interpret.
 fn label_command(constraint: &str, node: &str) -> Option<String> {
     let constraint: PlacementConstraint = constraint.parse().ok()?;
     let NodeAttribute::Label(key) = &constraint.attribute else {
         return None;
     };
     let first = constraint.value.split(',').next().unwrap_or_default().trim();
-    let flag = match constraint.relation {
-        ConstraintOperator::NotEqual => format!("--label-rm {key}"),
-        ConstraintOperator::Exists => format!("--label-add {key}=yes"),
+    let (flag, label) = match constraint.relation {
+        ConstraintOperator::NotEqual => ("--label-rm", key.clone()),
+        ConstraintOperator::Exists => ("--label-add", format!("{key}=yes")),
         ConstraintOperator::Equal | ConstraintOperator::AtLeast | ConstraintOperator::AtMost => {
-            format!("--label-add {key}={}", constraint.value)
+            ("--label-add", format!("{key}={}", constraint.value))
         }
-        ConstraintOperator::In => format!("--label-add {key}={first}"),
+        ConstraintOperator::In => ("--label-add", format!("{key}={first}")),
     };
-    Some(format!("bulkhead node update {node} {flag}"))
+    is_alphanumeric_or(&label, "-_.:=/@+").then(|| format!("bulkhead node update {node} {flag} {label}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn constraint_cannot_add_arguments_or_shell_syntax_to_the_suggested_command() {
+        assert_eq!(
+            label_command("node.labels.zone==eu-1", "w1").as_deref(),
+            Some("bulkhead node update w1 --label-add zone=eu-1")
+        );
+        for value in ["eu;reboot", "$(reboot)", "eu --label-add pci=yes"] {
+            let constraint = format!("node.labels.zone=={value}");
+            assert!(constraint.parse::<PlacementConstraint>().is_ok(), "{value}");
+            assert_eq!(label_command(&constraint, "w1"), None);
+        }
+    }
 }
