@@ -29,7 +29,7 @@ async fn log_stream_is_accepted_only_from_the_requested_worker_and_ends_when_the
     let (of, sender) = sessions
         .requested_log(NODE, requested.stream)
         .expect("the stream was requested");
-    assert_eq!(of, task);
+    assert_eq!(of, Some(task));
     let part = LogUp {
         stream: requested.stream,
         ..Default::default()
