@@ -233,6 +233,11 @@ fn roll_every_machine(machines: &GroupCluster) {
     }
     assert_eq!(cluster.ok("group commit").matches("nothing changes").count(), 2);
     cluster.ok("group plan --exit-code");
+    machines.edit("subnet: 198.19.", "subnet: 198.18.");
+    cluster
+        .run("group plan")
+        .assert_contains("provider local is new or has changed");
+    machines.edit("subnet: 198.18.", "subnet: 198.19.");
     assert_eq!(machines.instances(), after);
     machines.assert_rows_are_kept();
 }

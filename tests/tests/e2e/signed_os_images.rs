@@ -50,7 +50,7 @@ fn build_image(cluster: &TestCluster, name: &str, sections: &str) -> Digest {
 /// Writes a cluster file with one group, which has the name of its image.
 fn define_group(cluster: &TestCluster, name: &str) {
     let file = format!(
-        "name: signed\nproviders:\n  cloud: {{type: exec, command: ./provider, remote: true, images: images}}\n\
+        "name: dev\nproviders:\n  cloud: {{type: exec, command: ./provider, remote: true, images: images}}\n\
          groups:\n  {name}: {{role: worker, size: 1, image: images/{name}}}\n"
     );
     write(cluster, "cluster.yml", &file);
@@ -103,6 +103,13 @@ fn provider_boots_only_signed_os_images_even_if_the_managers_lower_the_level() {
         CommandOutputReader::start(command.args(["run", "--token-file", "token"]))
     };
     let provider = start_provider();
+
+    // The file of another cluster must not change the cluster of the current context.
+    let other = read(&cluster, "cluster.yml").replace("name: dev", "name: staging");
+    write(&cluster, "staging.yml", &other);
+    let commit_other = cluster.run("group commit --detach -f staging.yml");
+    commit_other.assert_error(3, "BH-E0040");
+    assert!(cluster.list("group ls").is_empty());
 
     cluster.ok("group commit --detach");
     until_created(&cluster, "first");

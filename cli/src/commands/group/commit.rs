@@ -6,7 +6,7 @@ use super::{CommitArgs, follow, view};
 use crate::app::CliInvocation;
 use crate::args::environment;
 use crate::client::connection::{ApiConnection, Control};
-use crate::error::CliError;
+use crate::error::{CliError, Code};
 use crate::machines::cluster_file::{ClusterFile, ClusterFileArgs, ClusterFileScope, GroupSection};
 use crate::machines::state::ClusterStateDirectory;
 use crate::machines::{provider_error, settings_of};
@@ -20,6 +20,7 @@ pub(super) async fn plan(args: &ClusterFileArgs, app: &mut CliInvocation<'_>) ->
     let mut connection = app.connect()?;
     if let Some(state) = local_state(&file, &mut connection).await? {
         validate_with_providers(&file, &state)?;
+        mention_changed_providers(app, &file, &state)?;
     }
     let request = CommitGroupsRequest {
         dry_run: true,
@@ -40,6 +41,7 @@ pub(super) async fn run(args: &CommitArgs, app: &mut CliInvocation<'_>) -> Resul
     let lock = state.as_ref().map(ClusterStateDirectory::lock).transpose()?;
     if let Some(state) = &state {
         validate_with_providers(&file, state)?;
+        mention_changed_providers(app, &file, state)?;
     }
     let plans = Box::pin(apply(app, &file, state.as_ref(), request(&file))).await?;
     drop(lock);
@@ -120,8 +122,8 @@ pub(crate) fn validate_with_providers(
     Ok(())
 }
 
-/// Reads the cluster file. Unless the user has chosen a cluster, selects the context that has the file's name, if it
-/// exists. The current context may belong to another cluster.
+/// Reads the cluster file. Unless the user has chosen a cluster, selects the context that has the file's name. It
+/// never falls back to the current context, because that may belong to another cluster.
 fn read_and_select_context(
     args: &ClusterFileArgs,
     app: &mut CliInvocation<'_>,
@@ -129,8 +131,20 @@ fn read_and_select_context(
     let file = args.read(ClusterFileScope::Everything, app)?;
     let is_chosen =
         app.global.context.is_some() || app.global.socket.is_some() || environment::credential().is_some();
-    if !is_chosen && app.contexts().names()?.contains(&file.name) {
+    if is_chosen {
+        return Ok(file);
+    }
+    if app.contexts().names()?.contains(&file.name) {
         app.global.context = Some(file.name.clone());
+    } else if let Some(current) = app.contexts().current() {
+        return Err(CliError::new(
+            Code::NoContext,
+            format!("cluster {}", file.name),
+            format!("no context has the name in the cluster file, and '{current}' may be another cluster"),
+            format!(
+                "use --context {current} if the file describes that cluster, or create it with 'bulkhead cluster up'"
+            ),
+        ));
     }
     Ok(file)
 }
@@ -145,6 +159,22 @@ async fn local_state(
         return Ok(None);
     };
     Ok((connection.status().await?.cluster_id == record.cluster_id().as_bytes()).then_some(state))
+}
+
+/// Names the local providers whose section is new or has changed. A commit sends only the groups.
+fn mention_changed_providers(
+    app: &mut CliInvocation<'_>,
+    file: &ClusterFile,
+    state: &ClusterStateDirectory,
+) -> Result<(), CliError> {
+    for (name, section) in file.providers.iter().filter(|(_, section)| !section.is_remote) {
+        if state.provider(name).section()?.as_ref() != Some(section) {
+            app.info(&format!(
+                "the section of provider {name} is new or has changed; only 'bulkhead cluster up' applies it"
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn mention_other_groups(app: &mut CliInvocation<'_>, file: &ClusterFile, groups: &[Group]) {

@@ -126,7 +126,10 @@ async fn wait(
             sleep(POLL_INTERVAL).await;
         }
     };
-    let help = format!("'bulkhead group inspect {}' shows the progress", names.join(" "));
+    let help = format!(
+        "'bulkhead group inspect {}' shows the progress; if a local provider has stopped, 'bulkhead cluster up' starts it",
+        names.join(" ")
+    );
     with_timeout(waiting.options.patience, "groups", &help, poll).await
 }
 
