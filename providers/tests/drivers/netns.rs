@@ -93,6 +93,19 @@ fn two_clusters_have_their_own_networks_and_do_not_reuse_a_freed_address() {
     });
 }
 
+#[test]
+fn subnet_of_another_cluster_is_rejected() {
+    run_isolated(|first| {
+        let second = provider("192.0.2.0/24");
+        first.create("w-1", Some(TOKEN)).expect("create");
+        let created = second.create("w-2", Some(TOKEN));
+        second.destroy("w-2");
+        first.destroy("w-1");
+        let error = created.expect_err("the subnet is in use").to_string();
+        assert!(error.contains("192.0.2.0/24 is already in use"), "{error}");
+    });
+}
+
 /// Runs a create in which the example is killed after the number of commands in the file `kill-at`.
 const INTERRUPTING_WRAPPER: &str = r#"#!/bin/bash
 if [ "$1" = create ]; then
