@@ -28,6 +28,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum time a connection waits for a replica whose launcher is restarting.
 const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time a connection waits for a tunnel whose ends reject each other's certificates. After a key ring rotation,
+/// the nodes learn the new issuer at different times. The workers of a removed manager must first find another manager.
+const NEW_ISSUER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns whether a tunnel may have failed because one end does not trust the issuer of the other end's certificate yet.
+/// In TLS 1.3, a client learns that its certificate was rejected only when it uses the connection.
+fn is_certificate_rejection(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData, Other};
+    matches!(error.kind(), InvalidData | Other | BrokenPipe | ConnectionReset)
+}
 
 /// An established connection to a replica.
 enum BackendConnection<S> {
@@ -160,6 +170,7 @@ impl ServiceMesh {
         let replicas = lock(balancer).len();
         let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
         let restart_deadline = Instant::now() + LAUNCHER_RESTART_TIMEOUT;
+        let issuer_deadline = Instant::now() + NEW_ISSUER_TIMEOUT;
         let mut attempts_left = replicas.clamp(*ATTEMPTS.start(), *ATTEMPTS.end());
         let mut connect_timeout = CONNECT_TIMEOUT;
         while attempts_left > 0 {
@@ -184,7 +195,11 @@ impl ServiceMesh {
                 None => self.runtime.is_disconnected() && error.kind() == io::ErrorKind::TimedOut,
                 Some(_) => error.kind() == LAUNCHER_RESTARTING,
             };
-            if !awaits_launcher || Instant::now() >= restart_deadline {
+            let awaits_issuer = backend.node_address.is_some() && is_certificate_rejection(&error);
+            let now = Instant::now();
+            let is_waiting =
+                (awaits_launcher && now < restart_deadline) || (awaits_issuer && now < issuer_deadline);
+            if !is_waiting {
                 attempts_left -= 1;
             }
             lock(balancer).record_failure(backend);

@@ -1,4 +1,5 @@
 use super::*;
+use crate::balancer::{Backend, LoadBalancer};
 use crate::budget::testing::large_budget;
 use crate::forward_proxy::ForwardProxy;
 use crate::ipc::WorkerClient;
@@ -6,7 +7,7 @@ use crate::mesh::ServiceMesh;
 use crate::peer_trust::REPLACED_ISSUER_GRACE;
 use crate::peer_trust::tests::{CLUSTER, VALIDITY, certificate, issuer, list, task_path};
 use crate::routing_table::{RoutingTable, TaskRoutes};
-use crate::tunnel;
+use crate::tunnel::{self, ConnectionOrigin};
 use bulkhead_launcher_client::LauncherConnection;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
@@ -14,7 +15,7 @@ use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bulkhead_proto::wire::{CertifyTasksResponse, ServiceSpec};
 use bytes::Bytes;
 use h2::client::SendRequest;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::yield_now;
 
 const CLIENT: u8 = 1;
@@ -126,6 +127,44 @@ async fn skip_time(duration: Duration) {
     tokio::time::pause();
     tokio::time::advance(duration).await;
     tokio::time::resume();
+}
+
+#[tokio::test]
+async fn connection_waits_until_both_ends_know_the_new_issuer() {
+    for is_client_first in [true, false] {
+        let nodes = TwoNodeTestMesh::start().await;
+        nodes.epoch.send_replace(2);
+        let mut ends = [(&nodes.client, CLIENT), (&nodes.server, SERVER)];
+        if !is_client_first {
+            ends.reverse();
+        }
+        let learn_issuer = async |(mesh, task): (&Arc<ServiceMesh>, u8)| {
+            mesh.identities.retire_issuers();
+            certify(mesh, task).await;
+        };
+        learn_issuer(ends[0]).await;
+        let balancer = Mutex::new(LoadBalancer::default());
+        lock(&balancer).set(&[Backend {
+            task: id(SERVER),
+            port: 80,
+            node_address: Some(nodes.at),
+        }]);
+        let from = ConnectionOrigin::Task {
+            task: id(CLIENT),
+            to: "192.0.2.1:80".parse().expect("an address"),
+        };
+        let flow = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let lagging_end = async {
+            sleep(Duration::from_secs(1)).await; // longer than the usual attempts take
+            learn_issuer(ends[1]).await;
+        };
+        let (result, ()) = tokio::join!(
+            Box::pin(nodes.client.proxy_udp(flow, from, &balancer)),
+            lagging_end
+        );
+        // The server's policy allows no client, so a denial shows that the tunnel has opened.
+        assert_eq!(result, Err(io::ErrorKind::PermissionDenied));
+    }
 }
 
 #[tokio::test]
