@@ -441,7 +441,10 @@ pub(crate) async fn send_update(
     update.request_id = text::new_id().to_vec();
     update.selector = selector.to_owned();
     let subject = format!("node {selector}");
-    Ok(connection.change(&subject, update, Control::update_node).await?.id)
+    Ok(connection
+        .change(&subject, update, Control::update_node)
+        .await?
+        .id)
 }
 
 async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
