@@ -151,7 +151,7 @@ async fn connection_waits_until_both_ends_know_the_new_issuer() {
         }]);
         let from = ConnectionOrigin::Task {
             task: id(CLIENT),
-            to: "192.0.2.1:80".parse().expect("an address"),
+            to: "127.0.0.1:80".parse().expect("an address"),
         };
         let flow = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let lagging_end = async {
