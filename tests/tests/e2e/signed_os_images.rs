@@ -141,7 +141,7 @@ fn provider_boots_only_signed_os_images_even_if_the_managers_lower_the_level() {
     drop(provider);
     let state = cluster
         .directory()
-        .join(".local/state/bulkhead/clusters/signed/providers/cloud");
+        .join(".local/state/bulkhead/clusters/dev/providers/cloud");
     fs::remove_dir_all(state.join("trust")).expect("the provider has pinned a root");
     define_group(&cluster, "fourth");
     let file = read(&cluster, "cluster.yml").replace("remote: true", "remote: true, trust_file: pin");

@@ -53,12 +53,21 @@ mod tests {
     #[test]
     fn dashboard_login_link_reaches_the_browser_through_a_private_file() {
         let link = "http://127.0.0.1:1/prefix/login?token=secret";
-        let (file, command) = prepare(link).unwrap();
+        let (file, command) = prepare(link).expect("a temporary file");
         assert_eq!(Vec::from_iter(command.get_args()), [file.path()]);
         assert_eq!(
-            file.as_file().metadata().unwrap().permissions().mode() & 0o777,
+            file.as_file()
+                .metadata()
+                .expect("the file exists")
+                .permissions()
+                .mode()
+                & 0o777,
             0o600
         );
-        assert!(std::fs::read_to_string(file.path()).unwrap().contains(link));
+        assert!(
+            std::fs::read_to_string(file.path())
+                .expect("the file exists")
+                .contains(link)
+        );
     }
 }

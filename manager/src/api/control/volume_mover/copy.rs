@@ -271,7 +271,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn source_that_never_stalls_is_stopped_if_it_is_slow_or_never_ends() {
         const PAUSE: Duration = Duration::from_secs(100);
-        let fast_bytes = (MIN_BYTES_PER_SECOND * PAUSE.as_secs()) as usize;
+        let fast_bytes = usize::try_from(MIN_BYTES_PER_SECOND * PAUSE.as_secs()).expect("a few megabytes");
         for (chunk_bytes, expected) in [(1, "was slower than"), (fast_bytes, "took more than 12 hours")] {
             let (mut export, _input) = process("export", Vec::new());
             let chunk = move |_| async move {
