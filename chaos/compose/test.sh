@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# End-to-end test of the Compose cluster: starts it, runs a service with a secret, kills the leader, disconnects a worker,
-# restarts the cluster, follows the chaos tutorial, and checks for leaked resources.
+# End-to-end test of the Compose cluster: starts it, runs a service with a secret, monitors it, kills the leader,
+# disconnects a worker, restarts the cluster, follows the chaos tutorial, and checks for leaked resources.
 #   BULKHEAD_BIN    directory of the binaries
 #   COMPOSE         `docker compose` or `docker-compose` (default: the first that is installed)
 #   HEALTHY_WITHIN  timeout in seconds for the first start; raise it on a busy host
@@ -31,6 +31,7 @@ workers=(worker-1 worker-2)
 work=$(mktemp -d)
 export XDG_CONFIG_HOME=$work/config
 declare -A id
+exporter=
 
 say() { printf '\n== %s\n' "$*"; }
 ok() { printf 'ok: %s\n' "$*"; }
@@ -66,6 +67,7 @@ leftovers() {
 cleanup() {
     local code=$?
     trap - EXIT
+    [ -z "$exporter" ] || kill "$exporter" 2>/dev/null || true
     if [ "$code" != 0 ]; then run_compose logs --no-color --tail 15 >&2 2>/dev/null || true; fi
     run_compose down -v --remove-orphans -t 2 >/dev/null 2>&1 || true
     docker rmi "$BULKHEAD_IMAGE" >/dev/null 2>&1 || true
@@ -118,6 +120,20 @@ bulkhead service update --force keeper
 kept=$(bulkhead exec keeper -- /bin/bulkhead-probe keep /kept second)
 grep -q 'first second' <<<"$kept" || fail "the new task does not see the data of the previous task: $kept"
 ok "exec wrote to the volume, and the data outlived the task"
+
+say "The host monitors the cluster"
+check() { bash "$here/../../tests/monitoring/check.sh" "$@"; }
+check stats web
+bulkhead user create prometheus --role metrics >"$work/login.token"
+XDG_CONFIG_HOME=$work/exporter bulkhead metrics serve --listen 127.0.0.1:18090 --login-token-file "$work/login.token" \
+    --bearer-token-file "$work/metrics.token" &
+exporter=$!
+check exporter web 127.0.0.1:18090 "$work/metrics.token"
+kill "$exporter"
+wait "$exporter" || fail "the exporter did not exit cleanly"
+exporter=
+check support_bundle
+check dashboard web
 bulkhead service rm --yes keeper
 
 say "The leader is killed"

@@ -2,14 +2,16 @@
 # Installs the packages on three Debian 12 guests, follows docs/tutorials/three-servers.md, and then disrupts the cluster.
 # Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
+# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring and dev_up.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
 PHASES=(boot install form deploy restart upgrade backup address proxy_memory signing reboot power_cut remove_node purge bad_input ssh
-    tarball dev_up)
-GUESTS=(server1 server2 server3)
+    tarball monitoring dev_up)
+read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
+MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
 
 pass() { echo "ok: $*"; }
 
@@ -437,6 +439,62 @@ phase_tarball() {
     pass "the tarball installs a working node"
     on server1 /usr/local/share/bulkhead/uninstall.sh --purge
     expect_no_traces server1
+}
+
+# Prints a block of commands from a section of the monitoring guide: guide_block HEADING NUMBER
+guide_block() {
+    awk -v heading="## $1" -v number="$2" '
+        /^## / { in_section = $0 == heading }
+        /^ *```/ { selected = 0 }
+        selected
+        in_section && /^ *```text/ && ++count == number { selected = found = 1 }
+        END { exit !found }' "$MONITORING_GUIDE" || fail "the guide's section '$1' has no block $2"
+}
+
+check_monitoring() { on -n server1 bash /tmp/check.sh "$@"; }
+
+check_exporter() { check_monitoring exporter web 127.0.0.1:9743 /etc/bulkhead/metrics.token; }
+
+# The CLI runs as root, so it uses the manager's local socket.
+phase_monitoring() {
+    local section="Run the exporter on a server" block
+    install_package server1
+    follow "Create the cluster" server1 >/dev/null
+    wait_for "the node is ready" nodes_are_ready 1
+    on server1 'cat >/tmp/check.sh' <"$repository/tests/monitoring/check.sh"
+    on -n server1 'bulkhead image pack /bin/busybox -t busybox:1 &&
+        bulkhead service create --name web --limit-memory 256M --volume data:/data --publish 8080:8080 busybox:1 httpd -f -p 8080 -h /bin'
+    wait_for "the service responds" on server1 curl -fsS --head http://localhost:8080/busybox
+    check_monitoring stats web
+    check_monitoring support_bundle
+    check_monitoring dashboard web
+
+    # Debian's package of Prometheus creates this user.
+    on -n server1 'id prometheus >/dev/null 2>&1 || useradd --system --user-group prometheus'
+    block=$(guide_block "$section" 1)
+    run_as_admin server1 "sudo $block"
+    block=$(guide_block "$section" 2)
+    run_as_admin server1 "$block"
+    check_exporter
+    block=$(guide_block "$section" 3)
+    run_as_admin server1 "$block" | grep 'url: "http://127.0.0.1:9743/targets"'
+    on -n server1 'runuser -u prometheus -- cat /etc/bulkhead/metrics.token /usr/share/bulkhead/alerts.yml >/dev/null'
+    pass "Prometheus's user can read the bearer token and the alert rules"
+
+    on server1 'cat >>/etc/bulkhead/bulkhead.conf && systemctl restart bulkhead-manager bulkhead-worker bulkhead-metrics' <<'END'
+BULKHEAD_MANAGER_OPTIONS="--metrics-address 127.0.0.1:9741"
+BULKHEAD_WORKER_OPTIONS="--metrics-address 127.0.0.1:9742"
+END
+    check_monitoring metrics_addresses web 127.0.0.1:9741 127.0.0.1:9742
+    check_exporter
+    pass "the exporter keeps its credential across a restart"
+
+    on -n server1 'bulkhead user rm --yes prometheus && bulkhead user create prometheus --role metrics >/etc/bulkhead/metrics-login.token'
+    block=$(guide_block "Log in again" 1)
+    run_as_admin server1 "$block"
+    check_exporter
+    pass "the exporter logs in again after its user was replaced"
+    purge_package server1
 }
 
 phase_dev_up() {
