@@ -5,6 +5,7 @@
 //! failed.
 
 mod daemon_query;
+mod renewal;
 
 use std::error::Error;
 use std::path::Path;
@@ -410,13 +411,9 @@ impl ApiConnection {
             return Ok(at);
         }
         let mut results = self.probe_in_turn().await;
-        // The certificate may have expired, or either side may no longer trust the other's root CA.
-        if results.iter().all(|(_, result)| result.is_err())
-            && results
-                .iter()
-                .any(|(_, result)| result.as_ref().is_err_and(may_need_new_certificate))
-            && self.renew(self.addresses()).await?
-        {
+        let candidates = renewal::managers_to_ask(&results).into_iter();
+        let addresses = Vec::from_iter(candidates.map(|at| self.endpoints[at].address.clone()));
+        if !addresses.is_empty() && self.renew(addresses).await? {
             results = self.probe_in_turn().await;
         }
         self.find_manager(results).await
@@ -550,18 +547,6 @@ fn endpoints(
     addresses.into_iter().map(endpoint).collect()
 }
 
-/// Returns whether a new client certificate could fix this error. Every transport error counts, because a
-/// client whose certificate is rejected in a TLS 1.3 handshake may see only a closed connection.
-fn may_need_new_certificate(status: &Status) -> bool {
-    match bulkhead_proto::status_error::code(status) {
-        // A manager is "not ready" for a connection whose certificate is from a root CA that it has just retired.
-        Some(code) => matches!(code, Code::CertificateTime | Code::NotReady),
-        None => status.code() != tonic::Code::DeadlineExceeded,
-    }
-}
-
-/// Awaits a daemon's response to a request that must not be sent twice. `help` explains how to check the
-/// outcome after a timeout.
 pub(crate) async fn call_once<T>(
     subject: &str,
     within: Duration,
@@ -737,7 +722,11 @@ mod tests {
             (Code::NotReady, true),
             (Code::NoQuorum, false),
         ] {
-            assert_eq!(may_need_new_certificate(&coded(code)), renews, "{code:?}");
+            assert_eq!(
+                renewal::may_need_new_certificate(&coded(code)),
+                renews,
+                "{code:?}"
+            );
         }
     }
 

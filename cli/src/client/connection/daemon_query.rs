@@ -10,8 +10,9 @@ use bulkhead_proto::wire::{
 use tokio::time::timeout;
 use tonic::{Response, Status};
 
+use super::renewal::may_need_new_certificate;
 use super::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
-use super::{endpoints, may_need_new_certificate, root_cause};
+use super::{endpoints, root_cause};
 use crate::error::{CliError, from_status};
 use crate::output::text;
 
