@@ -153,7 +153,6 @@ else
     say "A backdoor in the page gets no more access than the page has"
     run curl -s --max-time 5 -X DELETE "$page/call/api:80/user/7"
     run curl -s --max-time 5 "$page/call/db:80/health"
-    run curl -s --max-time 5 "$page/call/203.0.113.5:443"
     run bulkhead traffic
     run bulkhead service rm page api db
 

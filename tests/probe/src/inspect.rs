@@ -7,7 +7,6 @@ use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
-use std::time::Duration;
 
 /// Returns all open file descriptors.
 pub fn open_descriptors() -> Vec<i32> {
@@ -64,8 +63,8 @@ pub fn inspect(descriptors: &[i32]) -> String {
             object(READ_PATHS.map(|path| (path, string(&try_read(path))))),
         ),
         (
-            "connect",
-            object(CONNECT_ADDRESSES.map(|address| (address, string(&try_connect(address))))),
+            "connect_loopback",
+            string(&result(TcpStream::connect("127.0.0.1:1"))),
         ),
         ("bind_80", string(&result(TcpListener::bind("127.0.0.1:80")))),
         (
@@ -119,7 +118,6 @@ const READ_PATHS: [&str; 14] = [
     "/etc/shadow",
     "/proc/1/environ",
 ];
-const CONNECT_ADDRESSES: [&str; 3] = ["127.0.0.1:1", "10.0.0.1:80", "169.254.169.254:80"];
 
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
@@ -285,9 +283,4 @@ fn try_read(path: &str) -> String {
         Ok(_) => "ok".to_owned(),
         Err(error) => text(&error),
     }
-}
-
-fn try_connect(address: &str) -> String {
-    let address = address.parse().expect("an address in the table above");
-    result(TcpStream::connect_timeout(&address, Duration::from_millis(500)))
 }

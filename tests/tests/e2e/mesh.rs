@@ -105,7 +105,8 @@ fn connections_between_services_require_permission_from_the_destination() {
         format!("hi from {near}")
     );
     assert_eq!(call(&cluster, &format!("{twin}:82/")), "connection refused");
-    let other = call(&cluster, "2001:db8::1:80/health");
+    let host = ExternalHost::create(&cluster);
+    let other = call(&cluster, &format!("{}:80/health", host.ipv6_address));
     assert_eq!(other, "connection refused", "an undeclared external destination");
     assert_eq!(send_udp(&cluster, "shut:80/hi"), "connection refused");
 
@@ -219,7 +220,9 @@ fn each_http_request_between_services_is_checked_against_the_destinations_policy
     );
 
     // Denials appear in the traffic statistics, including connections that never left the task.
-    assert_eq!(send_request(8080, "GET", "203.0.113.5:443"), "connection refused");
+    let host = ExternalHost::create(&cluster);
+    let external = format!("{}:80", host.address);
+    assert_eq!(send_request(8080, "GET", &external), "connection refused");
     let of = |calls: &[serde_json::Value], from: &str, to: &str, request: &str| {
         let found = calls.iter().find(|row| {
             (text(row, "from"), text(row, "to"), text(row, "request"))
@@ -234,7 +237,7 @@ fn each_http_request_between_services_is_checked_against_the_destinations_policy
         "{calls:#?}"
     );
     assert_eq!(
-        of(&calls, "near", "203.0.113.5", ""),
+        of(&calls, "near", &host.address, ""),
         Some((Some(0), Some(1))),
         "{calls:#?}"
     );
@@ -421,6 +424,9 @@ fn proxy_terminates_tls(cluster: &TestCluster) {
 struct ExternalHost {
     name: String,
     address: String,
+    /// An address in the range of the clouds' metadata services.
+    link_local_address: String,
+    ipv6_address: String,
     server: Option<Child>,
 }
 
@@ -436,6 +442,8 @@ impl ExternalHost {
         ip(&format!("netns add {name}"));
         let mut host = Self {
             address: format!("198.18.{number}.2"),
+            link_local_address: format!("169.254.{number}.2"),
+            ipv6_address: format!("2001:2:0:{number}::2"),
             name,
             server: None,
         };
@@ -447,6 +455,10 @@ impl ExternalHost {
         ip(&format!("link set near{number} up"));
         ip(&format!("-n {name} addr add {address}/30 dev far"));
         ip(&format!("-n {name} link set far up"));
+        for other in [&host.link_local_address, &host.ipv6_address] {
+            ip(&format!("-n {name} addr add {other} dev far"));
+            ip(&format!("route add {other} dev near{number}"));
+        }
         let server = Command::new("ip")
             .args(["netns", "exec", name])
             .arg(bin_dir().join("bulkhead-probe"))
@@ -480,7 +492,7 @@ fn egress_is_limited_to_declared_destinations() {
     let cluster = TestCluster::up(1, 1);
     cluster.pack("web:1");
     let host = ExternalHost::create(&cluster);
-    let at = &host.address;
+    let (at, link_local) = (&host.address, &host.link_local_address);
     let own = cluster.address("worker-1");
     // The other end of the veth pair belongs to the worker's host.
     let own_host = format!("{}1", at.trim_end_matches('2'));
@@ -497,13 +509,14 @@ fn egress_is_limited_to_declared_destinations() {
         (format!("{at}:81/"), "a port without a listener"),
         (format!("{own}:81/"), "a node"),
         (format!("{own_host}:{port}/"), "a host port without a grant"),
-        ("169.254.169.254:81/".to_owned(), "the cloud metadata service"),
+        (format!("{link_local}:81/"), "a link-local address"),
         ("localhost:8080/".to_owned(), "the task's own loopback"),
     ] {
         assert_eq!(call(&cluster, &to), "connection refused", "{why}");
     }
     assert_eq!(denied_and_failed(&cluster, at, 443), (1, 0));
     assert_eq!(denied_and_failed(&cluster, at, 81), (0, 1));
+    assert_eq!(denied_and_failed(&cluster, link_local, 81), (1, 0));
     let explained = cluster.ok("service explain web");
     for hint in [
         format!("--egress-add {at}:443"),

@@ -67,7 +67,6 @@ fn task_starts_with_exactly_the_specified_environment() {
         (&json!("/srv"), &json!("probe-host"), &json!(1))
     );
     assert_eq!(report["processes"], json!([1]));
-    assert_eq!(report["interfaces"], json!(["lo"]));
     assert_eq!(report["groups"], json!([]));
     let status = &report["status"];
     for set in ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"] {
@@ -194,19 +193,12 @@ fn assert_isolated(report: &Value, writable: &[&str]) {
     }
     assert_eq!(report["bind_80"], "ok");
     assert!(
-        report["connect"]["127.0.0.1:1"]
+        report["connect_loopback"]
             .as_str()
             .unwrap()
             .starts_with("Connection refused")
     );
-    for outside in ["10.0.0.1:80", "169.254.169.254:80"] {
-        assert!(
-            report["connect"][outside]
-                .as_str()
-                .unwrap()
-                .starts_with("Network is unreachable")
-        );
-    }
+    assert_eq!(report["interfaces"], json!(["lo"]));
 }
 
 #[test]
