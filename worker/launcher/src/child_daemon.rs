@@ -138,6 +138,8 @@ pub(crate) struct ChildDaemon {
     pub cgroups: CgroupSet,
     /// Whether an earlier launcher started the running process. Its exit then causes no SIGCHLD.
     adopted: bool,
+    /// Whether the launcher is exiting, so that an exit of the process is expected.
+    pub(crate) is_stopping: bool,
     /// The number of times that the child process has been started.
     pub runs: u64,
     restart_delay: Duration,
@@ -163,6 +165,7 @@ impl ChildDaemon {
             detached: None,
             cgroups: CgroupSet::default(),
             adopted: false,
+            is_stopping: false,
             runs: 0,
             restart_delay: RESTART_BACKOFF.0,
             start_at: Duration::ZERO,
@@ -265,6 +268,9 @@ impl ChildDaemon {
             (self.restart_delay, self.start_at) =
                 next_start(self.restart_delay, now.saturating_sub(since), now);
             match self.kind {
+                ChildDaemonKind::Worker | ChildDaemonKind::Proxy if self.is_stopping => {
+                    tracing::info!(kind = %self.name(), pid, "stopped")
+                }
                 ChildDaemonKind::Worker | ChildDaemonKind::Proxy => {
                     tracing::warn!(kind = %self.name(), pid, "exited")
                 }

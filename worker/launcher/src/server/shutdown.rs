@@ -98,6 +98,9 @@ impl LauncherServer {
     }
 
     fn stop_worker(&mut self) -> LauncherPhase {
+        for child in &mut self.children {
+            child.is_stopping = true;
+        }
         self.child(ChildDaemonKind::Worker).signal(Signal::TERM);
         LauncherPhase::StoppingWorker {
             deadline: clock::monotonic() + WORKER_GRACE_PERIOD,
