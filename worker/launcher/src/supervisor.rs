@@ -12,7 +12,7 @@ mod watch;
 use crate::descriptors::next_descriptor;
 use crate::error::LauncherErrorContext;
 use crate::safe_fs::FilesystemUidGuard;
-use crate::sandbox::cgroup::{CgroupSet, CgroupThawHandle, counter, move_process};
+use crate::sandbox::cgroup::{CgroupEntry, CgroupSet, CgroupThawHandle, counter, move_process};
 use crate::sandbox::confine::run_task;
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::mounts::{StagedMounts, TaskMounts};
@@ -153,7 +153,7 @@ fn start(
     let pids_events = pids_events.and_then(|path| File::open(path).ok());
     let freezer = record.groups.freezer().map(|freezer| freezer.open_for_thaw());
     let freezer = freezer.transpose().step("open the task's cgroup freezer")?;
-    let enter_groups = record.groups.open_for_attach()?;
+    let cgroups = CgroupEntry::open(&record.groups).step("open the task's cgroups")?;
 
     let mapping = namespaces::layer_mapping(record.range)?;
     let disks = receive_disks(&assignment, descriptors, values.as_ref())
@@ -177,7 +177,6 @@ fn start(
     let workload_api = stage.workload_api.take();
     let prepare = |process: &PidfdProcess| {
         namespaces::map_ids(process, record.range)?;
-        enter_groups(process)?;
         // Join the task's network namespace, so that sockets created for the proxy never touch the host's.
         // This happens before the task's command runs, so that not even its first connection bypasses the
         // mesh.
@@ -196,11 +195,12 @@ fn start(
     // capabilities could inspect them. The child's namespaces must be opened before it makes itself
     // non-dumpable again.
     set_dumpable_behavior(DumpableBehavior::Dumpable).step("make the supervisor dumpable")?;
-    let (process, calls) = child::start(namespaces::clone_flags(spec), None, prepare, |report| {
+    let flags = namespaces::clone_flags(spec);
+    let (process, calls) = child::start_in_cgroups(&cgroups, flags, None, prepare, |report| {
         let output = [output_end.as_fd(), error_end.as_fd()];
         run_task(spec, &stage, &task_filters, output, report)
     })?;
-    drop((stage, output_end, error_end, enter_groups));
+    drop((stage, output_end, error_end, cgroups));
 
     capabilities::drop_all_except(CapabilitySet::empty()).step("drop the supervisor's capabilities")?;
     own_filters.load().step("load the supervisor's seccomp filter")?;

@@ -6,12 +6,14 @@
 
 mod counters;
 mod discover;
+mod entry;
 mod freezer;
 mod proxy;
 mod settings;
 mod shared;
 
 pub(crate) use discover::{CgroupHierarchy, LIMIT_CONTROLLERS, discover};
+pub(crate) use entry::CgroupEntry;
 pub(crate) use freezer::{CgroupFreezer, CgroupThawHandle};
 pub(crate) use shared::SharedCgroupResource;
 
@@ -143,7 +145,8 @@ impl CgroupSet {
     }
 
     /// Opens the cgroups and returns a function that moves a waiting child into them. The function still
-    /// works after the caller has left the host's mount namespace.
+    /// works after the caller has left the host's mount namespace. It is slower than a [`CgroupEntry`], but
+    /// succeeds even if the cgroups have reached their pids limit.
     pub(crate) fn open_for_attach(
         &self,
     ) -> Result<impl Fn(&PidfdProcess) -> Result<(), LauncherError>, LauncherError> {

@@ -1,6 +1,7 @@
 //! Forks a child into new namespaces. The child waits until its parent has set up what only the parent can:
-//! id maps, cgroups and the network.
+//! id maps and the network.
 
+use super::cgroup::CgroupEntry;
 use super::process::PidfdProcess;
 use super::sys;
 use crate::clock;
@@ -23,13 +24,25 @@ pub(crate) fn start<T>(
     prepare: impl FnOnce(&PidfdProcess) -> Result<T, LauncherError>,
     work: impl FnOnce(BorrowedFd<'_>) -> Result<Infallible, LauncherError>,
 ) -> Result<(PidfdProcess, T), LauncherError> {
+    start_in_cgroups(&CgroupEntry::default(), namespaces, timeout, prepare, work)
+}
+
+/// Like [`start`], but the child is a member of `cgroups` before it runs `work`.
+pub(crate) fn start_in_cgroups<T>(
+    cgroups: &CgroupEntry,
+    namespaces: libc::c_int,
+    timeout: Option<Duration>,
+    prepare: impl FnOnce(&PidfdProcess) -> Result<T, LauncherError>,
+    work: impl FnOnce(BorrowedFd<'_>) -> Result<Infallible, LauncherError>,
+) -> Result<(PidfdProcess, T), LauncherError> {
     let (mut go_end, mut go) = io::pipe().step("create pipes")?;
     let (report, mut report_end) = io::pipe().step("create pipes")?;
-    let Some(process) = sys::fork(namespaces).step("create namespaces")? else {
+    let Some(process) = sys::fork(namespaces, cgroups.unified()).step("create namespaces")? else {
         drop((go, report));
+        let joined = cgroups.join_v1().step("move the process into its cgroups");
         // The read fails if the parent has exited.
         if go_end.read_exact(&mut [0]).is_ok() {
-            let Err(error) = work(report_end.as_fd());
+            let Err(error) = joined.and_then(|()| work(report_end.as_fd()));
             let text = serde_json::to_vec(&error).unwrap_or_default();
             let _ = report_end.write_all(&text); // fails only if the parent has exited
         }

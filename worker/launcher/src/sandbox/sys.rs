@@ -16,12 +16,18 @@ use std::ptr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use zeroize::Zeroize;
 
-/// Forks this process into the new namespaces that `namespaces` (CLONE_NEW*) selects. The parent gets a
-/// handle to the child process, and the child gets `None`.
+/// The flag of `clone3` that starts the child in a v2 cgroup. The constant of the libc crate overflows its type.
+const CLONE_INTO_CGROUP: u64 = 1 << 33;
+
+/// Forks this process into the new namespaces that `namespaces` (CLONE_NEW*) selects, and into the v2 cgroup
+/// whose directory is `cgroup`. The parent gets a handle to the child process, and the child gets `None`.
 ///
 /// Panics unless the process is single-threaded, as supervisors and unpackers are. Otherwise locks in the
 /// child could be held by threads that do not exist there.
-pub(crate) fn fork(namespaces: libc::c_int) -> io::Result<Option<PidfdProcess>> {
+pub(crate) fn fork(
+    namespaces: libc::c_int,
+    cgroup: Option<BorrowedFd<'_>>,
+) -> io::Result<Option<PidfdProcess>> {
     let threads = std::fs::read_dir("/proc/self/task").map_or(1, Iterator::count);
     assert_eq!(threads, 1, "only a single-threaded process may fork");
     let mut handle: libc::c_int = -1;
@@ -30,6 +36,10 @@ pub(crate) fn fork(namespaces: libc::c_int) -> io::Result<Option<PidfdProcess>> 
     args.flags = u64::from((namespaces | libc::CLONE_PIDFD).cast_unsigned());
     args.pidfd = (&raw mut handle).addr() as u64;
     args.exit_signal = u64::from(libc::SIGCHLD.cast_unsigned());
+    if let Some(cgroup) = cgroup {
+        args.flags |= CLONE_INTO_CGROUP;
+        args.cgroup = u64::from(cgroup.as_raw_fd().cast_unsigned());
+    }
     // SAFETY: without CLONE_VM the child has its own copy of all memory and continues on a copy of this
     // stack; there is one thread, so no lock is held by another; `args` has the size that is passed.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw mut args, size_of::<libc::clone_args>()) };
