@@ -13,6 +13,7 @@ use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
 use crate::ipc::PortErrors;
 use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
 use crate::mesh::ServiceMesh;
+use crate::threads::ForwardingThreads;
 use bulkhead_launcher_client::{LauncherClient, LauncherConnection, RuntimeError};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_platform::hardening::{DaemonKind, descriptor_limit};
@@ -103,7 +104,15 @@ async fn run_proxy(
     let node = NodeId::try_from(&member.node_id[..])?;
     let mesh_address = SocketAddr::new(member.publish_address.parse()?, member.mesh_port.try_into()?);
     let (worker, requests) = WorkerClient::new();
-    let mesh = ServiceMesh::new(runtime.clone(), cluster, worker, forward_proxy, budget.limiter);
+    let threads = ForwardingThreads::start()?;
+    let mesh = ServiceMesh::new(
+        runtime.clone(),
+        cluster,
+        worker,
+        forward_proxy,
+        budget.limiter,
+        threads,
+    );
     mesh.key_ring.send_replace(member.key_ring);
     let (configured, started) = (CancellationToken::new(), CancellationToken::new());
     let has_certificates = CancellationToken::new();

@@ -1,14 +1,36 @@
-//! Measures the proxy's buffers, because the budget only estimates them.
+//! Configures the heap, and measures the proxy's buffers, because the budget only estimates them.
 //!
 //! A client can make an estimate wrong. For example, a small HTTP/2 frame that waits for a reader keeps the whole read
 //! buffer allocated in which it arrived.
-#![expect(unsafe_code, reason = "a wrapper around the global allocator")]
+#![expect(
+    unsafe_code,
+    reason = "a wrapper around the global allocator, and a call that configures it"
+)]
 
+use nix::libc;
 use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The size of the smallest allocation that is counted. Smaller ones are so frequent that counting would slow the proxy.
 const MIN_BUFFER_BYTES: usize = 4 << 10;
+/// The free memory that each thread's heap may keep. It covers the buffers of a few streams' flow control windows.
+const RETAINED_BYTES: libc::c_int = 4 << 20;
+/// The size of the smallest allocation that gets its own memory mapping. It is larger than any buffer for traffic.
+const MIN_MAPPED_BYTES: libc::c_int = 1 << 20;
+
+/// Makes the C library's allocator reuse the buffers of a bulk transfer.
+///
+/// By default, it returns them to the kernel whenever a stream has caught up, and the page faults for the next buffers
+/// cost more than the encryption.
+pub fn retain_freed_buffers() {
+    for (parameter, bytes) in [
+        (libc::M_TRIM_THRESHOLD, RETAINED_BYTES),
+        (libc::M_MMAP_THRESHOLD, MIN_MAPPED_BYTES),
+    ] {
+        // SAFETY: the function takes only integers, and ignores a value that is out of range.
+        unsafe { libc::mallopt(parameter, bytes) };
+    }
+}
 
 /// An allocator that counts the bytes in the large allocations of the allocator `A`.
 #[derive(Debug)]

@@ -13,6 +13,7 @@ use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
 use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table;
+use crate::threads;
 use crate::tunnel::ConnectionOrigin;
 use crate::udp::{FlowTable, SharedUdpSocketClient, read_datagram};
 use bulkhead_platform::net::limiter::ConnectionPermit;
@@ -124,6 +125,8 @@ impl IngressProxy {
         let guard = open.clone().drop_guard();
         let listen = |at| -> io::Result<ListenerHandle> {
             let (served, mesh, closed) = (balancer.clone(), self.mesh.clone(), open.clone());
+            // The socket and its async task belong to the runtime that is entered.
+            let _runtime = self.mesh.threads.next_runtime().enter();
             if port.is_udp() {
                 let (socket, registration) = self.mesh.listeners.bind_udp(at)?;
                 let serving = serve_udp_port(socket, at, served, mesh);
@@ -234,6 +237,9 @@ async fn serve(
     let serve = |client, from: SocketAddr, permit: Arc<ConnectionPermit>| {
         let (balancer, mesh) = (balancer.clone(), mesh.clone());
         permit.clone().run_until_closed(async move {
+            let Ok(client) = threads::adopt(client) else {
+                return;
+            };
             let from = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
             let _ = mesh
                 .proxy_tcp(

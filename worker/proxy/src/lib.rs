@@ -6,7 +6,7 @@
 //! A connection enters through `outbound` (from a local task) or `ingress` (from a published port). If its
 //! destination is on another node, it crosses a `tunnel`. It then reaches the destination task through `inbound`.
 //! `mesh` holds the state that these modules share, and `daemon` applies the worker's configuration to it.
-//! Every connection counts against the `budget`.
+//! Every connection counts against the `budget`, and is served by one of the forwarding `threads`.
 
 mod address;
 mod balancer;
@@ -30,13 +30,14 @@ mod queued_chunk;
 mod raw_socket;
 mod routing_table;
 mod stats;
+mod threads;
 mod tunnel;
 mod udp;
 
 pub use address::{DNS_SERVER, of_task as task_address};
 pub use daemon::{ProxyError, run};
 pub use forward_proxy::ForwardProxy;
-pub use heap::CountingAllocator;
+pub use heap::{CountingAllocator, retain_freed_buffers};
 pub use inbound::connect::{ClientKind, connect};
 pub use ipc::{IpcChannel, PortErrors};
 pub use routing_table::{DISCOVERY_API, ServiceRoutes, Services, TaskRoutes, parse_services};

@@ -32,6 +32,7 @@ fn main() -> ExitCode {
     // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
     let launcher = bulkhead_launcher_protocol::take_channel();
     let arguments = ProxyArgs::parse();
+    bulkhead_proxy::retain_freed_buffers();
     let forward_proxy = ForwardProxy::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
     startup::run(DaemonKind::Proxy, launcher, |launcher| {
         Box::pin(bulkhead_proxy::run(

@@ -18,6 +18,7 @@ use crate::ingress::BindAddress;
 use crate::ipc::WorkerClient;
 use crate::routing_table::{ReplicaSelection, RoutingTable, VirtualIpDestination};
 use crate::stats::TrafficCounters;
+use crate::threads::ForwardingThreads;
 use crate::tunnel::InboundTunnels;
 use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
 use bulkhead_platform::net::limiter::{
@@ -51,6 +52,7 @@ pub(crate) struct ServiceMesh {
     pub(crate) listeners: HostListeningSockets,
     /// Limits the file descriptors and memory that all connections of the proxy use together.
     pub(crate) limiter: ConnectionLimiter,
+    pub(crate) threads: ForwardingThreads,
     pub(crate) sockets: SocketPool,
     pub(crate) identities: Arc<WorkloadIdentityStore>,
     /// The current routing table.
@@ -76,11 +78,13 @@ impl ServiceMesh {
         worker: WorkerClient,
         forward_proxy: ForwardProxy,
         limiter: ConnectionLimiter,
+        threads: ForwardingThreads,
     ) -> Arc<Self> {
         Arc::new(Self {
             runtime,
             listeners: HostListeningSockets::default(),
             limiter,
+            threads,
             sockets: SocketPool::default(),
             identities: Arc::new(WorkloadIdentityStore::new(cluster, worker.clone())),
             table: watch::Sender::default(),
@@ -153,9 +157,9 @@ impl ServiceMesh {
     }
 }
 
-/// Accepts and serves connections until the future is dropped. `account` returns the connection limiter's key
-/// for a connection, and the connection's estimated cost. When a new proxy process replaces this one, the
-/// listener is dropped and the open connections continue.
+/// Accepts connections and serves them on the forwarding threads, until the future is dropped. `account` returns
+/// the connection limiter's key for a connection, and the connection's estimated cost. When a new proxy process
+/// replaces this one, the listener is dropped and the open connections continue.
 pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'static>(
     mesh: &ServiceMesh,
     mut listener: L,
@@ -173,7 +177,8 @@ pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'st
                 Ok((stream, from)) => {
                     let (client, cost) = account(&from);
                     if let Some(permit) = mesh.limiter.admit(client, cost) {
-                        served.spawn(connections.track_future(serve(stream, from, permit)));
+                        let serving = connections.track_future(serve(stream, from, permit));
+                        served.spawn_on(serving, mesh.threads.next_runtime());
                     }
                 }
                 Err(error) => pause_after_accept_error(what, &error).await,

@@ -273,8 +273,12 @@ fn display_address(address: Ipv4Addr) -> String {
 /// Returns the pattern under which a request is counted. The client controls the request, so the pattern is
 /// truncated to fit a table row.
 pub(crate) fn request_pattern(method: &str, resource: &[u8]) -> String {
-    let whole = format!("{method} {}", policy::route_template(resource));
-    whole.chars().take(limits::MAX_TRAFFIC_REQUEST_CHARS).collect()
+    let mut pattern = [method, &policy::route_template(resource)].join(" ");
+    if let Some((end, _)) = pattern.char_indices().nth(limits::MAX_TRAFFIC_REQUEST_CHARS) {
+        pattern.truncate(end);
+        pattern.shrink_to_fit();
+    }
+    pattern
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! carries the client's address in a header.
 
 mod peer;
+mod read_ahead;
 mod receiver;
 mod stream;
 
@@ -16,6 +17,7 @@ use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient};
 use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table::RoutingTable;
+use crate::threads;
 use bulkhead_identity::x509::workload::{self, SpiffeIdPath, WorkloadIdentity};
 use bulkhead_platform::net::limiter::{ConnectionPermit, RemotelyClosableStream};
 use bulkhead_proto::TaskId;
@@ -30,6 +32,7 @@ use h2::client::SendRequest;
 use h2::server::SendResponse;
 use http::{Method, Request, Response, StatusCode};
 use peer::{OutboundTunnel, TunnelPeer};
+use read_ahead::ReadAheadStream;
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::str::FromStr;
@@ -40,6 +43,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use peer::InboundTunnels;
 pub(crate) use stream::{TunnelStream, frame_datagrams};
@@ -47,14 +51,17 @@ pub(crate) use stream::{TunnelStream, frame_datagrams};
 /// The HTTP/2 flow control window of each stream in a node-to-node tunnel, in bytes. This node buffers up to
 /// that much data for an application that is not reading. A larger window would use more memory, but increase
 /// throughput between distant nodes.
-const STREAM_WINDOW: u32 = 256 << 10;
-const CONNECTION_WINDOW: u32 = 16 << 20;
+const STREAM_WINDOW: u32 = 1 << 20;
+const CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
 /// The HTTP/2 flow control windows, per stream and per connection, of tunnels that forward external clients
 /// to other nodes. Unrelated clients share such a tunnel, so the connection window is large enough that
 /// stalled clients do not block the others. The buffered data counts against the proxy's memory limit.
 const INGRESS_WINDOWS: (u32, u32) = (64 << 10, (64 << 10) * MAX_STREAMS);
 /// Maximum frame size in bytes. Larger frames make bulk transfers cheaper but delay other streams for longer.
 const MAX_FRAME_SIZE: u32 = 64 << 10;
+/// Maximum amount of data that rustls encrypts for one write. It is more than a frame and its header, which would
+/// otherwise need two writes.
+const TLS_SEND_BUFFER_BYTES: usize = MAX_FRAME_SIZE as usize + (4 << 10);
 /// Maximum memory that h2 may use to queue a tunnel's small frames. Its default is half of the connection's window.
 const MAX_SMALL_FRAME_BYTES: usize = 32 << 20;
 /// Maximum size of the headers of a stream in bytes.
@@ -184,7 +191,10 @@ async fn connect(
         .limiter
         .admit(client, budget::TUNNEL)
         .ok_or(io::ErrorKind::QuotaExceeded)?;
-    let (stream, tunnel) = OutboundTunnel::dial(&mesh.identities, source_svid, task, at).await?;
+    let read_ahead = |stream| ReadAheadStream::new(stream, &permit);
+    let (mut stream, tunnel) =
+        OutboundTunnel::dial(&mesh.identities, source_svid, task, at, read_ahead).await?;
+    stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
     let stream = RemotelyClosableStream {
         stream: Box::new(stream),
         permit: permit.clone(),
@@ -205,9 +215,11 @@ async fn connect(
     let ended = |error| tracing::debug!(%error, "outbound tunnel closed");
     let pings = connection.ping_pong().expect("the connection is new");
     let lost = wait_until_lost(mesh.table.subscribe(), task, pings);
+    // The connection has its own async task, so that its traffic does not poll the other futures.
+    let driver = AbortOnDropHandle::new(tokio::spawn(connection.unwrap_or_else(ended)));
     tokio::spawn(async move {
         tokio::select! {
-            () = connection.unwrap_or_else(ended) => {}
+            _ = driver => {}
             () = tunnel.peer.revoked() => {}
             never = tunnel.keep_renewing() => match never {},
             () = lost => tracing::debug!(task.id = %task, "closed the tunnel to a removed task on an unreachable node"),
@@ -272,16 +284,19 @@ async fn serve_tunnel(
     mesh: Arc<ServiceMesh>,
     permit: Arc<ConnectionPermit>,
 ) -> io::Result<()> {
+    let stream = threads::adopt(stream)?;
     set_keepalive(&stream)?;
     // When the limiter closes the permit, the connection fails, which resets all of its streams.
     let stream = RemotelyClosableStream {
         stream: Box::new(stream),
         permit: permit.clone(),
     };
+    let stream = ReadAheadStream::new(stream, &permit);
     let issuers = mesh.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
     let acceptor = TlsAcceptor::from(workload::server_config(&mesh.identities.tasks, &issuers));
-    let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
-    let (_, tls) = stream.get_ref();
+    let mut stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
+    let (_, tls) = stream.get_mut();
+    tls.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
     let peer = TunnelPeer::authenticate(tls, &mesh.identities)?;
     let mut caller = peer.identity();
     let name = tls.server_name().and_then(|name| name.strip_suffix(".task"));
@@ -314,17 +329,19 @@ async fn serve_tunnel(
         .await?
         .map_err(io::Error::other)?;
     let tunnel = mesh.inbound_tunnels.register(destination, peer);
-    let mut revoked = std::pin::pin!(tunnel.peer.revoked());
+    // The two rare events have their own async tasks, so that the tunnel's traffic does not poll them.
+    let peer = tunnel.peer.clone();
+    let mut revoked = AbortOnDropHandle::new(tokio::spawn(async move { peer.revoked().await }));
     let mut streams = JoinSet::new();
-    let gone = wait_for_table(mesh.table.subscribe(), |table| {
+    let gone = wait_for_table(mesh.table.subscribe(), move |table| {
         !table.local_tasks.contains_key(&destination)
     });
-    let over = mesh.listeners.draining.run_until_cancelled(gone);
-    let mut over = std::pin::pin!(over.fuse());
+    let over = mesh.listeners.draining.clone().run_until_cancelled_owned(gone);
+    let mut over = AbortOnDropHandle::new(tokio::spawn(over)).fuse();
     let end = loop {
         tokio::select! {
             biased;
-            () = &mut revoked => {
+            _ = &mut revoked => {
                 drop(connection); // fails all of its streams
                 let _ = timeout(RESET_TIMEOUT, async { while streams.join_next().await.is_some() {} }).await;
                 return Ok(());
@@ -396,12 +413,12 @@ async fn serve_stream(
     match inbound {
         Either::Left(inbound) => {
             stream
-                .serve(|stream| inbound.proxy(stream, &permits.stream))
+                .serve(&permits.stream, |stream| inbound.proxy(stream, &permits.stream))
                 .await
         }
         Either::Right(inbound) => {
             let relay = |stream| async move { inbound.relay(&mut frame_datagrams(stream)).await };
-            let _ = stream.serve(relay).await; // errors are not reported to the client
+            let _ = stream.serve(&permits.stream, relay).await; // errors are not reported to the client
         }
     }
 }

@@ -8,11 +8,10 @@ use bulkhead_platform::logging;
 use std::error::Error;
 use std::io;
 use std::process::ExitCode;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 use tracing_subscriber::EnvFilter;
 
-/// Number of async runtime threads. With two, the worker can process image blobs alongside its other work, and the
-/// proxy can forward traffic while it computes a TLS handshake.
+/// Number of the worker's async runtime threads. With two, it can process image blobs alongside its other work.
 const RUNTIME_THREADS: usize = 2;
 
 /// The reason why the worker or the proxy could not start.
@@ -59,9 +58,13 @@ fn confine(
     hardening::harden()?;
     hardening::confine(daemon_kind)?;
     let launcher = launcher.ok_or(StartupError::NoLauncher)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(RUNTIME_THREADS)
-        .enable_all()
-        .build()?;
+    let runtime = match daemon_kind {
+        // The proxy starts further threads for its traffic.
+        DaemonKind::Proxy => Builder::new_current_thread().enable_all().build()?,
+        DaemonKind::Manager | DaemonKind::Worker => Builder::new_multi_thread()
+            .worker_threads(RUNTIME_THREADS)
+            .enable_all()
+            .build()?,
+    };
     Ok((launcher, runtime))
 }

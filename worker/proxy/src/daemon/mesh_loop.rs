@@ -169,7 +169,8 @@ async fn apply_table(
         let serving = match mesh.runtime.outbound_sockets(launcher_task_id(*task)).await {
             Ok(sockets) => {
                 let local = LocalTask::new(*task, mesh.clone());
-                tokio::spawn(async move {
+                // The task's connections and its tunnels all stay on this thread.
+                mesh.threads.next_runtime().spawn(async move {
                     if let Err(error) = local.serve(sockets).await {
                         tracing::warn!(task.id = %local.id, %error, "the proxy stopped serving a task's outbound connections");
                     }

@@ -53,10 +53,6 @@ impl InboundAuthorizer {
 
     /// Returns whether the destination's inbound policy allows the HTTP request, ignoring audit mode (which
     /// allows everything).
-    pub(crate) fn would_allow(&self, method: &str, resource: &[u8]) -> bool {
-        self.would_allow_in(&self.table.borrow(), method, resource)
-    }
-
     fn would_allow_in(&self, table: &RoutingTable, method: &str, resource: &[u8]) -> bool {
         let inbound = table.inbound_policy(self.destination);
         inbound.is_some_and(|rules| rules.would_allow(&self.source, &self.port_resource, method, resource))
@@ -65,7 +61,11 @@ impl InboundAuthorizer {
     /// Returns whether the destination's inbound policy allows all traffic on the port, ignoring audit mode
     /// (which allows everything).
     pub(crate) fn would_allow_all(&self) -> bool {
-        self.would_allow(policy::CONNECT, self.port_resource.as_bytes())
+        self.would_allow_in(
+            &self.table.borrow(),
+            policy::CONNECT,
+            self.port_resource.as_bytes(),
+        )
     }
 
     /// Waits until the destination's inbound policy no longer allows this connection, whose traffic the proxy
@@ -76,15 +76,44 @@ impl InboundAuthorizer {
         wait_for_table(self.table.clone(), is_revoked).await;
     }
 
-    /// Waits until the destination's inbound policy no longer allows this HTTP request.
-    pub(crate) async fn request_revoked(&self, method: &str, resource: &[u8]) {
-        let is_forbidden = |table: &RoutingTable| match self.access_in(table) {
-            PortAccess::Denied => true,
-            PortAccess::Any | PortAccess::Audited => false,
-            PortAccess::Requests => !self.would_allow_in(table, method, resource),
-        };
-        wait_for_table(self.table.clone(), is_forbidden).await;
+    /// Evaluates the destination's current inbound policy for an HTTP request.
+    pub(crate) fn check_request(&self, method: &str, resource: &[u8]) -> RequestCheck {
+        let mut updates = self.table.clone();
+        let table = updates.borrow_and_update();
+        let (access, is_listed) = (
+            self.access_in(&table),
+            self.would_allow_in(&table, method, resource),
+        );
+        drop(table);
+        RequestCheck {
+            access,
+            is_listed,
+            updates,
+        }
     }
+
+    /// Waits until a change of the destination's inbound policy denies an HTTP request that `check` allowed.
+    pub(crate) async fn request_revoked(&self, mut check: RequestCheck, method: &str, resource: &[u8]) {
+        while check.updates.changed().await.is_ok() {
+            let table = check.updates.borrow_and_update();
+            match self.access_in(&table) {
+                PortAccess::Any | PortAccess::Audited => {}
+                PortAccess::Requests if self.would_allow_in(&table, method, resource) => {}
+                PortAccess::Requests | PortAccess::Denied => return,
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+/// What one version of the routing table says about an HTTP request.
+#[derive(Debug)]
+pub(crate) struct RequestCheck {
+    pub(crate) access: PortAccess,
+    /// Whether the policy allows the request, ignoring audit mode.
+    pub(crate) is_listed: bool,
+    /// Reports every version of the table after the one that was evaluated.
+    updates: watch::Receiver<Arc<RoutingTable>>,
 }
 
 /// Waits until the routing table satisfies `predicate`. Never returns if the sender is dropped first.

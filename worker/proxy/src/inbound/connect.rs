@@ -11,18 +11,21 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use rustix::net::{AddressFamily, sockopt};
 use std::future::poll_fn;
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tokio::io::ReadBuf;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_rustls::server::TlsStream;
 use tokio_util::io::poll_read_buf;
 
-/// Range of read sizes in bytes. Larger reads do not improve throughput.
-const READ_SIZES: std::ops::RangeInclusive<usize> = 4 << 10..=128 << 10;
+const MIN_READ_BYTES: usize = 4 << 10;
+/// Maximum size of a read. Larger reads do not improve throughput.
+const MAX_READ_BYTES: usize = 128 << 10;
 
 /// Source address for a client whose address must be hidden. It is never assigned to a task. The task's own
 /// address is unsuitable, because applications may trust it.
@@ -255,6 +258,13 @@ pub(crate) trait ProxiedStreamEndpoint: DuplexIo {
         size: usize,
     ) -> Poll<io::Result<Bytes>> {
         ready!(self.poll_ready(cx))?;
+        if size <= MIN_READ_BYTES {
+            // Copying a small message is cheaper than allocating and zeroizing a whole buffer for it.
+            let mut storage = [MaybeUninit::uninit(); MIN_READ_BYTES];
+            let mut message = ReadBuf::uninit(&mut storage);
+            ready!(Pin::new(self).poll_read(cx, &mut message))?;
+            return Poll::Ready(Ok(Bytes::copy_from_slice(message.filled())));
+        }
         buffer.reserve(size);
         ready!(poll_read_buf(Pin::new(self), cx, buffer))?;
         Poll::Ready(Ok(buffer.split().freeze()))
@@ -317,7 +327,7 @@ impl RelayDirection {
     ) -> Poll<io::Result<()>> {
         while !self.write_closed {
             if to.poll_write_chunk(cx, &mut self.pending)?.is_pending() {
-                let bytes = self.size.min(*READ_SIZES.end()) + BLOCKED_WRITE_BYTES;
+                let bytes = self.size.min(MAX_READ_BYTES) + BLOCKED_WRITE_BYTES;
                 self.blocked_write
                     .get_or_insert_with(|| permit.reserve_buffer(bytes));
                 return Poll::Pending;
@@ -329,7 +339,7 @@ impl RelayDirection {
                 self.write_closed = true;
                 break;
             }
-            let size = self.size.clamp(*READ_SIZES.start(), *READ_SIZES.end());
+            let size = self.size.clamp(MIN_READ_BYTES, MAX_READ_BYTES);
             let Poll::Ready(part) = from.poll_read_chunk(cx, &mut self.buffer, size)? else {
                 self.buffer = BytesMut::new();
                 ready!(Pin::new(&mut *to).poll_flush(cx))?;
@@ -465,7 +475,7 @@ mod tests {
         });
         let (mut read, mut buffer) = (0, BytesMut::new());
         while read < BYTES {
-            let part = poll_fn(|cx| to.poll_read_chunk(cx, &mut buffer, *READ_SIZES.end())).await;
+            let part = poll_fn(|cx| to.poll_read_chunk(cx, &mut buffer, MAX_READ_BYTES)).await;
             read += part.expect("no error").len();
         }
         sending.await.expect("no panic");

@@ -9,6 +9,7 @@ mod meter;
 use crate::budget;
 use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::InboundAuthorizer;
+use crate::metrics::PairMetrics;
 use crate::stats::{self, ServiceGraphEdge};
 use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_platform::net::DuplexIo;
@@ -177,7 +178,8 @@ async fn serve(
         return;
     }
     let proxy = Arc::new(HttpProxy {
-        authorizer,
+        metrics: authorizer.metrics(),
+        authorizer: Arc::new(authorizer),
         upstream,
         unused_permit: Mutex::new(unused_permit),
         upgraded: Mutex::default(),
@@ -284,7 +286,8 @@ fn is_http(prefix: &[u8]) -> bool {
 
 /// The state of one client connection, including its connection to the application.
 struct HttpProxy {
-    authorizer: InboundAuthorizer,
+    authorizer: Arc<InboundAuthorizer>,
+    metrics: Arc<PairMetrics>,
     /// Completes the connection to the application when it is first awaited. The result is `None` if that fails.
     upstream: Shared<BoxFuture<'static, Option<Arc<UpstreamConnection>>>>,
     /// Counts the connection to the application as unused, until the first allowed request.
@@ -295,7 +298,7 @@ struct HttpProxy {
 
 impl HttpProxy {
     async fn forward(&self, mut request: ProxyRequest) -> Result<ProxyResponse, ForwardError> {
-        let method = request.method().as_str().to_owned();
+        let method = request.method().clone();
         let wants_upgrade = filter_upgrade(request.headers_mut());
         let (resource, ambiguity) = match unambiguous_resource(&request) {
             Ok(resource) => (resource, None),
@@ -304,22 +307,27 @@ impl HttpProxy {
         let edge = self
             .authorizer
             .edge
-            .with_request(stats::request_pattern(&method, &resource));
-        let listed = ambiguity.is_none() && self.authorizer.would_allow(&method, &resource);
-        match (self.authorizer.access(), ambiguity) {
+            .with_request(stats::request_pattern(method.as_str(), &resource));
+        let check = self.authorizer.check_request(method.as_str(), &resource);
+        let listed = ambiguity.is_none() && check.is_listed;
+        match (check.access, ambiguity) {
             (PortAccess::Any | PortAccess::Audited, _) => {}
             (PortAccess::Requests, None) if listed => {}
             (PortAccess::Requests, Some(reason)) => {
                 self.authorizer.stats.record_denied(&edge, 1, "");
                 return Ok(error_response(StatusCode::BAD_REQUEST, &reason));
             }
-            (PortAccess::Requests | PortAccess::Denied, _) => return Ok(self.deny(&edge, &method, &resource)),
+            (PortAccess::Requests | PortAccess::Denied, _) => {
+                return Ok(self.deny(&edge, method.as_str(), &resource));
+            }
         }
         let authorizer = self.authorizer.clone();
         let open = self.authorizer.stats.record_allowed(edge, listed);
         let mut forbidden: Revocation = Box::pin(async move {
             let _open = open;
-            authorizer.request_revoked(&method, &resource).await;
+            authorizer
+                .request_revoked(check, method.as_str(), &resource)
+                .await;
         });
         let from_client = hyper::upgrade::on(&mut request);
         let started = tokio::time::Instant::now();
@@ -329,9 +337,7 @@ impl HttpProxy {
             response = self.send(request, wants_upgrade) => response,
         };
         let status = response.as_ref().ok().map(Response::status);
-        self.authorizer
-            .metrics()
-            .record_request(status, started.elapsed());
+        self.metrics.record_request(status, started.elapsed());
         let mut response = response?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             if !(wants_upgrade && is_web_socket(response.headers())) {
@@ -351,7 +357,11 @@ impl HttpProxy {
         wants_upgrade: bool,
     ) -> Result<Response<Incoming>, ForwardError> {
         lock(&self.unused_permit).take();
-        match self.upstream.clone().await {
+        let upstream = match self.upstream.peek() {
+            Some(opened) => opened.clone(),
+            None => self.upstream.clone().await,
+        };
+        match upstream {
             Some(upstream) => upstream.send(request, wants_upgrade).await,
             None => Err(ForwardError::RefusedStream(h2::Reason::REFUSED_STREAM.into())),
         }
@@ -366,7 +376,7 @@ impl HttpProxy {
             source: caller,
             destination: destination_task,
             ..
-        } = &self.authorizer;
+        } = &*self.authorizer;
         tracing::warn!(target: "audit", caller, task.id = %destination_task, method, path, reference, "request denied: the destination service's policy does not allow it");
         self.authorizer.stats.record_denied(edge, 1, &reference);
         let reason = format!(

@@ -52,6 +52,7 @@ fn proxy_with_budget(budget: budget::ProxyBudget) -> IngressProxy {
         WorkerClient::new().0,
         ForwardProxy::default(),
         budget.limiter,
+        crate::threads::ForwardingThreads::current(),
     );
     calls.table.send_replace(table);
     IngressProxy::new(ANY, calls)

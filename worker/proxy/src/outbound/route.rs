@@ -76,7 +76,7 @@ impl ServiceMesh {
                 let relay = |mut server: TunnelStream| async move {
                     connect::relay(&mut client, &mut server, permit, self.revoked(from)).await
                 };
-                server.serve(relay).await
+                server.serve(permit, relay).await
             }
         }
         Ok(())

@@ -254,6 +254,7 @@ mod tests {
             worker,
             ForwardProxy::default(),
             budget::testing::large_budget().limiter,
+            crate::threads::ForwardingThreads::current(),
         );
         mesh.table.send_replace(table);
         tokio::spawn(async move {

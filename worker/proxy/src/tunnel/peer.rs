@@ -10,12 +10,13 @@ use crate::peer_trust::{MeshCertificate, TrustedMeshPeers};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bulkhead_identity::x509::workload::{self, SpiffeCredentials, SpiffeIdPath, WorkloadIdentity};
+use bulkhead_platform::net::DuplexIo;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use http::{Request, Response, StatusCode};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
+use std::convert::{Infallible, identity};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -116,13 +117,15 @@ pub(super) struct OutboundTunnel {
 }
 
 impl OutboundTunnel {
-    /// Opens an mTLS connection to the task `destination`, whose node listens at `at`.
-    pub(super) async fn dial(
+    /// Opens an mTLS connection to the task `destination`, whose node listens at `at`. `wrap` adapts the TCP
+    /// connection below TLS.
+    pub(super) async fn dial<S: DuplexIo>(
         identities: &Arc<WorkloadIdentityStore>,
         source: &SpiffeCredentials,
         destination: TaskId,
         at: SocketAddr,
-    ) -> io::Result<(TlsStream<TcpStream>, Self)> {
+        wrap: impl FnOnce(TcpStream) -> S,
+    ) -> io::Result<(TlsStream<S>, Self)> {
         let issuers = identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
         let own = identities.verify(&source.certificate);
         let own = own.ok_or(io::ErrorKind::NotConnected)?;
@@ -130,7 +133,7 @@ impl OutboundTunnel {
         let stream = TcpStream::connect(at).await?;
         set_keepalive(&stream)?;
         let stream = connector
-            .connect(workload::server_name(destination), stream)
+            .connect(workload::server_name(destination), wrap(stream))
             .await?;
         let tunnel = Self {
             peer: TunnelPeer::authenticate(stream.get_ref().1, identities)?,
@@ -171,7 +174,8 @@ impl OutboundTunnel {
             SpiffeIdPath::Ingress(_) | SpiffeIdPath::Application { .. } => None,
         };
         let source = self.identities.svid(source).ok_or(io::ErrorKind::NotConnected)?;
-        let (stream, second) = Self::dial(&self.identities, &source, self.destination, self.at).await?;
+        let (stream, second) =
+            Self::dial(&self.identities, &source, self.destination, self.at, identity).await?;
         let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
         let request = Request::post("https://task/").header(RENEWS_HEADER, &self.peer.secret);
         let request = request.body(()).map_err(io::Error::other)?;

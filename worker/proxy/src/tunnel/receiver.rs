@@ -76,6 +76,11 @@ impl StreamReceiver {
         }
     }
 
+    /// Returns the size of the data that was taken from h2, and that the reader has not read yet.
+    pub(super) fn unread_bytes(&self) -> usize {
+        self.chunks.iter().map(Bytes::len).sum::<usize>() + self.merged.len()
+    }
+
     /// Releases `bytes` of HTTP/2 flow control capacity, so that the peer can send that much more.
     pub(super) fn release(&mut self, bytes: usize) -> io::Result<()> {
         let released = self.stream.flow_control().release_capacity(bytes);

@@ -1,6 +1,7 @@
 //! A TCP connection or UDP flow inside a tunnel.
 
 use super::receiver::StreamReceiver;
+use crate::budget::BLOCKED_WRITE_BYTES;
 use crate::inbound::connect::ProxiedStreamEndpoint;
 use crate::queued_chunk;
 use crate::udp::DatagramEndpoint;
@@ -44,13 +45,21 @@ impl TunnelStream {
     }
 
     /// Runs the future that `serve` creates for this stream, and merges the frames that arrive while that future does not
-    /// read. The future must read from the stream in the caller's async task.
-    pub(crate) async fn serve<F: Future>(self, serve: impl FnOnce(Self) -> F) -> F::Output {
+    /// read. The future must read from the stream in the caller's async task. The received data counts against `permit`.
+    pub(crate) async fn serve<F: Future>(
+        self,
+        permit: &Arc<ConnectionPermit>,
+        serve: impl FnOnce(Self) -> F,
+    ) -> F::Output {
+        let mut unread = permit.reserve_buffer(0);
         let receiver = self.receiver.clone();
         let mut serving = pin!(serve(self));
         poll_fn(|cx| {
             let served = serving.as_mut().poll(cx);
-            lock(&receiver).drain_frames(cx);
+            let mut receiver = lock(&receiver);
+            receiver.drain_frames(cx);
+            // The future reserves the first part itself, for its blocked write.
+            unread.resize(receiver.unread_bytes().saturating_sub(BLOCKED_WRITE_BYTES));
             served
         })
         .await
@@ -180,14 +189,8 @@ mod tests {
     use tokio::io::AsyncReadExt as _;
     use tokio::time::sleep;
 
-    #[tokio::test(start_paused = true)]
-    async fn many_small_frames_that_are_not_being_read_do_not_close_the_tunnel() {
-        let small = |number: u8| Bytes::from(vec![number]);
-        let frames: Vec<_> = (0..=255)
-            .map(small)
-            .chain([vec![7; 16 << 10].into(), small(1)])
-            .collect();
-        let expected = frames.concat();
+    /// Returns a stream with the flow control window `window`, whose peer sends `frames` and then closes it.
+    async fn stream_that_receives(frames: Vec<Bytes>, window: u32) -> TunnelStream {
         let (near, far) = tokio::io::duplex(1 << 20);
         tokio::spawn(async move {
             let (mut requests, connection) = h2::client::handshake(far).await.expect("a connection");
@@ -202,19 +205,49 @@ mod tests {
             send.send_data(Bytes::new(), true).expect("an open stream");
             std::future::pending::<()>().await;
         });
-        let mut connection = h2::server::handshake(near).await.expect("a connection");
+        let mut connection = h2::server::Builder::new()
+            .initial_window_size(window)
+            .initial_connection_window_size(window)
+            .handshake(near)
+            .await
+            .expect("a connection");
         let (request, mut respond) = connection.accept().await.expect("a stream").expect("no error");
         tokio::spawn(async move { connection.accept().await.map(drop) });
         let send = respond
             .send_response(http::Response::new(()), false)
             .expect("an open stream");
+        TunnelStream::new(send, request.into_body(), permit(&large_budget()))
+    }
 
-        let stream = TunnelStream::new(send, request.into_body(), permit(&large_budget()));
-        let received = stream.serve(|mut stream| async move {
+    #[tokio::test(start_paused = true)]
+    async fn many_small_frames_that_are_not_being_read_do_not_close_the_tunnel() {
+        let small = |number: u8| Bytes::from(vec![number]);
+        let frames: Vec<_> = (0..=255)
+            .map(small)
+            .chain([vec![7; 16 << 10].into(), small(1)])
+            .collect();
+        let expected = frames.concat();
+        let stream = stream_that_receives(frames, 65_535).await;
+        let permit = permit(&large_budget());
+        let received = stream.serve(&permit, |mut stream| async move {
             sleep(Duration::from_secs(10)).await;
             let mut received = Vec::new();
             stream.read_to_end(&mut received).await.map(|_| received)
         });
         assert_eq!(received.await.expect("the tunnel stays open"), expected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn received_data_that_is_not_being_read_counts_against_the_budget() {
+        const WINDOW: u32 = 1 << 20;
+        let stream = stream_that_receives(vec![vec![7; 4 << 20].into()], WINDOW).await;
+        let budget = large_budget();
+        let permit = permit(&budget);
+        let before = budget.limiter.used().bytes;
+        let used = stream.serve(&permit, async |_stream| {
+            sleep(Duration::from_secs(10)).await;
+            budget.limiter.used().bytes
+        });
+        assert_eq!(used.await - before, WINDOW as usize - BLOCKED_WRITE_BYTES);
     }
 }

@@ -46,6 +46,7 @@ async fn start_node(task: u8, epoch: watch::Receiver<u32>) -> Arc<ServiceMesh> {
         worker,
         ForwardProxy::default(),
         large_budget().limiter,
+        crate::threads::ForwardingThreads::current(),
     );
     let routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
     mesh.table.send_replace(Arc::new(RoutingTable {
@@ -100,7 +101,8 @@ impl TwoNodeTestMesh {
     /// certificate.
     async fn open_unchecked(&self) -> io::Result<(SendRequest<Bytes>, OutboundTunnel)> {
         let (identities, svid) = (&self.client.identities, self.svid());
-        let (stream, tunnel) = OutboundTunnel::dial(identities, &svid, id(SERVER), self.at).await?;
+        let (stream, tunnel) =
+            OutboundTunnel::dial(identities, &svid, id(SERVER), self.at, |stream| stream).await?;
         let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
         tokio::spawn(connection);
         Ok((sender, tunnel))
