@@ -290,7 +290,11 @@ pub(crate) async fn report_liveness(
     peers: PeerManagers,
     stop: CancellationToken,
 ) {
-    let (replica, mut ticker) = (&context.replica, Ticker::new(LIVENESS_REPORT_INTERVAL, &stop));
+    let (replica, mut ticker) = (
+        &context.replica,
+        Ticker::new(LIVENESS_REPORT_INTERVAL, &context.replica, &stop),
+    );
+    let mut had_workers = false;
     while ticker.next().await {
         let leader = replica.leadership().borrow().leader;
         let leader = leader.filter(|id| *id != replica.member());
@@ -302,7 +306,11 @@ pub(crate) async fn report_liveness(
             node_id: node.to_wire(),
             age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
         });
-        let workers = workers.collect();
+        let workers: Vec<WorkerAge> = workers.collect();
+        // One empty report is enough: the leader treats it like no report.
+        if !std::mem::replace(&mut had_workers, !workers.is_empty()) && workers.is_empty() {
+            continue;
+        }
         // The next report replaces a lost one. The leader extends the deadlines of a silent manager's
         // workers.
         let _ = timeout(

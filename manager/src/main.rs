@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_identity::key_file::ensure_private_dir;
@@ -26,6 +27,9 @@ use tracing_subscriber::EnvFilter;
 #[global_allocator]
 static ALLOCATOR: zeroizing_alloc::ZeroAlloc<mimalloc::MiMalloc> =
     zeroizing_alloc::ZeroAlloc(mimalloc::MiMalloc);
+
+/// Interval at which the manager returns its free memory to the kernel.
+const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// openraft warns about each failed message. The manager logs the start and the end of such an outage instead.
 const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
@@ -105,6 +109,7 @@ fn main() -> ExitCode {
     };
     let stop = CancellationToken::new();
     runtime.spawn(dropped_logs.report_suppressed());
+    runtime.spawn(release_free_memory());
     runtime.spawn(stop_at_signal(stop.clone()));
     match runtime.block_on(daemon::run(config, stop)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -128,6 +133,20 @@ fn credential() -> Option<PathBuf> {
     let directory = std::env::var_os("CREDENTIALS_DIRECTORY")?;
     let path = PathBuf::from(directory).join("bulkhead.unlock-key");
     path.exists().then_some(path)
+}
+
+/// Returns free pages to the kernel periodically. mimalloc does so only while other pages are being freed, so an idle
+/// manager would keep the memory of its last peak, such as the log segment that it read at startup.
+#[expect(unsafe_code, reason = "the mimalloc crate has no wrapper for this function")]
+async fn release_free_memory() {
+    // SAFETY: this is the signature in mimalloc.h. Any thread may call the function at any time.
+    unsafe extern "C" {
+        safe fn mi_collect(force: bool);
+    }
+    loop {
+        tokio::time::sleep(MEMORY_RELEASE_INTERVAL).await;
+        mi_collect(true);
+    }
 }
 
 async fn stop_at_signal(stop: CancellationToken) -> std::io::Result<()> {

@@ -43,6 +43,14 @@ impl ControllerPlan {
         other.wake_at_ms.into_iter().for_each(|at| self.wake_at(at));
     }
 
+    /// Orders the steps by the node of the last task that each one writes, and keeps their order within a node. A
+    /// worker's tasks are then committed together, and reach it in one message.
+    pub fn group_by_node(&mut self) {
+        let node =
+            |step: &AtomicChangeSet| Some(written::<wire::Task>(&step.changes).last()?.node_id.clone());
+        self.steps.sort_by_cached_key(node);
+    }
+
     /// Asks for the controller to run again no later than `at_ms`.
     pub fn wake_at(&mut self, at_ms: i64) {
         self.wake_at_ms = Some(self.wake_at_ms.map_or(at_ms, |known| known.min(at_ms)));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::runtime::watch::DeterministicWatchReceiver;
 use bulkhead_raft::state::State;
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
 /// A cancelable periodic timer. Missed ticks are not made up for.
@@ -16,11 +16,9 @@ pub(crate) struct Ticker {
 }
 
 impl Ticker {
-    /// Creates a ticker that fires immediately and then once per `period`.
-    pub(crate) fn new(period: Duration, stop: &CancellationToken) -> Self {
-        let mut ticks = interval(period);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let stop = stop.clone();
+    /// Creates a ticker that fires immediately and then once per `period`. See [`aligned_interval`].
+    pub(crate) fn new(period: Duration, replica: &RaftReplica, stop: &CancellationToken) -> Self {
+        let (ticks, stop) = (aligned_interval(period, replica), stop.clone());
         Self { ticks, stop }
     }
 
@@ -47,6 +45,22 @@ impl Ticker {
     }
 }
 
+/// Returns a timer that fires immediately, and then at each multiple of `period` since the start of `replica`.
+///
+/// Waking the process costs more than the work of most ticks. Timers whose periods are multiples of 250 ms share
+/// their wakeups.
+pub(crate) fn aligned_interval(period: Duration, replica: &RaftReplica) -> Interval {
+    let mut ticks = interval_at(latest_tick(replica.started_at(), period, Instant::now()), period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
+}
+
+/// Returns the latest time up to `now` that is a whole number of periods after `origin`.
+fn latest_tick(origin: Instant, period: Duration, now: Instant) -> Instant {
+    let since_tick = now.duration_since(origin).as_nanos() % period.as_nanos();
+    now - Duration::from_nanos(u64::try_from(since_tick).unwrap_or(0))
+}
+
 /// The reason why a [`Ticker`] woke up its caller.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WakeupReason {
@@ -71,6 +85,23 @@ pub(crate) async fn watch_state(
             biased;
             () = stop.cancelled() => return,
             changed = applied.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timers_that_start_at_different_times_tick_together() {
+        let origin = Instant::now();
+        let at = |millis| origin + Duration::from_millis(millis);
+        for (now, expected) in [(0, 0), (249, 0), (250, 250), (1_130, 1_000)] {
+            assert_eq!(
+                latest_tick(origin, Duration::from_millis(250), at(now)),
+                at(expected)
+            );
         }
     }
 }

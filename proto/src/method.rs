@@ -120,6 +120,7 @@ impl Method {
                 | Method::ControlGetUnlockKey
                 | Method::ControlCreateBackup
                 | Method::ControlListObjects
+                | Method::ControlGetServiceProgress
                 | Method::ControlGetExposure
                 | Method::ControlGetTrustMetadata
                 | Method::ControlExplain

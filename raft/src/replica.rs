@@ -151,6 +151,7 @@ struct SharedReplicaState {
     /// Whether free disk space is above the reserved minimum.
     has_disk_space: AtomicBool,
     election_timeout: Duration,
+    started_at: Instant,
     proposals: Semaphore,
     watcher: Mutex<Option<JoinHandle<()>>>,
     snapshots: Arc<SnapshotStore>,
@@ -212,6 +213,7 @@ impl RaftReplica {
             leadership: leadership.subscribe(),
             has_disk_space: AtomicBool::new(store.has_disk_space()),
             election_timeout: timing.election_timeout,
+            started_at: Instant::now(),
             proposals: Semaphore::new(MAX_PENDING_PROPOSALS),
             watcher: Mutex::default(),
             snapshots: keeper,
@@ -220,7 +222,7 @@ impl RaftReplica {
             metrics: ReplicaMetrics::new(log.fsync_duration()),
             log: Mutex::new(Some(log)),
         }));
-        let leadership = replica.clone().watch(leadership, timing.heartbeat_interval());
+        let leadership = replica.clone().watch(leadership);
         let failover = failover::run(replica.0.raft.clone(), network, timing);
         let watcher = async move {
             tokio::select! {
@@ -248,6 +250,11 @@ impl RaftReplica {
     /// Returns this Raft replica's member id.
     pub fn member(&self) -> u64 {
         self.0.member
+    }
+
+    /// Returns when this Raft replica was started.
+    pub fn started_at(&self) -> Instant {
+        self.0.started_at
     }
 
     /// Returns the election timeout that this Raft replica was started with.

@@ -49,8 +49,9 @@ impl RaftStoreConfig {
     fn write_snapshot(&self, path: &Path, meta: &SnapshotMeta, state: &State) -> io::Result<u64> {
         let file = self.fs.open(path, OpenMode::CreateNew)?;
         let (mut offset, mut position) = (0, EncryptedFramePosition::first(RaftStoreFileKind::Snapshot));
+        let mut buffer = Vec::new();
         let mut write = |content: &[u8]| -> io::Result<u64> {
-            let mut buffer = vec![0; HEADER_BYTES];
+            buffer.resize(HEADER_BYTES, 0);
             buffer.extend_from_slice(content);
             let next = self.sealing.seal(&*self.entropy, position, &mut buffer)?;
             file.write_all_at(&buffer, offset)?;

@@ -14,6 +14,7 @@ mod rules_tests;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod undo;
 
 use std::sync::Arc;
 
@@ -39,9 +40,8 @@ pub use snapshot::{SnapshotDecoder, SnapshotError, chunks};
 pub struct State {
     index: u64,
     objects: OrdMap<ObjectKey, ObjectWithHash>,
-    /// Index from an object's kind and name to its key. The strings are shared because an update copies the tree nodes
-    /// that it touches.
-    names: OrdMap<(Kind, Arc<str>), ObjectKey>,
+    /// Index from an object's kind and name to its key.
+    names: OrdMap<NameHash, ObjectKey>,
     /// An index of references between objects, as (target, source) pairs. All objects that refer to one
     /// target, such as the tasks of a node, are adjacent.
     references: OrdSet<(ObjectKey, ObjectKey)>,
@@ -70,6 +70,20 @@ struct ObjectWithHash {
 impl PartialEq for ObjectWithHash {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.object, &other.object)
+    }
+}
+
+/// The SHA-256 hash of an object's kind and name. Unlike a string, it is stored inside the nodes of a map, so a
+/// lookup follows no pointers and a copy of a node updates no reference counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct NameHash([u64; 4]);
+
+impl NameHash {
+    fn new(kind: Kind, name: &str) -> Self {
+        let hash = Sha256::new_with_prefix(i32::from(kind).to_le_bytes()).chain_update(name);
+        let hash: [u8; 32] = hash.finalize().into();
+        let (words, _) = hash.as_chunks();
+        Self(std::array::from_fn(|at| u64::from_le_bytes(words[at])))
     }
 }
 
@@ -146,7 +160,7 @@ impl State {
 
     /// Returns the object with this kind and name.
     pub fn by_name(&self, kind: Kind, name: &str) -> Option<&Arc<Object>> {
-        self.get(*self.names.get(&(kind, name.into()))?)
+        self.get(*self.names.get(&NameHash::new(kind, name))?)
     }
 
     /// Returns the objects of kind `source` that refer to `target`, such as the tasks of a node or the
@@ -166,13 +180,26 @@ impl State {
     /// Returns the differences from an older state of the same cluster, ordered by kind and id. The cost is
     /// proportional to the number of changes, not of objects.
     pub fn since<'a>(&'a self, older: &'a State) -> impl Iterator<Item = ChangedObject<'a>> {
-        let recent = self.recent.since(older.index);
+        self.since_of_kinds(older, |_| true)
+    }
+
+    /// Like [`State::since`], but only for the kinds that `is_wanted` accepts. A recent change to another kind costs
+    /// no lookup.
+    pub fn since_of_kinds<'a>(
+        &'a self,
+        older: &'a State,
+        is_wanted: fn(Kind) -> bool,
+    ) -> impl Iterator<Item = ChangedObject<'a>> {
+        let recent = self.recent.since(older.index, is_wanted);
         // Fall back to diffing the maps, which skips shared subtrees.
         let all = recent.is_none().then(|| older.objects.diff(&self.objects));
-        let all = all.into_iter().flatten().map(|difference| match difference {
-            DiffItem::Add(_, new) => (None, Some(new)),
-            DiffItem::Remove(_, old) => (Some(old), None),
-            DiffItem::Update { old, new } => (Some(old.1), Some(new.1)),
+        let all = all.into_iter().flatten().filter_map(move |difference| {
+            let (key, old, new) = match difference {
+                DiffItem::Add(key, new) => (key, None, Some(new)),
+                DiffItem::Remove(key, old) => (key, Some(old), None),
+                DiffItem::Update { old, new } => (new.0, Some(old.1), Some(new.1)),
+            };
+            is_wanted(key.kind()).then_some((old, new))
         });
         let keys = recent.into_iter().flatten();
         let recent = keys.map(|key| (older.objects.get(&key), self.objects.get(&key)));
@@ -198,8 +225,9 @@ impl State {
             .any(|source| object::needs(source, target))
     }
 
-    /// Inserts an object and updates the indexes. The caller has validated the object.
-    fn insert(&mut self, key: ObjectKey, object: Arc<Object>) {
+    /// Inserts an object, updates the indexes, and returns the replaced version. The caller has validated the
+    /// object.
+    fn insert(&mut self, key: ObjectKey, object: Arc<Object>) -> Option<Arc<Object>> {
         let hash = StateDigest::hash(&object);
         self.digest.mix(&hash);
         let held = ObjectWithHash {
@@ -211,14 +239,16 @@ impl State {
             self.digest.mix(&before.hash);
         }
         if key.kind() == Kind::Cluster {
-            self.cluster = Some(key); // it is never deleted
+            self.cluster = Some(key);
         }
         self.update_indexes(key, before.as_ref().map(|held| &*held.object), Some(&object));
+        before.map(|held| held.object)
     }
 
     fn remove(&mut self, key: ObjectKey) -> Option<Arc<Object>> {
         let held = self.objects.remove(&key)?;
         self.digest.mix(&held.hash);
+        self.cluster.take_if(|cluster| *cluster == key); // only a rollback removes it
         self.update_indexes(key, Some(&held.object), None);
         Some(held.object)
     }
@@ -227,7 +257,7 @@ impl State {
     fn update_indexes(&mut self, key: ObjectKey, old: Option<&Object>, new: Option<&Object>) {
         let [was, is] = [old, new].map(|object| object.and_then(object::name));
         if was != is {
-            let name = |name: &str| (key.kind(), Arc::from(name));
+            let name = |name| NameHash::new(key.kind(), name);
             was.map(|was| self.names.remove(&name(was)));
             is.map(|is| self.names.insert(name(is), key));
         }

@@ -127,7 +127,7 @@ impl SnapshotStore {
 
 /// Maximum number of applied entries that become visible to readers at once. Batching helps because each
 /// update wakes all watchers and forces the next change to copy parts of the state.
-const MAX_PUBLISH_BATCH: usize = 64;
+const MAX_PUBLISH_BATCH: usize = 256;
 /// Number of changed objects after which the state machine lets other tasks use its thread, so that a long
 /// backlog of entries does not delay heartbeats.
 const MAX_EVENTS_BETWEEN_YIELDS: usize = 256;

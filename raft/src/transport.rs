@@ -5,6 +5,7 @@
 //! addressed to another member, or whose sender does not match the client's certificate. The terms and
 //! indexes in it must be plausible ([`TermAndIndexLimits`]).
 
+mod batching;
 mod bounds;
 mod in_flight;
 mod leader_loss;

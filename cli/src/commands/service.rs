@@ -13,7 +13,7 @@ pub(crate) mod signing;
 mod spec;
 pub(crate) mod value;
 
-use bulkhead_proto::object::{self, StateObject as _, rollback_target, with_task_template};
+use bulkhead_proto::object::{self, rollback_target, with_task_template};
 use bulkhead_proto::wire::{
     ChangeResponse, CreateServiceRequest, Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion,
     UpdateServiceRequest, UpdateState,
@@ -510,12 +510,9 @@ pub(crate) async fn rm(
     if waiting.detach {
         return Ok(Exit::Done);
     }
-    let is_gone = |error: CliError| error.code() == Code::NotFound;
     let gone = async {
         for id in &ids {
-            while !connection.one(Service::ABOUT, id).await.is_err_and(is_gone) {
-                tokio::time::sleep(wait::POLL_INTERVAL).await;
-            }
+            convergence::wait_until_removed(&mut connection, id).await;
         }
         Ok(Exit::Done)
     };

@@ -41,6 +41,7 @@ mod pending_joins;
 #[cfg(test)]
 mod permission_tests;
 mod planning;
+mod progress;
 mod providers;
 mod pull;
 mod rebalance;
@@ -166,7 +167,7 @@ async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     let done = blocking(work).await;
-    done.map_err(|error| internal("failed to evaluate all nodes", &error))?
+    done.map_err(|error| internal("failed to scan the cluster state", &error))?
 }
 
 #[tonic::async_trait]
@@ -520,6 +521,17 @@ impl Service for ControlService {
     ) -> ControlResult<ChangeResponse> {
         let plan_new = |state: &_, request: &_| grants::create(state, request, self.now());
         self.create(request, Kind::Grant, grants::id, plan_new).await
+    }
+
+    async fn get_service_progress(
+        &self,
+        request: Request<wire::GetServiceProgressRequest>,
+    ) -> ControlResult<wire::ServiceProgress> {
+        let (caller, request) = split(request)?;
+        progress::wait_for_commit(&self.context.replica, &request).await;
+        let state = self.view(&caller);
+        let summary = run_blocking(move || progress::summarize(&state, &request)).await;
+        summary.map(Response::new)
     }
 
     async fn explain(&self, request: Request<wire::ExplainRequest>) -> ControlResult<wire::ExplainResponse> {

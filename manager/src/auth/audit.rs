@@ -235,7 +235,7 @@ impl AuditBuffer {
 /// Writes the buffered audit events to the audit log until `stop` is cancelled. Events that are buffered just
 /// before a crash are lost.
 pub(crate) async fn commit(context: Arc<ManagerContext>, stop: CancellationToken) {
-    let mut ticker = Ticker::new(FLUSH_INTERVAL, &stop);
+    let mut ticker = Ticker::new(FLUSH_INTERVAL, &context.replica, &stop);
     while ticker.next().await {
         // Without a quorum, the events stay in the buffer, because they could not be committed.
         if !context.fresh.is_fresh() {

@@ -25,7 +25,7 @@ const MAX_BATCH_RECORDS: usize = 64;
 
 /// Periodically stores the measured clock offsets of nodes in their node objects, until `stop` is canceled.
 pub(crate) async fn record_clock_offsets(context: Arc<ManagerContext>, stop: CancellationToken) {
-    let mut ticker = Ticker::new(CHECK_INTERVAL, &stop);
+    let mut ticker = Ticker::new(CHECK_INTERVAL, &context.replica, &stop);
     let mut conflicted = BTreeSet::new();
     while ticker.next().await {
         let clocks = context.fresh.clocks();

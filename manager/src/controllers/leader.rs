@@ -19,7 +19,7 @@ use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::State;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 pub use batch::pack;
@@ -30,10 +30,11 @@ use crate::context::ManagerContext;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries;
 use crate::replication::proposer::ProposeError;
+use crate::ticker::aligned_interval;
 use crate::workers::liveness::{FailureDetector, LivenessVerdict, plan_node_status};
 
 /// Interval between worker liveness checks. Adds to the time until a lost worker's tasks are rescheduled.
-const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time that the leader sleeps while it waits for the next planned deadline. It is limited because
 /// the wall clock may be adjusted during the sleep.
 const MAX_SLEEP: Duration = Duration::from_secs(5);
@@ -104,8 +105,7 @@ impl LeaderLoop<'_> {
         let mut liveness =
             FailureDetector::for_new_leader(live, context.clock.monotonic(), sessions_survived, timeout);
         let mut was_frozen = false;
-        let mut ticks = interval(LIVENESS_CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = aligned_interval(LIVENESS_CHECK_INTERVAL, &context.replica);
         loop {
             ticks.tick().await;
             let now = context.clock.monotonic();

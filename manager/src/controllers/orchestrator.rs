@@ -19,6 +19,7 @@ mod replicated;
 mod restart;
 pub mod revision;
 mod secret_rotation;
+mod service_removal;
 pub(crate) mod task;
 pub(crate) mod update;
 

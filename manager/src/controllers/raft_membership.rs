@@ -115,7 +115,7 @@ pub(crate) async fn leave(context: &ManagerContext, member: u64) -> Result<(), S
 /// Reconciles the Raft membership while this manager is the leader, until `stop` is canceled.
 pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
     let replica = &context.replica;
-    let (mut ticker, mut applied) = (Ticker::new(RESYNC_INTERVAL, &stop), replica.applied());
+    let (mut ticker, mut applied) = (Ticker::new(RESYNC_INTERVAL, replica, &stop), replica.applied());
     let mut monitor = ManagerMonitor::default();
     while let Some(tick) = ticker.next_or_applied(&mut applied).await {
         let Some(term) = context.leading() else {

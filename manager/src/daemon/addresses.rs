@@ -176,7 +176,7 @@ async fn commit_advertise_address(member: &ActiveManager) {
 /// Keeps the known addresses of the other managers, and this manager's address in its node object, up to date
 /// until the manager stops.
 pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<ActiveManager>) {
-    let mut ticker = Ticker::new(CHECK_INTERVAL, &member.stop);
+    let mut ticker = Ticker::new(CHECK_INTERVAL, &member.replica, &member.stop);
     while ticker.next().await {
         let refreshed = Box::pin(refresh(&daemon, &member));
         member.stop.run_until_cancelled(refreshed).await;

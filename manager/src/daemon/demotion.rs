@@ -28,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Demotes this manager to a standby when an administrator requests it. Runs until the manager stops.
 pub(super) async fn follow(member: Arc<ActiveManager>) {
-    let mut ticker = Ticker::new(CHECK_INTERVAL, &member.stop);
+    let mut ticker = Ticker::new(CHECK_INTERVAL, &member.replica, &member.stop);
     let mut pending = None;
     while ticker.next().await {
         let prepared = member.environment.standby_key_file_path().exists();

@@ -49,7 +49,7 @@ pub(super) fn store(environment: &ManagerEnvironment, timeout: Duration) -> io::
 
 /// Requests a restart of the Raft replica whenever the cluster's election timeout differs from the one in use.
 pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<ActiveManager>) {
-    let mut ticks = Ticker::new(CHECK_INTERVAL, &member.stop);
+    let mut ticks = Ticker::new(CHECK_INTERVAL, &member.replica, &member.stop);
     while ticks.next().await {
         let wanted = HeartbeatTimeouts::of(member.replica.state().cluster()).election;
         // A manager that is still joining, or whose replica is stale, may see an outdated setting.

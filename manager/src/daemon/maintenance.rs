@@ -41,10 +41,13 @@ const WATERMARK_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Saves the other managers' log positions (watermarks, used to detect rollbacks) periodically and at shutdown.
 pub(super) async fn persist_watermarks(member: Arc<ActiveManager>) {
-    let mut ticker = Ticker::new(WATERMARK_SAVE_INTERVAL, &member.stop);
+    let mut ticker = Ticker::new(WATERMARK_SAVE_INTERVAL, &member.replica, &member.stop);
     let mut running = true;
     while running {
         running = ticker.next().await;
+        if !member.rollback_detector.has_unsaved_changes() {
+            continue;
+        }
         let detector = member.rollback_detector.clone();
         if let Err(error) = member.environment.blocking.run(move || detector.persist()).await {
             tracing::warn!(%error, "failed to save the other managers' Raft log positions, which are used to detect rollbacks");
@@ -54,7 +57,7 @@ pub(super) async fn persist_watermarks(member: Arc<ActiveManager>) {
 
 /// Renews this manager's certificate whenever that is due.
 pub(super) async fn renew_when_due(member: Arc<ActiveManager>) {
-    let mut ticker = Ticker::new(CERTIFICATE_CHECK_INTERVAL, &member.stop);
+    let mut ticker = Ticker::new(CERTIFICATE_CHECK_INTERVAL, &member.replica, &member.stop);
     while ticker.next().await {
         if member.key_store.is_renewal_due(member.now_ms()) {
             renew(&member).await;
@@ -87,7 +90,7 @@ async fn renew(member: &ActiveManager) -> bool {
 
 /// Keeps this manager in sync with the cluster's root CAs and autolock state.
 pub(super) async fn follow_trust(member: Arc<ActiveManager>) {
-    let mut ticker = Ticker::new(TRUST_CHECK_INTERVAL, &member.stop);
+    let mut ticker = Ticker::new(TRUST_CHECK_INTERVAL, &member.replica, &member.stop);
     let mut applied = member.replica.applied();
     let (mut seen, mut not_before) = (None, Instant::now());
     loop {
@@ -197,7 +200,7 @@ async fn report(member: &ActiveManager, cluster: &Cluster) {
 /// Replaces the key that encrypts the Raft store whenever the cluster requests it. Afterwards, no data under
 /// the previous key and no older log entries remain on disk.
 pub(super) async fn reseal_on_request(member: Arc<ActiveManager>) {
-    let mut ticker = Ticker::new(RESEAL_CHECK_INTERVAL, &member.stop);
+    let mut ticker = Ticker::new(RESEAL_CHECK_INTERVAL, &member.replica, &member.stop);
     while ticker.next().await {
         let Some(requested) = pending_reseal(&member) else {
             continue;

@@ -140,7 +140,8 @@ impl ManagerComponents {
             limiter: RpcRateLimiter::default(),
             stop: tasks.stop_token(),
         }));
-        let (health, health_loop) = control::health(context.fresh.clone(), tasks.stop_token());
+        let (health, health_loop) =
+            control::health(context.fresh.clone(), context.replica.clone(), tasks.stop_token());
         tasks.spawn("the health service", health_loop);
         let control = ControlService {
             context: context.clone(),

@@ -34,7 +34,7 @@ pub(crate) async fn collect_garbage(
     context: Arc<ManagerContext>,
     stop: CancellationToken,
 ) {
-    let mut ticker = Ticker::new(GC_INTERVAL, &stop);
+    let mut ticker = Ticker::new(GC_INTERVAL, &context.replica, &stop);
     while ticker.next().await {
         if !context.fresh.is_fresh() {
             continue;

@@ -64,7 +64,7 @@ fn failure_tolerance(voters: &BTreeSet<u64>, is_up: impl Fn(u64) -> bool) -> u32
 
 /// Logs new leaders, the loss of the quorum and unreachable managers until `stop` is canceled.
 pub(crate) async fn log_changes(context: Arc<ManagerContext>, stop: CancellationToken) {
-    let mut ticker = Ticker::new(CHECK_INTERVAL, &stop);
+    let mut ticker = Ticker::new(CHECK_INTERVAL, &context.replica, &stop);
     let mut tracker = QuorumTracker::default();
     while ticker.next().await {
         let state = context.replica.state();

@@ -30,7 +30,7 @@ use crate::plan::AtomicChangeSet;
 use crate::ticker::Ticker;
 
 /// Interval at which a manager checks whether it has become the leader, or the cluster object has changed.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which the leader checks whether the TUF repository needs maintenance, if nothing else triggers
 /// a check. Each check verifies every role that the managers sign.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -49,7 +49,7 @@ type MaintenanceStep = (AtomicChangeSet, &'static str);
 
 /// Runs the maintenance of the TUF repository while this manager is the leader, until `stop` is canceled.
 pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
-    let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
+    let mut ticker = Ticker::new(POLL_INTERVAL, &context.replica, &stop);
     let mut last_check = None;
     while ticker.next().await {
         let Some(term) = context.leading() else {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bulkhead_platform::environment::{Clock, millis};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::revocation::{IdentityId, ValidIdentities};
-use bulkhead_proto::wire::{DesiredState, IdentityUpdate, Node, Task, TaskState};
+use bulkhead_proto::wire::{DesiredState, IdentityUpdate, Kind, Node, Task, TaskState};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::State;
@@ -28,6 +28,14 @@ const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Minimum time between two updates of the list of valid task certificates. It limits the messages to each
 /// worker while many tasks change.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+/// Time between two updates for each session that receives them, so that a large fleet cannot keep a manager
+/// busy with updates alone.
+const UPDATE_INTERVAL_PER_SESSION: Duration = Duration::from_millis(1);
+/// Maximum time between two updates. A revocation must reach the workers within a second.
+const MAX_UPDATE_INTERVAL: Duration = Duration::from_millis(400);
+/// Maximum size of the ids in one message of an update. Each session's stream keeps a buffer as large as its
+/// largest message.
+const MAX_PART_BYTES: usize = 512 * size_of::<IdentityId>();
 /// Interval at which the manager checks whether the certificates of stopping tasks must be revoked, if no
 /// commit triggers the check.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -77,6 +85,7 @@ impl ValidIdentityTracker {
     /// the workers, if there is one.
     fn advance(&mut self, state: &State, now_ms: i64) -> Option<IdentityUpdate> {
         let (mut added, mut removed) = (Vec::new(), Vec::new());
+        let mut has_unlisted = false;
         let changed = changed_identities(state, &self.seen);
         let overdue = self.deadlines.iter().filter(|(_, deadline)| **deadline <= now_ms);
         let candidates: BTreeSet<IdentityId> = overdue.map(|(id, _)| *id).chain(changed).collect();
@@ -91,15 +100,16 @@ impl ValidIdentityTracker {
             };
             match (self.valid.contains(&id), until.is_some()) {
                 (false, true) => added.extend(id),
+                (true, false) => removed.extend(id),
                 // Even a task that was never listed needs an update, whose index revokes its certificates.
-                (_, false) => removed.extend(id),
+                (false, false) => has_unlisted = true,
                 (true, true) => {}
             }
         }
         // The same holds for a task that was created and deleted between two calls, and so is in neither state.
         let may_have_missed = state.index() > self.seen.index().saturating_add(1);
         self.seen = state.clone();
-        if added.is_empty() && removed.is_empty() && !may_have_missed {
+        if added.is_empty() && removed.is_empty() && !has_unlisted && !may_have_missed {
             return None;
         }
         let update = IdentityUpdate {
@@ -117,7 +127,7 @@ impl ValidIdentityTracker {
 /// states.
 fn changed_identities(state: &State, older: &State) -> Vec<IdentityId> {
     let mut ids: Vec<&[u8]> = Vec::new();
-    for difference in state.since(older) {
+    for difference in state.since_of_kinds(older, |kind| matches!(kind, Kind::Task | Kind::Node)) {
         if let Some((old, new)) = difference.of::<Task>() {
             ids.extend(old.or(new).map(|task| &task.id[..]));
         } else if let Some((old, new)) = difference.of::<Node>()
@@ -132,12 +142,46 @@ fn changed_identities(state: &State, older: &State) -> Vec<IdentityId> {
     ids.into_iter().filter_map(|id| id.try_into().ok()).collect()
 }
 
+/// Splits a change of the list into messages of limited size. Only the last one advances the list's index from
+/// `old_index`, because a newer index revokes the tasks that have not been added yet.
+fn split_update(update: &IdentityUpdate, old_index: u64) -> UpdateParts {
+    let part = |removed: &[u8], added: &[u8]| IdentityUpdate {
+        complete: false,
+        index: old_index,
+        added: added.to_vec(),
+        removed: removed.to_vec(),
+    };
+    let (mut removed, mut added) = (
+        update.removed.chunks(MAX_PART_BYTES),
+        update.added.chunks(MAX_PART_BYTES),
+    );
+    let count = removed.len().max(added.len()).max(1);
+    let next_part = |_| {
+        part(
+            removed.next().unwrap_or_default(),
+            added.next().unwrap_or_default(),
+        )
+    };
+    let mut parts: Vec<IdentityUpdate> = (0..count).map(next_part).collect();
+    parts[count - 1].index = update.index;
+    parts.into()
+}
+
+/// Returns the time that must pass after an update to this many sessions.
+fn update_interval(sessions: usize) -> Duration {
+    let scaled = UPDATE_INTERVAL_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
+    scaled.clamp(MIN_UPDATE_INTERVAL, MAX_UPDATE_INTERVAL)
+}
+
+/// The messages of one change of the list, which all sessions share.
+pub(crate) type UpdateParts = Arc<[IdentityUpdate]>;
+
 /// The publisher of the list of tasks and workers whose mTLS certificates are valid. Each worker session of
 /// this manager subscribes to it.
 #[derive(Debug)]
 pub(crate) struct ValidIdentityFeed {
     tracker: Mutex<ValidIdentityTracker>,
-    updates: broadcast::Sender<IdentityUpdate>,
+    updates: broadcast::Sender<UpdateParts>,
 }
 
 impl Default for ValidIdentityFeed {
@@ -155,7 +199,7 @@ impl ValidIdentityFeed {
         &self,
         replica: &RaftReplica,
         now_ms: i64,
-    ) -> (IdentityUpdate, broadcast::Receiver<IdentityUpdate>) {
+    ) -> (IdentityUpdate, broadcast::Receiver<UpdateParts>) {
         let mut tracker = lock(&self.tracker);
         // The list is empty until it is first computed, and an empty list revokes nothing.
         if tracker.valid.index() == 0 {
@@ -173,17 +217,25 @@ impl ValidIdentityFeed {
         stop: CancellationToken,
     ) {
         let mut applied = replica.applied();
-        let mut ticker = Ticker::new(DEADLINE_CHECK_INTERVAL, &stop);
-        while ticker.next_or_applied(&mut applied).await.is_some() {
-            self.publish(&mut lock(&self.tracker), &replica, clock.now_ms());
-            sleep(MIN_UPDATE_INTERVAL).await;
+        let mut ticker = Ticker::new(DEADLINE_CHECK_INTERVAL, &replica, &stop);
+        while let Some(wakeup) = ticker.next_or_applied(&mut applied).await {
+            let has_published = self.publish(&mut lock(&self.tracker), &replica, clock.now_ms());
+            if has_published {
+                sleep(update_interval(self.updates.receiver_count())).await;
+            } else if !wakeup.is_periodic {
+                sleep(MIN_UPDATE_INTERVAL).await;
+            }
         }
     }
 
-    fn publish(&self, tracker: &mut ValidIdentityTracker, replica: &RaftReplica, now_ms: i64) {
-        if let Some(update) = tracker.advance(&replica.state(), now_ms) {
-            let _ = self.updates.send(update); // fails if this manager has no sessions
-        }
+    /// Sends the changes of the list to the sessions. Returns whether there were any.
+    fn publish(&self, tracker: &mut ValidIdentityTracker, replica: &RaftReplica, now_ms: i64) -> bool {
+        let old_index = tracker.valid.index();
+        let Some(update) = tracker.advance(&replica.state(), now_ms) else {
+            return false;
+        };
+        let _ = self.updates.send(split_update(&update, old_index)); // fails if this manager has no sessions
+        true
     }
 }
 
@@ -249,6 +301,36 @@ mod tests {
         tracker.advance(&state, deadline);
         assert_eq!(listed(&tracker), [1, 2, 22]);
         assert!(tracker.deadlines.is_empty());
+    }
+
+    #[test]
+    fn large_update_is_split_without_revoking_a_new_task_in_between() {
+        let ids = |numbers: std::ops::Range<u128>| Vec::from_iter(numbers.flat_map(u128::to_be_bytes));
+        let update = |index, added, removed| IdentityUpdate {
+            complete: false,
+            index,
+            added,
+            removed,
+        };
+        let mut whole = ValidIdentities::default();
+        whole.apply(&update(5, ids(0..700), Vec::new()));
+        let mut in_parts = whole.clone();
+        let change = update(9, ids(1_000..2_500), ids(0..600));
+        whole.apply(&change);
+        let parts = split_update(&change, 5);
+        for part in parts.iter() {
+            in_parts.apply(part);
+            assert!(!in_parts.is_revoked(&2_499_u128.to_be_bytes(), 6));
+        }
+        assert_eq!((parts.len(), in_parts), (3, whole));
+        let only_index = update(9, Vec::new(), Vec::new());
+        assert_eq!(*split_update(&only_index, 5), [only_index]);
+    }
+
+    #[test]
+    fn interval_between_updates_grows_with_the_sessions_up_to_a_limit() {
+        let intervals = [0, 333, 5_000].map(|sessions| update_interval(sessions).as_millis());
+        assert_eq!(intervals, [100, 333, 400]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{
-    Cluster, HasSessionRequest, LogRequest, LogUp, Managers, Node, Published, Task, TrustFile, Volume,
+    Cluster, HasSessionRequest, Kind, LogRequest, LogUp, Managers, Node, Published, Task, TrustFile, Volume,
     session_down::Message as Down,
 };
 use bulkhead_proto::{Code, KeyId, NodeId, TaskId};
@@ -317,14 +317,17 @@ impl WorkerSessionTable {
     }
 
     fn follow(&self, state: &State, seen: &State) {
-        if state.since(seen).any(|difference| affects_managers(&difference)) {
+        // A new secret or config affects a worker only through a task that uses it.
+        let differences = state.since_of_kinds(seen, |kind| !matches!(kind, Kind::Secret | Kind::Config));
+        let differences: Vec<ChangedObject<'_>> = differences.collect();
+        if differences.iter().any(affects_managers) {
             *lock(&self.0.managers) = managers(state).map(Arc::new);
         }
         let open = self.open();
         let wake = |node: &NodeId| open.get(node).into_iter().for_each(|link| link.wake.notify_one());
         let mut affected = BTreeSet::new();
         let mut published_cache = lock(&self.0.published_cache);
-        for difference in state.since(seen) {
+        for &difference in &differences {
             let workers = affected_workers(&difference).into_iter();
             workers
                 .filter_map(|node| NodeId::try_from(node).ok())
@@ -334,8 +337,8 @@ impl WorkerSessionTable {
             affected.extend(super::declared_ports::affected_services(&difference));
             published_cache.observe(state, &difference);
         }
-        if state
-            .since(seen)
+        if differences
+            .iter()
             .any(|difference| difference.of::<TrustFile>().is_some())
         {
             open.keys().for_each(wake);

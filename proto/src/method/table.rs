@@ -128,7 +128,7 @@ impl Method {
                 ..users(RequiredPermission::None, B::READ)
             },
             M::ControlGetCurrentUser => users(RequiredPermission::None, B::READ),
-            M::ControlListObjects => users(READ, B::READ),
+            M::ControlListObjects | M::ControlGetServiceProgress => users(READ, B::READ),
             // A provider verifies an OS image before it boots it.
             M::ControlGetTrustMetadata => users(ReadOrProvision, B::READ),
             M::ControlChangeTrust => users(DEPLOY, B::SCAN),

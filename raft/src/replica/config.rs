@@ -32,6 +32,8 @@ impl RaftTiming {
             // The log reader limits a message to 1 MiB; this limits the number of very small entries.
             max_payload_entries: 512,
             api_channel_size: Some(4_096),
+            // The `failover` module triggers the heartbeats.
+            enable_heartbeat: false,
             enable_pre_vote: Some(true),
             enable_leader_restore: Some(false),
             allow_log_reversion: Some(false),

@@ -16,10 +16,10 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 use futures::StreamExt as _;
 use futures::future::join;
 use futures::stream::FuturesUnordered;
-use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use openraft::{Instant as _, ServerState};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::transport::{FollowerViewOfLeader, RaftClientFactory};
 use crate::{LogId, Raft, RaftTiming};
@@ -48,16 +48,40 @@ async fn elect_sole_voter(raft: &Raft) {
 
 /// Triggers the leader's heartbeats. openraft uses one setting as both the interval and the deadline of a
 /// heartbeat. It holds the deadline, which must exceed the round-trip time, and this loop sets the interval.
+///
+/// Log entries and the heartbeats that confirm a read index count too, once every member has acknowledged them.
 async fn send_heartbeats(raft: &Raft, timing: &RaftTiming) {
-    let mut ticks = interval(timing.heartbeat_interval());
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut server = raft.server_metrics();
     loop {
-        ticks.tick().await;
-        let is_leader = raft.server_metrics().borrow_watched().state == ServerState::Leader;
-        if is_leader {
-            let _stopped = raft.trigger().heartbeat().await;
+        while server.borrow_watched().state != ServerState::Leader {
+            if server.changed().await.is_err() {
+                return;
+            }
         }
+        let mut wait = time_until_heartbeat(ages_of_acknowledged(raft), timing.heartbeat_interval());
+        if wait.is_zero() {
+            let _stopped = raft.trigger().heartbeat().await;
+            wait = timing.heartbeat_interval();
+        }
+        sleep(wait).await;
     }
+}
+
+/// Returns, for each other member, how long ago the leader sent the latest message that the member acknowledged.
+fn ages_of_acknowledged(raft: &Raft) -> Vec<Option<Duration>> {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let members = metrics.heartbeat.iter().flatten();
+    let others = members.filter(|(id, _)| *id != raft.node_id());
+    others
+        .map(|(_, sent)| sent.map(|sent| (*sent).elapsed()))
+        .collect()
+}
+
+/// Returns the time until some member has acknowledged no message of the last `interval`.
+fn time_until_heartbeat(ages: Vec<Option<Duration>>, interval: Duration) -> Duration {
+    let remaining = |age: Option<Duration>| interval.saturating_sub(age.unwrap_or(interval));
+    ages.into_iter().map(remaining).min().unwrap_or_default()
 }
 
 /// Probes the Raft leader when there is reason to suspect that it has failed, and while its heartbeats are
@@ -65,10 +89,18 @@ async fn send_heartbeats(raft: &Raft, timing: &RaftTiming) {
 async fn watch_leader(raft: &Raft, network: &RaftClientFactory, timing: &RaftTiming) {
     let overdue = timing.heartbeat_interval() * 2;
     let mut suspected_at: Option<Instant> = None;
+    let mut is_ticking = true;
     loop {
         let is_suspected = suspected_at.is_some_and(|at| at.elapsed() < overdue);
         // After two leases, openraft's election timer has taken over.
         let leader = FollowerViewOfLeader::read(raft).await;
+        // openraft's tick only drives that timer, so it pauses while this member leads or hears from the leader.
+        let is_leader = raft.server_metrics().borrow_watched().state == ServerState::Leader;
+        let is_following = leader.as_ref().is_some_and(|leader| leader.silence() < overdue);
+        let needs_tick = is_suspected || !(is_leader || is_following);
+        if std::mem::replace(&mut is_ticking, needs_tick) != needs_tick {
+            raft.runtime_config().tick(needs_tick);
+        }
         let wait = match leader.filter(|leader| leader.silence() < timing.lease() * 2) {
             Some(leader) if is_suspected || leader.silence() >= overdue => {
                 replace_if_lost(raft, network, timing, &leader).await;
@@ -177,6 +209,20 @@ mod tests {
         let ids = leaderless.keys().copied();
         ids.filter(|id| should_campaign(*id, &voter_sets, &leaderless))
             .collect()
+    }
+
+    #[test]
+    fn heartbeat_is_due_one_interval_after_the_oldest_acknowledged_message() {
+        for (ages_ms, expected_ms) in [
+            (&[Some(50), Some(120)][..], 80),
+            (&[Some(50), Some(900)], 0),
+            (&[Some(50), None], 0),
+            (&[], 0),
+        ] {
+            let ages = ages_ms.iter().map(|age| age.map(Duration::from_millis));
+            let wait = time_until_heartbeat(ages.collect(), Duration::from_millis(200));
+            assert_eq!(wait, Duration::from_millis(expected_ms), "{ages_ms:?}");
+        }
     }
 
     #[test]

@@ -2,12 +2,13 @@
 //! have applied an entry of its own term, so that its state includes everything committed earlier, and a
 //! quorum must have acknowledged it recently.
 
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::ServerState;
 use openraft::async_runtime::{WatchReceiver as _, WatchSender as _};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use openraft::{Instant as _, ServerState};
+use tokio::time::{Instant, sleep};
 
 use super::RaftReplica;
 use crate::TypeConfig;
@@ -56,12 +57,11 @@ fn compute_leadership(inputs: LeadershipStatusInputs) -> LeadershipStatus {
 
 impl RaftReplica {
     /// Tracks leadership and free disk space, and compacts the log by size. Returns when Raft stops.
-    pub(super) async fn watch(self, published: DeterministicWatchSender<LeadershipStatus>, tick: Duration) {
+    pub(super) async fn watch(self, published: DeterministicWatchSender<LeadershipStatus>) {
         let mut metrics = self.0.raft.metrics();
         let mut applied = self.applied();
-        // Losing quorum produces no event, so the tick has to detect it.
-        let mut tick = interval(tick);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Losing quorum produces no event, so a timer has to detect it.
+        let mut timer = pin!(sleep(Duration::ZERO));
         let mut disk_checked: Option<Instant> = None;
         let mut handed_over: Option<Instant> = None;
         // The latest term whose leader this replica has known.
@@ -77,7 +77,7 @@ impl RaftReplica {
                     }
                 }
                 Ok(()) = applied.changed() => {} // this replica keeps the sender
-                _ = tick.tick() => {}
+                () = &mut timer => timer.as_mut().reset(Instant::now() + self.time_until_check()),
             }
             let leadership = compute_leadership(self.leadership_inputs());
             if leadership.leader.is_some()
@@ -103,6 +103,16 @@ impl RaftReplica {
                 }
             }
         }
+    }
+
+    /// Returns the time until the quorum's latest acknowledgment expires, or until the next check of the disk.
+    fn time_until_check(&self) -> Duration {
+        // A zero delay would spin at the last instant at which the acknowledgment is still recent.
+        const MIN_DELAY: Duration = Duration::from_millis(1);
+        let timeout = self.0.election_timeout;
+        let acknowledged = self.0.raft.metrics().borrow_watched().last_quorum_acked;
+        let remaining = acknowledged.and_then(|at| timeout.checked_sub((*at).elapsed()));
+        remaining.unwrap_or(timeout).clamp(MIN_DELAY, DISK_CHECK_INTERVAL)
     }
 
     /// Triggers snapshots and purges based on the size of the entries. openraft only does so based on their

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{self, Object, event};
+use bulkhead_proto::wire::{self, Kind, Object, event};
 use imbl::Vector;
 use prost::Message as _;
 
@@ -101,14 +101,15 @@ impl RecentlyChangedKeys {
         }
     }
 
-    /// Returns the sorted, distinct keys that changed after `index`, or `None` if some are no longer
-    /// retained.
-    pub(super) fn since(&self, index: u64) -> Option<Vec<ObjectKey>> {
+    /// Returns the sorted, distinct keys of the wanted kinds that changed after `index`, or `None` if some are
+    /// no longer retained.
+    pub(super) fn since(&self, index: u64, is_wanted: fn(Kind) -> bool) -> Option<Vec<ObjectKey>> {
         if index < self.floor {
             return None;
         }
         let newer = self.changes.iter().rev().take_while(|(at, _)| *at > index);
-        let mut keys: Vec<ObjectKey> = newer.map(|(_, key)| *key).collect();
+        let keys = newer.map(|(_, key)| *key);
+        let mut keys: Vec<ObjectKey> = keys.filter(|key| is_wanted(key.kind())).collect();
         keys.sort_unstable();
         keys.dedup();
         Some(keys)
@@ -200,7 +201,7 @@ impl EventRingBuffer {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::object::IntoObject as _;
-    use bulkhead_proto::wire::{Kind, Task, TaskStatus};
+    use bulkhead_proto::wire::{Task, TaskStatus};
 
     use super::*;
 

@@ -44,10 +44,13 @@ pub fn chunks(state: &State) -> impl Iterator<Item = Vec<u8>> + use<> {
 
 fn pack_into_chunks<M: Message>(mut messages: impl Iterator<Item = Arc<M>>) -> impl Iterator<Item = Vec<u8>> {
     std::iter::from_fn(move || {
-        let mut chunk = Vec::new();
+        // The last message ends past the limit. With this margin, that rarely reallocates the chunk.
+        let mut chunk = Vec::with_capacity(limits::CHUNK_BYTES + limits::CHUNK_BYTES / 16);
         while chunk.len() < limits::CHUNK_BYTES {
             let Some(message) = messages.next() else { break };
-            chunk.extend(message.encode_length_delimited_to_vec());
+            message
+                .encode_length_delimited(&mut chunk)
+                .expect("a vector grows as needed");
         }
         (!chunk.is_empty()).then_some(chunk)
     })

@@ -79,6 +79,7 @@ pub(super) struct InFlightAppends {
     acknowledged: AcknowledgedEntries,
     state: Mutex<InFlightAppendsState>,
     more: Notify,
+    answered: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -98,6 +99,7 @@ impl InFlightAppends {
             acknowledged,
             state: Mutex::default(),
             more: Notify::new(),
+            answered: Notify::new(),
         }
     }
 
@@ -158,6 +160,7 @@ impl InFlightAppends {
             .pending
             .pop_front()
             .ok_or(InvalidMessageError::Contradiction)?;
+        self.answered.notify_one();
         let fits = match &response {
             Ok(matching) => *matching == oldest_append.last,
             Err(StreamAppendError::Conflict(previous)) => {
@@ -185,6 +188,14 @@ impl InFlightAppends {
         Ok(Some(response))
     }
 
+    /// Resolves when every append that carries entries has a response.
+    pub(super) async fn entries_answered(&self) {
+        let has_entries = |append: &PendingAppend| append.last != append.previous;
+        while self.state().pending.iter().any(has_entries) {
+            self.answered.notified().await;
+        }
+    }
+
     /// Resolves when a Raft member is too slow to respond: an append is still unanswered, and the timeout has
     /// passed since this call.
     pub(super) async fn overdue(&self) {
@@ -209,18 +220,18 @@ fn response_timeout(request: &Request) -> Duration {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use futures::FutureExt as _;
 
     use super::*;
     use crate::type_config::Entry;
 
-    fn id(index: u64) -> LogId {
+    pub(crate) fn id(index: u64) -> LogId {
         crate::type_config::log_id(1, index)
     }
 
     /// Returns an append with the entries after `prev` up to `last`.
-    fn append(prev: u64, last: u64) -> AppendEntriesRequest<TypeConfig> {
+    pub(crate) fn append(prev: u64, last: u64) -> AppendEntriesRequest<TypeConfig> {
         AppendEntriesRequest {
             vote: Vote::new(1, 1),
             prev_log_id: Some(id(prev)),
@@ -234,7 +245,7 @@ mod tests {
         }
     }
 
-    fn empty_tracker() -> Arc<InFlightAppends> {
+    pub(crate) fn empty_tracker() -> Arc<InFlightAppends> {
         Arc::new(InFlightAppends::new(2, AcknowledgedEntries::default()))
     }
 
@@ -250,7 +261,7 @@ mod tests {
         in_flight
     }
 
-    fn respond(
+    pub(crate) fn respond(
         in_flight: &InFlightAppends,
         answer: AppendResponse,
     ) -> Result<Option<AppendResponse>, InvalidMessageError> {

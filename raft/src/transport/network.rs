@@ -28,6 +28,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
+use super::batching::batch_appends;
 use super::bounds::{InvalidMessageError, TermAndIndexLimits};
 use super::in_flight::{AcknowledgedEntries, InFlightAppends};
 use super::message::{self, AppendResult};
@@ -351,7 +352,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
             };
             let (voice, target) = (self.network.local.clone(), self.target);
             let requests = stream::once(async { first })
-                .chain(input)
+                .chain(batch_appends(in_flight.clone(), input))
                 .map(move |request| voice.encode_message(target, &message::from_append(&request)));
             // The peer accepts the call only after the first request, so idle time before that is not a
             // timeout.

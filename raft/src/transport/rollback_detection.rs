@@ -252,6 +252,11 @@ impl LogRollbackDetector {
         written
     }
 
+    /// Returns whether a watermark has changed since the last call of [`Self::persist`].
+    pub fn has_unsaved_changes(&self) -> bool {
+        self.memory().changed
+    }
+
     /// Resolves when a rollback of this Raft member's store is detected.
     pub async fn rolled_back(&self) -> LogRolledBackError {
         let mut seen = self.0.rolled_back.subscribe();

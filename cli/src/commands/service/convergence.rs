@@ -1,18 +1,20 @@
-//! Waits until a service matches its spec. A pure function evaluates its tasks, and a loop polls the cluster.
+//! Waits until a service matches its spec, or is gone. A loop long-polls a manager's summary of the service's
+//! replicas, and a pure function evaluates it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
+use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::{
-    DesiredState, ExplainRequest, ExplainResponse, ListItem, Service, Task, TaskState, UpdateState,
+    ExplainRequest, ExplainResponse, FailingReplica, GetServiceProgressRequest, ReplicaCount,
+    ReplicaProgress, Service, ServiceProgress, ServiceSpec, Task, TaskState, TaskStatus, UpdateState,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::crash_loop::{self, LastReplicaExit, ReplicaStartOutcome};
+use super::crash_loop;
 use crate::client::connection::{ApiConnection, Control};
-use crate::client::wait;
 use crate::commands::explain;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{ProgressDisplay, text};
@@ -20,15 +22,20 @@ use crate::view::task;
 
 /// Interval at which the CLI asks the cluster why a pending service replica has not been scheduled.
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time for which a manager holds a request while nothing changes.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// Minimum time between two summaries of a service.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+/// Time that each service adds between two rounds of requests, so that they stay within a user's rate limit.
+const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(5);
+/// Time that each replica adds between two rounds of requests. It is about ten times what a replica costs the
+/// manager.
+const INTERVAL_PER_REPLICA: Duration = Duration::from_micros(5);
 
-/// Maximum number of replicas for which the CLI prints one progress line each. For a larger service, the CLI
-/// prints the number of replicas in each state.
-const MAX_REPLICA_LINES: usize = 50;
-
-/// The result of polling a service once.
+/// The evaluation of one summary of a service.
 #[derive(Debug, PartialEq)]
-struct ServiceProgress<'a> {
-    /// One progress line for each replica, with the replica's number.
+struct Evaluation<'a> {
+    /// One progress line for each listed replica, with the replica's number.
     lines: Vec<(u32, String)>,
     verdict: ConvergenceState<'a>,
 }
@@ -37,115 +44,75 @@ struct ServiceProgress<'a> {
 enum ConvergenceState<'a> {
     /// All replicas are running and have stayed up.
     Converged,
-    /// Some replicas are not ready yet. `pending` is set if one has not been scheduled.
-    Waiting { pending: bool },
+    /// Some replicas are not ready yet. If one has not been scheduled, `pending` identifies it.
+    Waiting { pending: Option<u64> },
     /// The update was paused for this reason.
     Paused(String),
     /// The update failed for this reason and was rolled back.
     RolledBack(String),
     /// A replica keeps exiting.
-    Failing(LastReplicaExit<'a>),
+    Failing(&'a FailingReplica),
 }
 
-/// State that is carried between polls of one service.
+/// State that is carried between the summaries of one service.
 #[derive(Default)]
 struct ServiceWatcher {
     /// The time at which the command started to wait, in milliseconds since the Unix epoch.
     started_at_ms: i64,
+    /// The commit index of the first summary. Earlier exits do not count toward a crash loop.
+    first_index: Option<u64>,
+    /// The commit index of the latest summary.
+    index: u64,
+    /// The number of replicas in the latest summary.
+    replicas: u32,
     /// For each running task, the time at which it will have run long enough to count as stable.
     stable_at: BTreeMap<Vec<u8>, Instant>,
-    /// Tasks that had already exited at the first poll.
-    initially_exited: Option<BTreeSet<Vec<u8>>>,
     /// Whether an update was seen in progress.
     updating: bool,
-    /// The time since which a replica could not be scheduled on any node.
-    pending_since: Option<Instant>,
+    /// The oldest unscheduled replica, and the time since which no node could run it.
+    pending_since: Option<(u64, Instant)>,
     /// When the CLI last asked a manager why a replica is not scheduled.
     explained_at: Option<Instant>,
 }
 
-/// Evaluates a service's tasks. Durations use the CLI's own clock, because the nodes' clocks may differ from
-/// it. The exception is the uptime of a task that is already running at the first poll, which comes from the
-/// task's status.
-fn evaluate<'a>(
-    summary: &ListItem,
-    tasks: &'a [ListItem],
-    seen: &mut ServiceWatcher,
-    now: Instant,
-) -> ServiceProgress<'a> {
-    let service = summary.of::<Service>().cloned().unwrap_or_default();
+/// Evaluates a service's summary. Durations use the CLI's own clock, because the nodes' clocks may differ from
+/// it. The exception is the uptime of a task that is already running in the first summary, which comes from
+/// the task's status.
+fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: Instant) -> Evaluation<'a> {
+    let service = summary
+        .service
+        .as_ref()
+        .and_then(Service::of)
+        .cloned()
+        .unwrap_or_default();
     let spec = super::newest(&service);
-    let monitor = Duration::from_millis(spec.update.map_or(0, |u| u.monitor_ms));
-    let mut lines = Vec::new();
-    let slots = by_slot(tasks);
-    let is_first_poll = seen.initially_exited.is_none();
-    let before = seen.initially_exited.get_or_insert_with(|| {
-        let tasks = slots.values().flatten().map(|(task, _)| *task);
-        let ended = tasks.filter(|task| crash_loop::has_exited(task));
-        ended.map(|task| task.id.clone()).collect()
-    });
-    let (mut settled, mut pending, mut fails) = (0, false, None);
-    // The slots of a global service depend on its nodes.
-    let desired_slots: Vec<u32> = if spec.global {
-        slots
-            .keys()
-            .copied()
-            .filter(|slot| is_wanted(&slots[slot]))
-            .collect()
-    } else {
-        (1..=spec.replicas).collect()
+    let monitor = Duration::from_millis(spec.update.map_or(0, |update| update.monitor_ms));
+    let mut is_monitored = |replica: &ReplicaProgress| {
+        let task = replica.task.as_ref().and_then(|item| item.of::<Task>());
+        task.is_some_and(|task| {
+            task.is_serving() && replica.is_current && now < seen.stable_at(task, monitor, now)
+        })
     };
-    for slot in desired_slots {
-        let attempts = slots.get(&slot).map(Vec::as_slice).unwrap_or_default();
-        match crash_loop::replica_outcome(attempts, &spec, before) {
-            ReplicaStartOutcome::Undecided => {}
-            ReplicaStartOutcome::Done => settled += 1,
-            ReplicaStartOutcome::Failing(end) => fails = fails.or(Some(end)),
-        }
-        let line = match attempts.last() {
-            None if spec.depends_on.is_empty() => "waiting".to_owned(),
-            None => {
-                let others: Vec<&str> = spec
-                    .depends_on
-                    .iter()
-                    .map(|dependency| &*dependency.service)
-                    .collect();
-                format!("waiting for {}", others.join(", "))
-            }
-            Some((task, summary)) => {
-                let status = task.status.clone().unwrap_or_default();
-                let mut line = format!(
-                    "{}{}",
-                    task::state(task.status.as_ref()),
-                    crash_loop::on_node(summary)
-                );
-                if status.state() == TaskState::Running && task.desired() == DesiredState::Running {
-                    let meta = task.meta.as_ref().filter(|_| is_first_poll);
-                    let uptime_ms = meta.map_or(0, |meta| seen.started_at_ms.saturating_sub(meta.updated_at));
-                    let remaining =
-                        monitor.saturating_sub(Duration::from_millis(u64::try_from(uptime_ms).unwrap_or(0)));
-                    let stable_at = *seen.stable_at.entry(task.id.clone()).or_insert(now + remaining);
-                    if !crash_loop::is_current(summary, &spec) {
-                        line.push_str(", to be replaced");
-                    } else if now >= stable_at {
-                        settled += 1;
-                    } else {
-                        line.push_str(", monitoring");
-                    }
-                }
-                pending |= status.state() <= TaskState::Pending;
-                match task::reason(summary).as_str() {
-                    "" => line,
-                    reason => format!("{line}: {reason}"),
-                }
-            }
-        };
-        lines.push((slot, line));
-    }
-    let mut all = tasks.iter().filter_map(ListItem::of::<Task>);
-    let has_surplus = !spec.global && all.any(|task| is_alive(task) && task.slot > spec.replicas);
+    // A large service lists no replicas. They are stable once the one that started last is.
+    let is_stable = !summary
+        .replicas
+        .iter()
+        .chain(&summary.last_started)
+        .any(&mut is_monitored);
+    let line = |replica: &ReplicaProgress| (replica.slot, describe(replica, &spec, is_monitored(replica)));
+    let lines = summary.replicas.iter().map(line).collect();
+    seen.first_index.get_or_insert(summary.index);
+    seen.index = summary.index;
+    seen.replicas = summary
+        .counts
+        .iter()
+        .map(|entry| entry.count)
+        .fold(0, u32::saturating_add);
+
+    let pending = summary.pending_since;
     let update = service.update.unwrap_or_default();
     let verdict = match update.state() {
+        _ if service.removing => ConvergenceState::Waiting { pending: None },
         UpdateState::Paused => ConvergenceState::Paused(update.message),
         // Ignore a rollback that happened before this command started.
         UpdateState::RolledBack if seen.updating => ConvergenceState::RolledBack(update.message),
@@ -154,40 +121,51 @@ fn evaluate<'a>(
             ConvergenceState::Waiting { pending }
         }
         _ if spec.schedule.is_some() => ConvergenceState::Converged, // runs on its schedule
-        UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => match fails {
-            Some(end) => ConvergenceState::Failing(end),
+        UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => match &summary.failing
+        {
+            Some(failing) => ConvergenceState::Failing(failing),
             // The global service's nodes have not been counted yet, or there are none.
-            None if spec.global && spec.replicas == 0 => ConvergenceState::Waiting { pending: true },
-            None if settled == spec.replicas && !has_surplus => ConvergenceState::Converged,
+            None if spec.global && spec.replicas == 0 => ConvergenceState::Waiting { pending: Some(0) },
+            None if summary.settled == spec.replicas && is_stable && !summary.has_surplus => {
+                ConvergenceState::Converged
+            }
             None => ConvergenceState::Waiting { pending },
         },
     };
-    ServiceProgress { lines, verdict }
+    Evaluation { lines, verdict }
 }
 
-/// Returns whether a replica's newest task is supposed to be running.
-fn is_wanted(attempts: &[(&Task, &ListItem)]) -> bool {
-    let newest = attempts.last();
-    newest.is_some_and(|(task, _)| task.desired() <= DesiredState::Running)
-}
-
-fn is_alive(task: &Task) -> bool {
-    let status = task.status.as_ref();
-    status.is_none_or(|status| status.state() < TaskState::Complete)
-}
-
-/// Groups tasks by replica number (slot), with the newest task of each replica last.
-fn by_slot(tasks: &[ListItem]) -> BTreeMap<u32, Vec<(&Task, &ListItem)>> {
-    let mut slots: BTreeMap<u32, Vec<_>> = BTreeMap::new();
-    for summary in tasks {
-        if let Some(task) = summary.of::<Task>() {
-            slots.entry(task.slot).or_default().push((task, summary));
-        }
+/// Returns the progress line of a replica.
+fn describe(replica: &ReplicaProgress, spec: &ServiceSpec, is_monitored: bool) -> String {
+    let Some((item, task)) = replica
+        .task
+        .as_ref()
+        .and_then(|item| Some((item, item.of::<Task>()?)))
+    else {
+        let others: Vec<&str> = spec
+            .depends_on
+            .iter()
+            .map(|dependency| &*dependency.service)
+            .collect();
+        return match others.as_slice() {
+            [] => "waiting".to_owned(),
+            others => format!("waiting for {}", others.join(", ")),
+        };
+    };
+    let mut line = format!(
+        "{}{}",
+        task::state(task.status.as_ref()),
+        crash_loop::on_node(item)
+    );
+    if task.is_serving() && !replica.is_current {
+        line.push_str(", to be replaced");
+    } else if is_monitored {
+        line.push_str(", monitoring");
     }
-    for attempts in slots.values_mut() {
-        attempts.sort_by_key(|(task, _)| task.attempt);
+    match task::reason(item).as_str() {
+        "" => line,
+        reason => format!("{line}: {reason}"),
     }
-    slots
 }
 
 /// Waits until the services have converged. Fails as soon as one cannot converge without intervention.
@@ -201,10 +179,17 @@ pub(super) async fn wait(
         .map(|name| (name, ServiceWatcher::starting_at(text::now_ms())))
         .collect();
     loop {
-        let poll_start = Instant::now();
+        let round_start = Instant::now();
+        let deadlines = watched.iter().flat_map(|(_, seen)| seen.stable_at.values());
+        let deadlines = deadlines.filter_map(|at| at.checked_duration_since(round_start));
+        let mut max_wait = deadlines.fold(MAX_WAIT, Duration::min);
         let mut left = Vec::new();
         for (name, mut seen) in watched {
-            if !seen.poll(name, connection, progress).await? {
+            // Any commit ends the wait, so only the first request of a round has to wait.
+            if !seen
+                .poll(name, std::mem::take(&mut max_wait), connection, progress)
+                .await?
+            {
                 left.push((name, seen));
             }
         }
@@ -212,8 +197,23 @@ pub(super) async fn wait(
             return Ok(Exit::Done);
         }
         watched = left;
-        // Poll less often if the task lists are slow to fetch.
-        tokio::time::sleep(wait::POLL_INTERVAL.max(poll_start.elapsed() * 3)).await;
+        let intervals = watched
+            .iter()
+            .map(|(_, seen)| INTERVAL_PER_SERVICE + INTERVAL_PER_REPLICA * seen.replicas);
+        sleep_until(round_start + MIN_INTERVAL.max(intervals.sum())).await;
+    }
+}
+
+/// Waits until a service that is being removed is gone. Other errors do not end the wait.
+pub(super) async fn wait_until_removed(connection: &mut ApiConnection, id: &str) {
+    let mut seen = ServiceWatcher::default();
+    loop {
+        match seen.fetch(id, MAX_WAIT, connection).await {
+            Ok(summary) => seen.index = summary.index,
+            Err(error) if error.code() == Code::NotFound => return,
+            Err(_) => sleep(MAX_WAIT).await,
+        }
+        sleep(MIN_INTERVAL).await;
     }
 }
 
@@ -225,23 +225,49 @@ impl ServiceWatcher {
         }
     }
 
-    /// Polls the service once. Returns whether it has converged.
+    /// Returns the time at which a running task will have been up for the `monitor` period.
+    fn stable_at(&mut self, task: &Task, monitor: Duration, now: Instant) -> Instant {
+        let meta = task.meta.as_ref().filter(|_| self.first_index.is_none());
+        let uptime_ms = meta.map_or(0, |meta| self.started_at_ms.saturating_sub(meta.updated_at));
+        let remaining = monitor.saturating_sub(Duration::from_millis(u64::try_from(uptime_ms).unwrap_or(0)));
+        *self.stable_at.entry(task.id.clone()).or_insert(now + remaining)
+    }
+
+    /// Fetches the service's summary after the next commit, or after `max_wait`.
+    async fn fetch(
+        &self,
+        service: &str,
+        max_wait: Duration,
+        connection: &mut ApiConnection,
+    ) -> Result<Box<ServiceProgress>, CliError> {
+        let request = GetServiceProgressRequest {
+            service: service.to_owned(),
+            after: self.index,
+            wait_ms: as_millis(max_wait),
+            exits_after: self.first_index,
+        };
+        let subject = format!("service {service}");
+        let summary = Box::pin(connection.query(&subject, request, Control::get_service_progress));
+        summary.await.map(Box::new)
+    }
+
+    /// Fetches and shows the service's next summary. Returns whether the service has converged.
     async fn poll(
         &mut self,
         name: &str,
+        max_wait: Duration,
         connection: &mut ApiConnection,
         progress: &mut ProgressDisplay<'_>,
     ) -> Result<bool, CliError> {
         let subject = format!("service {name}");
-        let summary = connection.one(Service::ABOUT, name).await?;
-        let tasks = connection.list(super::tasks(name)).await?;
+        let summary = self.fetch(name, max_wait, connection).await?;
         let now = Instant::now();
-        let current = evaluate(&summary, &tasks, self, now);
-        match current.lines.len() {
-            ..=MAX_REPLICA_LINES => current.lines.iter().for_each(|(slot, line)| {
-                progress.set(&format!("{name}.{slot}"), line);
-            }),
-            _ => progress.set(name, &summarize_states(&current.lines)),
+        let current = evaluate(&summary, self, now);
+        for (slot, line) in &current.lines {
+            progress.set(&format!("{name}.{slot}"), line);
+        }
+        if current.lines.is_empty() && !summary.counts.is_empty() {
+            progress.set(name, &describe_counts(&summary.counts));
         }
         match current.verdict {
             ConvergenceState::Converged => return Ok(true),
@@ -256,38 +282,60 @@ impl ServiceWatcher {
                 );
                 return Err(CliError::new(Code::RolledBack, subject, reason, help));
             }
-            ConvergenceState::Failing(end) => return Err(end.report(connection, name, progress).await),
-            ConvergenceState::Waiting { pending: false } => self.pending_since = None,
-            ConvergenceState::Waiting { pending: true } => {
-                let since = *self.pending_since.get_or_insert(now);
-                if self.explained_at.is_none_or(|at| now - at >= EXPLAIN_INTERVAL) {
-                    self.explained_at = Some(now);
+            ConvergenceState::Failing(failing) => {
+                return Err(crash_loop::report(failing, connection, name, progress).await);
+            }
+            ConvergenceState::Waiting { pending } => {
+                if let Some(stalled) = self.explain_after(pending, now) {
                     let request = ExplainRequest {
                         service: name.to_owned(),
                         task: String::new(),
                     };
                     let response = connection.query(&subject, request, Control::explain).await?;
-                    if !response.schedulable_when_empty && now - since >= limits::UNPLACEABLE_TIMEOUT {
-                        progress.note(explain::format_node_table(&response).trim_end());
-                        return Err(unplaceable(name, &response));
-                    }
                     if response.schedulable_when_empty {
                         self.pending_since = None;
+                    } else if stalled >= limits::UNPLACEABLE_TIMEOUT {
+                        progress.note(explain::format_node_table(&response).trim_end());
+                        return Err(unplaceable(name, &response));
                     }
                 }
             }
         }
         Ok(false)
     }
+
+    /// Records the oldest unscheduled replica. If it is time to ask a manager about it, returns how long it has
+    /// been waiting. An explanation scans the whole cluster, so none is requested while the scheduler advances.
+    fn explain_after(&mut self, pending: Option<u64>, now: Instant) -> Option<Duration> {
+        let known = self.pending_since.filter(|(known, _)| Some(*known) == pending);
+        self.pending_since = known.or(pending.map(|replica| (replica, now)));
+        let (_, since) = self.pending_since?;
+        let last = self.explained_at.map_or(since, |at| at.max(since));
+        (now - last >= EXPLAIN_INTERVAL).then(|| {
+            self.explained_at = Some(now);
+            now - since
+        })
+    }
 }
 
-/// Counts the replicas in each state, which is the first word of each line.
-fn summarize_states(lines: &[(u32, String)]) -> String {
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for (_, line) in lines {
-        let word = line.split([' ', ',', ':']).next().unwrap_or_default();
-        *counts.entry(word).or_default() += 1;
-    }
+/// Returns the progress line of a large service: the number of replicas in each state.
+fn describe_counts(counts: &[ReplicaCount]) -> String {
+    let named = |entry: &ReplicaCount| {
+        let status = TaskStatus {
+            state: entry.state,
+            ..Default::default()
+        };
+        let has_task = entry.state() != TaskState::Unspecified;
+        (
+            if has_task {
+                task::state(Some(&status))
+            } else {
+                "waiting"
+            },
+            entry.count,
+        )
+    };
+    let counts: BTreeMap<&str, u32> = counts.iter().map(named).collect();
     let counts = counts.iter().map(|(word, count)| format!("{count} {word}"));
     counts.collect::<Vec<_>>().join(", ")
 }
@@ -307,225 +355,4 @@ fn unplaceable(name: &str, response: &ExplainResponse) -> CliError {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use bulkhead_proto::object::IntoObject as _;
-    use bulkhead_proto::wire::{self, ServiceSpec};
-    use bulkhead_proto::wire::{Service, ServiceVersion, TaskStatus, UpdatePolicy, UpdateStatus};
-
-    const MONITOR: Duration = Duration::from_secs(5);
-
-    fn spec(image: &str, replicas: u32) -> ServiceSpec {
-        ServiceSpec {
-            name: "web".into(),
-            image_name: image.into(),
-            replicas,
-            update: Some(UpdatePolicy {
-                parallelism: 1,
-                monitor_ms: 5_000,
-                ..Default::default()
-            }),
-            ..Default::default()
-        }
-    }
-
-    fn service(spec: ServiceSpec, update: UpdateState) -> ListItem {
-        ListItem {
-            object: Some(
-                Service {
-                    versions: vec![ServiceVersion {
-                        number: 1,
-                        spec: Some(spec),
-                        created_at: 0,
-                    }],
-                    update: Some(UpdateStatus {
-                        state: update.into(),
-                        message: "web.1 failed".into(),
-                        ..Default::default()
-                    }),
-                    ..Default::default()
-                }
-                .into_object(),
-            ),
-            ..Default::default()
-        }
-    }
-
-    fn task(slot: u32, attempt: u32, state: TaskState, image: &str) -> ListItem {
-        ListItem {
-            object: Some(
-                Task {
-                    id: vec![u8::try_from(slot * 10 + attempt).expect("the number fits")],
-                    slot,
-                    attempt,
-                    desired: DesiredState::Running.into(),
-                    status: Some(TaskStatus {
-                        state: state.into(),
-                        ..Default::default()
-                    }),
-                    ..Default::default()
-                }
-                .into_object(),
-            ),
-            node_name: if state > TaskState::Pending {
-                "w1".into()
-            } else {
-                String::new()
-            },
-            spec: Some(spec(image, 9)),
-            ..Default::default()
-        }
-    }
-
-    fn after<'a>(summary: &ListItem, tasks: &'a [ListItem], waited: Duration) -> ConvergenceState<'a> {
-        let (mut seen, start) = (ServiceWatcher::default(), Instant::now());
-        evaluate(summary, tasks, &mut seen, start);
-        evaluate(summary, tasks, &mut seen, start + waited).verdict
-    }
-
-    #[tokio::test]
-    async fn cli_does_not_wait_again_for_a_replica_that_is_already_stable() {
-        let one = service(spec("a", 1), UpdateState::Unspecified);
-        let mut item = task(1, 1, TaskState::Running, "a");
-        let running = Task {
-            meta: Some(wire::Meta {
-                updated_at: 10_000,
-                ..Default::default()
-            }),
-            ..item.of::<Task>().expect("a task").clone()
-        };
-        // `into_object` would drop the metadata.
-        item.object = Some(wire::object::Object::Task(Box::new(running)).into_object());
-        let tasks = [item];
-        for (started_at_ms, expected) in [
-            (15_000, ConvergenceState::Converged),
-            (14_999, ConvergenceState::Waiting { pending: false }),
-        ] {
-            let mut seen = ServiceWatcher::starting_at(started_at_ms);
-            assert_eq!(
-                evaluate(&one, &tasks, &mut seen, Instant::now()).verdict,
-                expected
-            );
-        }
-    }
-
-    #[tokio::test]
-    async fn service_converges_when_all_replicas_stay_up() {
-        use TaskState::{Failed, Pending, Running, Starting};
-        let two = service(spec("a", 2), UpdateState::Unspecified);
-        let waiting = |pending| ConvergenceState::Waiting { pending };
-        let cases = [
-            (
-                "both stayed",
-                vec![task(1, 1, Running, "a"), task(2, 1, Running, "a")],
-                MONITOR,
-                ConvergenceState::Converged,
-            ),
-            (
-                "too early",
-                vec![task(1, 1, Running, "a"), task(2, 1, Running, "a")],
-                MONITOR - Duration::from_millis(1),
-                waiting(false),
-            ),
-            (
-                "one is missing",
-                vec![task(1, 1, Running, "a")],
-                MONITOR,
-                waiting(false),
-            ),
-            (
-                "one starts",
-                vec![task(1, 1, Running, "a"), task(2, 1, Starting, "a")],
-                MONITOR,
-                waiting(false),
-            ),
-            (
-                "one has no node",
-                vec![task(1, 1, Running, "a"), task(2, 1, Pending, "a")],
-                MONITOR,
-                waiting(true),
-            ),
-            (
-                "the newest attempt counts",
-                vec![
-                    task(1, 1, Running, "a"),
-                    task(2, 1, Failed, "a"),
-                    task(2, 2, Running, "a"),
-                ],
-                MONITOR,
-                ConvergenceState::Converged,
-            ),
-            (
-                "an old one still runs",
-                vec![task(1, 1, Running, "a"), task(2, 1, Running, "old")],
-                MONITOR,
-                waiting(false),
-            ),
-            (
-                "one too many",
-                vec![
-                    task(1, 1, Running, "a"),
-                    task(2, 1, Running, "a"),
-                    task(3, 1, Running, "a"),
-                ],
-                MONITOR,
-                waiting(false),
-            ),
-        ];
-        for (name, tasks, waited, want) in cases {
-            assert_eq!(after(&two, &tasks, waited), want, "{name}");
-        }
-        let none = service(spec("a", 0), UpdateState::Unspecified);
-        assert_eq!(after(&none, &[], Duration::ZERO), ConvergenceState::Converged);
-    }
-
-    #[test]
-    fn progress_of_a_large_service_shows_replica_counts_per_state() {
-        let lines = [
-            "running on w1, monitoring",
-            "assigned on w2",
-            "running on w3",
-            "pending: no capacity",
-        ];
-        let lines: Vec<_> = (1..).zip(lines.map(str::to_owned)).collect();
-        assert_eq!(summarize_states(&lines), "1 assigned, 1 pending, 2 running");
-    }
-
-    #[tokio::test]
-    async fn service_does_not_count_as_converged_while_its_update_is_running_or_paused() {
-        let up = [task(1, 1, TaskState::Running, "a")];
-        let paused = service(spec("a", 1), UpdateState::Paused);
-        assert_eq!(
-            after(&paused, &up, MONITOR),
-            ConvergenceState::Paused("web.1 failed".into())
-        );
-        let updating = service(spec("a", 1), UpdateState::Updating);
-        assert_eq!(
-            after(&updating, &up, MONITOR),
-            ConvergenceState::Waiting { pending: false }
-        );
-    }
-
-    #[test]
-    fn progress_line_shows_state_node_and_reason() {
-        let two = service(spec("a", 2), UpdateState::Unspecified);
-        let mut failed = task(2, 3, TaskState::Failed, "a");
-        if let Some(status) = failed
-            .object
-            .as_mut()
-            .and_then(Task::of_mut)
-            .and_then(|t| t.status.as_mut())
-        {
-            status.exit_code = Some(1);
-        }
-        let tasks = [task(1, 1, TaskState::Running, "a"), failed];
-        let look = evaluate(&two, &tasks, &mut ServiceWatcher::default(), Instant::now());
-        assert_eq!(
-            look.lines,
-            [
-                (1, "running on w1, monitoring".to_owned()),
-                (2, "failed on w1: exit code 1".to_owned())
-            ]
-        );
-    }
-}
+mod tests;

@@ -108,6 +108,7 @@ impl ControlService {
                 check_unchanged_object(&state, caller, kind, &id)?;
                 (Some((state.index(), Vec::new())), state)
             } else {
+                drop(state); // otherwise each waiting request would keep an old version of the state in memory
                 (
                     self.admit_and_commit(caller, request, kind, plan).await?,
                     self.view(caller),
@@ -151,9 +152,11 @@ impl ControlService {
         if plan.changes.is_empty() {
             return Ok(Some((self.state().index(), Vec::new())));
         }
-        ownership::check_changes(&self.state(), &caller.access, &plan.changes)?;
-        super::definitions::check_signed(&self.state(), &plan.changes, self.now())?;
-        let plan = super::stack_limits::enforce(&self.state(), &caller.access, plan)?;
+        let state = self.state();
+        ownership::check_changes(&state, &caller.access, &plan.changes)?;
+        super::definitions::check_signed(&state, &plan.changes, self.now())?;
+        let plan = super::stack_limits::enforce(&state, &caller.access, plan)?;
+        drop(state);
         let (outcome, admitted) = Box::pin(self.propose_with_signatures(caller, request, &plan)).await?;
         match &outcome.rejection {
             Some(rejection) if rejection.code() == RejectionCode::Stale => Ok(None),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bulkhead_raft::RaftReplica;
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
@@ -10,7 +11,7 @@ use tonic_health::server::{HealthReporter, health_reporter};
 use crate::replication::freshness::FreshnessMonitor;
 use crate::ticker::Ticker;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(150);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The gRPC services of a manager. The empty name stands for the whole server.
 const SERVICES: [&str; 6] = [
@@ -25,11 +26,12 @@ const SERVICES: [&str; 6] = [
 /// Returns the health service, and a future that keeps its status up to date until `stop` is cancelled.
 pub(crate) fn health(
     fresh: FreshnessMonitor,
+    replica: RaftReplica,
     stop: CancellationToken,
 ) -> (HealthServer<impl Health>, impl Future<Output = ()>) {
     let (reporter, service) = health_reporter();
     let follow = async move {
-        let mut ticker = Ticker::new(CHECK_INTERVAL, &stop);
+        let mut ticker = Ticker::new(CHECK_INTERVAL, &replica, &stop);
         let mut reported = None;
         while ticker.next().await {
             let status = if fresh.is_fresh() {

@@ -88,7 +88,7 @@ pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem
 }
 
 /// Returns `object` without the fields that are hidden from the user whose view `state` is.
-fn redacted(state: &State, mut object: Any) -> Object {
+pub(super) fn redacted(state: &State, mut object: Any) -> Object {
     state.redact(&mut object);
     object.into_object()
 }

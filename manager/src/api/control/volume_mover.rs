@@ -41,7 +41,7 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
 
 /// Moves volumes while this manager is the leader, until `stop` is canceled.
 pub(crate) async fn run(context: Arc<ManagerContext>, peers: PeerManagers, stop: CancellationToken) {
-    let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
+    let mut ticker = Ticker::new(POLL_INTERVAL, &context.replica, &stop);
     while ticker.next().await {
         if let Some(term) = context.leading() {
             let (context, peers) = (context.clone(), peers.clone());

@@ -322,7 +322,11 @@ impl RpcAuthorizer {
                 return AuthzDecision::Denied;
             }
         }
-        let first = self.decide_now(method, principal);
+        let mut first = self.decide_now(method, principal);
+        if first == AuthzDecision::Unavailable {
+            self.fresh.wait_while_leading().await;
+            first = self.decide_now(method, principal);
+        }
         let known = || self.key(principal) == CallerKeyStatus::Listed;
         if first == AuthzDecision::Allowed && method.is_linearizable_read() {
             return if self.fresh.catch_up_with_retry(&self.peers).await {

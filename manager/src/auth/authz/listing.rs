@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::{Certificate, CertificateSubject};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::wire::{Node, User};
+use bulkhead_proto::wire::{Kind, Node, User};
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{State, StateObject};
@@ -52,7 +52,7 @@ impl KeyRegistry {
 
     fn wake(&self, state: &State, seen: &State) {
         let mut streams = self.streams();
-        for difference in state.since(seen) {
+        for difference in state.since_of_kinds(seen, |kind| matches!(kind, Kind::Node | Kind::User)) {
             let of_node = difference
                 .of::<Node>()
                 .and_then(|(old, new)| Some(old.or(new)?.id()));

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Checks the health of the external certificate signers periodically, until `stop` is canceled.
 pub(crate) async fn watch(replica: RaftReplica, ca: ClusterCa, stop: CancellationToken) {
     let signers = ca.signers();
-    let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
+    let mut ticker = Ticker::new(POLL_INTERVAL, &replica, &stop);
     while ticker.next().await {
         let state = replica.state();
         let Some(cluster) = state.cluster() else { continue };

@@ -16,12 +16,12 @@ use crate::ticker::Ticker;
 
 /// Interval at which an idle leader checks for due key or root CA rotation steps. Consecutive steps run
 /// without this delay.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs the loop that advances root CA and encryption key rotations, until `stop` is canceled. Acts only
 /// while this manager is the leader.
 pub(crate) async fn run_maintenance(context: Arc<ManagerContext>, ca: ClusterCa, stop: CancellationToken) {
-    let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
+    let mut ticker = Ticker::new(POLL_INTERVAL, &context.replica, &stop);
     while ticker.next().await {
         while step(&context, &ca).await && !stop.is_cancelled() {}
     }

@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bulkhead_proto::grant::HostAccess;
-use bulkhead_proto::wire::{Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, Task, Volume};
+use bulkhead_proto::wire::{
+    Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, Task, UpdateState, Volume,
+};
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
 use crate::auth::ownership::shared_with;
-use crate::controllers::orchestrator::update::{is_in_progress, policy};
+use crate::controllers::orchestrator::update::{UpdateProgress, is_in_progress, policy};
 use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
 use crate::plan::ControllerPlan;
@@ -39,6 +41,8 @@ pub struct WorkQueue {
     last: Option<ObjectKey>,
     /// Times at which services must be reconciled again, in Unix milliseconds.
     wake_times: BTreeMap<ObjectKey, i64>,
+    /// The progress of the rolling updates, as of each service's last plan.
+    updates: BTreeMap<ObjectKey, UpdateProgress>,
     next_sweep_ms: i64,
 }
 
@@ -83,8 +87,14 @@ impl WorkQueue {
 
     /// Reconciles the services that are marked as changed (dirty), and returns the changes to commit.
     pub fn plan(&mut self, now_ms: i64) -> ControllerPlan {
-        let due = self.wake_times.extract_if(.., |_, at| *at <= now_ms);
-        self.changes.mark_services_dirty(due.map(|(service, _)| service));
+        for (service, _) in self.wake_times.extract_if(.., |_, at| *at <= now_ms) {
+            if let Some(progress) = self.updates.get(&service) {
+                let dirty = self.changes.services.entry(service).or_default();
+                progress.slots_with_deadlines().for_each(|slot| dirty.add(slot));
+            } else {
+                self.changes.mark_services_dirty([service]);
+            }
+        }
         self.planned.clear();
         let state = self.cache.state();
         let mut plan = ControllerPlan::default();
@@ -112,10 +122,12 @@ impl WorkQueue {
             && self.planned.len() < MAX_SERVICES_PER_PASS
             && let Some((key, mut dirty)) = self.changes.next_service(self.last)
         {
+            let mut progress = self.updates.remove(&key);
             let Some(service) = state.one::<Service>(key) else {
                 continue; // the service was deleted
             };
-            let service_plan = orchestrator::plan(&self.cache, service, &mut dirty, now_ms);
+            let service_plan = orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, now_ms);
+            self.updates.extend(progress.map(|progress| (key, progress)));
             plan.steps.extend(service_plan.steps);
             if !dirty.is_empty() {
                 unfinished.push((key, dirty));
@@ -138,7 +150,8 @@ impl WorkQueue {
         if !std::mem::take(&mut self.changes.has_new_pending) && !capacity_changed {
             return ControllerPlan::default();
         }
-        let plan = scheduler::plan(&self.cache, now_ms);
+        let mut plan = scheduler::plan(&self.cache, now_ms);
+        plan.group_by_node();
         self.changes.has_new_pending = plan.is_partial;
         plan
     }
@@ -183,15 +196,20 @@ impl UnprocessedStateChanges {
     }
 
     /// Marks a task's slot (replica position) as needing reconciliation. If the task has an old spec version,
-    /// marks all slots of the service, because any slot may still need that version.
+    /// marks all slots of the service, because that version may no longer be needed. During an update or a removal,
+    /// that check waits until the end.
     fn mark_slot_dirty(&mut self, state: &State, task: &Task) {
         let Some(key) = ObjectKey::parse(Kind::Service, &task.service_id) else {
             return;
         };
-        let newest = state
-            .one::<Service>(key)
-            .and_then(|service| service.versions.last());
-        if newest.is_some_and(|newest| newest.number == task.spec_version) {
+        let keeps_version = |service: &Service| {
+            let is_newest = service
+                .versions
+                .last()
+                .is_some_and(|newest| newest.number == task.spec_version);
+            is_newest || service.removing || service.update_state() == UpdateState::Updating
+        };
+        if state.one::<Service>(key).is_some_and(keeps_version) {
             self.services.entry(key).or_default().add(task.slot)
         } else {
             self.mark_services_dirty(Some(key))

@@ -26,7 +26,6 @@ pub(super) enum DesiredReplicaSlots {
 impl DesiredReplicaSlots {
     pub(super) fn of(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> Self {
         match spec.global {
-            _ if service.removing => DesiredReplicaSlots::Replicated(0),
             true => DesiredReplicaSlots::Global(global_slots(state, service, spec, slots)),
             false => DesiredReplicaSlots::Replicated(spec.replicas),
         }

@@ -1,5 +1,6 @@
 //! Reconciles the desired slots of each service with the tasks that fill them.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_platform::environment::millis;
@@ -13,7 +14,8 @@ use super::cron::DueCronRuns;
 use super::desired_slots::{DesiredReplicaSlots, next_dependency_check};
 use super::enforcer::{EvictionDecision, PlacementRules};
 use super::restart::{self, RestartDecision};
-use super::{drain, outage, revision, task, update};
+use super::update::{UpdateDecision, UpdateProgress};
+use super::{drain, outage, revision, service_removal, task, update};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::{find_foreign_port, find_port_conflict};
@@ -26,22 +28,21 @@ pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
 type TasksToDelete<'a> = BTreeMap<&'a [u8], &'a wire::Task>;
 
 /// Maximum number of one service's replicas that a single reconciliation pass changes.
-const MAX_SLOTS_PER_PASS: usize = 4_096;
+pub(super) const MAX_SLOTS_PER_PASS: usize = 4_096;
 /// Maximum number of tasks that one pass deletes from slots above the replica count. The deletions are
 /// committed atomically with an update of the service.
 const MAX_DELETIONS_PER_PASS: usize = 500;
 
 /// Returns a service's tasks in the slots (replica positions) that need reconciliation, including slots above
-/// the replica count. If the service is global, is being updated, is being removed or must leave a drained node,
-/// all slots are included, because they then depend on each other.
+/// the replica count. If the service is global or must leave a drained node, all slots are included, because they
+/// then depend on each other.
 fn collect_slots<'a>(
     cache: &'a SchedulerCache,
     service: &wire::Service,
     dirty: &mut ReplicaSlotsToReconcile,
 ) -> Slots<'a> {
-    let updating = update::is_in_progress(service);
     let latest = current_spec(service);
-    if service.removing || updating || latest.is_some_and(|spec| spec.global) {
+    if latest.is_some_and(|spec| spec.global) {
         *dirty = ReplicaSlotsToReconcile::all();
     }
     let surplus = latest.map_or(0, |spec| spec.replicas).saturating_add(1);
@@ -67,27 +68,64 @@ fn has_task_to_move(state: &State, slots: &Slots<'_>) -> bool {
 /// Plans the task changes for one service at `now_ms` (Unix milliseconds). It creates, replaces, stops and
 /// deletes tasks in the slots (replica positions) listed in `dirty`. The scheduler assigns nodes later. On
 /// return, `dirty` holds the slots that did not fit in this plan.
+///
+/// `progress` carries a rolling update from one pass to the next. Without it, the pass reads all slots of a
+/// service that is being updated.
 pub(crate) fn plan(
     cache: &SchedulerCache,
     service: &wire::Service,
     dirty: &mut ReplicaSlotsToReconcile,
+    progress: &mut Option<UpdateProgress>,
     now_ms: i64,
 ) -> ControllerPlan {
-    let state = cache.state();
+    let known = progress.take().filter(|_| dirty.from().is_none());
+    if service.removing {
+        return service_removal::plan(cache, service, dirty, now_ms);
+    }
+    if known.is_none() && update::is_in_progress(service) {
+        *dirty = ReplicaSlotsToReconcile::all();
+    }
     let slots = collect_slots(cache, service, dirty);
-    let mut plan = outage::plan(state, service, &slots, now_ms);
+    let mut plan = outage::plan(cache.state(), service, &slots, now_ms);
     if !plan.steps.is_empty() {
         return plan; // the slots stay dirty, and the next pass sees them with these changes
     }
-    match ReconcilePass::new(state, service, now_ms) {
-        Some(pass) => plan.append(pass.run(&slots, dirty)),
-        None => *dirty = ReplicaSlotsToReconcile::default(), // the service has no spec
-    }
+    let Some(pass) = ReconcilePass::new(cache, service, now_ms) else {
+        *dirty = ReplicaSlotsToReconcile::default(); // the service has no spec
+        return plan;
+    };
+    // The deadlines of an outage or a drain belong to slots that the update's progress does not track.
+    let is_undisturbed = plan.wake_at_ms.is_none() && !has_task_to_move(cache.state(), &slots);
+    *progress = known.filter(|_| !dirty.is_all());
+    plan.append(pass.run(slots, dirty, progress));
+    progress.take_if(|_| !is_undisturbed);
     plan
+}
+
+/// Marks for removal the tasks of a slot (replica position) that the service no longer needs, except for those that
+/// `is_deleted` accepts. The slot's latest task is marked even if it has terminated. If the service scales up again,
+/// the slot then starts afresh.
+pub(super) fn retire_slot(
+    service: &wire::Service,
+    tasks: &[&wire::Task],
+    is_deleted: impl Fn(&wire::Task) -> bool,
+    now_ms: i64,
+) -> Option<AtomicChangeSet> {
+    let mut step = AtomicChangeSet::default();
+    step.unless_changed(service);
+    let (newest, older) = tasks.split_last()?;
+    let live = older.iter().filter(|task| !task::is_over(task));
+    for task in live.chain([newest]) {
+        if task.desired() < DesiredState::Remove && !is_deleted(task) {
+            step.replace(task::with_desired_state(task, DesiredState::Remove, now_ms));
+        }
+    }
+    step.if_any()
 }
 
 /// One reconciliation pass over one service.
 struct ReconcilePass<'a> {
+    cache: &'a SchedulerCache,
     state: &'a State,
     service: &'a wire::Service,
     /// Version number of the latest spec.
@@ -102,12 +140,14 @@ struct ReconcilePass<'a> {
 }
 
 impl<'a> ReconcilePass<'a> {
-    fn new(state: &'a State, service: &'a wire::Service, now_ms: i64) -> Option<Self> {
+    fn new(cache: &'a SchedulerCache, service: &'a wire::Service, now_ms: i64) -> Option<Self> {
+        let state = cache.state();
         let newest = service.versions.last()?;
         let settings = state.cluster().and_then(|cluster| cluster.settings.as_ref());
         let history = settings.map_or(0, |settings| settings.task_history);
         let spec = newest.spec.as_ref()?;
         Some(Self {
+            cache,
             state,
             service,
             latest_version: newest.number,
@@ -122,37 +162,30 @@ impl<'a> ReconcilePass<'a> {
         })
     }
 
-    fn run(&self, slots: &Slots<'_>, dirty: &mut ReplicaSlotsToReconcile) -> ControllerPlan {
+    fn run(
+        &self,
+        mut slots: Slots<'a>,
+        dirty: &mut ReplicaSlotsToReconcile,
+        progress: &mut Option<UpdateProgress>,
+    ) -> ControllerPlan {
         let mut plan = ControllerPlan::default();
-        if self.service.removing && slots.is_empty() {
-            plan.steps.push(AtomicChangeSet::deleting(self.service));
-            *dirty = ReplicaSlotsToReconcile::default();
-            return plan;
-        }
-        let is_new = slots.is_empty() && self.service.attempt_floor == 0;
-        if is_new
-            && !self.service.removing
-            && let Some(at) = next_dependency_check(self.state, self.service, self.spec, self.now_ms)
-        {
+        let is_new = slots.is_empty() && self.service.attempt_floor == 0 && progress.is_none();
+        if is_new && let Some(at) = next_dependency_check(self.state, self.service, self.spec, self.now_ms) {
             plan.wake_at(at);
             *dirty = ReplicaSlotsToReconcile::default();
             return plan;
         }
-        let mut desired = DesiredReplicaSlots::of(self.state, self.service, self.spec, slots);
-        let schedule = self.spec.schedule.as_ref().filter(|_| !self.service.removing);
+        let mut desired = DesiredReplicaSlots::of(self.state, self.service, self.spec, &slots);
+        let schedule = self.spec.schedule.as_ref();
         let due = schedule.map(|schedule| DueCronRuns::of(schedule, self.service, self.now_ms));
         let update = match &due {
-            _ if self.service.removing => update::UpdateDecision::default(),
-            Some(due) => update::plan_scheduled(self.service, due, slots, self.now_ms),
-            None => update::plan(
-                self.service,
-                self.latest_version,
-                self.spec,
-                &desired,
-                slots,
-                self.now_ms,
-            ),
+            Some(due) => update::plan_scheduled(self.service, due, &slots, self.now_ms),
+            None if self.service.update_state() == UpdateState::Updating => {
+                self.plan_update(&desired, &mut slots, dirty, progress)
+            }
+            None => UpdateDecision::default(),
         };
+        let slots = &slots;
         let wakes = [update.wake_at_ms, self.next_takeover_at(slots)];
         wakes.into_iter().flatten().for_each(|at| plan.wake_at(at));
         // Handle surplus slots first, to free resources for the desired ones.
@@ -160,13 +193,9 @@ impl<'a> ReconcilePass<'a> {
             let surplus = slots.iter().filter(|(slot, _)| !desired.contains(**slot));
             surplus.map(|(_, tasks)| tasks)
         };
-        let kept = if self.service.removing {
-            0
-        } else {
-            limits::MAX_RETAINED_SLOTS
-        };
-        let to_delete = deletable_tasks(surplus(), kept);
-        let retired = surplus().filter_map(|tasks| self.retire_slot(tasks, &to_delete));
+        let to_delete = deletable_tasks(surplus());
+        let is_deleted = |task: &wire::Task| to_delete.contains_key(&task.id[..]);
+        let retired = surplus().filter_map(|tasks| retire_slot(self.service, tasks, is_deleted, self.now_ms));
         plan.steps.extend(retired.take(MAX_SLOTS_PER_PASS));
         let kept = dirty
             .is_all()
@@ -174,7 +203,7 @@ impl<'a> ReconcilePass<'a> {
         // Store a global service's slot count as its replica count, so that other components need no special
         // case.
         let replicas = self.spec.global.then(|| desired.count());
-        let replicas = replicas.filter(|count| !self.service.removing && *count != self.spec.replicas);
+        let replicas = replicas.filter(|count| *count != self.spec.replicas);
         let (status, rollback) = match (update.status, update.roll_back.then(|| self.rollback_spec())) {
             (status, None) => (status, None),
             (status, Some(Ok(rollback))) => (status, Some(rollback)),
@@ -217,6 +246,37 @@ impl<'a> ReconcilePass<'a> {
             });
         }
         plan
+    }
+
+    /// Brings `progress` up to date and plans the next step of the rolling update. The slots that the step replaces
+    /// are added to `slots` and `dirty`.
+    fn plan_update(
+        &self,
+        desired: &DesiredReplicaSlots,
+        slots: &mut Slots<'a>,
+        dirty: &mut ReplicaSlotsToReconcile,
+        progress: &mut Option<UpdateProgress>,
+    ) -> UpdateDecision {
+        let changed: Vec<u32> = match progress {
+            Some(_) => dirty
+                .individual()
+                .filter(|slot| desired.contains(*slot))
+                .collect(),
+            None => desired.iter().collect(),
+        };
+        let progress = progress.get_or_insert_with(|| UpdateProgress::new(self.service));
+        for slot in changed {
+            let tasks = slots.get(&slot).map_or(&[][..], Vec::as_slice);
+            progress.observe(slot, tasks, self.spec, &self.policy, self.now_ms);
+        }
+        let update = update::plan(self.service, &self.policy, desired.count(), progress, self.now_ms);
+        for &slot in &update.renew {
+            if let Entry::Vacant(unread) = slots.entry(slot) {
+                unread.insert(self.cache.tasks_of(self.service, slot..=slot).collect());
+                dirty.add(slot);
+            }
+        }
+        update
     }
 
     /// Returns the spec to roll back to. Fails if there is none, if it would exceed a resource limit of the
@@ -262,21 +322,6 @@ impl<'a> ReconcilePass<'a> {
             spec_version,
             self.now_ms,
         )
-    }
-
-    /// Marks for removal the tasks of a slot (replica position) that the service no longer needs. The slot's
-    /// latest task is marked even if it has terminated. If the service scales up again, the slot then starts
-    /// afresh.
-    fn retire_slot(&self, tasks: &[&wire::Task], to_delete: &TasksToDelete<'_>) -> Option<AtomicChangeSet> {
-        let mut step = self.step();
-        let (newest, older) = tasks.split_last()?;
-        let live = older.iter().filter(|task| !task::is_over(task));
-        for task in live.chain([newest]) {
-            if task.desired() < DesiredState::Remove && !to_delete.contains_key(&task.id[..]) {
-                step.replace(task::with_desired_state(task, DesiredState::Remove, self.now_ms));
-            }
-        }
-        step.if_any()
     }
 
     /// Reconciles a slot (replica position) that should have a task. Keeps, stops or replaces the slot's
@@ -635,19 +680,20 @@ fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
 }
 
 /// Returns the tasks to delete after a scale-down. Only slots (replica positions) above the replica count
-/// whose tasks have all stopped are considered. The `kept` slots that stopped most recently keep their last
+/// whose tasks have all stopped are considered. The few slots that stopped most recently keep their last
 /// task, so that its logs stay readable.
-fn deletable_tasks<'t, 'a: 't>(
-    surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>,
-    kept: usize,
-) -> TasksToDelete<'a> {
+fn deletable_tasks<'t, 'a: 't>(surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>) -> TasksToDelete<'a> {
     let stopped_slots = surplus.filter(|tasks| tasks.iter().all(|task| task::is_over(task)));
     let stopped_slots: Vec<_> = stopped_slots.collect();
     let latest_tasks = stopped_slots.iter().filter_map(|tasks| tasks.last().copied());
     let mut latest_tasks: Vec<&wire::Task> = latest_tasks.filter(|task| !task.node_id.is_empty()).collect();
     latest_tasks
         .sort_by_key(|task| std::cmp::Reverse((task.status.as_ref().map(|status| status.at), task.slot)));
-    let kept: BTreeSet<&[u8]> = latest_tasks.iter().take(kept).map(|task| &task.id[..]).collect();
+    let kept: BTreeSet<&[u8]> = latest_tasks
+        .iter()
+        .take(limits::MAX_RETAINED_SLOTS)
+        .map(|task| &task.id[..])
+        .collect();
     let to_delete = stopped_slots
         .into_iter()
         .flatten()

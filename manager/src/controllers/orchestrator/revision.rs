@@ -117,7 +117,7 @@ pub(super) fn version(number: u64, spec: wire::ServiceSpec, created_at: i64) -> 
 }
 
 /// Returns the service's spec versions whose task template equals that of the latest version, including the latest.
-pub(super) fn up_to_date_versions(service: &wire::Service) -> BTreeSet<u64> {
+pub(crate) fn up_to_date_versions(service: &wire::Service) -> BTreeSet<u64> {
     let of = |version: &wire::ServiceVersion| version.spec.as_ref().map(task_template);
     let newest = service.versions.last().and_then(of);
     let same = service.versions.iter().filter(|version| of(version) == newest);

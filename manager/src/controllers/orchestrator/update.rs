@@ -6,23 +6,22 @@
 //! record's last write, which uses a manager's clock and never a worker's. While an update is paused, the
 //! other slots keep their current spec, also when they restart.
 
+mod progress;
+
 use std::collections::BTreeSet;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{
-    self, DesiredState, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState,
-};
+use bulkhead_proto::wire::{self, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState};
 
+use self::progress::SlotPhase;
+pub(crate) use self::progress::UpdateProgress;
 use super::cron::DueCronRuns;
-use super::desired_slots::DesiredReplicaSlots;
 use super::replicated::Slots;
-use super::restart::{self, RestartDecision};
-use super::{revision, task};
 
 /// Returns whether a rolling update of the service is running or paused. A paused update counts, because new
-/// tasks may still run alongside old ones. During an update, the service's replicas must be reconciled
-/// together.
+/// tasks may still run alongside old ones. During an update, the service's replicas depend on each
+/// other.
 pub(crate) fn is_in_progress(service: &wire::Service) -> bool {
     matches!(
         service.update_state(),
@@ -84,86 +83,49 @@ pub(super) fn plan_scheduled(
     }
 }
 
-/// Plans the next step in the rolling update of a service whose latest spec has version `number`.
+/// Plans the next step in the rolling update of a service that has this many `replicas`.
 pub(super) fn plan(
     service: &wire::Service,
-    number: u64,
-    spec: &wire::ServiceSpec,
-    desired: &DesiredReplicaSlots,
-    slots: &Slots<'_>,
+    policy: &UpdatePolicy,
+    replicas: u32,
+    progress: &UpdateProgress,
     now_ms: i64,
 ) -> UpdateDecision {
     let mut update = UpdateDecision::default();
-    if service.update_state() != UpdateState::Updating {
-        return update;
-    }
-    let policy = &policy(service, spec);
-    let is_failed = |task: &&wire::Task| task.spec_version == number && has_failed(task, spec);
-    // For each slot, the first failed task of the latest spec.
-    let tasks = slots.iter().filter(|(slot, _)| desired.contains(**slot));
-    let failed = tasks.filter_map(|(_, tasks)| tasks.iter().copied().find(is_failed));
-    let failed: Vec<&wire::Task> = failed.collect();
-    // Number of tolerated failures, in thousandths of a replica.
-    let tolerated = u64::from(policy.max_failure_permille) * u64::from(desired.count());
-    let continues = continues_on_failure(policy) || failed.len() as u64 * 1_000 <= tolerated;
-    let is_rollback = service.update.as_ref().is_some_and(|status| status.is_rollback);
-    if let Some(failed) = failed.first().filter(|_| !continues) {
-        return after_failure(failed, policy, is_rollback, now_ms);
-    }
-    let up_to_date = revision::up_to_date_versions(service);
+    let (mut failures, mut stopped, mut moving) = (Vec::new(), Vec::new(), Vec::new());
     let mut in_progress = 0;
-    let mut outdated = Vec::new();
     let mut wakes = Vec::new();
     let mut pauses_until = None;
-    for slot in desired.iter() {
-        let tasks = slots.get(&slot).map_or(&[][..], Vec::as_slice);
-        let Some((latest_task, older)) = tasks.split_last() else {
-            in_progress += 1;
-            continue;
-        };
-        // An update that continues after failures does not wait for a replica that has failed.
-        if continues && tasks.iter().any(is_failed) {
-            continue;
-        }
-        if latest_task.spec_version == number && older.iter().any(|old| !task::is_over(old)) {
-            in_progress += 1; // its predecessor has not stopped yet
-            continue;
-        }
-        // After a rollback, tasks that were never replaced are up to date again.
-        let is_running =
-            latest_task.desired() < DesiredState::Shutdown && latest_task.state() == TaskState::Running;
-        if latest_task.spec_version != number
-            && !(is_running && up_to_date.contains(&latest_task.spec_version))
-        {
-            if task::is_over(latest_task) {
-                outdated.push((0, slot)); // nothing runs in the slot, so it goes first
-            } else if latest_task.desired() >= DesiredState::Shutdown {
+    for (slot, phase) in progress.open_slots() {
+        match phase {
+            SlotPhase::Failed(reason) => failures.push(reason),
+            SlotPhase::Stopped => stopped.push(slot),
+            SlotPhase::Moving => moving.push(slot),
+            SlotPhase::Replacing => in_progress += 1,
+            SlotPhase::Monitored { settled_at, .. } if *settled_at > now_ms => {
+                wakes.push(*settled_at);
                 in_progress += 1;
-            } else {
-                // Slots that are still moving to another spec go first.
-                let is_alone = older.iter().all(|old| task::is_over(old));
-                let settled = latest_task.state() == TaskState::Running && is_alone;
-                outdated.push((if settled { 2 } else { 1 }, slot));
             }
-            continue;
-        }
-        if is_running {
-            let settled_at = monitor_deadline(latest_task, policy);
-            let next_at = delay_deadline(latest_task, policy);
-            if settled_at > now_ms {
-                wakes.push(settled_at);
-                in_progress += 1;
-            } else if next_at > now_ms {
-                pauses_until = pauses_until.max(Some(next_at));
+            SlotPhase::Monitored { next_at, .. } => {
+                pauses_until = pauses_until.max(Some(*next_at).filter(|at| *at > now_ms));
             }
-        } else if latest_task.desired() >= DesiredState::Shutdown
-            || latest_task.is_live()
-            || restart::decide(latest_task, spec) != RestartDecision::Nothing
-        {
-            in_progress += 1;
+            SlotPhase::Queued | SlotPhase::Done => {}
         }
     }
-    if in_progress == 0 && outdated.is_empty() {
+    // Number of tolerated failures, in thousandths of a replica. The update does not wait for those replicas.
+    let tolerated = u64::from(policy.max_failure_permille) * u64::from(replicas);
+    let continues = continues_on_failure(policy) || failures.len() as u64 * 1_000 <= tolerated;
+    let is_rollback = service.update.as_ref().is_some_and(|status| status.is_rollback);
+    if let Some(reason) = failures.first().filter(|_| !continues) {
+        return after_failure((*reason).clone(), policy, is_rollback, now_ms);
+    }
+    let mut outdated = stopped
+        .into_iter()
+        .chain(moving)
+        .chain(progress.queued_slots())
+        .peekable();
+    let has_outdated = outdated.peek().is_some();
+    if in_progress == 0 && !has_outdated {
         let before = service.update.clone().unwrap_or_default();
         update.status = Some(match is_rollback {
             true => wire::UpdateStatus {
@@ -173,24 +135,17 @@ pub(super) fn plan(
             false => status(UpdateState::Completed, String::new(), now_ms),
         });
     }
-    outdated.sort_unstable();
-    let pauses_until = pauses_until.filter(|_| !outdated.is_empty());
+    let pauses_until = pauses_until.filter(|_| has_outdated);
     update.wake_at_ms = wakes.into_iter().chain(pauses_until).min();
     if pauses_until.is_none() {
         let free = parallelism(policy).saturating_sub(in_progress);
-        update.renew = outdated.into_iter().map(|(_, slot)| slot).take(free).collect();
+        update.renew = outdated.take(free).collect();
     }
     update
 }
 
 /// Rolls the update back or pauses it. A rollback that fails too is paused for a user to investigate.
-fn after_failure(
-    failed: &wire::Task,
-    policy: &UpdatePolicy,
-    is_rollback: bool,
-    now_ms: i64,
-) -> UpdateDecision {
-    let message = format!("replica {} {}", failed.slot, describe(failed));
+fn after_failure(message: String, policy: &UpdatePolicy, is_rollback: bool, now_ms: i64) -> UpdateDecision {
     let rolls_back = policy.failure_action() == FailureAction::Rollback && !is_rollback;
     let state = if rolls_back {
         UpdateState::Updating

@@ -130,7 +130,7 @@ impl SchedulerCache {
         &self,
         service: &Service,
         slots: RangeInclusive<u32>,
-    ) -> impl Iterator<Item = &Task> {
+    ) -> impl DoubleEndedIterator<Item = &Task> {
         let ranges = id(&service.id).map(|id| (id, *slots.start(), 0)..=(id, *slots.end(), u32::MAX));
         let tasks = ranges.into_iter().flat_map(|range| self.slots.range(range));
         tasks.filter_map(|(_, task)| self.state.one(ObjectKey::new(Kind::Task, task.to_be_bytes())))

@@ -23,19 +23,19 @@ use crate::queries::spec_of;
 
 /// Maximum number of tasks that one scheduling pass changes, in several transactions. The next pass handles the rest,
 /// based on the updated cluster state.
-pub(crate) const PLACEMENTS_PER_PASS: usize = 1_024;
+pub(crate) const PLACEMENTS_PER_PASS: usize = 4_096;
 
 /// Maximum number of pending tasks whose explanation (why no node fits) is updated in one scheduling pass.
 /// The rest of the pass's change limit is reserved for assigning tasks to nodes.
-const MAX_REASON_UPDATES_PER_PASS: usize = PLACEMENTS_PER_PASS / 4;
+const MAX_REASON_UPDATES_PER_PASS: usize = PLACEMENTS_PER_PASS / 16;
 
 /// Maximum number of tasks waiting for a preemption that one scheduling pass tries to move to a node with
 /// free capacity.
 const MAX_MOVES_PER_PASS: usize = 64;
 
-/// Maximum number of replacement tasks of stop-first updates that one scheduling pass places. Each of them
-/// needs its own ranking of the nodes.
-const MAX_REPLACEMENTS_PER_PASS: usize = 128;
+/// Maximum number of times that one scheduling pass ranks all nodes again for the replacement task of a stop-first
+/// update.
+const MAX_RANKINGS_PER_PASS: usize = 128;
 
 /// Maximum number of node checks that one scheduling pass spends on explaining why tasks are pending. Once
 /// the limit is reached, the remaining tasks keep their old explanation or wait for the next pass. Half of
@@ -62,10 +62,10 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
         .extend(plan_moves_to_free_nodes(cache, &mut reservations, now_ms));
     let mut volumes = VolumePlacements::new(cache.state());
     let mut group: Option<PendingTaskGroup<'_>> = None;
-    let mut replacements = 0;
+    let mut rankings = 0;
     let retiring = groups::retiring_nodes(cache.state(), now_ms);
     for task in cache.pending_tasks() {
-        if plan.steps.len() >= PLACEMENTS_PER_PASS || replacements >= MAX_REPLACEMENTS_PER_PASS {
+        if plan.steps.len() >= PLACEMENTS_PER_PASS || rankings >= MAX_RANKINGS_PER_PASS {
             plan.is_partial = true;
             break;
         }
@@ -88,15 +88,28 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
         step.unless_changed(task);
         // A stop-first replacement never runs together with its predecessor, so it may use the same resources.
         let predecessor = cache.predecessor_of(task);
-        group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageChange::Remove);
+        group.adjust_predecessor(
+            cache,
+            &mut reservations,
+            predecessor,
+            NodeUsageChange::Remove,
+            now_ms,
+        );
+        let is_ranked_again = predecessor.is_some() && group.ranking.is_none();
         let candidate = group
             .reserve_lasting_node(&mut reservations, &retiring, now_ms)
             .or_else(|| group.reserve_node(&mut reservations, now_ms))
             .map(PreemptionCandidate::without_preemption);
         let candidate = candidate.or_else(|| group.reserve_by_preemption(&mut reservations, &mut preemptor));
-        group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageChange::Add);
+        group.adjust_predecessor(
+            cache,
+            &mut reservations,
+            predecessor,
+            NodeUsageChange::Add,
+            now_ms,
+        );
         let changed = if let Some(candidate) = candidate {
-            replacements += usize::from(predecessor.is_some());
+            rankings += usize::from(is_ranked_again);
             let node_index = candidate.node_index;
             let node = reservations.id(node_index).to_be_bytes();
             let record = ObjectKey::new(Kind::Node, node);
@@ -237,12 +250,25 @@ impl<'a> PendingTaskGroup<'a> {
         reservations: &mut UncommittedReservations<'_>,
         predecessor: Option<&wire::Task>,
         adjustment: NodeUsageChange,
+        now_ms: i64,
     ) {
         if let Some(old) = predecessor
             && let Some((node, spec)) = cache::id(&old.node_id).zip(spec_of(cache.state(), old))
         {
-            reservations.adjust(node, self.request.service, spec, adjustment);
-            self.ranking = None;
+            let ranked = self.ranking.as_mut().zip(reservations.find(node));
+            let is_adjusted = ranked.is_some_and(|(ranking, node_index)| {
+                ranking.try_adjust(
+                    reservations,
+                    &self.request,
+                    (node_index, spec),
+                    adjustment,
+                    now_ms,
+                )
+            });
+            if !is_adjusted {
+                reservations.adjust(node, self.request.service, spec, adjustment);
+                self.ranking = None;
+            }
         }
     }
 

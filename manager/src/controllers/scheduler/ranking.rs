@@ -4,8 +4,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use bulkhead_proto::wire::ServiceSpec;
+
 use super::PlacementRequest;
-use super::node_info::NodeInfo;
+use super::node_info::{NodeInfo, NodeUsageChange};
 use super::reservations::{NodeIndex, UncommittedReservations, WorkerPlacementRank};
 
 /// The candidate nodes for a service spec, in order of preference. The ranking is reused for consecutive
@@ -52,6 +54,33 @@ impl NodeRanking {
             skipped: used_nodes.iter().map(|rank| rank.index).collect(),
             used_nodes: used_nodes.into_iter().map(Reverse).collect(),
         }
+    }
+
+    /// Releases or restores the reservations of one of the service's tasks, and ranks its node again. Returns `false`
+    /// and changes nothing if the node does not stay among the used nodes. The ranking must then be rebuilt.
+    pub(super) fn try_adjust(
+        &mut self,
+        reservations: &mut UncommittedReservations<'_>,
+        request: &PlacementRequest<'_>,
+        (node_index, spec): (NodeIndex, &ServiceSpec),
+        adjustment: NodeUsageChange,
+        now_ms: i64,
+    ) -> bool {
+        let Self::LeastLoaded { used_nodes, skipped } = self else {
+            return false;
+        };
+        let replicas = reservations.node_info(node_index).replicas(request.service);
+        let stays_used = match adjustment {
+            NodeUsageChange::Add => true,
+            NodeUsageChange::Remove => replicas > 1,
+        };
+        if !skipped.contains(&node_index) || !stays_used {
+            return false;
+        }
+        reservations.adjust_in_place(node_index, request.service, spec, adjustment);
+        used_nodes.retain(|Reverse(rank)| rank.index != node_index);
+        used_nodes.push(Reverse(reservations.rank(node_index, request.service, now_ms)));
+        true
     }
 
     /// Returns the best node for one more task among those that `fits` accepts.

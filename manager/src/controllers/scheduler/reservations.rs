@@ -115,10 +115,7 @@ impl<'a> UncommittedReservations<'a> {
 
     /// Reserves the resources of a task that was placed on a worker.
     pub(super) fn place(&mut self, node_index: NodeIndex, service: Id, spec: &ServiceSpec) {
-        self.workers[node_index]
-            .1
-            .to_mut()
-            .adjust(service, spec, NodeUsageChange::Add);
+        self.adjust_in_place(node_index, service, spec, NodeUsageChange::Add);
         self.placed.insert((service, node_index));
     }
 
@@ -128,13 +125,25 @@ impl<'a> UncommittedReservations<'a> {
         let Some(node_index) = self.find(node) else {
             return;
         };
+        self.adjust_in_place(node_index, service, spec, adjustment);
+        self.restart();
+        self.visited.retain(|Reverse((_, other))| *other != node_index);
+        self.visited.push(Reverse((self.load(node_index), node_index)));
+    }
+
+    /// Adds or removes the reservations of a task, and leaves the order of [`Self::least_loaded`] as it is. That order
+    /// follows a load that grows, but not one that shrinks.
+    pub(super) fn adjust_in_place(
+        &mut self,
+        node_index: NodeIndex,
+        service: Id,
+        spec: &ServiceSpec,
+        adjustment: NodeUsageChange,
+    ) {
         self.workers[node_index]
             .1
             .to_mut()
             .adjust(service, spec, adjustment);
-        self.restart();
-        self.visited.retain(|Reverse((_, other))| *other != node_index);
-        self.visited.push(Reverse((self.load(node_index), node_index)));
     }
 
     /// Returns all workers, ordered by id.

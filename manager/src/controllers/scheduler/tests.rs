@@ -620,6 +620,33 @@ fn scheduling_pass_places_limited_number_of_tasks_and_next_pass_continues() {
     );
 }
 
+/// Checks that the ranking follows each predecessor, whose node has the fewest replicas once it is released.
+#[test]
+fn one_pass_places_many_stop_first_replacements_on_the_nodes_of_their_predecessors() {
+    const REPLICAS: usize = 300;
+    let running = |number: usize| wire::Task {
+        node_id: vec![[1, 3, 2][number % 3]; 16],
+        ..numbered(number)
+    };
+    let replacement = |number: usize| wire::Task {
+        slot: numbered(number).slot,
+        attempt: 1,
+        desired: wire::DesiredState::Ready as i32,
+        ..numbered(REPLICAS + number)
+    };
+    let mut cluster = ClusterFixture {
+        nodes: vec![node(1, 200), node(2, 200), node(3, 200)],
+        services: vec![service(9, 1, &[])],
+        tasks: (0..REPLICAS)
+            .map(running)
+            .chain((0..REPLICAS).map(replacement))
+            .collect(),
+    };
+    assert_eq!(cluster.run_pass(), REPLICAS);
+    let nodes = cluster.nodes_of_tasks();
+    assert_eq!(nodes[..REPLICAS], nodes[REPLICAS..]);
+}
+
 /// Checks that many older unschedulable tasks do not delay a task that fits, and that each of them eventually
 /// gets an explanation.
 #[test]

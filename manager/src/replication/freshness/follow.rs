@@ -24,6 +24,8 @@ use crate::status_error;
 const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between read index requests while there is no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Time for which a leader's replica may be stale before the leader rejects requests instead of delaying them.
+const MAX_STALE_WAIT: Duration = Duration::from_secs(2);
 
 /// Handle for checking whether this manager's Raft replica is up to date. Clones share their state.
 #[derive(Debug, Clone)]
@@ -112,6 +114,16 @@ impl FreshnessMonitor {
         true
     }
 
+    /// Waits for the replica to be up to date again, as long as this manager leads a quorum and has been stale for
+    /// less than [`MAX_STALE_WAIT`]. A leader that is only overloaded then slows its clients down, instead of making
+    /// them retry.
+    pub(crate) async fn wait_while_leading(&self) {
+        let is_leading = || self.replica.leadership().borrow().leading.is_some();
+        while !self.is_fresh() && is_leading() && self.time_since_fresh() < MAX_STALE_WAIT {
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Polls the leader for read indexes until `stop` is canceled.
     pub(crate) async fn follow(self, peers: PeerManagers, stop: CancellationToken) {
         let mut ticks = interval(MAX_REQUEST_INTERVAL.min(self.replica.freshness() / 4));
@@ -177,5 +189,49 @@ impl FreshnessMonitor {
         let mut state = lock(&self.state);
         state.record_applied(self.replica.index());
         state
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::testing::{TestManager, wait_until};
+
+    #[derive(Debug, Default)]
+    struct ManualClock(Mutex<Duration>);
+
+    impl Clock for ManualClock {
+        fn wall_millis(&self) -> u64 {
+            0
+        }
+
+        fn monotonic(&self) -> Duration {
+            *lock(&self.0)
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn leader_delays_requests_only_while_its_replica_is_briefly_stale() {
+        let manager = TestManager::start().await;
+        wait_until(|| manager.replica.leadership().borrow().leading.is_some()).await;
+        let clock = Arc::new(ManualClock::default());
+        let monitor = FreshnessMonitor::new(manager.replica.clone(), clock.clone());
+        let waits = || monitor.wait_while_leading().now_or_never().is_none();
+        let confirm = || monitor.state().record_read_index(clock.monotonic(), 0);
+        assert!(!waits(), "it has never been fresh");
+
+        confirm();
+        *lock(&clock.0) += manager.replica.freshness();
+        let mut request = pin!(monitor.wait_while_leading());
+        assert_eq!(request.as_mut().now_or_never(), None);
+        confirm();
+        request.await;
+
+        *lock(&clock.0) += manager.replica.freshness() + MAX_STALE_WAIT;
+        assert!(!waits() && !monitor.is_fresh());
     }
 }

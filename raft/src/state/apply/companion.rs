@@ -3,10 +3,10 @@
 //! Only `apply` writes the link, so both records always agree. A link requires a join token that was created for it:
 //! `node.role == manager` can guard a secret, so a node must not be able to claim a companion.
 
-use bulkhead_proto::wire::{JoinToken, Node, Rejection, RejectionCode, Role};
+use bulkhead_proto::wire::{Cluster, JoinToken, Node, Rejection, RejectionCode, Role};
 
 use super::{TransactionApplier, reject};
-use crate::state::{IntoObject as _, ObjectKey, State, StateObject as _};
+use crate::state::{IntoObject as _, ObjectKey, StateObject as _};
 
 impl TransactionApplier<'_> {
     /// Creates `node` for a machine that already has a node object. A machine that runs two daemons has one
@@ -14,11 +14,11 @@ impl TransactionApplier<'_> {
     pub(super) fn create_companion(&mut self, key: ObjectKey, mut node: Node) -> Result<(), Rejection> {
         let token = self.state.by_id::<JoinToken>(&node.join_token_id);
         // A recovery creates the record of the surviving manager again, in the transaction that raises the epoch.
-        let epoch = |state: &State| state.cluster().map(|cluster| cluster.epoch);
-        let is_recovery = epoch(&self.state) > epoch(self.before);
+        let epoch = |cluster: Option<&Cluster>| cluster.map(|cluster| cluster.epoch);
+        let is_recovery = epoch(self.state.cluster()) > epoch(self.before().cluster());
         let is_granted = token.is_some_and(|token| {
             // A node that replaces another one inherits its link.
-            let replaced = self.before.by_id::<Node>(&token.replaces_id);
+            let replaced = self.before().by_id::<Node>(&token.replaces_id);
             node.companion_id == *replaced.map_or(&token.companion_id, |old| &old.companion_id)
         });
         let first = self.state.by_id::<Node>(&node.companion_id);

@@ -39,6 +39,7 @@ pub(super) async fn about_stack(
             kind: Kind::Service,
             selector: existing
         }),
+        Method::ControlGetServiceProgress => call!(GetServiceProgressRequest { service: existing }),
         Method::ControlExplain => call!(ExplainRequest { service: existing }),
         Method::ControlGetExposure => call!(GetExposureRequest { secret: existing }),
         Method::ControlGetTrafficStats => call!(GetTrafficStatsRequest { service: existing }),

@@ -13,7 +13,7 @@ use super::super::{outage, plan, revision, task};
 use crate::controllers::leader::{WorkQueue, pack};
 use crate::controllers::orchestrator::ReplicaSlotsToReconcile;
 use crate::controllers::scheduler::SchedulerCache;
-use crate::plan::AtomicChangeSet;
+use crate::plan::{AtomicChangeSet, written};
 use crate::queries::spec_of;
 
 pub(super) const SERVICE: [u8; 16] = [9; 16];
@@ -21,6 +21,10 @@ pub(super) const SERVICE: [u8; 16] = [9; 16];
 pub(super) fn update_state(cluster: &TestCluster) -> Option<wire::UpdateState> {
     let status = cluster.service().expect("the service exists").update?;
     Some(status.state())
+}
+
+fn written_tasks(steps: &[AtomicChangeSet]) -> Vec<&wire::Task> {
+    steps.iter().flat_map(|step| written(&step.changes)).collect()
 }
 
 pub(super) struct TestCluster {
@@ -132,8 +136,15 @@ impl TestCluster {
     pub(super) fn plan(&self) -> Vec<AtomicChangeSet> {
         let cache = SchedulerCache::of(self.state.clone());
         let services = self.state.services();
-        let plans =
-            services.map(|service| plan(&cache, service, &mut ReplicaSlotsToReconcile::all(), self.now_ms));
+        let plans = services.map(|service| {
+            plan(
+                &cache,
+                service,
+                &mut ReplicaSlotsToReconcile::all(),
+                &mut None,
+                self.now_ms,
+            )
+        });
         plans.flat_map(|plan| plan.steps).collect()
     }
 
@@ -142,6 +153,16 @@ impl TestCluster {
     pub(super) fn pass(&mut self) -> usize {
         self.queue.follow(&self.state);
         let decided = self.queue.plan(self.now_ms);
+        if self
+            .service()
+            .is_some_and(|service| service.update_state() == wire::UpdateState::Updating)
+        {
+            assert_eq!(
+                written_tasks(&decided.steps),
+                written_tasks(&self.plan()),
+                "an incremental pass of an update equals a full one"
+            );
+        }
         self.commit_all(decided.steps) + self.place()
     }
 

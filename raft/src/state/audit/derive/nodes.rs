@@ -28,7 +28,8 @@ impl AuditRecordBuilder<'_> {
     /// before the transaction.
     fn describe_replacement(&self, token: &JoinToken) -> Option<String> {
         let id = NodeId::try_from(token.replaces_id.as_slice()).ok()?;
-        Some(format!("replaces node {} ({id})", self.before.node(id)?.name))
+        let node: &Node = self.before.by_id(id.as_bytes())?;
+        Some(format!("replaces node {} ({id})", node.name))
     }
 
     /// Adds an audit record for each change to a node that has a specific audit action, and removes the

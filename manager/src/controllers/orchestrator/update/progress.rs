@@ -1,0 +1,138 @@
+//! The phase of each slot in a rolling update.
+//!
+//! The leader keeps the phases between passes, so a pass reads only the slots that have changed. They are derived
+//! from the state alone, and are rebuilt whenever the service changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task, TaskState, UpdatePolicy};
+
+use super::super::restart::{self, RestartDecision};
+use super::super::{revision, task};
+use super::{delay_deadline, describe, has_failed, monitor_deadline};
+
+/// What a slot (replica position) means for the rolling update of its service.
+#[derive(Debug, PartialEq)]
+pub(super) enum SlotPhase {
+    /// The slot is outdated, and nothing runs in it. Such slots are replaced first.
+    Stopped,
+    /// The slot is outdated, and is still moving to another spec. Such slots are replaced next.
+    Moving,
+    /// The slot's only task runs with an outdated spec.
+    Queued,
+    /// The slot waits for a task to stop or to start.
+    Replacing,
+    /// The new task runs. Its monitor period ends at `settled_at`, and the update delay at `next_at`.
+    Monitored {
+        settled_at: i64,
+        next_at: i64,
+    },
+    /// A task of the latest spec has failed for this reason.
+    Failed(String),
+    Done,
+}
+
+/// The phases of a service's slots. Slots that are done take no memory.
+#[derive(Debug)]
+pub(crate) struct UpdateProgress {
+    latest_version: u64,
+    /// The spec versions that have the same task template as the latest one.
+    up_to_date: BTreeSet<u64>,
+    queued: BTreeSet<u32>,
+    /// The slots that are not queued, and that affect the update or may have a deadline.
+    open: BTreeMap<u32, SlotPhase>,
+}
+
+impl UpdateProgress {
+    /// Creates the progress of a service whose slots have not been observed yet.
+    pub(crate) fn new(service: &Service) -> Self {
+        Self {
+            latest_version: service.versions.last().map_or(0, |version| version.number),
+            up_to_date: revision::up_to_date_versions(service),
+            queued: BTreeSet::new(),
+            open: BTreeMap::new(),
+        }
+    }
+
+    /// Records the phase of a slot with these tasks, which are ordered oldest first.
+    pub(crate) fn observe(
+        &mut self,
+        slot: u32,
+        tasks: &[&Task],
+        spec: &ServiceSpec,
+        policy: &UpdatePolicy,
+        now_ms: i64,
+    ) {
+        self.queued.remove(&slot);
+        self.open.remove(&slot);
+        match self.phase_of(tasks, spec, policy, now_ms) {
+            SlotPhase::Queued => drop(self.queued.insert(slot)),
+            SlotPhase::Done if !has_predecessor(tasks) => {}
+            phase => drop(self.open.insert(slot, phase)),
+        }
+    }
+
+    /// Returns the slots that a deadline can change.
+    pub(crate) fn slots_with_deadlines(&self) -> impl Iterator<Item = u32> {
+        self.open.keys().copied()
+    }
+
+    pub(super) fn open_slots(&self) -> impl Iterator<Item = (u32, &SlotPhase)> {
+        self.open.iter().map(|(slot, phase)| (*slot, phase))
+    }
+
+    pub(super) fn queued_slots(&self) -> impl Iterator<Item = u32> {
+        self.queued.iter().copied()
+    }
+
+    fn phase_of(&self, tasks: &[&Task], spec: &ServiceSpec, policy: &UpdatePolicy, now_ms: i64) -> SlotPhase {
+        let Some(latest_task) = tasks.last() else {
+            return SlotPhase::Replacing;
+        };
+        let is_failed = |task: &&&Task| task.spec_version == self.latest_version && has_failed(task, spec);
+        if let Some(failed) = tasks.iter().find(is_failed) {
+            return SlotPhase::Failed(format!("replica {} {}", failed.slot, describe(failed)));
+        }
+        let is_latest = latest_task.spec_version == self.latest_version;
+        if is_latest && has_predecessor(tasks) {
+            return SlotPhase::Replacing;
+        }
+        let is_stopping = latest_task.desired() >= DesiredState::Shutdown;
+        let is_running = !is_stopping && latest_task.state() == TaskState::Running;
+        // After a rollback, tasks that were never replaced are up to date again.
+        if is_running && self.up_to_date.contains(&latest_task.spec_version) {
+            let (settled_at, next_at) = (
+                monitor_deadline(latest_task, policy),
+                delay_deadline(latest_task, policy),
+            );
+            return if next_at > now_ms {
+                SlotPhase::Monitored { settled_at, next_at }
+            } else {
+                SlotPhase::Done
+            };
+        }
+        if is_latest {
+            let is_final = !is_stopping
+                && !latest_task.is_live()
+                && restart::decide(latest_task, spec) == RestartDecision::Nothing;
+            if is_final {
+                SlotPhase::Done
+            } else {
+                SlotPhase::Replacing
+            }
+        } else if task::is_over(latest_task) {
+            SlotPhase::Stopped
+        } else if is_stopping {
+            SlotPhase::Replacing
+        } else if is_running && !has_predecessor(tasks) {
+            SlotPhase::Queued
+        } else {
+            SlotPhase::Moving
+        }
+    }
+}
+
+/// Returns whether a task other than the slot's latest one may still be running.
+fn has_predecessor(tasks: &[&Task]) -> bool {
+    tasks.iter().rev().skip(1).any(|old| !task::is_over(old))
+}
