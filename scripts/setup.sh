@@ -7,6 +7,7 @@
 # `applications` adds the tools for `make test-applications`, and updates the package index from which its images are built.
 # `monitoring` adds Prometheus for `make test-monitoring`, without starting its service.
 # `dashboard` adds Chromium and Selenium for `make test-dashboard`.
+# `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad.
 set -eu
 
 fail() { printf 'setup: %s\n' "$1" >&2; exit 1; }
@@ -88,6 +89,17 @@ if [ "${1:-}" = dashboard ]; then
     command -v chromium >/dev/null || missing+=(chromium)
     command -v chromedriver >/dev/null || missing+=(chromium-driver)
     /usr/bin/python3 -c 'import selenium' 2>/dev/null || missing+=(python3-selenium)
+fi
+if [ "${1:-}" = bench ] && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then # the benchmarks skip a missing tool
+    PATH=$PATH:/usr/sbin:/sbin
+    for tool in iperf3:iperf3 wrk:wrk crun:crun ip:iproute2; do
+        command -v "${tool%:*}" >/dev/null || missing+=("${tool#*:}")
+    done
+    if ! command -v haproxy >/dev/null; then
+        missing+=(haproxy)
+        # The package would start its service. That of iperf3 is disabled by default.
+        [ ! -d /run/systemd/system ] || systemctl mask haproxy.service
+    fi
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0
 

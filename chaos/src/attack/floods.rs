@@ -25,7 +25,7 @@ use super::{AttackOutcome, AttackResult};
 const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 9, 8, 7);
 /// The open file limit of the attacked proxy. It is low, so that a flood is short.
 const DESCRIPTORS: u64 = 4_096;
-/// The port on which `bulkhead-probe echo` sends one byte and then keeps the connection open.
+/// The port on which `bulkhead-probe accept` sends one byte and then keeps the connection open.
 const IDLE_PORT: u16 = 11;
 /// Time within which a legitimate client must be served. It is shorter than the timeout of a TLS handshake, so that
 /// waiting for the attacker's connections to time out does not count.
@@ -57,7 +57,7 @@ pub(super) async fn mesh_port(fixture: &mut AttackFixture) -> AttackResult {
 pub(super) async fn published_port(fixture: &mut AttackFixture) -> AttackResult {
     const PORT: u16 = 18_081;
     limit_proxy_descriptors(fixture).await?;
-    create_service(fixture, "flooded", &format!("-p {PORT}:{IDLE_PORT}"), "echo").await?;
+    create_service(fixture, "flooded", &format!("-p {PORT}:{IDLE_PORT}"), "accept").await?;
     let address = (fixture.worker_host()?, PORT);
     let greeted = async || anyhow::Ok(TcpStream::connect(address).await?.read_u8().await?);
     poll_until("the port is open", STEP_TIMEOUT, async || greeted().await.is_ok()).await?;
@@ -85,7 +85,7 @@ pub(super) async fn published_port(fixture: &mut AttackFixture) -> AttackResult 
 pub(super) async fn task_connections(fixture: &mut AttackFixture) -> AttackResult {
     const PORT: u16 = 18_082;
     limit_proxy_descriptors(fixture).await?;
-    create_service(fixture, "sink", "--allow-from greedy", "echo").await?;
+    create_service(fixture, "sink", "--allow-from greedy", "accept").await?;
     let options = format!("--upstream sink -p {PORT}:80");
     create_service(fixture, "greedy", &options, "serve").await?;
     let has_connected = async || {
@@ -108,7 +108,7 @@ pub(super) async fn task_connections(fixture: &mut AttackFixture) -> AttackResul
 /// descriptors.
 pub(super) async fn tunnel_streams(fixture: &mut AttackFixture) -> AttackResult {
     limit_proxy_descriptors(fixture).await?;
-    let victim = create_service(fixture, "hoarded", "--allow-from hoarder", "echo").await?;
+    let victim = create_service(fixture, "hoarded", "--allow-from hoarder", "accept").await?;
     let (mut session, task) = rogue_worker_with_upstream(fixture, "hoarder", "hoarded").await?;
     let mut client = MeshClient::certify(fixture, &mut session, task.id, false).await?;
     client.victim = victim;

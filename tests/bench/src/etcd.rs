@@ -1,21 +1,36 @@
 //! A local three-member etcd cluster, and a client for the two RPCs that the benchmark uses.
 //!
-//! Peer and client traffic is plaintext, which is etcd's default. The messages are the needed subset of
-//! etcd's `rpc.proto`.
+//! The messages are the needed subset of etcd's `rpc.proto`.
+
+mod tls;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use http::uri::PathAndQuery;
+use rustls::ClientConfig;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 use crate::load::RequestSender;
 use bulkhead_harness::client::{new_id, poll_until};
+
+const CLIENT_PORT: u16 = 2379;
+const PEER_PORT: u16 = 2380;
+
+/// The protection of an etcd cluster's client and peer connections.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum EtcdSecurity {
+    /// No TLS, which is etcd's default.
+    Plaintext,
+    MutualTls,
+}
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct PutRequest {
@@ -58,14 +73,6 @@ pub(crate) struct EtcdClient {
 }
 
 impl EtcdClient {
-    fn new(address: &str, value: Vec<u8>) -> anyhow::Result<Self> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true);
-        Ok(Self {
-            channel: endpoint.connect_lazy(),
-            value,
-        })
-    }
-
     async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
     where
         Q: prost::Message + 'static,
@@ -107,75 +114,44 @@ impl RequestSender for EtcdClient {
 #[derive(Debug)]
 pub(crate) struct EtcdCluster {
     members: Vec<Child>,
-    addresses: Vec<String>,
+    addresses: Vec<SocketAddr>,
+    /// The clients' TLS configuration, if the cluster uses TLS.
+    tls: Option<Arc<ClientConfig>>,
     pub(crate) version: String,
-    _directory: tempfile::TempDir,
-}
-
-/// Returns the path of the etcd binary: `named`, or else the first match in `PATH`.
-pub(crate) fn find(named: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let found = match named {
-        Some(path) => path.is_file().then(|| path.to_owned()),
-        None => {
-            #[expect(
-                clippy::disallowed_methods,
-                reason = "PATH is the standard way to locate a binary"
-            )]
-            let path = std::env::var("PATH").unwrap_or_default();
-            std::env::split_paths(&path)
-                .map(|directory| directory.join("etcd"))
-                .find(|binary| binary.is_file())
-        }
-    };
-    found.context("etcd is not installed; install it with `apt-get install etcd-server`")
+    directory: tempfile::TempDir,
 }
 
 impl EtcdCluster {
     /// Starts a three-member etcd cluster on the first three addresses of `subnet`. The members store their
     /// data in `parent_dir`.
-    pub(crate) async fn start(binary: &Path, parent_dir: &Path, subnet: &str) -> anyhow::Result<Self> {
+    pub(crate) async fn start(
+        binary: &Path,
+        parent_dir: &Path,
+        subnet: &str,
+        security: EtcdSecurity,
+    ) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("bulkhead-bench-etcd.")
             .tempdir_in(parent_dir)?;
-        let names: Vec<(String, String)> = (1..=3)
-            .map(|number| (format!("e{number}"), format!("{subnet}.{number}")))
-            .collect();
-        let all: Vec<String> = names
-            .iter()
-            .map(|(name, ip)| format!("{name}=http://{ip}:2380"))
-            .collect();
+        let addresses = (1..=3).map(|host| format!("{subnet}.{host}:{CLIENT_PORT}").parse());
+        let addresses: Vec<SocketAddr> = addresses.collect::<Result<_, _>>()?;
+        let tls = match security {
+            EtcdSecurity::Plaintext => None,
+            EtcdSecurity::MutualTls => Some(Arc::new(tls::write_certificates(directory.path(), &addresses)?)),
+        };
         let mut etcd = Self {
             members: Vec::new(),
-            addresses: names.iter().map(|(_, ip)| format!("{ip}:2379")).collect(),
+            addresses,
+            tls,
             version: String::new(),
-            _directory: directory,
+            directory,
         };
-        for (name, ip) in &names {
-            let directory = etcd._directory.path();
-            let log = fs::File::create(directory.join(format!("{name}.log")))?;
-            let member = Command::new(binary)
-                .args(["--name", name, "--data-dir"])
-                .arg(directory.join(name))
-                .args(["--listen-client-urls", &format!("http://{ip}:2379")])
-                .args(["--advertise-client-urls", &format!("http://{ip}:2379")])
-                .args(["--listen-peer-urls", &format!("http://{ip}:2380")])
-                .args(["--initial-advertise-peer-urls", &format!("http://{ip}:2380")])
-                .args(["--initial-cluster", &all.join(",")])
-                .args(["--initial-cluster-state", "new", "--log-level", "error"])
-                // Raise the default quota, so that it does not limit the benchmark's writes.
-                .args(["--quota-backend-bytes", "8589934592"])
-                .env(
-                    "ETCD_UNSUPPORTED_ARCH",
-                    std::env::consts::ARCH.replace("aarch64", "arm64"),
-                )
-                .stdin(Stdio::null())
-                .stdout(log.try_clone()?)
-                .stderr(log)
-                .spawn()
-                .with_context(|| format!("could not start {}", binary.display()))?;
+        for address in &etcd.addresses {
+            let member = etcd.spawn_member(binary, *address);
+            let member = member.with_context(|| format!("could not start {}", binary.display()))?;
             etcd.members.push(member);
         }
-        let mut probe = EtcdClient::new(&etcd.addresses[0], b"x".to_vec())?;
+        let mut probe = etcd.client(etcd.addresses[0], b"x")?;
         poll_until(
             "etcd accepts a write",
             Duration::from_secs(30),
@@ -189,19 +165,64 @@ impl EtcdCluster {
         Ok(etcd)
     }
 
+    /// Starts the member that serves clients at `address`. The member is named after its IP address.
+    fn spawn_member(&self, binary: &Path, address: SocketAddr) -> std::io::Result<Child> {
+        let (scheme, tls_flags) = match self.tls {
+            Some(_) => ("https", &tls::MEMBER_FLAGS[..]),
+            None => ("http", &[][..]),
+        };
+        let peer_url = |member: &SocketAddr| format!("{scheme}://{}:{PEER_PORT}", member.ip());
+        let members = self.addresses.iter();
+        let members: Vec<String> = members
+            .map(|member| format!("{}={}", member.ip(), peer_url(member)))
+            .collect();
+        let (name, client_url) = (address.ip().to_string(), format!("{scheme}://{address}"));
+        let log = fs::File::create(self.directory.path().join(format!("{name}.log")))?;
+        Command::new(binary)
+            .current_dir(&self.directory)
+            .args(["--name", &name, "--data-dir", &name])
+            .args(["--listen-client-urls", &client_url])
+            .args(["--advertise-client-urls", &client_url])
+            .args(["--listen-peer-urls", &peer_url(&address)])
+            .args(["--initial-advertise-peer-urls", &peer_url(&address)])
+            .args(["--initial-cluster", &members.join(",")])
+            .args(["--initial-cluster-state", "new", "--log-level", "error"])
+            // Raise the default quota, so that it does not limit the benchmark's writes.
+            .args(["--quota-backend-bytes", "8589934592"])
+            .args(tls_flags)
+            .env(
+                "ETCD_UNSUPPORTED_ARCH",
+                std::env::consts::ARCH.replace("aarch64", "arm64"),
+            )
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .spawn()
+    }
+
+    /// Returns a client that writes `value` through the member at `address`.
+    fn client(&self, address: SocketAddr, value: &[u8]) -> anyhow::Result<EtcdClient> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true);
+        let channel = match &self.tls {
+            Some(config) => tls::connect(&endpoint, address, config.clone()),
+            None => endpoint.connect_lazy(),
+        };
+        let value = value.to_vec();
+        Ok(EtcdClient { channel, value })
+    }
+
     /// Opens `count` connections to the leader.
     pub(crate) async fn connect_to_leader(
         &self,
         count: usize,
         value: &[u8],
     ) -> anyhow::Result<Vec<EtcdClient>> {
-        for address in &self.addresses {
-            let client = EtcdClient::new(address, Vec::new())?;
-            let status = client.status().await?;
+        for &address in &self.addresses {
+            let status = self.client(address, value)?.status().await?;
             if status.header.is_some_and(|header| header.member == status.leader) {
                 let mut clients = Vec::with_capacity(count);
                 for _ in 0..count {
-                    let client = EtcdClient::new(address, value.to_vec())?;
+                    let client = self.client(address, value)?;
                     client.status().await?;
                     clients.push(client);
                 }

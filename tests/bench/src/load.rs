@@ -1,5 +1,6 @@
 //! Closed-loop clients: each sends its next request when the previous one completes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub(crate) struct LoadRoundResult {
     pub(crate) latencies: Vec<Duration>,
     /// The total number of retries.
     pub(crate) retries: usize,
+    /// The distinct error messages that caused the retries.
+    pub(crate) retry_reasons: BTreeSet<String>,
 }
 
 impl LoadRoundResult {
@@ -67,20 +70,23 @@ pub(crate) async fn round<S: RequestSender>(
         took: start.elapsed(),
         latencies: Vec::with_capacity(load.requests),
         retries: 0,
+        retry_reasons: BTreeSet::new(),
     };
     for client in clients {
-        let (latencies, retries) = client?;
+        let (latencies, errors) = client?;
         round.latencies.extend(latencies);
-        round.retries += retries;
+        round.retries += errors.len();
+        round.retry_reasons.extend(errors);
     }
     Ok(round)
 }
 
+/// Sends requests until none is left. Returns their latencies, and the error message behind each retry.
 async fn client<S: RequestSender>(
     mut sender: S,
     left: Arc<AtomicUsize>,
-) -> anyhow::Result<(Vec<Duration>, usize)> {
-    let (mut latencies, mut retries) = (Vec::new(), 0);
+) -> anyhow::Result<(Vec<Duration>, Vec<String>)> {
+    let (mut latencies, mut errors) = (Vec::new(), Vec::new());
     // `checked_sub` fails at zero, when no requests are left.
     while left
         .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
@@ -93,12 +99,12 @@ async fn client<S: RequestSender>(
             if !retryable || start.elapsed() > RETRY_TIMEOUT {
                 return Err(status.into());
             }
-            retries += 1;
+            errors.push(status.message().to_owned());
             sleep(RETRY_DELAY).await;
         }
         latencies.push(start.elapsed());
     }
-    Ok((latencies, retries))
+    Ok((latencies, errors))
 }
 
 #[cfg(test)]

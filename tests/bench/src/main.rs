@@ -1,5 +1,5 @@
-//! `bulkhead-bench`: benchmarks a real cluster, compares it with etcd on the same disk in the same run, and
-//! prints one table.
+//! `bulkhead-bench`: benchmarks a real cluster, compares it with its peers in the same run, and prints one
+//! table.
 //!
 //! The daemons run as in production, with all security enabled. This process generates the load and uses the
 //! same client stack for both systems. Each figure includes its sample size and the CPU usage of other
@@ -8,13 +8,17 @@
 mod etcd;
 mod floor;
 mod load;
+mod measurement;
 mod outage;
 mod parts;
+mod peer;
 mod report;
 mod samples;
+mod saved_run;
 mod system;
+mod traffic;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
@@ -23,6 +27,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use parts::{BenchmarkKind, BenchmarkRun};
 use report::BenchmarkReport;
+use saved_run::regressions::RunComparison;
+use saved_run::{SavedRun, chart};
 
 /// Benchmark Bulkhead and print the results
 #[derive(Debug, Parser)]
@@ -49,9 +55,12 @@ struct BenchArgs {
     /// First three octets of the nodes' loopback addresses; etcd uses the next subnet
     #[arg(long, value_name = "A.B.C", default_value = "127.83.0")]
     subnet: String,
-    /// Path of the etcd binary [default: from PATH]
-    #[arg(long, value_name = "PATH")]
-    etcd: Option<PathBuf>,
+    /// Compare the results with a run that --out saved, and fail if one has regressed
+    #[arg(long, value_name = "FILE")]
+    baseline: Option<PathBuf>,
+    /// Print the SVG chart of a run that --out saved, instead of running benchmarks
+    #[arg(long, value_name = "FILE", exclusive = true)]
+    chart: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -73,6 +82,10 @@ fn main() -> ExitCode {
 }
 
 fn start(arguments: BenchArgs) -> anyhow::Result<bool> {
+    if let Some(path) = &arguments.chart {
+        print!("{}", chart::render(&SavedRun::read(path)?));
+        return Ok(true);
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -90,8 +103,10 @@ fn start(arguments: BenchArgs) -> anyhow::Result<bool> {
     })
 }
 
-/// Runs the benchmarks. Returns whether all of them completed.
+/// Runs the benchmarks. Returns whether all of them completed without a regression.
 async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
+    // The baseline is read first, because the run takes long and may overwrite the file.
+    let baseline = arguments.baseline.as_deref().map(SavedRun::read).transpose()?;
     let executable_dir = || {
         let executable = std::env::current_exe().context("could not find the path of this executable")?;
         Ok::<_, anyhow::Error>(executable.parent().map(PathBuf::from).unwrap_or_default())
@@ -106,7 +121,6 @@ async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
         bin_dir: arguments.bin.map_or_else(executable_dir, Ok)?,
         directory: arguments.directory.unwrap_or_else(std::env::temp_dir),
         subnet: arguments.subnet,
-        etcd: arguments.etcd,
         quick: arguments.quick,
     });
     let mut report = BenchmarkReport::new(system::machine(bench.directory()));
@@ -116,12 +130,7 @@ async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
     }
     bench.end().await;
     if let Some(path) = arguments.out {
-        if let Some(directory) = path.parent() {
-            std::fs::create_dir_all(directory)
-                .with_context(|| format!("could not create {}", directory.display()))?;
-        }
-        std::fs::write(&path, report.json())
-            .with_context(|| format!("could not write {}", path.display()))?;
+        save(&report, &path)?;
     }
     print!(
         "{}",
@@ -130,5 +139,18 @@ async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
             BenchReportFormat::Json => report.json(),
         }
     );
+    if let Some(baseline) = baseline {
+        let comparison = RunComparison::of(&baseline, &SavedRun::parse(&report.json())?);
+        eprint!("\n{comparison}");
+        complete &= comparison.passed();
+    }
     Ok(complete)
+}
+
+fn save(report: &BenchmarkReport, path: &Path) -> anyhow::Result<()> {
+    if let Some(directory) = path.parent() {
+        std::fs::create_dir_all(directory)
+            .with_context(|| format!("could not create {}", directory.display()))?;
+    }
+    std::fs::write(path, report.json()).with_context(|| format!("could not write {}", path.display()))
 }

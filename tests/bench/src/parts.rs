@@ -8,10 +8,11 @@ mod crash_loop;
 mod dashboard;
 mod endure;
 mod failover;
-mod growth;
 mod hand_over;
 mod idle;
 mod image;
+mod probe_task;
+mod proxy;
 mod reconnect;
 mod remove;
 mod renew;
@@ -48,10 +49,12 @@ pub(crate) enum BenchmarkKind {
     Up,
     /// The daemons' memory use after an idle minute
     Idle,
-    /// The time to start 100 tasks on one node
+    /// The time to start 1 and 100 tasks on one node, compared with Nomad
     Tasks,
     /// Traffic between services, on one node and across two
     Calls,
+    /// Traffic between nodes and through a published port, compared with HAProxy
+    Proxy,
     /// Loading a 200 MiB image, compared with Docker
     Image,
     /// Recovery from the loss of a worker
@@ -68,9 +71,7 @@ pub(crate) enum BenchmarkKind {
     Rotate,
     /// Scheduler decisions for 10 to 5,000 nodes, without a cluster
     Decide,
-    /// The time to start 30 tasks on each of 1,000 simulated workers
-    Growth,
-    /// 1,000 simulated workers create, update and remove 30,000 tasks
+    /// The CLI creates, updates and removes up to 100,000 tasks on 1,000 simulated workers
     Churn,
     /// Certificate renewal and root rotation with 1,000 workers
     Renew,
@@ -132,7 +133,6 @@ pub(crate) struct BenchOptions {
     pub(crate) bin_dir: PathBuf,
     pub(crate) directory: PathBuf,
     pub(crate) subnet: String,
-    pub(crate) etcd: Option<PathBuf>,
     pub(crate) quick: bool,
 }
 
@@ -166,6 +166,7 @@ impl BenchmarkRun {
             BenchmarkKind::Idle => Box::pin(idle::measure(self)).await,
             BenchmarkKind::Tasks => Box::pin(tasks::measure(self)).await,
             BenchmarkKind::Calls => Box::pin(calls::measure(self)).await,
+            BenchmarkKind::Proxy => Box::pin(proxy::measure(self)).await,
             BenchmarkKind::Image => Box::pin(image::measure(self)).await,
             BenchmarkKind::Worker => Box::pin(worker::measure(self)).await,
             BenchmarkKind::Kill => Box::pin(failover::measure(self, LeaderFault::Kill)).await,
@@ -173,7 +174,6 @@ impl BenchmarkRun {
             BenchmarkKind::HandOver => Box::pin(hand_over::measure(self)).await,
             BenchmarkKind::Remove => Box::pin(remove::measure(self)).await,
             BenchmarkKind::Decide => tools::decide().await,
-            BenchmarkKind::Growth => Box::pin(growth::measure(self)).await,
             BenchmarkKind::Churn => Box::pin(churn::measure(self)).await,
             BenchmarkKind::CrashLoop => Box::pin(crash_loop::measure(self)).await,
             BenchmarkKind::Renew => Box::pin(renew::measure(self)).await,
@@ -182,7 +182,7 @@ impl BenchmarkRun {
             BenchmarkKind::Dashboard => Box::pin(dashboard::measure(self)).await,
             BenchmarkKind::Write => Box::pin(write::measure(self)).await,
             BenchmarkKind::Log => tools::log_store(self).await,
-            BenchmarkKind::Start => tools::task_start().await,
+            BenchmarkKind::Start => tools::task_start(self).await,
             BenchmarkKind::Trust => trust::measure(),
             BenchmarkKind::Endure => Box::pin(endure::measure(self)).await,
         };

@@ -1,32 +1,35 @@
 //! The table of benchmark results, as text and as JSON.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 
+pub(crate) use crate::measurement::MeasurementUnit;
+use crate::measurement::{Measurement, thousands};
+use crate::peer::Peer;
 use crate::samples::SampleStatistics;
 use crate::system::BenchmarkMachineInfo;
 
 /// One row of the results table.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct BenchmarkResultRow {
-    /// The name of the measurement.
+    /// The name of the measurement, which identifies the row across runs.
     pub(crate) what: String,
     pub(crate) median: String,
     pub(crate) p99: String,
     pub(crate) n: String,
     /// CPU time, with its unit.
     pub(crate) cpu: String,
-    /// etcd's result in the same run.
-    pub(crate) etcd: String,
-    /// SwarmKit's result from an earlier measurement.
-    pub(crate) swarmkit: &'static str,
+    /// A goal that does not depend on a peer. See [`Self::with_speed_goal`] for the others.
     pub(crate) goal: &'static str,
-    /// Whether the result meets the benchmark's goal. `None` if there is no goal, or no baseline to compare
-    /// with.
+    /// Whether the result meets all of its goals. `None` if it has none, or if their peers were skipped.
     pub(crate) reached: Option<bool>,
-    /// The comparison that decides whether the goal is met, usually as a ratio to a baseline.
+    /// The figure that decides whether `goal` is met, or a remark.
     pub(crate) against: String,
     /// The CPU usage of unrelated processes during the measurement, in percent.
     pub(crate) others_percent: Option<f64>,
+    /// The median as a number. Only rows that have one are charted and compared with a saved run.
+    pub(crate) measurement: Option<Measurement>,
     /// The raw numbers behind the row.
     pub(crate) figures: serde_json::Value,
 }
@@ -43,47 +46,79 @@ impl BenchmarkResultRow {
         }
     }
 
-    /// Fills in the median, p99 and n from `summary`.
-    pub(crate) fn with_summary(mut self, summary: &SampleStatistics, unit: MeasurementUnit) -> Self {
-        self.median = unit.format(summary.p50);
-        self.p99 = unit.format(summary.p99);
-        self.n = thousands(summary.n as f64);
+    /// Sets Bulkhead's result.
+    pub(crate) fn with_value(mut self, median: f64, unit: MeasurementUnit) -> Self {
+        self.median = unit.format(median);
+        self.measurement = Some(Measurement::new(median, unit));
         self
     }
-}
 
-/// The unit in which a number is displayed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MeasurementUnit {
-    Millis,
-    Seconds,
-    PerSecond,
-    Mebibytes,
-}
+    /// Sets Bulkhead's result, the p99 and n from `summary`.
+    pub(crate) fn with_summary(mut self, summary: &SampleStatistics, unit: MeasurementUnit) -> Self {
+        self.p99 = unit.format(summary.p99);
+        self.n = thousands(summary.n as f64);
+        self.with_value(summary.p50, unit)
+    }
 
-impl MeasurementUnit {
-    pub(crate) fn format(self, value: f64) -> String {
-        match self {
-            Self::Millis if value < 10.0 => format!("{value:.2} ms"),
-            Self::Millis => format!("{value:.0} ms"),
-            Self::Seconds => format!("{value:.2} s"),
-            Self::PerSecond => format!("{}/s", thousands(value)),
-            Self::Mebibytes => format!("{value:.1} MiB"),
+    /// Adds a peer's median, in the unit of Bulkhead's result. `None` marks the peer as skipped.
+    ///
+    /// Panics if Bulkhead's result has not been set.
+    pub(crate) fn with_peer(mut self, peer: Peer, median: Option<f64>) -> Self {
+        self.measurement_mut().peers.insert(peer, median);
+        self
+    }
+
+    /// Adds the goal of being at least `factor` times as fast as `peer`, whose result must have been added.
+    ///
+    /// Panics if Bulkhead's result has not been set.
+    pub(crate) fn with_speed_goal(mut self, peer: Peer, factor: f64) -> Self {
+        let measurement = self.measurement_mut();
+        measurement.speed_goals.insert(peer, factor);
+        if let Some(speed) = measurement.speed_relative_to(peer) {
+            self.reached = Some(self.reached.unwrap_or(true) && speed >= factor);
         }
+        self
+    }
+
+    fn measurement_mut(&mut self) -> &mut Measurement {
+        let measurement = self.measurement.as_mut();
+        measurement.expect("a benchmark sets its own result before those of its peers")
+    }
+
+    /// Returns the row's cells, with one for each of `peers`.
+    fn cells(&self, peers: &BTreeSet<Peer>) -> Vec<String> {
+        let speed_goals = self.measurement.iter().flat_map(|result| &result.speed_goals);
+        let speed_goals = speed_goals.map(|(peer, factor)| format!("≥ {factor} × {peer}"));
+        let reached = match self.reached {
+            Some(true) => "yes",
+            Some(false) => "no",
+            None => "",
+        };
+        let mut cells =
+            Vec::from([&self.what, &self.median, &self.p99, &self.n, &self.cpu].map(String::clone));
+        cells.extend(peers.iter().map(|peer| self.peer_cell(*peer).unwrap_or_default()));
+        cells.push(join_non_empty(speed_goals.chain([self.goal.to_owned()])));
+        cells.push(join_non_empty([reached.to_owned(), self.against.clone()]));
+        cells.push(
+            self.others_percent
+                .map_or_else(String::new, |percent| format!("{percent:.0}%")),
+        );
+        cells
+    }
+
+    fn peer_cell(&self, peer: Peer) -> Option<String> {
+        let measurement = self.measurement.as_ref()?;
+        let theirs = measurement.unit.format((*measurement.peers.get(&peer)?)?);
+        Some(format!(
+            "{theirs} ({:.2} ×)",
+            measurement.speed_relative_to(peer)?
+        ))
     }
 }
 
-/// Formats a whole number with thousands separators.
-fn thousands(value: f64) -> String {
-    let digits = format!("{value:.0}");
-    let mut out = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
+fn join_non_empty(parts: impl IntoIterator<Item = String>) -> String {
+    let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+    parts.join(", ")
 }
 
 /// All results, and the machine on which they were measured.
@@ -93,18 +128,9 @@ pub(crate) struct BenchmarkReport {
     rows: Vec<BenchmarkResultRow>,
 }
 
-const HEADERS: [&str; 10] = [
-    "what",
-    "median",
-    "p99",
-    "n",
-    "CPU",
-    "etcd, same run",
-    "SwarmKit*",
-    "to reach",
-    "reached",
-    "others",
-];
+const LEGEND: &str = "median, p99: of the n values; for writes, rates of the rounds and latencies of all writes.\n\
+    A peer's column has its median, and how many times as fast Bulkhead was.\n\
+    others: the CPU usage of unrelated processes during the measurement.\n";
 
 impl BenchmarkReport {
     pub(crate) fn new(machine: BenchmarkMachineInfo) -> Self {
@@ -124,104 +150,107 @@ impl BenchmarkReport {
         text
     }
 
-    /// Formats the results as a Markdown table whose columns also line up as plain text.
+    /// Formats the results as a table with a column for each measured peer, and lists the skipped peers.
     pub(crate) fn table(&self) -> String {
-        let mut lines: Vec<[String; 10]> = vec![HEADERS.map(str::to_owned)];
-        lines.extend(self.rows.iter().map(cells));
-        let width = |column: usize| {
-            lines
-                .iter()
-                .map(|line| line[column].chars().count())
-                .max()
-                .unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..HEADERS.len()).map(width).collect();
-        let mut text = format!("\n{}\n\n", self.machine);
-        for (at, line) in lines.iter().enumerate() {
-            for (cell, width) in line.iter().zip(&widths) {
-                text.push_str(&format!("| {cell:width$} "));
-            }
-            text.push_str("|\n");
-            if at == 0 {
-                for width in &widths {
-                    text.push_str(&format!("|{}", "-".repeat(width + 2)));
-                }
-                text.push_str("|\n");
-            }
-        }
-        text.push_str(
-            "\nmedian, p99: of the n values; for writes, rates of the rounds and latencies of all writes. \
-             others: the CPU usage of\nunrelated processes during the measurement.\n* measured on \
-             2026-11-23 on a guest with 2 vCPUs (AMD EPYC), Docker Engine 20.10.24; not run here.\n",
+        let measured = self.peers(Option::is_some);
+        let mut headers = Vec::from(["what", "median", "p99", "n", "CPU"].map(str::to_owned));
+        headers.extend(measured.iter().map(Peer::to_string));
+        headers.extend(["goal", "reached", "others"].map(str::to_owned));
+        let rows: Vec<Vec<String>> = self.rows.iter().map(|row| row.cells(&measured)).collect();
+        let mut text = format!(
+            "\n{}\n\n{}\n{LEGEND}",
+            self.machine,
+            format_table(&headers, &rows)
         );
+        for peer in self.peers(Option::is_none) {
+            text.push_str(&format!(
+                "Skipped {peer}: `{}` is not available.\n",
+                peer.executable()
+            ));
+        }
         text
+    }
+
+    /// Returns the peers that have a result for which `filter` returns true.
+    fn peers(&self, filter: fn(&Option<f64>) -> bool) -> BTreeSet<Peer> {
+        let measurements = self.rows.iter().filter_map(|row| row.measurement.as_ref());
+        let results = measurements.flat_map(|measurement| &measurement.peers);
+        results
+            .filter(|(_, result)| filter(result))
+            .map(|(peer, _)| *peer)
+            .collect()
     }
 }
 
-fn cells(row: &BenchmarkResultRow) -> [String; 10] {
-    let reached = match row.reached {
-        Some(true) => "yes",
-        Some(false) => "no",
-        None => "",
+/// Formats a Markdown table whose columns also line up as plain text.
+fn format_table(headers: &[String], rows: &[Vec<String>]) -> String {
+    let width = |(column, header): (usize, &String)| {
+        let cells = rows.iter().map(|row| &row[column]).chain([header]);
+        cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
     };
-    let reached = [reached, row.against.as_str()]
-        .into_iter()
-        .filter(|part| !part.is_empty())
-        .collect::<Vec<_>>()
-        .join(", ");
-    [
-        row.what.clone(),
-        row.median.clone(),
-        row.p99.clone(),
-        row.n.clone(),
-        row.cpu.clone(),
-        row.etcd.clone(),
-        row.swarmkit.to_owned(),
-        row.goal.to_owned(),
-        reached,
-        row.others_percent
-            .map_or_else(String::new, |percent| format!("{percent:.0} %")),
-    ]
+    let widths: Vec<usize> = headers.iter().enumerate().map(width).collect();
+    let format_line = |cells: &[String]| {
+        let padded = cells
+            .iter()
+            .zip(&widths)
+            .map(|(cell, width)| format!("{cell:width$}"));
+        format!("| {} |\n", padded.collect::<Vec<_>>().join(" | "))
+    };
+    let rule: Vec<String> = widths.iter().map(|width| "-".repeat(*width)).collect();
+    let lines = [headers, &rule].into_iter().chain(rows.iter().map(Vec::as_slice));
+    lines.map(format_line).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn benchmark_results_are_formatted_with_their_unit() {
-        for (value, unit, shown) in [
-            (1234567.0, MeasurementUnit::PerSecond, "1,234,567/s"),
-            (999.6, MeasurementUnit::PerSecond, "1,000/s"),
-            (0.954, MeasurementUnit::Millis, "0.95 ms"),
-            (412.4, MeasurementUnit::Millis, "412 ms"),
-            (3.456, MeasurementUnit::Seconds, "3.46 s"),
-            (17.25, MeasurementUnit::Mebibytes, "17.2 MiB"),
-        ] {
-            assert_eq!(unit.format(value), shown);
-        }
+    fn write_rate(rate: f64) -> BenchmarkResultRow {
+        BenchmarkResultRow::default().with_value(rate, MeasurementUnit::PerSecond)
     }
 
     #[test]
-    fn benchmark_table_is_aligned_and_explains_missing_etcd_results() {
+    fn table_has_a_column_for_each_measured_peer_and_names_the_skipped_ones() {
         let mut report = BenchmarkReport::new(BenchmarkMachineInfo::default());
-        report.add(BenchmarkResultRow {
-            median: "1.00 ms".into(),
-            goal: "≤ 2 ms",
-            reached: Some(true),
-            against: "0.50 ×".into(),
-            etcd: "not run: it is not installed".into(),
-            ..BenchmarkResultRow::default()
-        });
+        let row = write_rate(3000.0).with_peer(Peer::Etcd, Some(2000.0));
+        report.add(row.with_peer(Peer::Nomad, None).with_speed_goal(Peer::Etcd, 1.0));
         report.add(BenchmarkResultRow::failed("theirs", "a line\nand another"));
         let table = report.table();
         let lines: Vec<&str> = table.lines().filter(|line| line.starts_with('|')).collect();
         assert_eq!(lines.len(), 4);
         let widths: Vec<usize> = lines.iter().map(|line| line.chars().count()).collect();
         assert!(widths.windows(2).all(|pair| pair[0] == pair[1]), "{table}");
-        assert!(lines[2].contains("| yes, 0.50 × "), "{table}");
-        assert!(lines[2].contains("| not run: it is not installed "), "{table}");
+        assert!(
+            lines[0].contains("etcd without TLS") && !lines[0].contains("Nomad"),
+            "{table}"
+        );
+        assert!(
+            lines[2].contains("| 2,000/s (1.50 ×) | ≥ 1 × etcd without TLS | yes "),
+            "{table}"
+        );
         assert!(lines[3].contains("| failed "), "{table}");
+        assert!(
+            table.contains("Skipped Nomad: `nomad` is not available."),
+            "{table}"
+        );
         assert!(report.json().contains(r"a line\nand another"));
+    }
+
+    #[test]
+    fn row_is_reached_only_if_every_measured_goal_is() {
+        for (plain, mtls, reached) in [
+            (Some(3000.0), Some(2000.0), Some(true)),
+            (Some(3001.0), Some(2000.0), Some(false)),
+            (Some(3000.0), Some(2001.0), Some(false)),
+            (None, None, None),
+        ] {
+            let row = write_rate(3000.0)
+                .with_peer(Peer::Etcd, plain)
+                .with_peer(Peer::EtcdMtls, mtls);
+            let row = row
+                .with_speed_goal(Peer::Etcd, 1.0)
+                .with_speed_goal(Peer::EtcdMtls, 1.5);
+            assert_eq!(row.reached, reached, "{plain:?} {mtls:?}");
+        }
     }
 }

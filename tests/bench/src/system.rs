@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_harness::system::{TICK, stat, status_field, tree};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// A description of the benchmark machine.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct BenchmarkMachineInfo {
     date: String,
     cpus: usize,

@@ -11,10 +11,10 @@
 mod call;
 mod calls;
 mod download;
+mod idle;
 mod inspect;
 mod json;
 mod keep;
-mod pace;
 mod serve;
 mod sha256;
 
@@ -23,7 +23,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 
-const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | echo | download | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | fail PATH | exit CODE | crash |
+const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | accept | download | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | fail PATH | exit CODE | crash |
        keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb [SECONDS] | log LINES | lines LENGTH COUNT | reopen | ignore-term |
        threads COUNT | replace-directory PATH | hold-memory MIB | load MIB | leak PATH | tamper PATH... | chown ID PATH";
 
@@ -53,7 +53,7 @@ fn main() {
         Some("call") => arguments[2..]
             .iter()
             .for_each(|target| println!("{target} {}", call::call("GET", target))),
-        Some("echo") => pace::run_server(),
+        Some("accept") => idle::run_server(),
         Some("download") => download::run_server(),
         Some("inspect") => println!("{}", inspect::inspect(&descriptors)),
         Some("syscalls") => println!("{}", calls::attempt_all()),

@@ -1,6 +1,6 @@
 //! A web server for the demo and for inspecting a running task.
 
-use crate::{call, inspect, pace};
+use crate::{call, idle, inspect};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -68,14 +68,10 @@ fn handle_connection(mut connection: TcpStream, descriptors: &[i32]) -> std::io:
             "text/plain",
             format!("{}\n", connection.peer_addr()?.ip().to_canonical()),
         ),
-        path if path.starts_with("/pace/") || path.starts_with("/stay/") => {
+        path if path.starts_with("/stay/") => {
             let (name, count) = path[6..].split_once('/').unwrap_or((&path[6..], ""));
             let count = count.parse().unwrap_or(100);
-            let result = if path.starts_with("/pace/") {
-                pace::measure(name, count)
-            } else {
-                pace::open_idle_connections(name, count).map(|kept| kept.to_string())
-            };
+            let result = idle::open_idle_connections(name, count).map(|kept| kept.to_string());
             (
                 "200 OK",
                 "text/plain",

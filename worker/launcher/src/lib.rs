@@ -51,3 +51,5 @@ mod systemd;
 mod tasks;
 
 pub use daemon_error::DaemonError;
+#[doc(hidden)]
+pub use sandbox::seccomp::TASK_SYSTEM_CALLS;

@@ -1,111 +1,144 @@
-//! The stability of a cluster with the default timeouts, while it replaces many tasks on many workers.
+//! The time that the CLI needs to create, update and remove a large service on many workers, and the stability of
+//! a cluster with the default timeouts meanwhile.
 
-use std::time::Duration;
+mod commands;
 
-use anyhow::{Context as _, ensure};
-use bulkhead_harness::WAIT_TIMEOUT;
-use bulkhead_harness::client::{Control, new_id, retry_unavailable};
-use bulkhead_proto::wire::{
-    Kind, ListItem, ListRequest, Service, UpdatePolicy, UpdateServiceRequest, UpdateState,
-};
-use tokio::time::{Instant, sleep};
+use anyhow::Context as _;
+use serde_json::json;
 
+use self::commands::{ServiceCommands, WaitMode};
 use super::BenchmarkRun;
-use super::growth::{FLEET, TASKS_PER_WORKER};
-use super::work::{IMAGE, remove, service};
+use super::work::IMAGE;
+use crate::measurement::thousands;
 use crate::outage::{term, watch_downs};
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
+use crate::system::peak_memory;
 
-const SERVICE: &str = "many";
-/// The time allowed to start or to replace all tasks, which is far longer than they need.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of simulated workers. They open real sessions and send real status reports, but run no tasks.
+pub(super) const FLEET: usize = 1_000;
+pub(super) const TASKS_PER_WORKER: usize = 30;
+/// The number of tasks per worker of the largest service.
+const MAX_TASKS_PER_WORKER: usize = 100;
 
-/// Creates a service on simulated workers, replaces all its tasks in a rolling update, and removes it. Counts
-/// the elections and the workers that are marked down meanwhile.
+/// The durations of one command, in seconds.
+#[derive(Default)]
+struct CommandTimes {
+    waiting: Vec<f64>,
+    detached: Vec<f64>,
+}
+
+impl CommandTimes {
+    fn add(&mut self, mode: WaitMode, seconds: f64) {
+        match mode {
+            WaitMode::Waiting => self.waiting.push(seconds),
+            WaitMode::Detached => self.detached.push(seconds),
+        }
+    }
+}
+
+/// Runs all commands on one cluster, and counts the elections and the workers that are marked down meanwhile.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
-    let workers = bench.times(FLEET, 30);
-    let tasks = workers * TASKS_PER_WORKER;
+    let (workers, rounds, long_rounds) = (bench.times(FLEET, 30), bench.times(5, 1), bench.times(3, 1));
+    let (tasks, most_tasks) = (workers * TASKS_PER_WORKER, workers * MAX_TASKS_PER_WORKER);
     let cluster = bench.production_cluster(3, 0).await?;
     let _fleet = super::spread_fleet(&cluster, workers).await?;
     cluster.pack_probe(IMAGE).await?;
     let leader = cluster.leader().await?;
     let mut control = cluster.admin()?.control(&cluster.managers[leader].address)?;
     let (stop_counting, downs) = watch_downs(&mut control).await?;
-    let (first_term, start) = (term(&cluster, leader).await?, Instant::now());
+    let first_term = term(&cluster, leader).await?;
+    let mut service = ServiceCommands::new(&cluster, control, workers);
 
-    let mut request = service(SERVICE, u32::try_from(tasks)?, None)?;
-    request.spec.get_or_insert_default().update = Some(UpdatePolicy {
-        parallelism: u32::try_from(workers)?,
-        monitor_ms: 1,
-        ..UpdatePolicy::default()
-    });
-    control.create_service(request).await?;
-    let created = wait_for_service(&mut control, |item, _| item.running == item.desired).await?;
-    update(&mut control, &created).await?;
-    let is_updated = |_: &ListItem, service: &Service| {
-        let status = service.update.as_ref();
-        status.is_some_and(|status| status.state() == UpdateState::Completed)
-    };
-    wait_for_service(&mut control, is_updated).await?;
-    remove(&mut control, SERVICE).await?;
-
-    let seconds = start.elapsed().as_secs_f64();
+    let (mut creations, mut removals) = (CommandTimes::default(), CommandTimes::default());
+    for _ in 0..rounds {
+        for mode in [WaitMode::Detached, WaitMode::Waiting] {
+            creations.add(mode, service.create(tasks, mode).await?);
+            removals.add(mode, service.remove(mode).await?);
+        }
+    }
+    let (mut updates, mut largest) = (Vec::new(), Vec::new());
+    for _ in 0..long_rounds {
+        service.create(tasks, WaitMode::Waiting).await?;
+        updates.push(service.update().await?);
+        service.remove(WaitMode::Waiting).await?;
+        largest.push(service.create(most_tasks, WaitMode::Waiting).await?);
+        service.remove(WaitMode::Waiting).await?;
+    }
+    let mut peak_bytes = 0;
+    for manager in &cluster.managers {
+        peak_bytes = peak_bytes.max(peak_memory(manager.pid()?)?);
+    }
     let elections = term(&cluster, cluster.leader().await?).await? - first_term;
     drop(stop_counting);
     let downs = downs.await??;
-    Ok(vec![BenchmarkResultRow {
-        what: format!("{tasks} tasks on {workers} simulated workers: created, updated and removed"),
-        median: MeasurementUnit::Seconds.format(seconds),
+
+    let creation = statistics(&creations.waiting)?.p50;
+    let [tasks, most_tasks, workers] = [tasks, most_tasks, workers].map(|count| thousands(count as f64));
+    let peak_mebibytes = peak_bytes as f64 / f64::from(1 << 20);
+    let memory = BenchmarkResultRow {
+        what: format!("a manager's peak RSS with {most_tasks} tasks"),
+        goal: "≤ 250 MiB",
+        reached: Some(peak_mebibytes <= 250.0),
+        ..BenchmarkResultRow::default()
+    };
+    let stability = BenchmarkResultRow {
+        what: format!("elections while {workers} simulated workers create, update and remove tasks"),
         goal: "no election, none marked down",
         reached: Some(elections == 0 && downs == 0),
-        against: format!("{elections} elections, {downs} marked down"),
-        figures: serde_json::json!({ "seconds": seconds, "terms": elections, "marked_down": downs }),
+        against: format!("{downs} marked down"),
+        figures: json!({ "terms": elections, "marked_down": downs }),
         ..BenchmarkResultRow::default()
-    }])
-}
-
-/// Changes the environment of a service, which replaces all its tasks.
-async fn update(control: &mut Control, service: &Service) -> anyhow::Result<()> {
-    let spec = service.versions.last().and_then(|version| version.spec.clone());
-    let mut spec = spec.context("the service has no spec")?;
-    spec.environment.push("UPDATED=1".to_owned());
-    let request = UpdateServiceRequest {
-        request_id: new_id()?,
-        selector: SERVICE.to_owned(),
-        spec: Some(spec),
-        version: service.meta.as_ref().map_or(0, |meta| meta.version),
     };
-    retry_unavailable(WAIT_TIMEOUT, async || {
-        control.update_service(request.clone()).await
-    })
-    .await?;
-    Ok(())
+    Ok(vec![
+        waiting_row(
+            format!("service create, {tasks} tasks on {workers} simulated workers"),
+            &creations,
+        )?,
+        waiting_row(format!("service rm, {tasks} tasks"), &removals)?,
+        BenchmarkResultRow {
+            what: format!("rolling update, {tasks} tasks, {workers} at a time"),
+            goal: "≤ 2.5 × the creation",
+            ..relative_row(&updates, creation, 2.5)?
+        },
+        BenchmarkResultRow {
+            what: format!("service create, {most_tasks} tasks"),
+            goal: "≤ 3.7 × the smaller creation",
+            ..relative_row(&largest, creation, 3.7)?
+        },
+        memory.with_value(peak_mebibytes, MeasurementUnit::Mebibytes),
+        stability.with_value(elections as f64, MeasurementUnit::Count),
+    ])
 }
 
-/// Polls the service until `is_done` accepts it. Unlike a watch, polling continues after an election.
-async fn wait_for_service(
-    control: &mut Control,
-    is_done: impl Fn(&ListItem, &Service) -> bool,
-) -> anyhow::Result<Service> {
-    let end = Instant::now() + ROLLOUT_TIMEOUT;
-    loop {
-        sleep(POLL_INTERVAL).await;
-        let list = async || control.list_objects(ListRequest::of(Kind::Service)).await;
-        let listed = retry_unavailable(WAIT_TIMEOUT, list).await?.into_inner().objects;
-        let found = listed
-            .first()
-            .and_then(|item| Some((item, item.of::<Service>()?)));
-        let (item, service) = found.context("the cluster lists no service")?;
-        if is_done(item, service) {
-            return Ok(service.clone());
-        }
-        ensure!(
-            Instant::now() < end,
-            "the rollout did not finish in {} s: {} of {} tasks are running",
-            ROLLOUT_TIMEOUT.as_secs(),
-            item.running,
-            item.desired
-        );
-    }
+/// Returns the row of a command that waits, compared with the same work after `--detach`.
+fn waiting_row(what: String, times: &CommandTimes) -> anyhow::Result<BenchmarkResultRow> {
+    let (waiting, detached) = (statistics(&times.waiting)?, statistics(&times.detached)?);
+    let (ratio, spread) = (waiting.p50 / detached.p50, waiting.max / waiting.min - 1.0);
+    let row = BenchmarkResultRow {
+        what,
+        goal: "≤ 1.1 × detached, runs differ by ≤ 20%",
+        reached: Some(ratio <= 1.1 && spread <= 0.2),
+        against: format!("{ratio:.2} × detached, runs differ by {:.0}%", spread * 100.0),
+        figures: json!({ "waiting_seconds": times.waiting, "detached_seconds": times.detached }),
+        ..BenchmarkResultRow::default()
+    };
+    Ok(row.with_summary(&waiting, MeasurementUnit::Seconds))
+}
+
+/// Returns an unnamed row for a command that should take at most `max_ratio` times as long as `reference`.
+fn relative_row(seconds: &[f64], reference: f64, max_ratio: f64) -> anyhow::Result<BenchmarkResultRow> {
+    let summary = statistics(seconds)?;
+    let ratio = summary.p50 / reference;
+    let row = BenchmarkResultRow {
+        reached: Some(ratio <= max_ratio),
+        against: MeasurementUnit::Ratio.format(ratio),
+        figures: json!({ "seconds": seconds }),
+        ..BenchmarkResultRow::default()
+    };
+    Ok(row.with_summary(&summary, MeasurementUnit::Seconds))
+}
+
+fn statistics(seconds: &[f64]) -> anyhow::Result<SampleStatistics> {
+    SampleStatistics::of(seconds.iter().copied()).context("the benchmark completed no runs")
 }

@@ -1,13 +1,18 @@
 //! Many concurrent idle connections, on nodes whose tasks have many upstreams.
 
-use anyhow::ensure;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
 use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::{Control, new_id};
 use bulkhead_proto::limits::MAX_SPEC_LIST_ENTRIES;
 use bulkhead_proto::wire::{Kind, RemoveRequest, Upstream};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
-use super::calls::query_probe;
-use super::work::{TaskChangeStream, remove, service};
+use super::work::{TaskChangeStream, node_id, remove, service, sleeping_service};
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::system::memory;
 
@@ -19,14 +24,17 @@ pub(super) const CONNECTION_COUNT: usize = 9_900;
 /// Each service declares as many as a service spec allows.
 const UPSTREAM_COUNT: usize = 1_000;
 
+/// The published port on which the client task accepts requests to open connections.
+pub(super) const CLIENT_PORT: u16 = 18_080;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+
 const MIB: f64 = (1 << 20) as f64;
 
-/// Measures how much memory the proxies use for idle connections. The client service `pace` opens the
+/// Measures how much memory the proxies use for idle connections. The service `client` opens the
 /// connections to the service `near` on the same node and to the service `far` on another node.
 pub(super) async fn measure(
     cluster: &TestCluster,
     control: &mut Control,
-    nodes: &[(String, String)],
     many: usize,
 ) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let names: Vec<String> = (0..UPSTREAM_COUNT)
@@ -35,13 +43,12 @@ pub(super) async fn measure(
     for name in &names {
         control.create_service(service(name, 0, None)?).await?;
     }
+    let node = node_id(control, &cluster.workers[0]).await?;
     let mut watch = TaskChangeStream::begin(control).await?;
     let groups: Vec<&[String]> = names.chunks(MAX_SPEC_LIST_ENTRIES).collect();
     for (number, group) in groups.iter().enumerate() {
-        let mut request = service(&format!("knows-{number}"), 1, Some(nodes[0].0.clone()))?;
+        let mut request = sleeping_service(&format!("knows-{number}"), 1, node.clone())?;
         let spec = request.spec.get_or_insert_default();
-        spec.command = ["/bin/bulkhead-probe", "sleep"].map(str::to_owned).into();
-        spec.stop_grace_ms = 1; // the task has nothing to clean up
         let call = |name: &String| Upstream {
             service: name.clone(),
             ..Upstream::default()
@@ -63,33 +70,37 @@ pub(super) async fn measure(
         ("far", "between nodes", 2, many - many / 3),
     ] {
         let before = used(proxies)?;
-        let kept = query_probe(&nodes[0].1, &format!("/stay/{name}/{count}")).await?;
+        let kept = query_probe(cluster.workers[0].ip, &format!("/stay/{name}/{count}")).await?;
         let all: usize = kept.parse().unwrap_or(0);
         ensure!(
             all >= count,
             "requested {count} connections to {name}, but the probe returned {kept:?}"
         );
         let each = (used(proxies)? - before) / count as f64 / proxies as f64;
-        rows.push(BenchmarkResultRow {
-            what: format!("proxy memory per idle connection, {route}"),
-            median: format!("{:.1} KiB", each / 1024.0),
-            n: count.to_string(),
-            goal: "≤ 16 KiB",
-            reached: Some(each <= 16.0 * 1024.0),
-            figures: serde_json::json!({ "bytes": each }),
-            ..BenchmarkResultRow::default()
-        });
+        rows.push(
+            BenchmarkResultRow {
+                what: format!("proxy memory per idle connection, {route}"),
+                n: count.to_string(),
+                goal: "≤ 16 KiB",
+                reached: Some(each <= 16.0 * 1024.0),
+                figures: serde_json::json!({ "bytes": each }),
+                ..BenchmarkResultRow::default()
+            }
+            .with_value(each / 1024.0, MeasurementUnit::Kibibytes),
+        );
     }
     let whole = used(1)?;
-    rows.push(BenchmarkResultRow {
-        what: format!("a proxy with {many} open connections and {UPSTREAM_COUNT} upstreams"),
-        n: "1".to_owned(),
-        median: MeasurementUnit::Mebibytes.format(whole / MIB),
-        goal: "≤ 200 MiB",
-        reached: Some(whole <= 200.0 * MIB),
-        figures: serde_json::json!({ "bytes": whole }),
-        ..BenchmarkResultRow::default()
-    });
+    rows.push(
+        BenchmarkResultRow {
+            what: format!("a proxy with {many} open connections and {UPSTREAM_COUNT} upstreams"),
+            n: "1".to_owned(),
+            goal: "≤ 200 MiB",
+            reached: Some(whole <= 200.0 * MIB),
+            figures: serde_json::json!({ "bytes": whole }),
+            ..BenchmarkResultRow::default()
+        }
+        .with_value(whole / MIB, MeasurementUnit::Mebibytes),
+    );
     for number in 0..groups.len() {
         remove(control, &format!("knows-{number}")).await?;
     }
@@ -103,4 +114,21 @@ pub(super) async fn measure(
         control.remove_object(request).await?;
     }
     Ok(rows)
+}
+
+/// Sends a GET request to the client task on a node, and returns the last line of the response.
+async fn query_probe(node: Ipv4Addr, path: &str) -> anyhow::Result<String> {
+    let response = async {
+        let mut stream = TcpStream::connect((node, CLIENT_PORT)).await?;
+        stream
+            .write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())
+            .await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        anyhow::Ok(response)
+    };
+    let response = timeout(RESPONSE_TIMEOUT, response)
+        .await
+        .context("the bulkhead-probe task did not respond to the request")??;
+    Ok(response.lines().last().unwrap_or_default().to_owned())
 }

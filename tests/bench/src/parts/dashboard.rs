@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use self::browser::Browser;
 use super::BenchmarkRun;
-use super::growth::{FLEET, TASKS_PER_WORKER};
+use super::churn::{FLEET, TASKS_PER_WORKER};
 use super::work::{IMAGE, TaskChangeStream, service, tasks};
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
@@ -39,7 +39,7 @@ const PAGES: [&str; 12] = [
 /// The scrape interval that `bulkhead metrics config` prints.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 /// The time for which a cluster rests before its idle CPU use is measured.
-const SETTLE_TIME: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Measures a cluster with 30 services, each with as many replicas as there are simulated workers. Then measures one real
 /// worker.
@@ -50,9 +50,10 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
 }
 
 async fn measure_fleet(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
-    let (workers, runs) = (bench.times(FLEET, 30), bench.times(20, 3));
+    let (workers, runs) = (bench.times(FLEET, 30), bench.times(10, 3));
     // The dashboard queries a large cluster only about every 100 s.
-    let idle_time = Duration::from_secs(bench.times(110, 10) as u64);
+    let open_time = Duration::from_secs(bench.times(110, 3) as u64);
+    let closed_time = Duration::from_secs(bench.times(30, 3) as u64);
     let cluster = bench.production_cluster(3, 0).await?;
     let _fleet = super::spread_fleet(&cluster, workers).await?;
     let mut control = leader_client(&cluster).await?;
@@ -67,7 +68,7 @@ async fn measure_fleet(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benchmark
     let managers = cluster.managers.iter().map(|manager| manager.pid());
     let managers = managers.collect::<anyhow::Result<Vec<_>>>()?;
     let without = cpu_percent(&managers, async {
-        sleep(idle_time).await;
+        sleep(closed_time).await;
         Ok(())
     })
     .await?;
@@ -76,17 +77,17 @@ async fn measure_fleet(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benchmark
     let mut topology = browser.open("topology").await?;
     let startup = start.elapsed();
     topology.stay_open(SETTLE_TIME).await?;
-    let with = cpu_percent(&managers, topology.stay_open(idle_time)).await?;
+    let with = cpu_percent(&managers, topology.stay_open(open_time)).await?;
     drop(topology);
     let idle = BenchmarkResultRow {
-        what: "… CPU that an open topology page adds to 3 idle managers together".into(),
-        cpu: format!("{:.2} % of a core", with - without),
-        goal: "≤ 1 % of a core",
+        what: "CPU of 3 idle managers together, with an open topology page".into(),
+        goal: "the page adds ≤ 1% of a core",
         reached: Some(with - without <= 1.0),
-        against: format!("{without:.2} % without it"),
-        figures: json!({ "percent_with": with, "percent_without": without, "seconds": idle_time.as_secs() }),
+        against: format!("{without:.2}% without it"),
+        figures: json!({ "percent_with": with, "percent_without": without, "seconds": open_time.as_secs() }),
         ..BenchmarkResultRow::default()
-    };
+    }
+    .with_value(with, MeasurementUnit::PercentOfCore);
 
     let task = tasks(&mut control, "many-1")
         .await?
@@ -135,7 +136,7 @@ async fn change_to_page(
     })
     .await?;
     let row = BenchmarkResultRow {
-        what: "… request for a change → the open page has received it".into(),
+        what: "dashboard: request for a change → the open page has received it".into(),
         goal: "≤ 1 s",
         reached: Some(summary.p99 <= 1_000.0),
         figures: json!({ "milliseconds": summary }),
@@ -157,7 +158,7 @@ async fn scrape(control: &mut Control, runs: usize) -> anyhow::Result<BenchmarkR
     })
     .await?;
     let row = BenchmarkResultRow {
-        what: "… one scrape of the leader".into(),
+        what: "one scrape of the leader in the same cluster".into(),
         goal: "≤ 100 ms",
         reached: Some(summary.p99 <= 100.0),
         against: format!("{} KiB", bytes >> 10),
@@ -170,7 +171,7 @@ async fn scrape(control: &mut Control, runs: usize) -> anyhow::Result<BenchmarkR
 /// Measures all processes of a node whose idle tasks are sampled and scraped. Sampling cannot be turned off, so the result
 /// is an upper bound.
 async fn statistics_cost(bench: &mut BenchmarkRun) -> anyhow::Result<BenchmarkResultRow> {
-    let (count, scrapes) = (bench.times(100, 10), bench.times(4, 1));
+    let (count, scrapes) = (bench.times(100, 10), bench.times(2, 1));
     let cluster = bench.production_cluster(1, 1).await?;
     let mut control = leader_client(&cluster).await?;
     start_tasks(&cluster, &mut control, 1, count).await?;
@@ -202,12 +203,12 @@ async fn statistics_cost(bench: &mut BenchmarkRun) -> anyhow::Result<BenchmarkRe
         what: format!(
             "CPU of all processes of a node that samples {count} idle tasks and is scraped every 15 s"
         ),
-        cpu: format!("{percent:.2} % of a core"),
-        goal: "≤ 1 % of a core",
+        goal: "≤ 1% of a core",
         reached: Some(percent <= 1.0),
         figures: json!({ "cpu_percent_of_a_core": percent }),
         ..BenchmarkResultRow::default()
-    })
+    }
+    .with_value(percent, MeasurementUnit::PercentOfCore))
 }
 
 async fn leader_client(cluster: &TestCluster) -> anyhow::Result<Control> {

@@ -37,7 +37,10 @@ pub(super) async fn measure(
     bench: &mut BenchmarkRun,
     fault: LeaderFault,
 ) -> anyhow::Result<Vec<BenchmarkResultRow>> {
-    let count = bench.times(30, 5);
+    let count = match fault {
+        LeaderFault::Kill => bench.times(15, 3),
+        LeaderFault::Silence => bench.times(5, 2), // a timeout determines the result, so it varies little
+    };
     let mut cluster = bench.production_cluster(3, 0).await?;
     let mut times = Vec::new();
     for _ in 0..count {
@@ -50,7 +53,6 @@ pub(super) async fn measure(
     let row = match fault {
         LeaderFault::Kill => BenchmarkResultRow {
             what: "kill -9 of the leader → next acknowledged write".into(),
-            swarmkit: "15.4 s",
             goal: "p50 ≤ 250 ms, p99 ≤ 600 ms",
             reached: Some(summary.p50 <= 250.0 && summary.p99 <= 600.0),
             ..BenchmarkResultRow::default()

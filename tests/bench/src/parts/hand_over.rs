@@ -28,7 +28,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shuts the leader down gracefully, and measures the longest time in which the other managers acknowledge no
 /// write.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
-    let count = bench.times(100, 3);
+    let count = bench.times(20, 3);
     let cluster = bench.cluster().await?;
     let mut gaps = Vec::new();
     for _ in 0..count {

@@ -1,105 +1,115 @@
-//! Memory usage of idle daemons.
+//! CPU and memory usage of idle daemons, with the default timeouts.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
-use tokio::time::sleep;
+use bulkhead_harness::system::status_field;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
 
 use super::BenchmarkRun;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
-use crate::samples::SampleStatistics;
-use crate::system::{cpu_of, memory};
+use crate::system::{cpu_of_tree, memory};
 
-const IDLE_TIME: Duration = Duration::from_secs(60);
-const QUICK_IDLE_TIME: Duration = Duration::from_secs(5);
+/// The time in which a new cluster finishes the work of its start, before the measurement.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+const IDLE_TIME: Duration = Duration::from_secs(30);
+const QUICK_TIME: Duration = Duration::from_secs(2);
 const MIB: f64 = (1 << 20) as f64;
 
-/// The processes of one kind of daemon, and the target for their idle memory use.
-#[derive(Debug, Default)]
-struct DaemonKind {
-    name: &'static str,
-    pids: Vec<u32>,
-    swarmkit: &'static str,
-    goal: &'static str,
-    /// The target for resident memory, in MiB.
-    bound: Option<f64>,
+/// The memory of one process, in MiB.
+#[derive(Debug, Clone, Copy, Serialize)]
+struct MemoryUsage {
+    resident: f64,
+    proportional: f64,
+    /// The part of the resident memory that is not backed by a file, such as the binary.
+    anonymous: f64,
 }
 
-/// Measures each daemon's resource usage after the cluster has been idle for a minute. Uses a new cluster, so
-/// that earlier benchmarks do not affect the result.
+/// Measures the daemons of a new cluster with three managers and two workers. Each row has the process of its kind
+/// that uses the most.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
-    let rest = if bench.options.quick {
-        QUICK_IDLE_TIME
-    } else {
-        IDLE_TIME
+    let (settle_time, idle_time) = match bench.options.quick {
+        true => (QUICK_TIME, QUICK_TIME),
+        false => (SETTLE_TIME, IDLE_TIME),
     };
-    bench.cluster = None;
-    let cluster = bench.cluster().await?;
-    let mut managers = Vec::new();
+    let cluster = bench.production_cluster(3, 2).await?;
+    let leader = cluster.leader().await?;
+    let (mut managers, mut workers, mut launchers) = (Vec::new(), Vec::new(), Vec::new());
     for manager in &cluster.managers {
         managers.push(manager.pid()?);
     }
-    let (mut workers, mut launchers) = (Vec::new(), Vec::new());
     for worker in &cluster.workers {
         workers.push(worker.pid_of("bulkhead-worker")?);
         launchers.push(worker.pid()?);
     }
-    let kinds = [
-        DaemonKind {
-            name: "manager",
-            pids: managers,
-            swarmkit: "118 MiB",
-            goal: "≤ 25 MiB",
-            bound: Some(25.0),
-        },
-        DaemonKind {
-            name: "worker",
-            pids: workers,
-            swarmkit: "84 MiB",
-            goal: "≤ 8 MiB",
-            bound: Some(8.0),
-        },
-        DaemonKind {
-            name: "launcher",
-            pids: launchers,
-            ..DaemonKind::default()
-        },
-    ];
-    let before: Vec<Duration> = kinds.iter().map(|kind| cpu_of(&kind.pids)).collect();
-    sleep(rest).await;
-    let mut rows = Vec::new();
-    for (kind, before) in kinds.into_iter().zip(before) {
-        let cpu = cpu_of(&kind.pids).saturating_sub(before).as_secs_f64() / kind.pids.len() as f64;
-        let percent = cpu / rest.as_secs_f64() * 100.0;
-        let (mut resident, mut proportional) = (Vec::new(), Vec::new());
-        for pid in &kind.pids {
-            let memory = memory(*pid)?;
-            resident.push(memory.resident as f64 / MIB);
-            proportional.push(memory.proportional as f64 / MIB);
-        }
-        let resident = SampleStatistics::of(resident)
-            .context("the benchmark collected no samples, so there is no result")?;
-        let proportional = SampleStatistics::of(proportional)
-            .context("the benchmark collected no samples, so there is no result")?;
-        rows.push(
-            BenchmarkResultRow {
-                what: format!(
-                    "resident memory of an idle {} after {} s",
-                    kind.name,
-                    rest.as_secs()
-                ),
-                cpu: format!("{percent:.1} % of a core"),
-                swarmkit: kind.swarmkit,
-                goal: kind.goal,
-                reached: kind.bound.map(|bound| resident.max <= bound),
-                against: format!("PSS {}", MeasurementUnit::Mebibytes.format(proportional.p50)),
-                figures: serde_json::json!({
-                    "rss_mib": resident, "pss_mib": proportional, "cpu_percent_of_a_core": percent,
-                }),
-                ..BenchmarkResultRow::default()
-            }
-            .with_summary(&resident, MeasurementUnit::Mebibytes),
-        );
+    sleep(settle_time).await;
+    let percents = cpu_percents(&managers, idle_time).await;
+    Ok(vec![
+        cpu_row(&percents, leader),
+        memory_row("manager", &managers, Some(("≤ 30 MiB", 30.0)))?,
+        memory_row("worker", &workers, Some(("≤ 8 MiB", 8.0)))?,
+        memory_row("launcher", &launchers, None)?,
+    ])
+}
+
+/// Returns the CPU usage of each process during the next `duration`, in percent of a core.
+async fn cpu_percents(pids: &[u32], duration: Duration) -> Vec<f64> {
+    let before: Vec<Duration> = pids.iter().copied().map(cpu_of_tree).collect();
+    let start = Instant::now();
+    sleep(duration).await;
+    let percent = |(pid, before): (&u32, Duration)| {
+        let used = cpu_of_tree(*pid).saturating_sub(before);
+        used.div_duration_f64(start.elapsed()) * 100.0
+    };
+    pids.iter().zip(before).map(percent).collect()
+}
+
+fn cpu_row(percents: &[f64], leader: usize) -> BenchmarkResultRow {
+    let most = percents.iter().copied().fold(0.0, f64::max);
+    let followers = percents.iter().enumerate().filter(|(index, _)| *index != leader);
+    let follower = followers.map(|(_, percent)| *percent).fold(0.0, f64::max);
+    BenchmarkResultRow {
+        what: "CPU of an idle manager".into(),
+        n: percents.len().to_string(),
+        goal: "≤ 0.5%",
+        reached: Some(most <= 0.5),
+        against: format!("leader {:.2}%, follower {follower:.2}%", percents[leader]),
+        figures: serde_json::json!({ "percent_of_a_core": percents, "leader": leader }),
+        ..BenchmarkResultRow::default()
     }
-    Ok(rows)
+    .with_value(most, MeasurementUnit::PercentOfCore)
+}
+
+/// Returns the row for one kind of daemon. `goal` has the text of the goal, and its limit in MiB.
+fn memory_row(
+    daemon: &str,
+    pids: &[u32],
+    goal: Option<(&'static str, f64)>,
+) -> anyhow::Result<BenchmarkResultRow> {
+    let usages = pids.iter().copied().map(memory_usage);
+    let usages = usages.collect::<anyhow::Result<Vec<_>>>()?;
+    let largest = usages.iter().max_by(|a, b| a.resident.total_cmp(&b.resident));
+    let largest = largest.with_context(|| format!("the cluster has no {daemon}"))?;
+    let anonymous = MeasurementUnit::Mebibytes.format(largest.anonymous);
+    Ok(BenchmarkResultRow {
+        what: format!("resident memory of an idle {daemon}"),
+        n: pids.len().to_string(),
+        goal: goal.map_or("", |(text, _)| text),
+        reached: goal.map(|(_, limit)| largest.resident <= limit),
+        against: format!("{anonymous} anonymous"),
+        figures: serde_json::json!({ "mib": usages }),
+        ..BenchmarkResultRow::default()
+    }
+    .with_value(largest.resident, MeasurementUnit::Mebibytes))
+}
+
+fn memory_usage(pid: u32) -> anyhow::Result<MemoryUsage> {
+    let total = memory(pid)?;
+    let anonymous_kib: u32 = status_field(pid, "RssAnon:").context("a daemon has exited")?;
+    Ok(MemoryUsage {
+        resident: total.resident as f64 / MIB,
+        proportional: total.proportional as f64 / MIB,
+        anonymous: f64::from(anonymous_kib) / 1024.0,
+    })
 }

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::BenchmarkRun;
 use super::work::{TaskChangeStream, remove, service};
+use crate::peer::Peer;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
 use crate::system::peak_memory;
@@ -28,7 +29,7 @@ const WORKERS: u8 = 10;
 /// so that no layer is cached.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     bench.end().await;
-    let rounds = bench.times(5, 1);
+    let rounds = bench.times(3, 1);
     let (mut ours, mut docker, mut peak) = (Vec::new(), Vec::new(), 0);
     let cluster = TestCluster::up(&bench.cluster_config(), 1, 1).await?.0;
     for round in 0..rounds {
@@ -65,34 +66,30 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let ours =
         SampleStatistics::of(ours).context("the benchmark completed no rounds, so there is no result")?;
     let docker = SampleStatistics::of(docker);
-    let against = docker.map_or("docker did not load it".into(), |docker| {
-        format!("{:.1} × docker load: {:.2} s", docker.p50 / ours.p50, docker.p50)
-    });
     let one = BenchmarkResultRow {
-        what: "image of 200 MiB, 10 layers: archive → loaded, unpacked, running on one worker".into(),
-        goal: "≥ 1.5 × docker load",
-        reached: docker.map(|docker| docker.p50 >= 1.5 * ours.p50),
-        against,
+        what: "load and run a 200 MiB image".into(),
         figures: serde_json::json!({ "seconds": ours, "docker_load_seconds": docker }),
         ..BenchmarkResultRow::default()
     };
     let mebibytes = peak as f64 / f64::from(1 << 20);
     Ok(vec![
-        one.with_summary(&ours, MeasurementUnit::Seconds),
+        one.with_summary(&ours, MeasurementUnit::Seconds)
+            .with_peer(Peer::Docker, docker.map(|docker| docker.p50))
+            .with_speed_goal(Peer::Docker, 1.5),
         BenchmarkResultRow {
-            what: "… peak resident memory of a manager, launcher or worker meanwhile".into(),
-            median: MeasurementUnit::Mebibytes.format(mebibytes),
+            what: "peak memory of a manager, launcher or worker during an image load".into(),
             n: "1".into(),
             goal: "≤ 64 MiB",
             reached: Some(mebibytes <= 64.0),
             ..BenchmarkResultRow::default()
-        },
+        }
+        .with_value(mebibytes, MeasurementUnit::Mebibytes),
         BenchmarkResultRow {
-            what: format!("… the same on {WORKERS} workers of this machine"),
-            median: MeasurementUnit::Seconds.format(all.as_secs_f64()),
+            what: format!("load and run a 200 MiB image on {WORKERS} workers of this machine"),
             n: "1".into(),
             ..BenchmarkResultRow::default()
-        },
+        }
+        .with_value(all.as_secs_f64(), MeasurementUnit::Seconds),
     ])
 }
 

@@ -47,10 +47,13 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let figures = serde_json::json!({ "milliseconds": summary, "called_down": downs });
     Ok(vec![
         BenchmarkResultRow {
-            what: format!("kill -9 of the leader with {count} workers connected → new session, {downs} marked down; each"),
+            what: format!("kill -9 of the leader with {count} workers connected → new session"),
             goal: "the last ≤ 5 s, none marked down",
             reached: Some(summary.max <= 5_000.0 && downs == 0),
-            against: format!("max {}", MeasurementUnit::Millis.format(summary.max)),
+            against: format!(
+                "max {}, {downs} marked down",
+                MeasurementUnit::Millis.format(summary.max)
+            ),
             figures,
             ..BenchmarkResultRow::default()
         }

@@ -53,15 +53,17 @@ async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<BenchmarkResultRo
         .context("the benchmark collected no samples, so there is no result")?;
     Ok(BenchmarkResultRow {
         what: format!(
-            "{} workers renew concurrently: certificates/s {rate:.0}, {retries} retries; each",
+            "certificates issued when {} workers renew concurrently",
             fleet.len()
         ),
+        n: fleet.len().to_string(),
+        against: format!("{retries} retries"),
         goal: "≥ 5,000/s",
         reached: Some(rate >= 5_000.0),
         figures: serde_json::json!({ "milliseconds": summary, "per_second": rate, "put_off": retries }),
         ..BenchmarkResultRow::default()
     }
-    .with_summary(&summary, MeasurementUnit::Millis))
+    .with_value(rate, MeasurementUnit::PerSecond))
 }
 
 async fn rotation(
@@ -91,7 +93,6 @@ async fn rotation(
             "root rotation, 3 managers and {} simulated workers, {dead} of them dead",
             fleet.len()
         ),
-        swarmkit: "never completes with a dead node",
         goal: "≤ 3 s",
         reached: Some(summary.p50 <= 3.0),
         figures: serde_json::json!({ "seconds": summary }),

@@ -12,7 +12,7 @@ use bulkhead_harness::TestCluster;
 /// previous root CA is removed. This benchmark uses its own cluster, because the rotation would invalidate
 /// the administrator certificate that the other benchmarks use.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
-    let count = bench.times(10, 2);
+    let count = bench.times(5, 2);
     bench.cluster = None;
     let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 5).await?;
     let mut times = Vec::new();
@@ -28,7 +28,6 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     Ok(vec![
         BenchmarkResultRow {
             what: "root rotation, 3 managers and 5 workers: command → previous root removed".into(),
-            swarmkit: "3.06 s",
             goal: "≤ 1.5 s",
             reached: Some(summary.p50 <= 1.5),
             figures: serde_json::json!({ "seconds": summary }),

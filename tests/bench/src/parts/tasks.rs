@@ -1,17 +1,20 @@
-//! A hundred tasks on one node.
+//! The time to start one task and a hundred tasks on one node, compared with Nomad.
+
+mod nomad;
 
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_proto::NodeId;
 use tokio::time::Instant;
 
+use self::nomad::NomadAgent;
 use super::BenchmarkRun;
-use super::work::{IMAGE, TaskChangeStream, remove, service};
+use super::work::{IMAGE, TaskChangeStream, node_id, remove, sleeping_service};
+use crate::peer::Peer;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
 use crate::system::{cpu_of, cpu_of_tree};
-use bulkhead_harness::{TestCluster, nodes};
+use bulkhead_harness::TestCluster;
 
 const TASKS: u32 = 100;
 
@@ -21,9 +24,60 @@ struct TaskBenchmarkResult {
     managers_cpu: Duration,
 }
 
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
+    let mut rows = Box::pin(compare_with_nomad(bench)).await?;
+    rows.extend(Box::pin(measure_with_three_managers(bench)).await?);
+    Ok(rows)
+}
+
+/// Measures both systems with one server and one node. Each first runs a task that is not measured.
+async fn compare_with_nomad(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
+    let cluster = bench.production_cluster(1, 1).await?;
+    cluster.pack_probe(IMAGE).await?;
+    run(&cluster, 1).await?;
+    let mut nomad = None;
+    if let Some(binary) = Peer::Nomad.find() {
+        let agent = NomadAgent::start(&binary, bench.directory(), &cluster.binary("bulkhead-probe")?).await?;
+        nomad.insert(agent).time_job(1).await?;
+    }
+    let mut rows = Vec::new();
+    // Nomad needs half a minute for a hundred tasks, so it runs in only every second of those rounds.
+    for (noun, tasks, goal, rounds, nomad_interval) in [
+        ("task", 1, 5.0, bench.times(7, 1), 1),
+        (
+            "tasks",
+            if bench.options.quick { 5 } else { TASKS },
+            25.0,
+            bench.times(5, 2),
+            2,
+        ),
+    ] {
+        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        for round in 1..=rounds {
+            ours.push(run(&cluster, tasks).await?.took);
+            if let Some(nomad) = &mut nomad
+                && round.is_multiple_of(nomad_interval)
+            {
+                theirs.push(nomad.time_job(tasks).await?);
+            }
+        }
+        let ours = SampleStatistics::of_times(&ours).context("the benchmark completed no rounds")?;
+        let theirs = SampleStatistics::of_times(&theirs);
+        let row = BenchmarkResultRow {
+            what: format!("{tasks} {noun}: submitted → running"),
+            figures: serde_json::json!({ "milliseconds": ours, "nomad_milliseconds": theirs }),
+            ..BenchmarkResultRow::default()
+        };
+        let row = row.with_summary(&ours, MeasurementUnit::Millis);
+        let row = row.with_peer(Peer::Nomad, theirs.map(|theirs| theirs.p50));
+        rows.push(row.with_speed_goal(Peer::Nomad, goal));
+    }
+    Ok(rows)
+}
+
 /// Measures the time to start the tasks on one node, in a cluster with three managers. A warm-up service with
 /// one task unpacks the image first, and a constraint pins the service to that node.
-pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
+async fn measure_with_three_managers(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(5, 1);
     let cluster = bench.cluster().await?;
     cluster.pack_probe(IMAGE).await?;
@@ -34,45 +88,37 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     }
     let took = SampleStatistics::of(runs.iter().map(|run| run.took.as_secs_f64()))
         .context("the benchmark completed no runs, so there is no result")?;
-    let per_task = |cpu: Duration| cpu.as_secs_f64() / f64::from(TASKS);
+    let per_task = |cpu: Duration| cpu.as_secs_f64() * 1e3 / f64::from(TASKS);
     let cpu = SampleStatistics::of(runs.iter().map(|run| per_task(run.worker_cpu)))
         .context("the benchmark completed no runs, so there is no result")?;
     let managers = SampleStatistics::of(runs.iter().map(|run| per_task(run.managers_cpu)))
         .context("the benchmark completed no runs, so there is no result")?;
     let all = BenchmarkResultRow {
-        what: format!("{TASKS} tasks on one node: request → all running"),
-        swarmkit: "7.3 s",
+        what: format!("{TASKS} tasks on one node, with 3 managers: submitted → running"),
         goal: "≤ 1 s",
         reached: Some(took.p50 <= 1.0),
         figures: serde_json::json!({ "seconds": took }),
         ..BenchmarkResultRow::default()
     };
     let each = BenchmarkResultRow {
-        what: "… CPU time per task: launcher, worker, supervisor, start of the task".into(),
-        swarmkit: "0.133 s (machine)",
-        goal: "≤ 0.015 s",
-        reached: Some(cpu.p50 <= 0.015),
-        median: format!("{:.4} s", cpu.p50),
-        p99: format!("{:.4} s", cpu.p99),
-        n: format!("{} × {TASKS}", cpu.n),
-        against: format!("3 managers: {:.4} s", managers.p50),
-        figures: serde_json::json!({ "node_seconds": cpu, "managers_seconds": managers }),
+        what: "CPU time per task start: launcher, worker, supervisor and task".into(),
+        goal: "≤ 15 ms",
+        reached: Some(cpu.p50 <= 15.0),
+        against: format!("3 managers: {}", MeasurementUnit::Millis.format(managers.p50)),
+        figures: serde_json::json!({ "node_milliseconds": cpu, "managers_milliseconds": managers }),
         ..BenchmarkResultRow::default()
     };
-    Ok(vec![all.with_summary(&took, MeasurementUnit::Seconds), each])
+    Ok(vec![
+        all.with_summary(&took, MeasurementUnit::Seconds),
+        each.with_summary(&cpu, MeasurementUnit::Millis),
+    ])
 }
 
 async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<TaskBenchmarkResult> {
     let leader = cluster.leader().await?;
     let mut control = cluster.admin()?.control(&cluster.managers[leader].address)?;
     let worker = &cluster.workers[0];
-    let found = nodes(&mut control).await?;
-    let node = found
-        .iter()
-        .find(|node| node.name == worker.name)
-        .with_context(|| format!("node {} is not in the cluster", worker.name))?;
-    let node = NodeId::try_from(node.id.as_slice())?.to_string();
-    let request = service("many", replicas, Some(node))?;
+    let request = sleeping_service("many", replicas, node_id(&mut control, worker).await?)?;
     let mut managers = Vec::new();
     for manager in &cluster.managers {
         managers.push(manager.pid()?);

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio::process::Command;
 
 use super::BenchmarkRun;
+use crate::peer::Peer;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 
 #[derive(Deserialize)]
@@ -41,21 +42,23 @@ pub(super) async fn log_store(bench: &BenchmarkRun) -> anyhow::Result<Vec<Benchm
     ];
     let (log, figures): (LogStoreResults, _) = cargo(&line).await?;
     let ratio = log.plain_file.p50_ms / log.log_store.p50_ms;
-    Ok(vec![BenchmarkResultRow {
-        what: "log store alone, 64 × 1 KiB per batch, encrypted".into(),
-        median: MeasurementUnit::Millis.format(log.log_store.p50_ms),
-        p99: MeasurementUnit::Millis.format(log.log_store.p99_ms),
-        n: log.n.to_string(),
-        goal: "≥ 0.8 of a preallocated file",
-        reached: Some(ratio >= 0.8),
-        against: format!(
-            "{ratio:.2} of {} (p99 {})",
-            MeasurementUnit::Millis.format(log.plain_file.p50_ms),
-            MeasurementUnit::Millis.format(log.plain_file.p99_ms)
-        ),
-        figures,
-        ..BenchmarkResultRow::default()
-    }])
+    Ok(vec![
+        BenchmarkResultRow {
+            what: "log store alone, 64 × 1 KiB per batch, encrypted".into(),
+            p99: MeasurementUnit::Millis.format(log.log_store.p99_ms),
+            n: log.n.to_string(),
+            goal: "≥ 0.8 of a preallocated file",
+            reached: Some(ratio >= 0.8),
+            against: format!(
+                "{ratio:.2} of {} (p99 {})",
+                MeasurementUnit::Millis.format(log.plain_file.p50_ms),
+                MeasurementUnit::Millis.format(log.plain_file.p99_ms)
+            ),
+            figures,
+            ..BenchmarkResultRow::default()
+        }
+        .with_value(log.log_store.p50_ms, MeasurementUnit::Millis),
+    ])
 }
 
 #[derive(Deserialize)]
@@ -64,38 +67,42 @@ struct TaskStartResults {
     p50_ms: f64,
     p99_ms: f64,
     cpu_ms_per_task: f64,
-    network_adds_ms: f64,
+    with_network_p50_ms: f64,
+    crun_p50_ms: Option<f64>,
 }
 
-/// Measures the time from asking the launcher to start a task until the task's process calls `exec`.
-pub(super) async fn task_start() -> anyhow::Result<Vec<BenchmarkResultRow>> {
+/// Measures the time from asking the launcher to start a task until the task's process calls `exec`, and the same
+/// for crun.
+pub(super) async fn task_start(bench: &BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
         "the sandbox benchmark requires root"
     );
-    let line = ["bench", "-q", "-p", "bulkhead-launcher", "--bench", "start"];
+    let rounds = bench.times(100, 5).to_string();
+    let crun = Peer::Crun.find().map(|path| format!("--crun={}", path.display()));
+    let mut line = vec!["bench", "-q", "-p", "bulkhead-launcher", "--bench", "start"];
+    line.extend(["--", &rounds].into_iter().chain(crun.as_deref()));
     let (start, figures): (TaskStartResults, _) = cargo(&line).await?;
+    let network_ms = start.with_network_p50_ms - start.p50_ms;
     let network = BenchmarkResultRow {
         what: "additional time for the service network".into(),
-        median: MeasurementUnit::Millis.format(start.network_adds_ms),
+        median: MeasurementUnit::Millis.format(network_ms),
         n: start.n.to_string(),
         goal: "≤ 0.5 ms",
-        reached: Some(start.network_adds_ms <= 0.5),
+        reached: Some(network_ms <= 0.5),
         ..BenchmarkResultRow::default()
     };
     let start = BenchmarkResultRow {
-        what: "one task: request to the launcher → application started".into(),
-        median: MeasurementUnit::Millis.format(start.p50_ms),
+        what: "start one task: request → exec".into(),
         p99: MeasurementUnit::Millis.format(start.p99_ms),
         n: start.n.to_string(),
         cpu: MeasurementUnit::Millis.format(start.cpu_ms_per_task),
-        swarmkit: "",
-        goal: "p50 ≤ 5 ms",
-        reached: Some(start.p50_ms <= 5.0),
-        against: "crun 27.8 ms*, runc 45.3 ms*".into(),
         figures,
         ..BenchmarkResultRow::default()
-    };
+    }
+    .with_value(start.p50_ms, MeasurementUnit::Millis)
+    .with_peer(Peer::Crun, start.crun_p50_ms)
+    .with_speed_goal(Peer::Crun, 5.0);
     Ok(vec![start, network])
 }
 
@@ -123,26 +130,30 @@ pub(super) async fn decide() -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let mut rows: Vec<BenchmarkResultRow> = decided
         .sizes
         .iter()
-        .map(|size| BenchmarkResultRow {
-            what: format!("scheduling 20,000 tasks: {} nodes", size.nodes),
-            median: MeasurementUnit::PerSecond.format(size.placements_per_s),
-            n: "1".into(),
-            goal: "≥ 200,000/s",
-            reached: Some(size.placements_per_s >= 200_000.0),
-            ..BenchmarkResultRow::default()
+        .map(|size| {
+            BenchmarkResultRow {
+                what: format!("scheduling 20,000 tasks: {} nodes", size.nodes),
+                n: "1".into(),
+                goal: "≥ 200,000/s",
+                reached: Some(size.placements_per_s >= 200_000.0),
+                ..BenchmarkResultRow::default()
+            }
+            .with_value(size.placements_per_s, MeasurementUnit::PerSecond)
         })
         .collect();
     let largest = decided
         .sizes
         .last()
         .context("the scheduler benchmark returned no result for any cluster size")?;
-    let row = |what: &str, millis: f64, goal: &'static str, most: f64| BenchmarkResultRow {
-        what: format!("… at {} nodes: {what}", largest.nodes),
-        median: MeasurementUnit::Millis.format(millis),
-        n: "1".into(),
-        goal,
-        reached: Some(millis <= most),
-        ..BenchmarkResultRow::default()
+    let row = |what: &str, millis: f64, goal: &'static str, most: f64| {
+        BenchmarkResultRow {
+            what: format!("scheduler at {} nodes: {what}", largest.nodes),
+            n: "1".into(),
+            goal,
+            reached: Some(millis <= most),
+            ..BenchmarkResultRow::default()
+        }
+        .with_value(millis, MeasurementUnit::Millis)
     };
     let one_more = BenchmarkResultRow {
         p99: MeasurementUnit::Millis.format(largest.one_more_p99_ms),

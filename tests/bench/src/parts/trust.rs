@@ -94,12 +94,12 @@ pub(super) fn measure() -> anyhow::Result<Vec<BenchmarkResultRow>> {
         time_row("sign one more of 10,000 names", &signing, "≤ 200 ms", 200.0)?,
         BenchmarkResultRow {
             what: "metadata that a timestamp renewal changes for each worker".into(),
-            median: format!("{bytes} B"),
             goal: "< 2 KiB",
             reached: Some(bytes < 2_048),
             figures: serde_json::json!({ "bytes": bytes }),
             ..BenchmarkResultRow::default()
-        },
+        }
+        .with_value(bytes as f64 / 1024.0, MeasurementUnit::Kibibytes),
     ])
 }
 

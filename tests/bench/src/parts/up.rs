@@ -11,7 +11,7 @@ use bulkhead_harness::TestCluster;
 /// tokens.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let mut times = Vec::new();
-    for _ in 0..bench.times(10, 2) {
+    for _ in 0..bench.times(5, 2) {
         bench.cluster = None;
         let (cluster, took) = TestCluster::up(&bench.cluster_config(), 3, 2).await?;
         bench.cluster = Some(cluster);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{
     Constraint, CreateServiceRequest, DesiredState, Kind, ListRequest, RemoveRequest, Resources, ServiceSpec,
     Task, TaskState, WatchRequest, WatchResponse, event, object::Object as Any,
@@ -11,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
 use bulkhead_harness::client::{Control, new_id, poll_until};
+use bulkhead_harness::{TestMachine, nodes};
 
 /// The time limit for tasks to start or stop, which is far longer than they need.
 const TASK_TIMEOUT: Duration = Duration::from_secs(180);
@@ -46,6 +48,29 @@ pub(super) fn service(
         service_id: new_id()?,
         spec: Some(spec),
     })
+}
+
+/// Like [`service`], but the tasks only sleep.
+pub(super) fn sleeping_service(
+    name: &str,
+    replicas: u32,
+    node: String,
+) -> anyhow::Result<CreateServiceRequest> {
+    let mut request = service(name, replicas, Some(node))?;
+    let spec = request.spec.get_or_insert_default();
+    spec.command = ["/bin/bulkhead-probe", "sleep"].map(str::to_owned).into();
+    spec.stop_grace_ms = 1; // the task has nothing to clean up
+    Ok(request)
+}
+
+/// Returns the id of a machine's node, in the form that a constraint takes.
+pub(super) async fn node_id(control: &mut Control, machine: &TestMachine) -> anyhow::Result<String> {
+    let node = nodes(control)
+        .await?
+        .into_iter()
+        .find(|node| node.name == machine.name);
+    let node = node.with_context(|| format!("node {} is not in the cluster", machine.name))?;
+    Ok(NodeId::try_from(node.id.as_slice())?.to_string())
 }
 
 /// Returns the tasks of a service whose desired state is running.

@@ -23,9 +23,10 @@ const LEADER_SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Kills a node's launcher, worker, supervisors and tasks simultaneously, and measures the time until the
 /// tasks run elsewhere.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
-    let count = bench.times(10, 2);
+    let count = bench.times(5, 1);
     let cluster = bench.cluster().await?;
     cluster.pack_probe(IMAGE).await?;
+    sleep(LEADER_SETTLE_TIME).await;
     let (mut times, mut starts) = (Vec::new(), Vec::new());
     for round in 0..count {
         let (lost, started) = kill_worker(cluster, round % 2).await?;
@@ -39,7 +40,6 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     Ok(vec![
         BenchmarkResultRow {
             what: "a worker's start, launcher included → session with a manager".into(),
-            swarmkit: "105 ms",
             goal: "≤ 100 ms",
             reached: Some(started.p50 <= 100.0),
             figures: serde_json::json!({ "milliseconds": started }),
@@ -48,7 +48,6 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
         .with_summary(&started, MeasurementUnit::Millis),
         BenchmarkResultRow {
             what: "worker lost (kill -9 of all its processes) → its tasks run elsewhere".into(),
-            swarmkit: "18.2 s",
             goal: "≤ 4 s",
             reached: Some(summary.p50 <= 4.0),
             figures: serde_json::json!({ "seconds": summary }),
@@ -69,7 +68,6 @@ async fn kill_worker(cluster: &mut TestCluster, at: usize) -> anyhow::Result<(Du
             .is_ok_and(|tasks| tasks.len() == TASKS as usize)
     })
     .await?;
-    sleep(LEADER_SETTLE_TIME).await;
 
     let name = cluster.workers[at].name.clone();
     let nodes = bulkhead_harness::nodes(&mut control).await?;

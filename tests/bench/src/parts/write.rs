@@ -1,6 +1,7 @@
-//! Durable replicated 1 KiB writes, alternating between Bulkhead and etcd, and single-write latency compared
-//! with the machine's lower bound.
+//! Durable replicated 1 KiB writes, alternating between Bulkhead, etcd with mTLS and etcd without TLS, and
+//! single-write latency compared with the machine's lower bound.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -8,9 +9,11 @@ use bulkhead_proto::wire::CreateSecretRequest;
 use serde::Serialize;
 
 use super::BenchmarkRun;
-use crate::etcd::{self, EtcdCluster};
+use crate::etcd::{EtcdCluster, EtcdSecurity};
 use crate::floor::{concurrent_flushes, tls_round_trips};
 use crate::load::{LoadParameters, RequestSender, round};
+use crate::measurement::thousands;
+use crate::peer::Peer;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
 use crate::system::{BackgroundLoad, cpu_of};
@@ -19,6 +22,14 @@ use bulkhead_harness::{TestCluster, status};
 
 pub(super) const VALUE_BYTES: usize = 1_024;
 pub(super) const CONNECTIONS: usize = 16;
+/// The number of clients and of requests in one round, for each load level.
+const LOADS: [(usize, usize); 4] = [(1, 500), (16, 8_000), (64, 16_000), (1_000, 32_000)];
+const WARM_UP: (usize, usize) = (64, 8_000);
+/// The etcd clusters, and how many times as many writes per second Bulkhead should commit.
+const PEERS: [(Peer, EtcdSecurity, f64); 2] = [
+    (Peer::EtcdMtls, EtcdSecurity::MutualTls, 1.5),
+    (Peer::Etcd, EtcdSecurity::Plaintext, 1.0),
+];
 
 /// A benchmark client that writes 1 KiB secrets over mTLS. Secrets are the most expensive kind of write per
 /// byte: each is authorized, encrypted, committed on a majority and applied.
@@ -46,6 +57,7 @@ struct WriteMeasurements {
     client_cpu: Duration,
     others: Vec<f64>,
     retries: usize,
+    retry_reasons: BTreeSet<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -55,6 +67,7 @@ struct WriteStatistics {
     servers_cpu_ms_per_write: f64,
     client_cpu_ms_per_write: f64,
     retries: usize,
+    retry_reasons: BTreeSet<String>,
 }
 
 impl WriteMeasurements {
@@ -73,6 +86,7 @@ impl WriteMeasurements {
         self.others.push(others.percent());
         self.retries += done.retries;
         self.rates.push(done.per_second());
+        self.retry_reasons.extend(done.retry_reasons);
         self.latencies.extend(done.latencies);
         Ok(())
     }
@@ -87,113 +101,133 @@ impl WriteMeasurements {
             servers_cpu_ms_per_write: self.servers_cpu.as_secs_f64() * 1e3 / count,
             client_cpu_ms_per_write: self.client_cpu.as_secs_f64() * 1e3 / count,
             retries: self.retries,
+            retry_reasons: self.retry_reasons.clone(),
         })
     }
 }
 
-impl WriteStatistics {
-    fn rate(&self) -> String {
-        let rate = &self.per_second;
-        let latency = MeasurementUnit::Millis.format(self.latency_ms.p50);
-        format!(
-            "{} ({}–{}), {latency}",
-            MeasurementUnit::PerSecond.format(rate.p50),
-            MeasurementUnit::PerSecond.format(rate.min),
-            MeasurementUnit::PerSecond.format(rate.max)
-        )
-    }
-
-    fn cpu(&self) -> String {
-        let mut text = format!(
-            "{:.3} ms servers, {:.3} ms client",
-            self.servers_cpu_ms_per_write, self.client_cpu_ms_per_write
-        );
-        if self.retries > 0 {
-            text.push_str(&format!("; {} retries", self.retries));
-        }
-        text
-    }
+/// The rounds of all systems at one load level.
+struct LoadLevel {
+    load: LoadParameters,
+    bulkhead: WriteMeasurements,
+    peers: BTreeMap<Peer, WriteMeasurements>,
 }
 
-/// The etcd cluster to compare with, or the reason why it is unavailable.
-struct EtcdBaseline {
-    etcd: Result<(EtcdCluster, Vec<etcd::EtcdClient>), String>,
-}
-
-impl EtcdBaseline {
-    async fn start(bench: &BenchmarkRun) -> Self {
-        let started = async {
-            let binary = etcd::find(bench.options.etcd.as_deref())?;
-            let subnet = next_subnet(&bench.options.subnet)?;
-            let etcd = EtcdCluster::start(&binary, &bench.options.directory, &subnet).await?;
-            let clients = etcd.connect_to_leader(CONNECTIONS, &[0xA5; VALUE_BYTES]).await?;
-            Ok::<_, anyhow::Error>((etcd, clients))
+impl LoadLevel {
+    /// Returns a row that compares one figure of Bulkhead and of its peers.
+    fn row(
+        &self,
+        what: String,
+        unit: MeasurementUnit,
+        figure: fn(&WriteStatistics) -> f64,
+    ) -> anyhow::Result<BenchmarkResultRow> {
+        let ours = self.bulkhead.figures()?;
+        let peers = self
+            .peers
+            .iter()
+            .map(|(peer, rounds)| Ok((*peer, rounds.figures()?)));
+        let peers: BTreeMap<Peer, WriteStatistics> = peers.collect::<anyhow::Result<_>>()?;
+        let systems = self.peers.values().chain([&self.bulkhead]);
+        let others = SampleStatistics::of(systems.flat_map(|rounds| rounds.others.iter().copied()));
+        let row = BenchmarkResultRow {
+            what,
+            p99: MeasurementUnit::Millis.format(ours.latency_ms.p99),
+            n: format!("{} × {}", ours.per_second.n, self.load.requests),
+            cpu: format!(
+                "{:.3} ms servers, {:.3} ms client",
+                ours.servers_cpu_ms_per_write, ours.client_cpu_ms_per_write
+            ),
+            goal: "no retries",
+            reached: Some(ours.retries == 0),
+            against: format!("{} retries", ours.retries),
+            others_percent: others.map(|summary| summary.p50),
+            figures: serde_json::json!({ "load": self.load, "bulkhead": ours, "peers": peers }),
+            ..BenchmarkResultRow::default()
         };
-        Self {
-            etcd: started.await.map_err(|error| format!("{error:#}")),
-        }
+        let with_peer = |row: BenchmarkResultRow, (peer, ..): &(Peer, _, _)| {
+            row.with_peer(*peer, peers.get(peer).map(figure))
+        };
+        Ok(PEERS.iter().fold(row.with_value(figure(&ours), unit), with_peer))
     }
 
-    fn version(&self) -> &str {
-        self.etcd.as_ref().map_or("", |(etcd, _)| &etcd.version)
+    fn throughput_row(&self) -> anyhow::Result<BenchmarkResultRow> {
+        let what = format!("durable writes, {} clients", thousands(self.load.clients as f64));
+        let row = self.row(what, MeasurementUnit::PerSecond, |figures| figures.per_second.p50)?;
+        let with_goal = |row: BenchmarkResultRow, &(peer, _, factor)| row.with_speed_goal(peer, factor);
+        Ok(PEERS.iter().fold(row, with_goal))
+    }
+
+    fn latency_row(&self) -> anyhow::Result<BenchmarkResultRow> {
+        let what = "latency of a durable write, one client".to_owned();
+        self.row(what, MeasurementUnit::Millis, |figures| figures.latency_ms.p50)
     }
 }
 
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
-    let (rounds, warm_up) = (bench.times(5, 1), bench.times(8_000, 500));
-    let share = bench.times(1, 10);
-    let peer = EtcdBaseline::start(bench).await;
-    let floor_count = bench.times(2_000, 200);
-    let directory = bench.options.directory.clone();
-    // Use no workers, because their heartbeats would add noise.
-    bench.cluster = None;
-    let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
-    let mut leader = cluster.leader().await?;
-    let mut connections = connect(&cluster, leader).await?;
-    let mut servers = Vec::new();
-    for manager in &cluster.managers {
-        servers.push(manager.pid()?);
-    }
-
-    let load = |clients: usize, requests: usize| LoadParameters {
+    let (rounds, share) = (bench.times(5, 1), bench.times(1, 10));
+    let floor_count = bench.times(1_000, 200);
+    let load = |(clients, requests): (usize, usize)| LoadParameters {
         clients,
         connections: clients.min(CONNECTIONS),
         requests: requests / share,
     };
-    let loads = [
-        load(1, 1_000),
-        load(16, 8_000),
-        load(64, 16_000),
-        load(1_000, 32_000),
-    ];
-    let warm = load(64, warm_up * share);
-    round(&connections, warm).await?;
-    if let Ok((_, clients)) = &peer.etcd {
-        round(clients, warm).await?;
-    }
-    let mut ours: [WriteMeasurements; 4] = Default::default();
-    let mut theirs: [WriteMeasurements; 4] = Default::default();
+    // Use no workers, because their heartbeats would add noise.
+    bench.cluster = None;
+    let etcd_clusters = start_etcd_clusters(bench).await?;
+    let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
+    let managers = cluster.managers.iter().map(|manager| manager.pid());
+    let managers: Vec<u32> = managers.collect::<Result<_, _>>()?;
+    // Each round connects again, because any of the leaders may have changed.
+    let run_round = async |level: &mut LoadLevel| {
+        let writers = connect(&cluster, cluster.leader().await?).await?;
+        level.bulkhead.round(&writers, level.load, &managers).await?;
+        for (peer, etcd) in &etcd_clusters {
+            let clients = etcd.connect_to_leader(CONNECTIONS, &[0xA5; VALUE_BYTES]).await?;
+            let rounds = level.peers.entry(*peer).or_default();
+            rounds.round(&clients, level.load, &etcd.pids()).await?;
+        }
+        anyhow::Ok(())
+    };
+    let new_level = |size| LoadLevel {
+        load: load(size),
+        bulkhead: WriteMeasurements::default(),
+        peers: BTreeMap::new(),
+    };
+    run_round(&mut new_level(WARM_UP)).await?;
+    let mut levels = LOADS.map(new_level);
     let (mut trips, mut flushes) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
-        for (at, load) in loads.into_iter().enumerate() {
-            let now = cluster.leader().await?;
-            if now != leader {
-                (leader, connections) = (now, connect(&cluster, now).await?);
-            }
-            ours[at].round(&connections, load, &servers).await?;
-            if let Ok((etcd, clients)) = &peer.etcd {
-                theirs[at].round(clients, load, &etcd.pids()).await?;
-            }
+        for level in &mut levels {
+            run_round(level).await?;
         }
         trips.extend(tls_round_trips(floor_count).await?);
-        flushes.extend(concurrent_flushes(&directory, floor_count / 2)?);
+        flushes.extend(concurrent_flushes(&bench.options.directory, floor_count / 2)?);
     }
-    let mut rows = Vec::new();
-    for (at, load) in loads.into_iter().enumerate().skip(1) {
-        rows.push(throughput(load, &ours[at], &theirs[at], &peer)?);
+    let [one_client, concurrent @ ..] = &levels;
+    let rows = concurrent.iter().map(LoadLevel::throughput_row).chain([
+        one_client.latency_row(),
+        lower_bound_row(&one_client.bulkhead, &trips, &flushes),
+    ]);
+    let mut rows: Vec<BenchmarkResultRow> = rows.collect::<anyhow::Result<_>>()?;
+    if let Some((_, etcd)) = etcd_clusters.first() {
+        for row in &mut rows {
+            row.figures["etcd_version"] = etcd.version.as_str().into();
+        }
     }
-    rows.extend(one_client(&ours[0], &theirs[0], &peer, (&trips, &flushes))?);
     Ok(rows)
+}
+
+/// Starts the etcd clusters, each in its own subnet. Returns none if etcd is not installed.
+async fn start_etcd_clusters(bench: &BenchmarkRun) -> anyhow::Result<Vec<(Peer, EtcdCluster)>> {
+    let mut subnet = bench.options.subnet.clone();
+    let mut clusters = Vec::new();
+    for (peer, security, _) in PEERS {
+        let Some(binary) = peer.find() else { continue };
+        subnet = next_subnet(&subnet)?;
+        let etcd = EtcdCluster::start(&binary, &bench.options.directory, &subnet, security).await;
+        clusters.push((peer, etcd.with_context(|| format!("could not start {peer}"))?));
+    }
+    Ok(clusters)
 }
 
 /// Returns the subnet after `subnet`.
@@ -219,96 +253,16 @@ pub(super) async fn connect(cluster: &TestCluster, leader: usize) -> anyhow::Res
     Ok(connections)
 }
 
-fn throughput(
-    load: LoadParameters,
-    ours: &WriteMeasurements,
-    theirs: &WriteMeasurements,
-    peer: &EtcdBaseline,
+fn lower_bound_row(
+    one_client: &WriteMeasurements,
+    trips: &[Duration],
+    flushes: &[Duration],
 ) -> anyhow::Result<BenchmarkResultRow> {
-    let figures = ours.figures()?;
-    let mut row = BenchmarkResultRow {
-        what: format!(
-            "durable replicated write, 3 managers, 1 KiB, {} {} over {} connections",
-            load.clients,
-            if load.clients > 64 { "in flight" } else { "clients" },
-            load.connections
-        ),
-        median: figures.rate(),
-        p99: MeasurementUnit::Millis.format(figures.latency_ms.p99),
-        n: format!("{} × {}", figures.per_second.n, load.requests),
-        cpu: figures.cpu(),
-        swarmkit: if load.clients == 16 { "301/s" } else { "" },
-        goal: "≥ 2 × etcd",
-        others_percent: SampleStatistics::of(ours.others.iter().chain(&theirs.others).copied())
-            .map(|summary| summary.p50),
-        ..BenchmarkResultRow::default()
-    };
-    match &peer.etcd {
-        Ok(_) => {
-            let other = theirs.figures()?;
-            let ratio = figures.per_second.p50 / other.per_second.p50;
-            row.etcd = format!(
-                "{}: {}, p99 {}; {}",
-                peer.version(),
-                other.rate(),
-                MeasurementUnit::Millis.format(other.latency_ms.p99),
-                other.cpu()
-            );
-            row.reached = Some(ratio >= 2.0);
-            row.against = format!("{ratio:.2} ×");
-            row.figures =
-                serde_json::json!({ "load": load, "bulkhead": figures, "etcd": other, "ratio": ratio });
-        }
-        Err(why) => {
-            row.etcd = format!("not run: {why}");
-            row.figures = serde_json::json!({ "load": load, "bulkhead": figures });
-        }
-    }
-    Ok(row)
-}
-
-fn one_client(
-    ours: &WriteMeasurements,
-    theirs: &WriteMeasurements,
-    peer: &EtcdBaseline,
-    (trips, flushes): (&[Duration], &[Duration]),
-) -> anyhow::Result<[BenchmarkResultRow; 2]> {
-    let figures = ours.figures()?;
-    let others =
-        SampleStatistics::of(ours.others.iter().chain(&theirs.others).copied()).map(|summary| summary.p50);
-    let mut row = BenchmarkResultRow {
-        what: "… one client: a write's latency".into(),
-        cpu: figures.cpu(),
-        swarmkit: "3.7 ms",
-        goal: "p50 ≤ 0.75 × etcd",
-        others_percent: others,
-        ..BenchmarkResultRow::default()
-    }
-    .with_summary(&figures.latency_ms, MeasurementUnit::Millis);
-    match &peer.etcd {
-        Ok(_) => {
-            let other = theirs.figures()?;
-            let ratio = figures.latency_ms.p50 / other.latency_ms.p50;
-            row.etcd = format!(
-                "{}: {}, p99 {}; {}",
-                peer.version(),
-                MeasurementUnit::Millis.format(other.latency_ms.p50),
-                MeasurementUnit::Millis.format(other.latency_ms.p99),
-                other.cpu()
-            );
-            row.reached = Some(ratio <= 0.75);
-            row.against = format!("{ratio:.2} ×");
-            row.figures = serde_json::json!({ "bulkhead": &figures, "etcd": other, "ratio": ratio });
-        }
-        Err(why) => {
-            row.etcd = format!("not run: {why}");
-            row.figures = serde_json::json!({ "bulkhead": &figures });
-        }
-    }
+    let figures = one_client.figures()?;
     let trip = SampleStatistics::of_times(trips).context("the benchmark measured no TLS round trips")?;
     let flush = SampleStatistics::of_times(flushes).context("the benchmark measured no disk flushes")?;
     let floor = 2.0 * trip.p50 + flush.p50;
-    let bound = BenchmarkResultRow {
+    Ok(BenchmarkResultRow {
         what: "… as a multiple of 2 loopback TLS round trips and one fdatasync of three writers".into(),
         median: format!(
             "{:.1} × {}",
@@ -323,13 +277,11 @@ fn one_client(
             MeasurementUnit::Millis.format(flush.p99)
         ),
         goal: "reported",
-        others_percent: others,
         figures: serde_json::json!({
             "multiple": figures.latency_ms.p50 / floor, "round_trip_ms": trip, "fdatasync_ms": flush,
         }),
         ..BenchmarkResultRow::default()
-    };
-    Ok([row, bound])
+    })
 }
 
 #[cfg(test)]

@@ -62,8 +62,8 @@ const ASYNC_IO: &str = "io_cancel io_destroy io_getevents io_pgetevents io_setup
 /// System calls for random bytes, and for a process to restrict itself further.
 const OTHERS: &str = "getrandom landlock_add_rule landlock_create_ruleset landlock_restrict_self seccomp";
 
-/// All system calls that a task may make.
-const ALLOWED: [&str; 8] = [
+/// All system calls that a task may make, as groups of names that whitespace separates.
+pub const TASK_SYSTEM_CALLS: [&str; 8] = [
     FILES,
     MEMORY,
     PROCESSES,
@@ -153,7 +153,7 @@ impl SeccompFilters {
     pub(crate) fn for_tasks() -> io::Result<SeccompFilters> {
         Ok(SeccompFilters {
             arguments: compile_arguments(ARGUMENT_RULES),
-            list: compile_list(&ALLOWED.join(" "))?,
+            list: compile_list(&TASK_SYSTEM_CALLS.join(" "))?,
         })
     }
 
@@ -378,7 +378,7 @@ mod tests {
     #[test]
     fn seccomp_allowlist_names_only_existing_system_calls() {
         // A typo would silently deny a call. libseccomp also knows the names of other architectures.
-        for name in ALLOWED.iter().flat_map(|list| list.split_whitespace()) {
+        for name in TASK_SYSTEM_CALLS.iter().flat_map(|list| list.split_whitespace()) {
             assert!(ScmpSyscall::from_name(name).is_ok(), "{name}");
         }
     }
