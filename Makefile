@@ -45,14 +45,20 @@ test-kernels: setup
 	bash tests/guest/kernel.sh 6.1
 	bash tests/guest/kernel.sh 6.12
 
-# Benchmarks a real cluster against Debian's etcd. ONLY=write,kill selects parts, and QUICK=1 uses few repetitions.
-# FORMAT=json prints the JSON results, which are always saved. DIRECTORY is a directory on the disk to measure.
-bench: all
-	cargo build --release --locked -p bulkhead-bench
-	etcd=$$(bash scripts/etcd.sh "$(TARGET_DIR)/etcd"); \
-	"$(TARGET_DIR)/$(HOST)/release/bulkhead-bench" --bin "$(TARGET_DIR)/release" --out "$(TARGET_DIR)/bench.json" \
-		$${etcd:+--etcd "$$etcd"} $(if $(ONLY),--only $(ONLY)) $(if $(QUICK),--quick) \
-		$(if $(FORMAT),--format $(FORMAT)) $(if $(DIRECTORY),--dir "$(DIRECTORY)")
+# Benchmarks a real cluster side by side with its peers. ONLY=write,kill selects parts, and QUICK=1 uses few repetitions.
+# FORMAT=json prints the JSON results, which are always saved, together with their chart. DIRECTORY is a directory on the disk to
+# measure. BASELINE is the JSON of an earlier run; the target fails if a result has regressed since then.
+BENCH := $(TARGET_DIR)/$(HOST)/release/bulkhead-bench
+bench: setup
+	@bash scripts/setup.sh bench
+	cargo build --release --locked $(PACKAGES) -p bulkhead-bench --bins
+	$(call link,release)
+	etcd=$$(bash scripts/etcd.sh "$(TARGET_DIR)/etcd"); status=0; \
+	PATH="$$PATH:/usr/sbin$${etcd:+:$$(realpath "$$(dirname "$$etcd")")}" \
+	"$(BENCH)" --bin "$(TARGET_DIR)/release" --out "$(TARGET_DIR)/bench.json" $(if $(ONLY),--only $(ONLY)) $(if $(QUICK),--quick) \
+		$(if $(FORMAT),--format $(FORMAT)) $(if $(DIRECTORY),--dir "$(DIRECTORY)") $(if $(BASELINE),--baseline "$(BASELINE)") || status=$$?; \
+	[ ! -f "$(TARGET_DIR)/bench.json" ] || "$(BENCH)" --chart "$(TARGET_DIR)/bench.json" >"$(TARGET_DIR)/bench.svg"; \
+	exit "$$status"
 
 # Tests root CA rotation: 100 seeds with simulated daemons, and 10 rotations under load on a real cluster, killing the leader
 # during each. It takes minutes and needs root.
