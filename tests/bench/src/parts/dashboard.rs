@@ -39,7 +39,7 @@ const PAGES: [&str; 12] = [
 /// The scrape interval that `bulkhead metrics config` prints.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 /// The time for which a cluster rests before its idle CPU use is measured.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// Measures a cluster with 30 services, each with as many replicas as there are simulated workers. Then measures one real
 /// worker.
@@ -52,8 +52,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
 async fn measure_fleet(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let (workers, runs) = (bench.times(FLEET, 30), bench.times(10, 3));
     // The dashboard queries a large cluster only about every 100 s.
-    let open_time = Duration::from_secs(bench.times(110, 3) as u64);
-    let closed_time = Duration::from_secs(bench.times(30, 3) as u64);
+    let idle_time = Duration::from_secs(bench.times(110, 3) as u64);
     let cluster = bench.production_cluster(3, 0).await?;
     let _fleet = super::spread_fleet(&cluster, workers).await?;
     let mut control = leader_client(&cluster).await?;
@@ -68,7 +67,7 @@ async fn measure_fleet(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benchmark
     let managers = cluster.managers.iter().map(|manager| manager.pid());
     let managers = managers.collect::<anyhow::Result<Vec<_>>>()?;
     let without = cpu_percent(&managers, async {
-        sleep(closed_time).await;
+        sleep(idle_time).await;
         Ok(())
     })
     .await?;
@@ -77,14 +76,14 @@ async fn measure_fleet(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benchmark
     let mut topology = browser.open("topology").await?;
     let startup = start.elapsed();
     topology.stay_open(SETTLE_TIME).await?;
-    let with = cpu_percent(&managers, topology.stay_open(open_time)).await?;
+    let with = cpu_percent(&managers, topology.stay_open(idle_time)).await?;
     drop(topology);
     let idle = BenchmarkResultRow {
         what: "CPU of 3 idle managers together, with an open topology page".into(),
         goal: "the page adds ≤ 1% of a core",
         reached: Some(with - without <= 1.0),
         against: format!("{without:.2}% without it"),
-        figures: json!({ "percent_with": with, "percent_without": without, "seconds": open_time.as_secs() }),
+        figures: json!({ "percent_with": with, "percent_without": without, "seconds": idle_time.as_secs() }),
         ..BenchmarkResultRow::default()
     }
     .with_value(with, MeasurementUnit::PercentOfCore);
