@@ -98,7 +98,10 @@ if [ "${1:-}" = bench ] && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; 
     if ! command -v haproxy >/dev/null; then
         missing+=(haproxy)
         # The package would start its service. That of iperf3 is disabled by default.
-        [ ! -d /run/systemd/system ] || systemctl mask haproxy.service
+        if [ -d /run/systemd/system ]; then
+            systemctl mask haproxy.service
+            echo "setup: masked haproxy.service; to use it, run: systemctl unmask haproxy.service" >&2
+        fi
     fi
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0

@@ -94,7 +94,7 @@ async fn watch_leader(raft: &Raft, network: &RaftClientFactory, timing: &RaftTim
         let is_suspected = suspected_at.is_some_and(|at| at.elapsed() < overdue);
         // After two leases, openraft's election timer has taken over.
         let leader = FollowerViewOfLeader::read(raft).await;
-        // openraft's tick only drives that timer, so it pauses while this member leads or hears from the leader.
+        // openraft's tick only drives that timer, so it pauses while this member leads or receives heartbeats.
         let is_leader = raft.server_metrics().borrow_watched().state == ServerState::Leader;
         let is_following = leader.as_ref().is_some_and(|leader| leader.silence() < overdue);
         let needs_tick = is_suspected || !(is_leader || is_following);

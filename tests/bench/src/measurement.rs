@@ -14,7 +14,7 @@ pub(crate) struct Measurement {
     /// The peers' results, in the same unit. A peer that was skipped has `None`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) peers: BTreeMap<Peer, Option<f64>>,
-    /// How many times as fast as a peer Bulkhead should be.
+    /// The required ratio of Bulkhead's speed to each peer's.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) speed_goals: BTreeMap<Peer, f64>,
 }

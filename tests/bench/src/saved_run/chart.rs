@@ -124,7 +124,8 @@ mod tests {
 
     #[test]
     fn chart_in_the_documentation_is_drawn_from_its_saved_run() {
-        let run = SavedRun::parse(include_str!("../../../../docs/reference/benchmarks.json")).unwrap();
+        let run =
+            SavedRun::parse(include_str!("../../../../docs/reference/benchmarks.json")).expect("a saved run");
         assert!(
             render(&run) == include_str!("../../../../docs/reference/benchmarks.svg"),
             "redraw benchmarks.svg with `bulkhead-bench --chart docs/reference/benchmarks.json`"

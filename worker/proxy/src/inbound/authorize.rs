@@ -106,7 +106,7 @@ impl InboundAuthorizer {
     }
 }
 
-/// What one version of the routing table says about an HTTP request.
+/// The result of checking an HTTP request against one version of the routing table.
 #[derive(Debug)]
 pub(crate) struct RequestCheck {
     pub(crate) access: PortAccess,

@@ -11,12 +11,12 @@ use super::super::restart::{self, RestartDecision};
 use super::super::{revision, task};
 use super::{delay_deadline, describe, has_failed, monitor_deadline};
 
-/// What a slot (replica position) means for the rolling update of its service.
+/// The phase of a slot (replica position) in its service's rolling update.
 #[derive(Debug, PartialEq)]
 pub(super) enum SlotPhase {
     /// The slot is outdated, and nothing runs in it. Such slots are replaced first.
     Stopped,
-    /// The slot is outdated, and is still moving to another spec. Such slots are replaced next.
+    /// The slot is outdated, and its task has not finished starting or replacing an earlier one. Such slots are replaced next.
     Moving,
     /// The slot's only task runs with an outdated spec.
     Queued,

@@ -18,7 +18,7 @@ use crate::traffic::{
 
 const PLAIN_PORT: u16 = 8081;
 const POLICY_PORT: u16 = 8082;
-/// The settings of all processes. HAProxy starts one thread per CPU, like Bulkhead's proxy.
+/// The settings of all processes. HAProxy starts one thread per CPU, whereas Bulkhead's proxy always has two.
 const COMMON_SETTINGS: &str = "
 defaults
     mode tcp
