@@ -30,9 +30,11 @@ use futures::{FutureExt as _, TryFutureExt as _};
 use h2::RecvStream;
 use h2::client::SendRequest;
 use h2::server::SendResponse;
-use http::{Method, Request, Response, StatusCode};
+use http::request::Parts;
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use peer::{OutboundTunnel, TunnelPeer};
 use read_ahead::ReadAheadStream;
+use receiver::{StreamReceiver, buffer_during};
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::str::FromStr;
@@ -172,7 +174,11 @@ impl ServiceMesh {
         let (response, send) = sent.map_err(io::Error::other)?;
         let response = response.await.map_err(io::Error::other)?;
         match response.status() {
-            StatusCode::OK => Ok(TunnelStream::new(send, response.into_body(), permit)),
+            StatusCode::OK => Ok(TunnelStream::new(
+                send,
+                StreamReceiver::shared(response.into_body()),
+                permit,
+            )),
             StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
             StatusCode::SERVICE_UNAVAILABLE => Err(LAUNCHER_RESTARTING.into()),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
@@ -354,7 +360,7 @@ async fn serve_tunnel(
                 Some(Ok((request, mut respond))) => match tunnel.serve_renewal(&request) {
                     Some(response) => drop(respond.send_response(response, true)),
                     None => {
-                        let client = budget::stream_client(&caller.path, destination, header(&request, CLIENT_HEADER));
+                        let client = budget::stream_client(&caller.path, destination, header(request.headers(), CLIENT_HEADER));
                         let Some(stream) = mesh.limiter.admit(client, budget::TUNNEL_STREAM) else {
                             respond.send_reset(h2::Reason::REFUSED_STREAM);
                             continue;
@@ -374,8 +380,8 @@ async fn serve_tunnel(
 }
 
 /// Parses a header of a CONNECT request.
-fn header<T: FromStr>(request: &Request<RecvStream>, name: &str) -> Option<T> {
-    request.headers().get(name)?.to_str().ok()?.parse().ok()
+fn header<T: FromStr>(headers: &HeaderMap, name: &str) -> Option<T> {
+    headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
 /// The connection limiter's permits for an inbound stream and for the tunnel that carries it.
@@ -393,13 +399,17 @@ async fn serve_stream(
     mesh: Arc<ServiceMesh>,
     permits: TunnelStreamPermits,
 ) {
-    let inbound = open_inbound(&request, &caller, destination, &mesh).await;
+    let (request, body) = request.into_parts();
+    let receiver = StreamReceiver::shared(body);
+    // The peer can fill the stream's window before it has the response.
+    let opening = open_inbound(&request, &caller, destination, &mesh);
+    let inbound = buffer_during(&receiver, &permits.stream, opening).await;
     let mut response = Response::new(());
     *response.status_mut() = match inbound.as_ref().err().map(io::Error::kind) {
         None => StatusCode::OK,
         Some(io::ErrorKind::InvalidInput) => StatusCode::BAD_REQUEST,
         Some(io::ErrorKind::PermissionDenied) => {
-            let port = request.uri().port_u16();
+            let port = request.uri.port_u16();
             tracing::warn!(target: "audit", caller = %caller, task.id = %destination, port, "connection denied by the destination service's policy");
             StatusCode::FORBIDDEN
         }
@@ -409,7 +419,7 @@ async fn serve_stream(
     let (Ok(send), Ok(inbound)) = (respond.send_response(response, inbound.is_err()), inbound) else {
         return; // the connection failed, or the client is gone
     };
-    let stream = TunnelStream::new(send, request.into_body(), permits.tunnel);
+    let stream = TunnelStream::new(send, receiver, permits.tunnel);
     match inbound {
         Either::Left(inbound) => {
             stream
@@ -425,22 +435,22 @@ async fn serve_stream(
 
 /// Authorizes a CONNECT request and opens a TCP or UDP socket to the destination task.
 async fn open_inbound(
-    request: &Request<RecvStream>,
+    request: &Parts,
     caller: &WorkloadIdentity,
     destination: TaskId,
     mesh: &ServiceMesh,
 ) -> io::Result<Either<InboundConnection<ApplicationConnection>, InboundConnection<UdpSocket>>> {
-    let port = request.uri().port_u16();
-    let port = port.filter(|_| request.method() == Method::CONNECT);
+    let port = request.uri.port_u16();
+    let port = port.filter(|_| request.method == Method::CONNECT);
     let port = port.ok_or(io::ErrorKind::InvalidInput)?;
-    let udp = request.headers().contains_key(DATAGRAMS_HEADER);
+    let udp = request.headers.contains_key(DATAGRAMS_HEADER);
     let table = mesh.table();
     let task_routes = table.task_routes(destination)?;
     let (service, client) = match &caller.path {
         SpiffeIdPath::Task { task, service } => (Some(&**service), ClientKind::Task(address::of_task(*task))),
         SpiffeIdPath::Ingress(_) if task_routes.published.contains(&HostPort::new(port, udp)) => {
-            let visible_address = header(request, CLIENT_HEADER).and_then(address::of_client);
-            let port = header(request, ENTRY_PORT_HEADER).unwrap_or(0);
+            let visible_address = header(&request.headers, CLIENT_HEADER).and_then(address::of_client);
+            let port = header(&request.headers, ENTRY_PORT_HEADER).unwrap_or(0);
             // A loopback address of another node is meaningless here.
             let visible_address = visible_address.filter(|ip| !ip.is_loopback());
             (

@@ -4,14 +4,40 @@
 //! that has too many small frames in its queue. While the application does not read, small frames are therefore taken out
 //! of that queue and merged. The flow control window still limits the data, because no capacity is released for them.
 
+use crate::budget::BLOCKED_WRITE_BYTES;
+use bulkhead_platform::net::limiter::ConnectionPermit;
+use bulkhead_platform::sync::lock;
 use bytes::{Bytes, BytesMut};
 use h2::RecvStream;
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 /// The size of the smallest frame that is kept without copying it.
 const MIN_UNCOPIED_BYTES: usize = 16 << 10;
+
+/// Runs `work`. Meanwhile, it takes the frames that `work` does not read out of h2's queue, and counts them against
+/// `permit`. If `work` reads from `receiver`, it must do so in the caller's async task.
+pub(super) async fn buffer_during<F: Future>(
+    receiver: &Mutex<StreamReceiver>,
+    permit: &Arc<ConnectionPermit>,
+    work: F,
+) -> F::Output {
+    let mut unread = permit.reserve_buffer(0);
+    let mut work = pin!(work);
+    poll_fn(|cx| {
+        let result = work.as_mut().poll(cx);
+        let mut receiver = lock(receiver);
+        receiver.drain_frames(cx);
+        // A reader reserves the first part itself, for its blocked write.
+        unread.resize(receiver.unread_bytes().saturating_sub(BLOCKED_WRITE_BYTES));
+        result
+    })
+    .await
+}
 
 /// The received data of one stream. All methods must be called from the same async task.
 #[derive(Debug)]
@@ -28,15 +54,16 @@ pub(super) struct StreamReceiver {
 }
 
 impl StreamReceiver {
-    pub(super) fn new(stream: RecvStream) -> Self {
-        Self {
+    /// Creates a receiver that a reader shares with [`buffer_during`].
+    pub(super) fn shared(stream: RecvStream) -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self {
             stream,
             chunks: VecDeque::new(),
             merged: BytesMut::new(),
             end: None,
             is_reader_waiting: false,
             was_just_empty: false,
-        }
+        }))
     }
 
     /// Returns the next chunk, or `None` at the end of the stream.
@@ -54,7 +81,7 @@ impl StreamReceiver {
     }
 
     /// Takes all frames from h2. The async task is woken when more arrive.
-    pub(super) fn drain_frames(&mut self, cx: &mut Context<'_>) {
+    fn drain_frames(&mut self, cx: &mut Context<'_>) {
         if std::mem::take(&mut self.was_just_empty) {
             return;
         }
@@ -77,7 +104,7 @@ impl StreamReceiver {
     }
 
     /// Returns the size of the data that was taken from h2, and that the reader has not read yet.
-    pub(super) fn unread_bytes(&self) -> usize {
+    fn unread_bytes(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum::<usize>() + self.merged.len()
     }
 

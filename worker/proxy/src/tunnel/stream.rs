@@ -1,7 +1,6 @@
 //! A TCP connection or UDP flow inside a tunnel.
 
-use super::receiver::StreamReceiver;
-use crate::budget::BLOCKED_WRITE_BYTES;
+use super::receiver::{StreamReceiver, buffer_during};
 use crate::inbound::connect::ProxiedStreamEndpoint;
 use crate::queued_chunk;
 use crate::udp::DatagramEndpoint;
@@ -9,10 +8,9 @@ use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
-use h2::{RecvStream, SendStream};
-use std::future::poll_fn;
+use h2::SendStream;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -34,10 +32,14 @@ pub(crate) struct TunnelStream {
 }
 
 impl TunnelStream {
-    pub(super) fn new(send: SendStream<Bytes>, receive: RecvStream, tunnel: Arc<ConnectionPermit>) -> Self {
+    pub(super) fn new(
+        send: SendStream<Bytes>,
+        receiver: Arc<Mutex<StreamReceiver>>,
+        tunnel: Arc<ConnectionPermit>,
+    ) -> Self {
         Self {
             send,
-            receiver: Arc::new(Mutex::new(StreamReceiver::new(receive))),
+            receiver,
             unread: Bytes::new(),
             unreleased: 0,
             tunnel,
@@ -51,18 +53,8 @@ impl TunnelStream {
         permit: &Arc<ConnectionPermit>,
         serve: impl FnOnce(Self) -> F,
     ) -> F::Output {
-        let mut unread = permit.reserve_buffer(0);
         let receiver = self.receiver.clone();
-        let mut serving = pin!(serve(self));
-        poll_fn(|cx| {
-            let served = serving.as_mut().poll(cx);
-            let mut receiver = lock(&receiver);
-            receiver.drain_frames(cx);
-            // The future reserves the first part itself, for its blocked write.
-            unread.resize(receiver.unread_bytes().saturating_sub(BLOCKED_WRITE_BYTES));
-            served
-        })
-        .await
+        buffer_during(&receiver, permit, serve(self)).await
     }
 
     fn send_chunk(&mut self, chunk: Bytes) -> io::Result<()> {
@@ -184,6 +176,7 @@ impl DatagramEndpoint for DatagramTunnel {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::budget::BLOCKED_WRITE_BYTES;
     use crate::budget::testing::{large_budget, permit};
     use std::time::Duration;
     use tokio::io::AsyncReadExt as _;
@@ -216,7 +209,11 @@ mod tests {
         let send = respond
             .send_response(http::Response::new(()), false)
             .expect("an open stream");
-        TunnelStream::new(send, request.into_body(), permit(&large_budget()))
+        TunnelStream::new(
+            send,
+            StreamReceiver::shared(request.into_body()),
+            permit(&large_budget()),
+        )
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,15 +1,16 @@
 use super::*;
 use crate::balancer::{Backend, LoadBalancer};
-use crate::budget::testing::large_budget;
+use crate::budget::BLOCKED_WRITE_BYTES;
+use crate::budget::testing::{large_budget, permit};
 use crate::forward_proxy::ForwardProxy;
 use crate::ipc::WorkerClient;
 use crate::mesh::ServiceMesh;
 use crate::peer_trust::REPLACED_ISSUER_GRACE;
 use crate::peer_trust::tests::{CLUSTER, VALIDITY, certificate, issuer, list, task_path};
-use crate::routing_table::{RoutingTable, TaskRoutes};
+use crate::routing_table::{RoutingTable, ServiceRoutes, TaskRoutes};
 use crate::tunnel::{self, ConnectionOrigin};
 use bulkhead_launcher_client::LauncherConnection;
-use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+use bulkhead_proto::policy::InboundPolicy;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bulkhead_proto::wire::{CertifyTasksResponse, ServiceSpec};
@@ -26,10 +27,13 @@ fn id(task: u8) -> TaskId {
 }
 
 /// Starts a node that runs one task. A fake manager issues its certificates, and `epoch` selects the CA that
-/// signs them.
+/// signs them. Its launcher never responds.
 async fn start_node(task: u8, epoch: watch::Receiver<u32>) -> Arc<ServiceMesh> {
-    let (near, _) = SeqpacketConnection::pair().expect("a pair");
-    let runtime = LauncherConnection::connected(near).expect("a client").runtime;
+    let launcher = LauncherConnection::in_process(|calls, _events| async move {
+        let _unanswered = calls;
+        std::future::pending().await
+    });
+    tokio::spawn(launcher.driver);
     let (worker, mut requests) = WorkerClient::new();
     tokio::spawn(async move {
         while let Some((FromProxy::Certify(request), respond)) = requests.recv().await {
@@ -41,7 +45,7 @@ async fn start_node(task: u8, epoch: watch::Receiver<u32>) -> Arc<ServiceMesh> {
         }
     });
     let mesh = ServiceMesh::new(
-        runtime,
+        launcher.runtime,
         CLUSTER,
         worker,
         ForwardProxy::default(),
@@ -218,4 +222,60 @@ async fn tunnel_is_closed_after_a_ca_rotation_unless_its_certificates_are_renewe
     assert!(!is_open(&abandoned).await);
     assert!(is_open(&renewed).await);
     assert_eq!(futures::FutureExt::now_or_never(tunnel.peer.revoked()), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_that_arrives_before_the_response_counts_against_the_budget() {
+    const SENT_BYTES: usize = 512 << 10;
+    // The launcher does not respond, so the connection to its task stays pending.
+    let mesh = start_node(SERVER, watch::channel(1).1).await;
+    let routes = ServiceRoutes {
+        inbound_policy: InboundPolicy::new(&["web".into()], None),
+        ..Default::default()
+    };
+    mesh.table.send_replace(Arc::new(RoutingTable {
+        services: [("web".to_owned(), routes)].into(),
+        local_tasks: mesh.table().local_tasks.clone(),
+        ..Default::default()
+    }));
+
+    let (near, far) = tokio::io::duplex(1 << 20);
+    let (mut requests, client) = h2::client::handshake(far).await.expect("a connection");
+    tokio::spawn(client);
+    let request = Request::connect("task:80").body(()).expect("a request");
+    let (_response, mut send) = requests.send_request(request, false).expect("a stream");
+    send.send_data(vec![7; SENT_BYTES].into(), false)
+        .expect("an open stream");
+    let mut server = h2::server::Builder::new()
+        .initial_window_size(tunnel::STREAM_WINDOW)
+        .initial_connection_window_size(tunnel::CONNECTION_WINDOW)
+        .handshake(near)
+        .await
+        .expect("a connection");
+    let (request, respond) = server.accept().await.expect("a stream").expect("no error");
+    tokio::spawn(async move { server.accept().await.map(drop) });
+
+    let budget = large_budget();
+    let permits = tunnel::TunnelStreamPermits {
+        stream: permit(&budget),
+        tunnel: permit(&budget),
+    };
+    let before = budget.limiter.used().bytes;
+    let caller = Arc::new(WorkloadIdentity {
+        cluster: CLUSTER,
+        path: task_path(CLIENT),
+    });
+    tokio::spawn(tunnel::serve_stream(
+        request,
+        respond,
+        caller,
+        id(SERVER),
+        mesh,
+        permits,
+    ));
+    tokio::time::sleep(tunnel::CONNECT_TIMEOUT / 8).await;
+    assert_eq!(
+        budget.limiter.used().bytes - before,
+        SENT_BYTES - BLOCKED_WRITE_BYTES
+    );
 }
