@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bulkhead_proto::grant::HostAccess;
+use bulkhead_proto::limits::MAX_SPEC_VERSIONS;
 use bulkhead_proto::wire::{
     Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, Task, UpdateState, Volume,
 };
@@ -197,7 +198,7 @@ impl UnprocessedStateChanges {
 
     /// Marks a task's slot (replica position) as needing reconciliation. If the task has an old spec version,
     /// marks all slots of the service, because that version may no longer be needed. During an update or a removal,
-    /// that check waits until the end.
+    /// that check waits until the end, unless the next update needs a version to be released.
     fn mark_slot_dirty(&mut self, state: &State, task: &Task) {
         let Some(key) = ObjectKey::parse(Kind::Service, &task.service_id) else {
             return;
@@ -207,7 +208,10 @@ impl UnprocessedStateChanges {
                 .versions
                 .last()
                 .is_some_and(|newest| newest.number == task.spec_version);
-            is_newest || service.removing || service.update_state() == UpdateState::Updating
+            let can_add_version = service.versions.len() < MAX_SPEC_VERSIONS;
+            is_newest
+                || service.removing
+                || (service.update_state() == UpdateState::Updating && can_add_version)
         };
         if state.one::<Service>(key).is_some_and(keeps_version) {
             self.services.entry(key).or_default().add(task.slot)

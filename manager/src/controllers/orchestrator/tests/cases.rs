@@ -107,6 +107,33 @@ fn replicas_removed_by_scale_down_do_not_block_service_updates() {
 }
 
 #[test]
+fn unfinished_update_releases_a_version_when_the_service_is_at_the_version_limit() {
+    let replicas = u32::try_from(limits::MAX_SPEC_VERSIONS).expect("few") - 1;
+    let mut cluster = running(1, replicas);
+    for number in 1..=replicas {
+        let mut spec = TestCluster::spec(replicas, &format!("good-{number}"));
+        spec.update = Some(wire::UpdatePolicy {
+            parallelism: 1,
+            monitor_ms: 3_600_000,
+            ..Default::default()
+        });
+        cluster.revise(spec);
+    }
+    // Each replica holds on to a different outdated version.
+    for mut task in cluster.tasks() {
+        task.spec_version = task.slot.into();
+        cluster.commit(|step| step.replace(task));
+    }
+    let versions = |cluster: &TestCluster| cluster.service().expect("exists").versions.len();
+    cluster.settle();
+    assert_eq!(versions(&cluster), limits::MAX_SPEC_VERSIONS);
+
+    cluster.run(10);
+    assert_eq!(update_state(&cluster), Some(wire::UpdateState::Updating));
+    assert_eq!(versions(&cluster), limits::MAX_SPEC_VERSIONS - 1);
+}
+
+#[test]
 fn task_history_of_replicas_removed_by_scale_down_has_a_size_limit() {
     let many = u32::try_from(limits::MAX_RETAINED_SLOTS).expect("few") + 3;
     let mut cluster = running(1, many);
