@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bulkhead_trust::{TrustLevel, role};
-use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 
 use crate::app::CliInvocation;
@@ -49,7 +49,7 @@ enum TrustCommand {
     /// Change the trust level, and sign the running services if the new level requires that
     Level {
         /// The new trust level
-        #[arg(value_parser = level())]
+        #[arg(value_parser = signing_level())]
         level: TrustLevel,
         /// Time after metadata has expired for which workers still start signed tasks, like 30d [default: unchanged]
         #[arg(long, value_name = "DURATION", value_parser = duration_in(Duration::ZERO..=MAX_GRACE_PERIOD))]
@@ -100,7 +100,17 @@ enum TrustCommand {
 }
 
 fn level() -> impl TypedValueParser<Value = TrustLevel> {
-    PossibleValuesParser::new(TrustLevel::ALL.map(TrustLevel::name))
+    level_parser(None)
+}
+
+/// Like [`level`], but the help omits `pinned`. That level still parses, so that the command can say why it is rejected.
+fn signing_level() -> impl TypedValueParser<Value = TrustLevel> {
+    level_parser(Some(TrustLevel::Pinned))
+}
+
+fn level_parser(hidden: Option<TrustLevel>) -> impl TypedValueParser<Value = TrustLevel> {
+    let value = |level: TrustLevel| PossibleValue::new(level.name()).hide(Some(level) == hidden);
+    PossibleValuesParser::new(TrustLevel::ALL.map(value))
         .try_map(|name| TrustLevel::from_name(&name).ok_or("unknown level"))
 }
 

@@ -29,7 +29,7 @@ use crate::trust::{SigningSession, TrustChangeOutcome};
 )]
 pub(super) struct InitTrustArgs {
     /// The trust level, which decides what must be signed before it can run
-    #[arg(long, default_value = "services", value_parser = super::level())]
+    #[arg(long, default_value = "services", value_parser = super::signing_level())]
     level: TrustLevel,
     /// Use this public key for all roles instead of creating key files; may be repeated. One of the private keys must be
     /// in ssh-agent
