@@ -512,7 +512,7 @@ pub(crate) async fn rm(
     }
     let gone = async {
         for id in &ids {
-            convergence::wait_until_removed(&mut connection, id).await;
+            convergence::wait_until_removed(&mut connection, id).await?;
         }
         Ok(Exit::Done)
     };

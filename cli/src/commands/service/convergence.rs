@@ -67,6 +67,8 @@ struct ServiceWatcher {
     replicas: u32,
     /// For each running task, the time at which it will have run long enough to count as stable.
     stable_at: BTreeMap<Vec<u8>, Instant>,
+    /// The time at which the latest summary was evaluated.
+    evaluated_at: Option<Instant>,
     /// Whether an update was seen in progress.
     updating: bool,
     /// The oldest unscheduled replica, and the time since which no node could run it.
@@ -102,6 +104,7 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
     let line = |replica: &ReplicaProgress| (replica.slot, describe(replica, &spec, is_monitored(replica)));
     let lines = summary.replicas.iter().map(line).collect();
     seen.first_index.get_or_insert(summary.index);
+    seen.evaluated_at = Some(now);
     seen.index = summary.index;
     seen.replicas = summary
         .counts
@@ -109,7 +112,7 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
         .map(|entry| entry.count)
         .fold(0, u32::saturating_add);
 
-    let pending = summary.pending_since;
+    let pending = summary.oldest_pending_index;
     let update = service.update.unwrap_or_default();
     let verdict = match update.state() {
         _ if service.removing => ConvergenceState::Waiting { pending: None },
@@ -180,9 +183,8 @@ pub(super) async fn wait(
         .collect();
     loop {
         let round_start = Instant::now();
-        let deadlines = watched.iter().flat_map(|(_, seen)| seen.stable_at.values());
-        let deadlines = deadlines.filter_map(|at| at.checked_duration_since(round_start));
-        let mut max_wait = deadlines.fold(MAX_WAIT, Duration::min);
+        let waits = watched.iter().map(|(_, seen)| seen.max_wait(round_start));
+        let mut max_wait = waits.fold(MAX_WAIT, Duration::min);
         let mut left = Vec::new();
         for (name, mut seen) in watched {
             // Any commit ends the wait, so only the first request of a round has to wait.
@@ -204,13 +206,14 @@ pub(super) async fn wait(
     }
 }
 
-/// Waits until a service that is being removed is gone. Other errors do not end the wait.
-pub(super) async fn wait_until_removed(connection: &mut ApiConnection, id: &str) {
+/// Waits until a service that is being removed is gone. Fails only if the manager cannot report progress.
+pub(super) async fn wait_until_removed(connection: &mut ApiConnection, id: &str) -> Result<(), CliError> {
     let mut seen = ServiceWatcher::default();
     loop {
         match seen.fetch(id, MAX_WAIT, connection).await {
             Ok(summary) => seen.index = summary.index,
-            Err(error) if error.code() == Code::NotFound => return,
+            Err(error) if error.code() == Code::NotFound => return Ok(()),
+            Err(error) if error.code() == Code::Unsupported => return Err(error),
             Err(_) => sleep(MAX_WAIT).await,
         }
         sleep(MIN_INTERVAL).await;
@@ -231,6 +234,17 @@ impl ServiceWatcher {
         let uptime_ms = meta.map_or(0, |meta| self.started_at_ms.saturating_sub(meta.updated_at));
         let remaining = monitor.saturating_sub(Duration::from_millis(u64::try_from(uptime_ms).unwrap_or(0)));
         *self.stable_at.entry(task.id.clone()).or_insert(now + remaining)
+    }
+
+    /// Returns how long a request may wait at `now`. The verdict can change without a commit, when a monitor
+    /// period that was still running at the last evaluation ends.
+    fn max_wait(&self, now: Instant) -> Duration {
+        let deadlines = self
+            .stable_at
+            .values()
+            .filter(|at| Some(**at) > self.evaluated_at);
+        let waits = deadlines.map(|at| at.saturating_duration_since(now));
+        waits.fold(MAX_WAIT, Duration::min)
     }
 
     /// Fetches the service's summary after the next commit, or after `max_wait`.

@@ -84,7 +84,11 @@ fn summarize_replicas(
         let Some(newest) = newest else { continue };
         if newest.state() == TaskState::Pending {
             let created = newest.meta.as_ref().map_or(0, |meta| meta.created_index);
-            progress.pending_since = Some(progress.pending_since.map_or(created, |known| known.min(created)));
+            progress.oldest_pending_index = Some(
+                progress
+                    .oldest_pending_index
+                    .map_or(created, |known| known.min(created)),
+            );
         } else if newest.is_serving() && rules.is_current(newest) {
             progress.settled += 1;
             last_started = last_started

@@ -82,13 +82,25 @@ fn cli_does_not_wait_again_for_a_replica_that_is_already_stable() {
 }
 
 #[test]
+fn request_does_not_wait_if_a_monitor_period_has_ended_since_the_last_evaluation() {
+    let summary = running(1, UpdateState::Unspecified);
+    let (mut seen, start) = (ServiceWatcher::default(), Instant::now());
+    evaluate(&summary, &mut seen, start);
+    let (stable_at, margin) = (start + MONITOR, Duration::from_millis(10));
+    assert_eq!(seen.max_wait(stable_at - margin), margin);
+    assert_eq!(seen.max_wait(stable_at + margin), Duration::ZERO);
+    evaluate(&summary, &mut seen, stable_at + margin);
+    assert_eq!(seen.max_wait(stable_at + margin), MAX_WAIT);
+}
+
+#[test]
 fn service_converges_when_all_replicas_stay_up() {
     let mut summary = running(2, UpdateState::Unspecified);
     assert_eq!(after(&summary, MONITOR), ConvergenceState::Converged);
     assert_eq!(after(&summary, MONITOR - Duration::from_millis(1)), WAITING);
     summary.has_surplus = true;
     assert_eq!(after(&summary, MONITOR), WAITING);
-    (summary.has_surplus, summary.settled, summary.pending_since) = (false, 1, Some(7));
+    (summary.has_surplus, summary.settled, summary.oldest_pending_index) = (false, 1, Some(7));
     assert_eq!(
         after(&summary, MONITOR),
         ConvergenceState::Waiting { pending: Some(7) }

@@ -84,7 +84,7 @@ fn replica_is_settled_if_its_newest_task_serves_with_the_current_spec() {
         let progress = summary(&cluster(2, |_| {}, attempts), None);
         let found = (
             progress.settled,
-            progress.pending_since.is_some(),
+            progress.oldest_pending_index.is_some(),
             progress.has_surplus,
         );
         assert_eq!(found, (settled, is_pending, has_surplus), "{what}");
