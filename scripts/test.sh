@@ -20,10 +20,20 @@ e2e=$(cargo test --locked --workspace --test e2e --no-run --message-format json 
 others=(cargo test --locked --workspace --exclude bulkhead-tests)
 # If this build fails, the `cargo test` below rebuilds and reports the error.
 nice -n 19 "${others[@]}" --no-run >/dev/null 2>&1 &
+build=$!
+log=$(mktemp)
+trap 'rm -f "$log"' EXIT
 failed=0
-(cd tests && "$e2e") || failed=1
-wait
-"${others[@]}" --no-fail-fast || failed=1
+(cd tests && "$e2e") 2>&1 | tee "$log" || failed=1
+wait "$build" || true
+"${others[@]}" --no-fail-fast 2>&1 | tee -a "$log" || failed=1
 # The guest runs last, so that its emulated CPU does not compete with the other tests.
 bash tests/guest/kernel.sh 6.1 --quick || failed=1
+
+# The output has thousands of lines, so its end repeats what failed.
+if grep -q '^failures:' "$log"; then
+    printf '\nFailed tests:\n'
+    sed -n '/^failures:/,/^test result:/p' "$log" | grep -A 4 --no-group-separator ' panicked at ' | cut -c 1-300 || true
+    grep '^test .* FAILED$' "$log" || true
+fi
 exit "$failed"

@@ -476,10 +476,15 @@ impl Drop for ExternalHost {
         {
             eprintln!("{}: {error}", self.name);
         }
-        // Deleting the namespace also deletes the veth pair.
-        let removed = Command::new("ip").args(["netns", "del", &self.name]).status();
-        if !removed.is_ok_and(|status| status.success()) {
-            eprintln!("{}: could not remove the network namespace", self.name);
+        // The kernel destroys a namespace's interfaces in the background, and the next test may need the same names.
+        for command in [
+            &["-n", &self.name, "link", "del", "far"][..],
+            &["netns", "del", &self.name],
+        ] {
+            let removed = Command::new("ip").args(command).status();
+            if !removed.is_ok_and(|status| status.success()) {
+                eprintln!("`ip {}` failed", command.join(" "));
+            }
         }
     }
 }
