@@ -22,6 +22,7 @@ use tokio::io::ReadBuf;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_rustls::server::TlsStream;
 use tokio_util::io::poll_read_buf;
+use zeroize::Zeroize as _;
 
 const MIN_READ_BYTES: usize = 4 << 10;
 /// Maximum size of a read. Larger reads do not improve throughput.
@@ -263,7 +264,9 @@ pub(crate) trait ProxiedStreamEndpoint: DuplexIo {
             let mut storage = [MaybeUninit::uninit(); MIN_READ_BYTES];
             let mut message = ReadBuf::uninit(&mut storage);
             ready!(Pin::new(self).poll_read(cx, &mut message))?;
-            return Poll::Ready(Ok(Bytes::copy_from_slice(message.filled())));
+            let chunk = Bytes::copy_from_slice(message.filled());
+            message.filled_mut().zeroize(); // the allocator zeroizes only the heap
+            return Poll::Ready(Ok(chunk));
         }
         buffer.reserve(size);
         ready!(poll_read_buf(Pin::new(self), cx, buffer))?;
