@@ -13,7 +13,7 @@ BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
 	-p bulkhead-simulated-worker -p bulkhead-init
 
-.PHONY: all setup test test-kernels test-applications test-monitoring test-dashboard test-interop test-tuf test-rotation test-groups test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts test-os lint bench bench-log clean
+.PHONY: all setup test test-kernels test-applications test-monitoring test-dashboard test-interop test-tuf test-rotation test-groups test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts test-os lint bench clean
 
 # Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
 # The second argument names further binaries.
@@ -166,10 +166,6 @@ test-interop: setup
 test-tuf: setup
 	cargo build --locked $(PACKAGES) -p bulkhead-tuf-client --bins
 	BULKHEAD_BIN="$(DEBUG)" bash scripts/test-tuf.sh "$(SUITE)"
-
-# Benchmarks the log store against a plain preallocated file, in the directory DIRECTORY (default: the temporary directory).
-bench-log:
-	cargo run --release --locked -p bulkhead-raft --example log_bench -- $(DIRECTORY)
 
 # Runs the demo on a real cluster; KEEP=1 leaves the cluster running. It uses debug binaries, which build sooner and do not
 # make the demo noticeably slower.

@@ -30,6 +30,11 @@ use report::BenchmarkReport;
 use saved_run::regressions::RunComparison;
 use saved_run::{SavedRun, chart};
 
+/// The manager's allocator, because `decide` and `log` run the manager's code in this process.
+#[global_allocator]
+static ALLOCATOR: zeroizing_alloc::ZeroAlloc<mimalloc::MiMalloc> =
+    zeroizing_alloc::ZeroAlloc(mimalloc::MiMalloc);
+
 /// Benchmark Bulkhead and print the results
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-bench", version)]

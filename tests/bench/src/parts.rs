@@ -6,19 +6,21 @@ mod churn;
 mod connections;
 mod crash_loop;
 mod dashboard;
+mod decide;
 mod endure;
 mod failover;
 mod hand_over;
 mod idle;
 mod image;
+mod log_store;
 mod probe_task;
 mod proxy;
 mod reconnect;
 mod remove;
 mod renew;
 mod rotate;
+mod start;
 mod tasks;
-mod tools;
 mod trust;
 mod up;
 mod work;
@@ -173,7 +175,7 @@ impl BenchmarkRun {
             BenchmarkKind::Silence => Box::pin(failover::measure(self, LeaderFault::Silence)).await,
             BenchmarkKind::HandOver => Box::pin(hand_over::measure(self)).await,
             BenchmarkKind::Remove => Box::pin(remove::measure(self)).await,
-            BenchmarkKind::Decide => tools::decide().await,
+            BenchmarkKind::Decide => decide::measure(),
             BenchmarkKind::Churn => Box::pin(churn::measure(self)).await,
             BenchmarkKind::CrashLoop => Box::pin(crash_loop::measure(self)).await,
             BenchmarkKind::Renew => Box::pin(renew::measure(self)).await,
@@ -181,8 +183,8 @@ impl BenchmarkRun {
             BenchmarkKind::Reconnect => Box::pin(reconnect::measure(self)).await,
             BenchmarkKind::Dashboard => Box::pin(dashboard::measure(self)).await,
             BenchmarkKind::Write => Box::pin(write::measure(self)).await,
-            BenchmarkKind::Log => tools::log_store(self).await,
-            BenchmarkKind::Start => tools::task_start(self).await,
+            BenchmarkKind::Log => Box::pin(log_store::measure(self)).await,
+            BenchmarkKind::Start => start::measure(self).await,
             BenchmarkKind::Trust => trust::measure(),
             BenchmarkKind::Endure => Box::pin(endure::measure(self)).await,
         };

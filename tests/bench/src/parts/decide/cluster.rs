@@ -1,16 +1,8 @@
-//! Measures how the leader's planning time scales with cluster size. Prints one line of JSON with one entry
-//! per size.
+//! The leader's work queue and the real state machine, in one thread and without Raft.
 //!
-//! Run with `cargo bench -p bulkhead-manager --bench decide -- [NODES...]`. It uses the leader's work queue
-//! and the real state machine, in one thread and without Raft. Each task reserves CPU and memory, is spread,
-//! and has three constraints.
-#![allow(clippy::unwrap_used, reason = "a benchmark should panic on failure")]
-#![allow(
-    clippy::disallowed_methods,
-    reason = "a benchmark measures with the system clock"
-)]
+//! Each task reserves CPU and memory, is spread, and has three constraints.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bulkhead_manager::controllers::leader::{WorkQueue, pack};
 use bulkhead_manager::controllers::orchestrator::revision;
@@ -18,45 +10,33 @@ use bulkhead_manager::plan::{AtomicChangeSet, ControllerPlan};
 use bulkhead_proto::{ServiceId, wire};
 use bulkhead_raft::state::{FEATURE_VERSION, State};
 use prost::Message as _;
-use serde_json::{Value, json};
+use tokio::time::Instant;
 
-/// The same allocator as in the manager binary.
-#[global_allocator]
-static ALLOCATOR: zeroizing_alloc::ZeroAlloc<mimalloc::MiMalloc> =
-    zeroizing_alloc::ZeroAlloc(mimalloc::MiMalloc);
-
-const SIZES: [u32; 4] = [10, 100, 1_000, 5_000];
-const TASKS_PER_NODE: u32 = 20;
-/// Number of tasks for measuring the placement rate. It is the same for each size, so that only the number of
-/// nodes varies.
-const RATE_TASKS: u32 = 20_000;
-const ROUNDS: usize = 11;
 const REPLICAS: u32 = 100;
 const NOW_MS: i64 = 1_000_000;
+const TASK_MEMORY_BYTES: u64 = 64 << 20;
+const NODE_MEMORY_BYTES: u64 = 256 << 30;
 
 /// A cluster state and its leader's work queue, with the time spent in each phase.
 #[derive(Default)]
-struct BenchmarkCluster {
+pub(super) struct BenchmarkCluster {
     state: State,
     queue: WorkQueue,
     services: u64,
     /// Time spent placing tasks.
-    placing: Duration,
+    pub(super) placing: Duration,
     placed: usize,
     /// Total time spent planning, including cache updates.
     deciding: Duration,
-    /// Time spent batching, encoding and applying on one replica.
-    applying: Duration,
 }
 
 impl BenchmarkCluster {
     /// Creates a cluster and places all of its tasks, recording the time taken.
-    fn settled(nodes: u32, tasks: u32) -> Self {
+    pub(super) fn settled(nodes: u32, tasks: u32) -> Self {
         let mut cluster = Self::new(nodes);
         for _ in 0..tasks.div_ceil(REPLICAS) {
-            cluster.add_service(REPLICAS.min(tasks), 64 << 20);
+            cluster.add_service(REPLICAS.min(tasks), TASK_MEMORY_BYTES);
         }
-        (cluster.applying, cluster.deciding) = Default::default();
         cluster.settle();
         assert_eq!(cluster.placed, tasks as usize);
         cluster
@@ -74,7 +54,6 @@ impl BenchmarkCluster {
     }
 
     fn commit(&mut self, steps: Vec<AtomicChangeSet>) {
-        let start = Instant::now();
         for batch in pack(steps) {
             let index = self.state.index() + 1;
             let transaction = wire::Transaction {
@@ -85,10 +64,10 @@ impl BenchmarkCluster {
                 changes: batch.changes,
                 ..Default::default()
             };
-            let applied = self.state.apply(index, 1, &transaction.encode_to_vec()).unwrap();
+            let applied = self.state.apply(index, 1, &transaction.encode_to_vec());
+            let applied = applied.expect("the transaction is well-formed");
             assert_eq!(applied.outcome.rejection, None);
         }
-        self.applying += start.elapsed();
     }
 
     fn add_service(&mut self, replicas: u32, memory_bytes: u64) {
@@ -149,11 +128,50 @@ impl BenchmarkCluster {
     }
 
     /// Runs the leader's control loop until no work is left, and returns the time spent planning.
-    fn settle(&mut self) -> Duration {
+    pub(super) fn settle(&mut self) -> Duration {
         let before = self.deciding;
         // A pass covers only some services, so an empty pass does not mean that all work is done.
         while self.pass() || !self.queue.is_done() {}
         self.deciding - before
+    }
+
+    /// Returns the time spent planning one more task.
+    pub(super) fn add_task(&mut self) -> Duration {
+        self.add_service(1, TASK_MEMORY_BYTES);
+        self.settle()
+    }
+
+    /// Marks a node down, and returns the time until its tasks' replacements are planned and applied.
+    pub(super) fn lose_node(&mut self, number: u32) -> Duration {
+        let mut lost = node(number);
+        lost.set_status(wire::NodeStatus::Down);
+        let mut step = AtomicChangeSet::default();
+        step.replace(lost);
+        self.commit(vec![step]);
+        let start = Instant::now();
+        self.settle();
+        start.elapsed()
+    }
+
+    /// Discards the work queue, and returns the time that a new leader spends planning its first pass.
+    pub(super) fn change_leader(&mut self) -> Duration {
+        self.queue = WorkQueue::default();
+        let before = self.deciding;
+        self.pass();
+        let first_pass = self.deciding - before;
+        self.settle();
+        first_pass
+    }
+
+    /// Adds `count` tasks that fit on no node, and returns the time of one more attempt to place them.
+    pub(super) fn retry_unschedulable(&mut self, count: u32) -> Duration {
+        self.add_service(count, 2 * NODE_MEMORY_BYTES);
+        self.settle();
+        let (placing, placed) = (self.placing, self.placed);
+        self.queue.requeue();
+        self.pass();
+        assert_eq!(self.placed, placed, "the reasons are already recorded");
+        self.placing - placing
     }
 }
 
@@ -173,100 +191,9 @@ fn node(number: u32) -> wire::Node {
         labels: vec![label("zone", "east"), label("disk", "ssd")],
         description: Some(wire::NodeDescription {
             cpu_millis: 256_000,
-            memory_bytes: 256 << 30,
+            memory_bytes: NODE_MEMORY_BYTES,
             ..Default::default()
         }),
         ..Default::default()
     }
-}
-
-fn millis(time: Duration) -> f64 {
-    (time.as_secs_f64() * 1e6).round() / 1e3
-}
-
-/// Returns the median placements per second for each size. Sizes are interleaved, so that background load
-/// affects them equally.
-fn rates(sizes: &[u32]) -> Vec<f64> {
-    let round = |_| {
-        sizes
-            .iter()
-            .map(|nodes| BenchmarkCluster::settled(*nodes, RATE_TASKS).placing)
-            .collect()
-    };
-    let rounds: Vec<Vec<Duration>> = (0..ROUNDS).map(round).collect();
-    let median = |size: usize| {
-        let mut times: Vec<_> = rounds.iter().map(|round| round[size]).collect();
-        times.sort();
-        f64::from(RATE_TASKS) / times[times.len() / 2].as_secs_f64()
-    };
-    (0..sizes.len()).map(median).collect()
-}
-
-fn measure(nodes: u32, per_second: f64) -> Value {
-    let tasks = nodes * TASKS_PER_NODE;
-    let mut cluster = BenchmarkCluster::settled(nodes, tasks);
-    let (deciding, applying) = (cluster.deciding, cluster.applying);
-
-    let idle = cluster.settle();
-    let mut one_more_times: Vec<Duration> = (0..200)
-        .map(|_| {
-            cluster.add_service(1, 64 << 20);
-            cluster.settle()
-        })
-        .collect();
-    one_more_times.sort();
-
-    let mut lost = node(nodes / 2);
-    lost.set_status(wire::NodeStatus::Down);
-    let mut step = AtomicChangeSet::default();
-    step.replace(lost);
-    cluster.commit(vec![step]);
-    let start = Instant::now();
-    cluster.settle();
-    let lost = start.elapsed();
-
-    cluster.queue = WorkQueue::default();
-    let before = cluster.deciding;
-    cluster.pass();
-    let new_leader_time = cluster.deciding - before;
-    cluster.settle();
-
-    cluster.add_service(10_000, 512 << 30);
-    cluster.settle();
-    let (placing, placed) = (cluster.placing, cluster.placed);
-    cluster.queue.requeue();
-    cluster.pass();
-    assert_eq!(
-        cluster.placed, placed,
-        "the tasks are unschedulable, and the reason is already recorded"
-    );
-    json!({
-        "nodes": nodes,
-        "tasks": tasks,
-        "placements_per_s": per_second.round(),
-        "deciding_ms": millis(deciding),
-        "applying_ms": millis(applying),
-        "idle_pass_ms": millis(idle),
-        "one_more_p50_ms": millis(one_more_times[one_more_times.len() / 2]),
-        "one_more_p99_ms": millis(one_more_times[one_more_times.len() * 99 / 100]),
-        "lost_node_ms": millis(lost),
-        "new_leader_ms": millis(new_leader_time),
-        "fits_nowhere_ms": millis(cluster.placing - placing),
-    })
-}
-
-fn main() {
-    let requested: Vec<u32> = std::env::args().filter_map(|size| size.parse().ok()).collect();
-    let sizes = if requested.is_empty() {
-        SIZES.to_vec()
-    } else {
-        requested
-    };
-    let rates = rates(&sizes);
-    let measured: Vec<Value> = sizes
-        .into_iter()
-        .zip(rates)
-        .map(|(nodes, rate)| measure(nodes, rate))
-        .collect();
-    println!("{}", json!({ "bench": "decide", "sizes": measured }));
 }
