@@ -37,6 +37,7 @@ use read_ahead::ReadAheadStream;
 use receiver::{StreamReceiver, buffer_during};
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
+use std::pin::pin;
 use std::str::FromStr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -402,8 +403,10 @@ async fn serve_stream(
     let (request, body) = request.into_parts();
     let receiver = StreamReceiver::shared(body);
     // The peer can fill the stream's window before it has the response.
-    let opening = open_inbound(&request, &caller, destination, &mesh);
-    let inbound = buffer_during(&receiver, &permits.stream, opening).await;
+    let inbound = {
+        let opening = pin!(open_inbound(&request, &caller, destination, &mesh));
+        buffer_during(&receiver, &permits.stream, opening).await
+    };
     let mut response = Response::new(());
     *response.status_mut() = match inbound.as_ref().err().map(io::Error::kind) {
         None => StatusCode::OK,

@@ -12,7 +12,7 @@ use h2::RecvStream;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
@@ -21,13 +21,14 @@ const MIN_UNCOPIED_BYTES: usize = 16 << 10;
 
 /// Runs `work`. Meanwhile, it takes the frames that `work` does not read out of h2's queue, and counts them against
 /// `permit`. If `work` reads from `receiver`, it must do so in the caller's async task.
+///
+/// `work` is borrowed, because an async function would store it twice in every connection.
 pub(super) async fn buffer_during<F: Future>(
     receiver: &Mutex<StreamReceiver>,
     permit: &Arc<ConnectionPermit>,
-    work: F,
+    mut work: Pin<&mut F>,
 ) -> F::Output {
     let mut unread = permit.reserve_buffer(0);
-    let mut work = pin!(work);
     poll_fn(|cx| {
         let result = work.as_mut().poll(cx);
         let mut receiver = lock(receiver);

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use h2::SendStream;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -54,7 +54,7 @@ impl TunnelStream {
         serve: impl FnOnce(Self) -> F,
     ) -> F::Output {
         let receiver = self.receiver.clone();
-        buffer_during(&receiver, permit, serve(self)).await
+        buffer_during(&receiver, permit, pin!(serve(self))).await
     }
 
     fn send_chunk(&mut self, chunk: Bytes) -> io::Result<()> {
