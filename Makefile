@@ -1,5 +1,5 @@
-# `make` builds the binaries into target/release. `make test` runs every test. `make demo` builds debug binaries and runs the
-# demo. `make bench` runs the benchmarks and prints the results. Each target installs its own dependencies.
+# `make` builds the binaries into target/release. `make test` runs every test. `make demo` builds unoptimized binaries and runs
+# the demo. `make bench` runs the benchmarks and prints the results. Each target installs its own dependencies.
 # CARGO_TARGET_DIR is honored.
 
 SHELL := /bin/bash
@@ -7,19 +7,19 @@ SHELL := /bin/bash
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 HOST := $(shell rustc -vV | sed -n 's/^host: //p')
 DEBUG := $(TARGET_DIR)/$(HOST)/debug
-BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher bulkhead-simulated-worker \
-	bulkhead-provider bulkhead-init
+DEMO_BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher
+BINARIES := $(DEMO_BINARIES) bulkhead-simulated-worker bulkhead-provider bulkhead-init
 # Listed explicitly: in a build with the simulator, Cargo would also enable its features for them, such as the pausable clock.
-PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
-	-p bulkhead-simulated-worker -p bulkhead-init
+DEMO_PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher
+PACKAGES := $(DEMO_PACKAGES) -p bulkhead-simulated-worker -p bulkhead-init
 
 .PHONY: all setup test test-kernels test-applications test-monitoring test-dashboard test-interop test-tuf test-rotation test-groups test-upgrade golden chaos soak mutants fuzz demo compose-image compose-up compose-down compose-test package test-hosts test-os lint bench clean
 
-# Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
-# The second argument names further binaries.
+# Cargo builds into a directory named after the target triple. This hard-links binaries of one profile into the usual directory.
+# The arguments are the profile and the binaries.
 define link
 	@mkdir -p "$(TARGET_DIR)/$(1)"
-	@for binary in $(BINARIES) $(2); do \
+	@for binary in $(2); do \
 		ln -f "$(TARGET_DIR)/$(HOST)/$(1)/$$binary" "$(TARGET_DIR)/$(1)/$$binary"; \
 	done
 endef
@@ -28,7 +28,7 @@ endef
 all: setup
 	cargo build --release --locked $(PACKAGES) --bins
 	cargo build --release --locked -p bulkhead-chaos --bins
-	$(call link,release,bulkhead-chaos)
+	$(call link,release,$(BINARIES) bulkhead-chaos)
 
 # Installs the only native dependency: libseccomp's static archive and headers.
 setup:
@@ -52,7 +52,7 @@ BENCH := $(TARGET_DIR)/$(HOST)/release/bulkhead-bench
 bench: setup
 	@bash scripts/setup.sh bench
 	cargo build --release --locked $(PACKAGES) -p bulkhead-bench --bins
-	$(call link,release)
+	$(call link,release,$(BINARIES))
 	etcd=$$(bash scripts/etcd.sh "$(TARGET_DIR)/etcd"); status=0; \
 	PATH="$$PATH:/usr/sbin$${etcd:+:$$(realpath "$$(dirname "$$etcd")")}" \
 	"$(BENCH)" --bin "$(TARGET_DIR)/release" --out "$(TARGET_DIR)/bench.json" $(if $(ONLY),--only $(ONLY)) $(if $(QUICK),--quick) \
@@ -167,14 +167,14 @@ test-tuf: setup
 	cargo build --locked $(PACKAGES) -p bulkhead-tuf-client --bins
 	BULKHEAD_BIN="$(DEBUG)" bash scripts/test-tuf.sh "$(SUITE)"
 
-# Runs the demo on a real cluster; KEEP=1 leaves the cluster running. It uses debug binaries, which build sooner and do not
-# make the demo noticeably slower.
+# Runs the demo on a real cluster; KEEP=1 leaves the cluster running. It builds only the binaries that the demo needs,
+# without optimization.
 demo:
 	@bash scripts/setup.sh demo
 	@echo "Building the binaries. The first build takes a few minutes."
-	cargo build --locked $(PACKAGES) --bins
-	$(call link,debug)
-	BULKHEAD_BIN="$(TARGET_DIR)/debug" KEEP=$(KEEP) bash scripts/demo.sh
+	cargo build --locked --profile demo $(DEMO_PACKAGES) $(DEMO_BINARIES:%=--bin %)
+	$(call link,demo,$(DEMO_BINARIES))
+	BULKHEAD_BIN="$(TARGET_DIR)/demo" KEEP=$(KEEP) bash scripts/demo.sh
 
 # Builds the image for the Compose cluster from these binaries. See chaos/compose/docker-compose.yml for usage.
 compose-image: all
