@@ -9,7 +9,7 @@ use bulkhead_proto::{NodeId, ServiceId, limits};
 use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
 use prost::Message as _;
 
-use super::super::{drain, outage, plan, revision, task};
+use super::super::{outage, plan, revision, task};
 use crate::controllers::leader::{WorkQueue, pack};
 use crate::controllers::orchestrator::ReplicaSlotsToReconcile;
 use crate::controllers::scheduler::SchedulerCache;
@@ -153,10 +153,10 @@ impl TestCluster {
     pub(super) fn pass(&mut self) -> usize {
         self.queue.follow(&self.state);
         let decided = self.queue.plan(self.now_ms);
-        // The queue rechecks a drain only at intervals, so a full pass can be ahead of it.
-        let is_draining = self.state.tasks().any(|task| drain::must_move(&self.state, task));
-        let state = self.service().map(|service| service.update_state());
-        if state == Some(wire::UpdateState::Updating) && !is_draining {
+        if self
+            .service()
+            .is_some_and(|service| service.update_state() == wire::UpdateState::Updating)
+        {
             assert_eq!(
                 written_tasks(&decided.steps),
                 written_tasks(&self.plan()),
