@@ -49,6 +49,7 @@ mod references;
 mod registries;
 mod remove;
 mod rotation;
+mod scan_queue;
 mod secrets;
 mod services;
 mod sharing;
@@ -72,7 +73,6 @@ mod watch;
 
 use std::sync::Arc;
 
-use bulkhead_platform::environment::blocking;
 use bulkhead_proto::limits;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::control_server::{Control as Service, ControlServer};
@@ -93,7 +93,6 @@ use crate::controllers::{key_ring_renewal, raft_membership};
 use crate::images::ImageRegistry;
 use crate::keys::autolock::{self, AutolockError};
 use crate::replication::peers::PeerManagers;
-use crate::status_error::internal;
 use crate::workers::execs::ExecOutputStream;
 
 pub(crate) use health::health;
@@ -113,6 +112,8 @@ pub(crate) struct ControlService {
     pub(crate) signing_turn: Arc<tokio::sync::Mutex<()>>,
     /// The queue in which the requests of each user wait to be planned.
     pub(crate) planning: Arc<planning::PlanningQueue>,
+    /// The queue in which the requests of each user wait to scan the cluster state.
+    pub(crate) scans: Arc<scan_queue::ScanQueue>,
     /// The limits on the writes that providers cause.
     pub(crate) provider_limits: Arc<providers::ProviderRateLimits>,
 }
@@ -160,14 +161,6 @@ type ControlResult<T> = Result<Response<T>, Status>;
 /// Returns the caller and the message of a request.
 fn split<T>(request: Request<T>) -> Result<(Principal, T), Status> {
     Ok((Principal::of(&request)?, request.into_inner()))
-}
-
-/// Runs expensive work, which visits every node and task, off the threads that serve requests.
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
-) -> Result<T, Status> {
-    let done = blocking(work).await;
-    done.map_err(|error| internal("failed to scan the cluster state", &error))?
 }
 
 #[tonic::async_trait]
@@ -488,8 +481,11 @@ impl Service for ControlService {
     ) -> ControlResult<wire::RebalanceServicesResponse> {
         let (caller, request) = split(request)?;
         let id = request_id(&request.request_id)?;
+        let scan = self.scans.acquire(&caller.access).await;
         let (state, access, now_ms) = (self.view(&caller), caller.access.clone(), self.now());
-        let (plan, moves) = run_blocking(move || rebalance::plan(&state, &access, &request, now_ms)).await?;
+        let (plan, moves) = scan
+            .run(move || rebalance::plan(&state, &access, &request, now_ms))
+            .await?;
         let index = self.commit(&caller, id, Kind::Task, plan).await?;
         let index = index.ok_or_else(|| conflict_error("a task"))?;
         Ok(Response::new(wire::RebalanceServicesResponse { index, moves }))
@@ -529,15 +525,17 @@ impl Service for ControlService {
     ) -> ControlResult<wire::ServiceProgress> {
         let (caller, request) = split(request)?;
         progress::wait_for_commit(&self.context.replica, &request).await;
+        let scan = self.scans.acquire(&caller.access).await;
         let state = self.view(&caller);
-        let summary = run_blocking(move || progress::summarize(&state, &request)).await;
+        let summary = scan.run(move || progress::summarize(&state, &request)).await;
         summary.map(Response::new)
     }
 
     async fn explain(&self, request: Request<wire::ExplainRequest>) -> ControlResult<wire::ExplainResponse> {
         let (caller, request) = split(request)?;
+        let scan = self.scans.acquire(&caller.access).await;
         let state = self.view(&caller);
-        let explained = run_blocking(move || tasks::explain(&state, &request)).await;
+        let explained = scan.run(move || tasks::explain(&state, &request)).await;
         explained.map(Response::new)
     }
 

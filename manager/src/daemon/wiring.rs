@@ -149,6 +149,7 @@ impl ManagerComponents {
             ca: self.ca.clone(),
             signing_turn: Arc::default(),
             planning: Arc::default(),
+            scans: Arc::default(),
             provider_limits: Arc::default(),
             peers: self.peers.clone(),
         };

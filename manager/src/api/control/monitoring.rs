@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::object::{companion, find};
-use super::{ControlService, check, run_blocking};
+use super::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::auth::users;
 use crate::metrics::scrape_member;
@@ -38,8 +38,9 @@ impl ControlService {
     pub(super) async fn read_metrics(&self, caller: &Principal, selector: &str) -> Result<String, Status> {
         self.authorize_again(caller, Method::ControlGetMetrics)?;
         if selector.is_empty() {
+            let scan = self.scans.acquire(&caller.access).await;
             let context = self.context.clone();
-            return run_blocking(move || Ok(scrape_member(&context).encode())).await;
+            return scan.run(move || Ok(scrape_member(&context).encode())).await;
         }
         self.ask_worker(selector, Query::Metrics(MetricsQuery {}), validate_metrics)
             .await

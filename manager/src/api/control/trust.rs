@@ -11,7 +11,7 @@ use bulkhead_trust::{MetadataFiles, role};
 use tonic::Status;
 
 use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, new_id, request_id};
-use super::{ControlService, check, run_blocking};
+use super::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::keys::key_ring::KeyRing;
 use crate::status_error::internal;
@@ -74,9 +74,10 @@ impl ControlService {
         let id = request_id(&request.request_id)?;
         new_id(&request.change_id)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
+            let scan = self.scans.acquire(&caller.access).await;
             let (state, ring, now_ms) = (self.state(), self.context.key_ring.clone(), self.now());
             let (access, submitted) = (caller.access.clone(), request.clone());
-            let decided = run_blocking(move || {
+            let decided = scan.run(move || {
                 let keys = open_keys(&state, &ring)?;
                 let repository = trust::open(&state).map_err(|error| trust_error_status(&error))?;
                 let mut repository = repository.ok_or_else(no_repository_error)?;
