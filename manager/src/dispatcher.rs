@@ -20,8 +20,8 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::{State, unchanged};
-use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -93,7 +93,7 @@ impl DispatcherService {
 
 #[tonic::async_trait]
 impl Dispatcher for DispatcherService {
-    type SessionStream = ReceiverStream<Result<SessionDown, Status>>;
+    type SessionStream = BoxStream<'static, Result<SessionDown, Status>>;
 
     async fn session(&self, request: Request<Streaming<SessionUp>>) -> RpcResult<Self::SessionStream> {
         let context = self.context.clone();
@@ -108,7 +108,8 @@ impl Dispatcher for DispatcherService {
         // The task ends with the stream: when the worker disconnects, the authorization layer closes it, or
         // the server stops.
         tokio::spawn(session::run_session(worker, request.into_inner(), out));
-        Ok(Response::new(ReceiverStream::new(down)))
+        let messages = ReceiverStream::new(down).map_ok(|message| *message);
+        Ok(Response::new(Box::pin(messages)))
     }
 
     type FetchBlobStream = BoxStream<'static, Result<BlobChunk, Status>>;

@@ -11,6 +11,7 @@ pub mod execs;
 mod heartbeats;
 mod host_ports;
 pub(crate) mod liveness;
+pub mod node_tasks;
 pub(crate) mod ownership;
 pub(crate) mod published;
 pub(crate) mod rate_limit;

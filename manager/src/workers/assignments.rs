@@ -15,6 +15,7 @@ use bulkhead_raft::state::State;
 use prost::Message as _;
 
 use super::endpoints;
+use super::node_tasks::NodeTasks;
 use crate::queries;
 
 /// Size at which a task assignment update for a worker is split into another message. The gRPC size limit
@@ -157,28 +158,28 @@ impl AssignmentMessageSplitter {
 
 /// Returns the assignment update for a worker: the difference between what its tasks need and what it was
 /// already sent.
-pub fn plan(state: &State, node: NodeId, sent: &SentAssignments) -> AssignmentUpdate {
+pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpdate {
+    let NodeTasks { state, node, .. } = *node_tasks;
     let mut update = AssignmentUpdate::default();
-    let mut images: BTreeMap<ImageId, &Image> = BTreeMap::new();
-    // Cached, because most tasks on a node share their spec with other tasks.
-    let mut specs = BTreeMap::new();
-    for task in queries::tasks_of(state, node) {
-        let spec = specs.entry((&task.service_id, task.spec_version));
-        let spec = *spec.or_insert_with(|| queries::spec_of(state, task));
-        let (Ok(id), Some(spec)) = (TaskId::try_from(task.id.as_slice()), spec) else {
-            continue;
-        };
-        let wanted = task_intent(task);
-        let entry = (wanted, restart_policy(state, task));
-        update.sent.tasks.insert(id, entry);
-        if wanted.desired < i32::from(DesiredState::Shutdown) {
-            images.extend(images_of(state, node, spec));
-            update.sent.secrets.extend(secrets(state, task, spec));
-        }
-        if sent.tasks.get(&id) != Some(&entry) {
-            update.put.extend(to_assigned_task(state, task));
+    for group in &node_tasks.groups {
+        for task in &group.tasks {
+            let Ok(id) = TaskId::try_from(task.id.as_slice()) else {
+                continue;
+            };
+            let entry = (task_intent(task), group.newest_spec.restart);
+            update.sent.tasks.insert(id, entry);
+            if may_still_run(task) {
+                update.sent.secrets.extend(secrets(state, task, group.spec));
+            }
+            if sent.tasks.get(&id) != Some(&entry) {
+                update.put.extend(to_assigned_task(state, task));
+            }
         }
     }
+    let images: BTreeMap<ImageId, &Image> = node_tasks
+        .groups_with(may_still_run)
+        .flat_map(|group| images_of(state, node, group.spec))
+        .collect();
     update.sent.images = images
         .iter()
         .map(|(id, image)| (*id, image.manifest_digest.clone()))
@@ -203,7 +204,7 @@ pub fn plan(state: &State, node: NodeId, sent: &SentAssignments) -> AssignmentUp
         .difference(&sent.dropped_volumes)
         .copied()
         .collect();
-    update.sent.upstreams = endpoints::services_for_node(state, node);
+    update.sent.upstreams = endpoints::services_for_node(node_tasks);
     update.upstreams = (update.sent.upstreams != sent.upstreams).then(|| update.sent.upstreams.clone());
     update
 }
@@ -278,17 +279,12 @@ pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTas
         volumes: volumes(state, task).map(volume).collect(),
         task: Some(strip_manager_fields(task, task_intent(task))),
         spec: Some(ServiceSpec {
-            restart: restart_policy(state, task),
+            // The worker applies this policy while no manager is reachable. A new policy also applies to older tasks.
+            restart: newest.and_then(|newest| newest.restart),
             ..spec.clone()
         }),
         service_name: newest.map_or_else(String::new, |spec| spec.name.clone()),
     })
-}
-
-/// Returns the restart policy of a task, which its worker applies while no manager is reachable. A new policy
-/// also applies to the tasks of older spec versions.
-fn restart_policy(state: &State, task: &Task) -> Option<RestartPolicy> {
-    queries::newest_spec_of(state, task)?.restart
 }
 
 /// Returns the desired state to send to the task's worker.
@@ -356,7 +352,7 @@ pub fn needs_secret(state: &State, node: NodeId, secret: SecretId) -> bool {
 }
 
 /// Returns the node's tasks that may still run, with their specs.
-pub(super) fn runnable_tasks(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, &ServiceSpec)> {
+fn runnable_tasks(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, &ServiceSpec)> {
     let tasks = queries::tasks_of(state, node).filter(|task| may_still_run(task));
     tasks.filter_map(|task| Some((task, queries::spec_of(state, task)?)))
 }

@@ -17,6 +17,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
+use super::node_tasks::NodeTasks;
 use super::{declared_ports, dns_names, host_ports, ownership};
 use crate::queries;
 
@@ -26,27 +27,15 @@ const MAX_SCANNED_TASKS: usize = 16 * limits::MAX_UPSTREAM_ENDPOINTS;
 
 /// Returns the routing and access data that a node needs: for the services of its own tasks, and for the services that
 /// those tasks connect to (their upstreams).
-pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices {
+pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices {
+    let NodeTasks { state, node, .. } = *node_tasks;
     // Include stopping tasks, whose connections are still draining, and lost tasks, which may still be
-    // running and need their service's inbound policy. Most tasks on a node share their spec with other
-    // tasks.
-    let mut specs = BTreeMap::new();
-    for task in
-        queries::tasks_of(state, node).filter(|task| task.is_live() || task.state() == TaskState::Lost)
-    {
-        let key = (&task.service_id, task.spec_version);
-        specs.entry(key).or_insert(task);
-    }
-    let task_specs = specs.values().filter_map(|task| queries::spec_of(state, task));
-    let host_ports = host_ports::for_node(state, node, task_specs);
+    // running and need their service's inbound policy.
+    let groups = || node_tasks.groups_with(|task| task.is_live() || task.state() == TaskState::Lost);
+    let host_ports = host_ports::for_node(state, node, groups().map(|group| group.spec));
     let mut services: BTreeMap<&str, ServiceEndpoints> = BTreeMap::new();
-    for task in specs.into_values() {
-        let (Some(spec), Some(local)) = (
-            queries::spec_of(state, task),
-            queries::newest_spec_of(state, task),
-        ) else {
-            continue;
-        };
+    for group in groups() {
+        let (spec, local) = (group.spec, group.newest_spec);
         if has_inbound_rules(local) {
             let entry = services.entry(&local.name).or_insert_with(|| empty_entry(local));
             let members = network_members(state, local).map(|(_, spec)| &*spec.name);
@@ -504,7 +493,7 @@ mod tests {
     }
 
     fn describe_services(state: &State, node: u8) -> Vec<String> {
-        let sent = services_for_node(state, NodeId::from_bytes([node; 16]));
+        let sent = services_for_node(&NodeTasks::read(state, NodeId::from_bytes([node; 16])));
         let one = |service: &ServiceEndpoints| {
             let tasks: Vec<_> = service.tasks.iter().map(|task| &*task.address).collect();
             let (callers, here) = (service.allow_from.join(","), service.local_sources.join(","));
@@ -579,7 +568,7 @@ mod tests {
         ];
         commit(&mut state, changes);
         let known = |node: u8| {
-            let sent = services_for_node(&state, NodeId::from_bytes([node; 16]));
+            let sent = services_for_node(&NodeTasks::read(&state, NodeId::from_bytes([node; 16])));
             let all = sent.services.iter().flat_map(|upstream| {
                 upstream.aliases.iter().map(|aliases| {
                     let (names, tasks) = (aliases.names.join(","), upstream.tasks.len());
@@ -644,7 +633,7 @@ mod tests {
             describe_services(&state, 1),
             ["etcd from etcd here etcd at 10.0.0.1:7444,10.0.0.2:7444"]
         );
-        let sent = services_for_node(&state, NodeId::from_bytes([1; 16]));
+        let sent = services_for_node(&NodeTasks::read(&state, NodeId::from_bytes([1; 16])));
         assert!(
             sent.services[0]
                 .tasks

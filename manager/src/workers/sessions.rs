@@ -76,7 +76,8 @@ pub(crate) struct SharedSessionState {
     pub(crate) wake: Notify,
     /// A token that is canceled when the worker opens another session.
     pub(crate) replaced: CancellationToken,
-    requests: mpsc::Sender<Down>,
+    /// The log and exec requests for the worker. They are boxed, so that an empty queue takes little memory.
+    requests: mpsc::Sender<Box<Down>>,
     last_received: Mutex<Instant>,
 }
 
@@ -100,7 +101,7 @@ pub(crate) struct SessionEntry {
     sessions: WorkerSessionTable,
     node: NodeId,
     pub(crate) link: Arc<SharedSessionState>,
-    pub(crate) requests: mpsc::Receiver<Down>,
+    pub(crate) requests: mpsc::Receiver<Box<Down>>,
 }
 
 impl SessionEntry {
@@ -264,7 +265,7 @@ impl WorkerSessionTable {
     pub(crate) fn try_send(&self, node: NodeId, message: Down) -> bool {
         let open = self.open();
         open.get(&node)
-            .is_some_and(|link| link.requests.try_send(message).is_ok())
+            .is_some_and(|link| link.requests.try_send(Box::new(message)).is_ok())
     }
 
     /// Locks the table of execs whose workers have not opened their stream yet.

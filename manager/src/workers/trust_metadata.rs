@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::NodeId;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::{Image, TrustFile, TrustMetadataFile};
 use bulkhead_raft::state::{State, StateObject as _};
 use bulkhead_trust::{MetadataFiles, ServiceDefinition, SignedContent, UnverifiedDelegations, role};
 
-use super::assignments::runnable_tasks;
+use super::assignments::may_still_run;
+use super::node_tasks::NodeTasks;
 use crate::controllers::scheduler::has_volumes;
 use crate::trust;
 
@@ -53,13 +53,13 @@ impl SentTrustMetadata {
         }
     }
 
-    /// Returns the TUF metadata files that `node` needs and has not been sent, and records them as sent.
+    /// Returns the TUF metadata files that the node needs and has not been sent, and records them as sent.
     pub(crate) fn next_files(
         &mut self,
-        state: &State,
-        node: NodeId,
+        node_tasks: &NodeTasks<'_>,
         cache: &DelegationCache,
     ) -> Vec<TrustMetadataFile> {
+        let state = node_tasks.state;
         let newest_root = trust::root_version(state);
         // The newest root is always sent, because a worker pins it when it joins, and may pin it again after a restore.
         let first_root = match self.known_root {
@@ -70,7 +70,7 @@ impl SentTrustMetadata {
         self.known_root = self.known_root.max(newest_root);
         let mut names: BTreeSet<String> = (first_root..=newest_root).map(MetadataFiles::root_name).collect();
         names.extend([role::TIMESTAMP, role::SNAPSHOT, role::TARGETS].map(str::to_owned));
-        for path in signed_paths(state, node) {
+        for path in signed_paths(node_tasks) {
             names.extend(delegated_roles(state, &path, cache));
         }
         let files = names.iter().filter_map(|name| trust::file(state, name));
@@ -86,12 +86,10 @@ impl SentTrustMetadata {
 }
 
 /// Returns the TUF target paths of the images and service definitions that a node's tasks use.
-fn signed_paths(state: &State, node: NodeId) -> BTreeSet<String> {
-    let tasks = runnable_tasks(state, node);
-    let specs: BTreeMap<_, _> = tasks
-        .map(|(task, spec)| ((&task.service_id, task.spec_version), spec))
-        .collect();
-    let paths = specs.into_values().flat_map(|spec| {
+fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
+    let state = node_tasks.state;
+    let specs = node_tasks.groups_with(may_still_run).map(|group| group.spec);
+    let paths = specs.flat_map(|spec| {
         let image = state.by_id::<Image>(&spec.image_id);
         let image = image.and_then(|image| SignedContent::of_image(image).ok());
         let definition = ServiceDefinition::parse(&spec.definition).ok();
@@ -126,6 +124,7 @@ fn delegated_roles(state: &State, path: &str, cache: &DelegationCache) -> BTreeS
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::Digest;
+    use bulkhead_proto::NodeId;
     use bulkhead_proto::wire::TaskState;
     use bulkhead_raft::state::{create, replace};
     use bulkhead_trust::{Ed25519Signer, create_repository};
@@ -170,7 +169,7 @@ mod tests {
 
         let cache = DelegationCache::default();
         let next = |sent: &mut SentTrustMetadata, state: &State, node: u8| {
-            let files = sent.next_files(state, NodeId::from_bytes([node; 16]), &cache);
+            let files = sent.next_files(&NodeTasks::read(state, NodeId::from_bytes([node; 16])), &cache);
             files
                 .into_iter()
                 .map(|file| file.name)

@@ -1,6 +1,12 @@
 //! Tests of the tasks, images, secrets and volumes that a manager sends to a worker.
 
 use super::*;
+use crate::workers::assignments::{self, AssignmentUpdate};
+use crate::workers::node_tasks::NodeTasks;
+
+fn plan(state: &State, node: NodeId, sent: &SentAssignments) -> AssignmentUpdate {
+    assignments::plan(&NodeTasks::read(state, node), sent)
+}
 
 #[test]
 fn worker_receives_only_what_its_tasks_need() {

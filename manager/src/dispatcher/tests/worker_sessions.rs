@@ -21,7 +21,7 @@ async fn log_stream_is_accepted_only_from_the_requested_worker_and_ends_when_the
     let mut parts = sessions
         .logs(&bulkhead_raft::state::State::default(), NODE, request)
         .expect("the worker has a session");
-    let Some(Down::Logs(requested)) = entry.requests.recv().await else {
+    let Some(Down::Logs(requested)) = entry.requests.recv().await.map(|request| *request) else {
         panic!("expected a log request")
     };
     assert!(sessions.requested_log(OTHER, requested.stream).is_none());

@@ -7,6 +7,7 @@ use super::{node, pending, service};
 use crate::controllers::scheduler::{SchedulerCache, explain};
 use crate::testing::state;
 use crate::workers::assignments::{self, SentAssignments};
+use crate::workers::node_tasks::NodeTasks;
 
 /// The nodes' ids and the architectures that they report.
 const NODES: [(u8, &str); 2] = [(1, "x86_64"), (2, "aarch64")];
@@ -87,7 +88,7 @@ fn worker_can_download_a_multi_platform_image_only_for_its_own_architecture() {
     let state = cluster(&["amd64", "arm64"], "", &[1, 2]);
     for (id, own, other) in [(1, "amd64", "arm64"), (2, "arm64", "amd64")] {
         let node = NodeId::from_bytes([id; 16]);
-        let images = assignments::plan(&state, node, &SentAssignments::default()).images;
+        let images = assignments::plan(&NodeTasks::read(&state, node), &SentAssignments::default()).images;
         let architectures: Vec<&str> = images.iter().map(|image| &*image.architecture).collect();
         assert_eq!(architectures, [own]);
         assert!(assignments::needs_blob(&state, node, &Digest::of(own.as_bytes())));

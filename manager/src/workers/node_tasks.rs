@@ -1,0 +1,56 @@
+//! Reads the tasks of one node from the state, and groups them by spec.
+//!
+//! A worker's assignments, endpoints and trust metadata all depend on its tasks. Looking up a task in a large state
+//! misses the CPU's caches, so a session reads the tasks once for all three.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::NodeId;
+use bulkhead_proto::wire::{ServiceSpec, Task};
+use bulkhead_raft::state::State;
+
+use crate::queries;
+
+/// The tasks that are assigned to one node in one state. Tasks whose spec no longer exists are omitted.
+#[derive(Debug)]
+pub struct NodeTasks<'a> {
+    pub(super) state: &'a State,
+    pub(super) node: NodeId,
+    /// The groups, ordered by service id and spec version.
+    pub(super) groups: Vec<TaskGroup<'a>>,
+}
+
+/// The tasks of a node that were created from the same spec version.
+#[derive(Debug)]
+pub(super) struct TaskGroup<'a> {
+    pub(super) spec: &'a ServiceSpec,
+    /// The newest spec of the service, which determines its name, allowed clients and restart policy.
+    pub(super) newest_spec: &'a ServiceSpec,
+    pub(super) tasks: Vec<&'a Task>,
+}
+
+impl<'a> NodeTasks<'a> {
+    /// Reads the tasks of `node`.
+    pub fn read(state: &'a State, node: NodeId) -> Self {
+        let mut by_spec: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
+        for task in queries::tasks_of(state, node) {
+            let key = (&task.service_id, task.spec_version);
+            by_spec.entry(key).or_default().push(task);
+        }
+        let to_group = |tasks: Vec<&'a Task>| {
+            Some(TaskGroup {
+                spec: queries::spec_of(state, tasks.first()?)?,
+                newest_spec: queries::newest_spec_of(state, tasks.first()?)?,
+                tasks,
+            })
+        };
+        let groups = by_spec.into_values().filter_map(to_group).collect();
+        Self { state, node, groups }
+    }
+
+    /// Returns the groups in which at least one task satisfies `predicate`.
+    pub(super) fn groups_with(&self, predicate: fn(&Task) -> bool) -> impl Iterator<Item = &TaskGroup<'a>> {
+        let groups = self.groups.iter();
+        groups.filter(move |group| group.tasks.iter().copied().any(predicate))
+    }
+}
