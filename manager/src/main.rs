@@ -1,9 +1,10 @@
 //! `bulkhead-manager`: one manager of a cluster.
 
+mod heap;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_identity::key_file::ensure_private_dir;
@@ -21,15 +22,6 @@ use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
-
-/// Zeroizes memory when it is freed, because secrets pass through TLS, HTTP/2 and protobuf buffers that we do
-/// not control.
-#[global_allocator]
-static ALLOCATOR: zeroizing_alloc::ZeroAlloc<mimalloc::MiMalloc> =
-    zeroizing_alloc::ZeroAlloc(mimalloc::MiMalloc);
-
-/// Interval at which the manager returns its free memory to the kernel.
-const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// openraft warns about each failed message. The manager logs the start and the end of such an outage instead.
 const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
@@ -93,6 +85,7 @@ struct ManagerArgs {
 }
 
 fn main() -> ExitCode {
+    heap::unmap_large_buffers_when_freed();
     let arguments = ManagerArgs::parse();
     let filter = EnvFilter::try_new(&arguments.log).unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG_FILTER));
     let dropped_logs = logging::start(filter);
@@ -109,7 +102,7 @@ fn main() -> ExitCode {
     };
     let stop = CancellationToken::new();
     runtime.spawn(dropped_logs.report_suppressed());
-    runtime.spawn(release_free_memory());
+    runtime.spawn(heap::release_free_memory());
     runtime.spawn(stop_at_signal(stop.clone()));
     match runtime.block_on(daemon::run(config, stop)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -133,20 +126,6 @@ fn credential() -> Option<PathBuf> {
     let directory = std::env::var_os("CREDENTIALS_DIRECTORY")?;
     let path = PathBuf::from(directory).join("bulkhead.unlock-key");
     path.exists().then_some(path)
-}
-
-/// Returns free pages to the kernel periodically. mimalloc does so only while other pages are being freed, so an idle
-/// manager would keep the memory of its last peak, such as the log segment that it read at startup.
-#[expect(unsafe_code, reason = "the mimalloc crate has no wrapper for this function")]
-async fn release_free_memory() {
-    // SAFETY: this is the signature in mimalloc.h. Any thread may call the function at any time.
-    unsafe extern "C" {
-        safe fn mi_collect(force: bool);
-    }
-    loop {
-        tokio::time::sleep(MEMORY_RELEASE_INTERVAL).await;
-        mi_collect(true);
-    }
 }
 
 async fn stop_at_signal(stop: CancellationToken) -> std::io::Result<()> {
