@@ -281,7 +281,7 @@ impl ServiceWatcher {
             progress.set(&format!("{name}.{slot}"), line);
         }
         if current.lines.is_empty() && !summary.counts.is_empty() {
-            progress.set(name, &describe_counts(&summary.counts));
+            progress.set(name, &describe_counts(&summary.counts, summary.settled));
         }
         match current.verdict {
             ConvergenceState::Converged => return Ok(true),
@@ -332,8 +332,9 @@ impl ServiceWatcher {
     }
 }
 
-/// Returns the progress line of a large service: the number of replicas in each state.
-fn describe_counts(counts: &[ReplicaCount]) -> String {
+/// Returns the progress line of a large service: the number of `settled` replicas, which run the current spec, and
+/// the number of replicas in each state.
+fn describe_counts(counts: &[ReplicaCount], settled: u32) -> String {
     let named = |entry: &ReplicaCount| {
         let status = TaskStatus {
             state: entry.state,
@@ -349,9 +350,11 @@ fn describe_counts(counts: &[ReplicaCount]) -> String {
             entry.count,
         )
     };
+    let total: u64 = counts.iter().map(|entry| u64::from(entry.count)).sum();
     let counts: BTreeMap<&str, u32> = counts.iter().map(named).collect();
     let counts = counts.iter().map(|(word, count)| format!("{count} {word}"));
-    counts.collect::<Vec<_>>().join(", ")
+    let states = counts.collect::<Vec<_>>().join(", ");
+    format!("{settled} of {total} up to date ({states})")
 }
 
 fn unplaceable(name: &str, response: &ExplainResponse) -> CliError {

@@ -156,8 +156,8 @@ fn progress_of_a_large_service_shows_replica_counts_per_state() {
         count,
     });
     assert_eq!(
-        describe_counts(&counts),
-        "1 assigned, 1 pending, 2 running, 4 waiting"
+        describe_counts(&counts, 1),
+        "1 of 8 up to date (1 assigned, 1 pending, 2 running, 4 waiting)"
     );
 }
 
