@@ -187,7 +187,7 @@ fn format_json(
         "images": header.images,
         "volume_count": header.volumes,
         "volumes": contents.as_ref().map(|contents| &contents.volumes),
-        "level": header.feature_version,
+        "feature_version": header.feature_version,
         "binary_version": header.binary_version,
         "bytes": bytes,
         "verified": contents.is_some(),

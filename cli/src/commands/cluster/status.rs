@@ -415,7 +415,7 @@ fn json(status: &ClusterStatus) -> Value {
         "epoch": status.epoch,
         "recovery_key": status.recovery_key.as_ref().map(|key| fingerprint(&key.public)),
         "reenroll_until": text::time(status.reenroll_until),
-        "level": status.feature_version,
+        "feature_version": status.feature_version,
         "election_timeout_ms": status.election_timeout_ms,
         "node_timeout_ms": status.node_timeout_ms,
         "lost_after": millis_or_never_text(status.lost_after_ms),
@@ -429,7 +429,7 @@ fn json(status: &ClusterStatus) -> Value {
             "member_id": m.member_id, "node_id": text::id(&m.node_id), "name": m.name, "address": m.address,
             "voter": m.voter, "reachable": m.reachable, "leader": m.leader, "matched": m.matched,
             "resealed": m.resealed,
-            "locked_with": (m.unlock_key_generation != 0).then_some(m.unlock_key_generation),
+            "unlock_key_generation": (m.unlock_key_generation != 0).then_some(m.unlock_key_generation),
         })).collect::<Vec<_>>(),
     })
 }
