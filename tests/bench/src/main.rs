@@ -60,10 +60,10 @@ struct BenchArgs {
     /// First three octets of the nodes' loopback addresses; etcd uses the next subnet
     #[arg(long, value_name = "A.B.C", default_value = "127.83.0")]
     subnet: String,
-    /// Compare the results with a run that --out saved, and fail if one has regressed
+    /// Compare the results with a run that --out saved, and fail if one is more than 1.25 times as bad
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
-    /// Print the SVG chart of a run that --out saved, instead of running benchmarks
+    /// Print the SVG chart of a run that --out saved, instead of running benchmarks. It shows only results with a peer
     #[arg(long, value_name = "FILE", exclusive = true)]
     chart: Option<PathBuf>,
 }
@@ -110,7 +110,10 @@ fn start(arguments: BenchArgs) -> anyhow::Result<bool> {
 
 /// Runs the benchmarks. Returns whether all of them completed without a regression.
 async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
-    // The baseline is read first, because the run takes long and may overwrite the file.
+    // The baseline is checked first, because the run takes long.
+    if let (Some(baseline), Some(out)) = (&arguments.baseline, &arguments.out) {
+        SavedRun::ensure_not_overwritten(baseline, out)?;
+    }
     let baseline = arguments.baseline.as_deref().map(SavedRun::read).transpose()?;
     let executable_dir = || {
         let executable = std::env::current_exe().context("could not find the path of this executable")?;

@@ -49,7 +49,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) enum BenchmarkKind {
     /// The startup time of a cluster with 3 managers and 2 workers
     Up,
-    /// The daemons' memory use after an idle minute
+    /// The CPU and memory use of idle daemons
     Idle,
     /// The time to start 1 and 100 tasks on one node, compared with Nomad
     Tasks,

@@ -49,10 +49,14 @@ impl RunComparison {
 impl fmt::Display for RunComparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (regressed, compared) = (self.regressions.len(), self.compared);
-        writeln!(
-            f,
-            "{regressed} of {compared} results are more than {TOLERANCE} times as bad as in the baseline."
-        )?;
+        if compared == 0 {
+            writeln!(f, "Nothing was compared: the baseline has none of these results.")?;
+        } else {
+            writeln!(
+                f,
+                "{regressed} of {compared} results are more than {TOLERANCE} times as bad as in the baseline."
+            )?;
+        }
         for regression in &self.regressions {
             writeln!(f, "  regression: {regression}")?;
         }
@@ -140,6 +144,7 @@ mod tests {
         let baseline = SavedRun::with_one_row("other", Measurement::new(1.0, Millis));
         let comparison = RunComparison::of(&baseline, &run(Millis, (1.0, None)));
         assert!(!comparison.passed());
+        assert!(comparison.to_string().starts_with("Nothing was compared"));
         assert!(comparison.to_string().contains("not in the baseline: writes"));
     }
 }
