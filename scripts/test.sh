@@ -36,4 +36,5 @@ if grep -q '^failures:' "$log"; then
     sed -n '/^failures:/,/^test result:/p' "$log" | grep -A 4 --no-group-separator ' panicked at ' | cut -c 1-300 || true
     grep '^test .* FAILED$' "$log" || true
 fi
+[ "$(id -u)" = 0 ] || echo "The tests that need root were skipped, although they are listed as passed. Run: sudo make test" >&2
 exit "$failed"
