@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::coop;
 use tokio_util::io::poll_read_buf;
 
 const BUFFER_BYTES: usize = 128 << 10;
@@ -54,6 +55,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadAheadStream<S> {
                 return Poll::Pending;
             }
         }
+        // h2 reads until its transport is pending, so only tokio's budget makes it yield to other connections.
+        ready!(coop::poll_proceed(cx)).made_progress();
         let length = this.buffer.len().min(into.remaining());
         into.put_slice(&this.buffer[..length]);
         this.buffer.advance(length);
@@ -118,5 +121,21 @@ mod tests {
                 (idle_bytes, 0)
             );
         }
+    }
+
+    #[tokio::test]
+    async fn reader_yields_although_more_data_is_waiting() {
+        const SENT_BYTES: usize = 4 << 20;
+        let sent = vec![7; SENT_BYTES];
+        let mut stream = ReadAheadStream::new(sent.as_slice(), &permit(&large_budget()));
+        let mut piece = [0; 4 << 10];
+        let mut received_bytes = 0;
+        while let Some(Ok(read @ 1..)) = stream.read(&mut piece).now_or_never() {
+            received_bytes += read;
+        }
+        assert!(received_bytes <= 1 << 20, "{received_bytes} bytes in one poll");
+
+        let rest = stream.read_to_end(&mut Vec::new()).await.expect("no error");
+        assert_eq!(received_bytes + rest, SENT_BYTES);
     }
 }
