@@ -303,6 +303,9 @@ fn published_port_responds_on_every_worker() {
         let length = socket.recv(&mut response).expect("an answer");
         assert!(response[..length].starts_with(b"hi from 10."), "{node}");
     }
+    let traffic = cluster.list("traffic web");
+    let udp = traffic.iter().find(|row| row["request"] == "UDP");
+    assert_eq!(udp.expect("the flows are counted")["would_be_denied"], 0);
 
     let taken = cluster.run("service create -d --name shop --publish 8080:80 web:1");
     assert!(

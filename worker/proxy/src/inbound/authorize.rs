@@ -54,8 +54,10 @@ impl InboundAuthorizer {
     /// Returns whether the destination's inbound policy allows the HTTP request, ignoring audit mode (which
     /// allows everything).
     fn would_allow_in(&self, table: &RoutingTable, method: &str, resource: &[u8]) -> bool {
-        let inbound = table.inbound_policy(self.destination);
-        inbound.is_some_and(|rules| rules.would_allow(&self.source, &self.port_resource, method, resource))
+        match table.inbound_policy(self.destination) {
+            Some(rules) => rules.would_allow(&self.source, &self.port_resource, method, resource),
+            None => self.access_in(table) == PortAccess::Any,
+        }
     }
 
     /// Returns whether the destination's inbound policy allows all traffic on the port, ignoring audit mode
