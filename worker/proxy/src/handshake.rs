@@ -200,7 +200,7 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     const CLIENT: [u8; 4] = [10, 64, 0, 7];
@@ -210,6 +210,19 @@ mod tests {
         0x9c, 0x40, 0, 80, 255, 255, 255, 255, 0, 0, 0, 0, 0x60, 0x02, 255, 255, 0, 0, 0, 0, 2, 4, 255, 215,
         b'h', b'i',
     ];
+
+    /// Returns a client that never completes its TCP handshake.
+    pub(crate) fn abandoned_client() -> WaitingClientConnection {
+        let loopback = IpAddr::from([127, 0, 0, 1]);
+        let syn = TcpSynSegment::parse(loopback, loopback, &SEGMENT).expect("a SYN");
+        // This socket cannot send to an IP address, so the SYN is dropped.
+        let socket = std::os::unix::net::UnixDatagram::unbound().expect("a socket");
+        let handshakes = PendingTcpHandshakes {
+            raw: Arc::new(RawSockets::new(socket.into(), None).expect("a pollable socket")),
+            expected: Mutex::default(),
+        };
+        WaitingClientConnection::Held(syn, Arc::new(handshakes))
+    }
 
     #[test]
     fn delayed_tcp_syn_keeps_its_options_but_drops_its_payload() {

@@ -285,6 +285,7 @@ async fn serve_udp_port(
                     let _ = socket.try_send_to(datagram, from); // dropped if the send buffer is full
                 };
                 let origin = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
+                let permit = received_datagrams.permit();
                 mesh.proxy_udp(
                     SharedUdpSocketClient {
                         incoming: received_datagrams,
@@ -292,6 +293,7 @@ async fn serve_udp_port(
                     },
                     origin,
                     &balancer,
+                    &permit,
                 )
                 .await
                 .map_err(io::Error::from)

@@ -286,12 +286,14 @@ impl LocalTask {
             match address::ipv4_destination(to) {
                 Some(DNS) => self.serve_dns_datagram(&datagram, has_v6, &mut dns_queries, send_reply),
                 Some(target) => flows.dispatch((from, to), datagram, client, |received_datagrams| {
+                    let permit = received_datagrams.permit();
                     self.clone().route_flow(
                         SharedUdpSocketClient {
                             incoming: received_datagrams,
                             reply: send_reply,
                         },
                         target,
+                        permit,
                     )
                 }),
                 None => {}
@@ -304,6 +306,7 @@ impl LocalTask {
         self: Arc<Self>,
         mut client: impl udp::DatagramEndpoint,
         to: SocketAddrV4,
+        permit: Arc<ConnectionPermit>,
     ) -> io::Result<()> {
         let mesh = &self.mesh;
         let table = mesh.table();
@@ -311,7 +314,7 @@ impl LocalTask {
         let edge = edge.with_request("UDP".into());
         let error = match route {
             Ok(OutboundRoute::Replicas(from, replicas)) => {
-                match mesh.proxy_udp(client, from, &replicas).await {
+                match mesh.proxy_udp(client, from, &replicas, &permit).await {
                     Ok(()) => return Ok(()),
                     Err(kind) => ConnectError::of_replica(kind),
                 }

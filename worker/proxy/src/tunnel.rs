@@ -49,7 +49,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use peer::InboundTunnels;
-pub(crate) use stream::{TunnelStream, frame_datagrams};
+pub(crate) use stream::TunnelStream;
 
 /// The HTTP/2 flow control window of each stream in a node-to-node tunnel, in bytes. This node buffers up to
 /// that much data for an application that is not reading. A larger window would use more memory, but increase
@@ -405,7 +405,7 @@ async fn serve_stream(
     // The peer can fill the stream's window before it has the response.
     let inbound = {
         let opening = pin!(open_inbound(&request, &caller, destination, &mesh));
-        buffer_during(&receiver, &permits.stream, opening).await
+        buffer_during(&receiver, &permits.stream, 0, opening).await
     };
     let mut response = Response::new(());
     *response.status_mut() = match inbound.as_ref().err().map(io::Error::kind) {
@@ -430,8 +430,8 @@ async fn serve_stream(
                 .await
         }
         Either::Right(inbound) => {
-            let relay = |stream| async move { inbound.relay(&mut frame_datagrams(stream)).await };
-            let _ = stream.serve(&permits.stream, relay).await; // errors are not reported to the client
+            let relay = |mut datagrams| async move { inbound.relay(&mut datagrams).await };
+            let _ = stream.serve_datagrams(&permits.stream, relay).await; // errors are not reported to the client
         }
     }
 }

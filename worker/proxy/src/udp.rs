@@ -71,6 +71,13 @@ pub(crate) struct UdpFlowReceiver {
     permit: Arc<ConnectionPermit>,
 }
 
+impl UdpFlowReceiver {
+    /// Returns the flow's permit from the connection limiter.
+    pub(crate) fn permit(&self) -> Arc<ConnectionPermit> {
+        self.permit.clone()
+    }
+}
+
 /// A UDP client that the proxy serves on a socket shared with other clients. This client's datagrams are
 /// passed to it through a channel.
 pub(crate) struct SharedUdpSocketClient<A> {

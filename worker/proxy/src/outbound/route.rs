@@ -8,12 +8,13 @@ use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
 use crate::inbound::connect::{self, ClientKind};
 use crate::mesh::ServiceMesh;
 use crate::stats::ServiceGraphEdge;
-use crate::tunnel::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING, TunnelStream, frame_datagrams};
+use crate::tunnel::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING, TunnelStream};
 use crate::udp;
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::port::HostPort;
 use std::io;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -66,7 +67,12 @@ impl ServiceMesh {
             }
         };
         self.record_connect(from, started.elapsed());
-        let Some(mut client) = client.accept().await else {
+        let accepted = match &connection {
+            BackendConnection::Local(_) => client.accept().await,
+            // The replica can fill the stream's window while the client delays its handshake.
+            BackendConnection::Remote(server) => server.buffer_during(permit, pin!(client.accept())).await,
+        };
+        let Some(mut client) = accepted else {
             return Ok(());
         };
         match connection {
@@ -100,12 +106,16 @@ impl ServiceMesh {
         mut client: impl udp::DatagramEndpoint,
         from: ConnectionOrigin,
         balancer: &Mutex<LoadBalancer>,
+        permit: &Arc<ConnectionPermit>,
     ) -> Result<(), io::ErrorKind> {
         let (_lease, connection) = self.pick_replica(from, balancer).await?;
         let relayed = match connection {
             BackendConnection::Local(inbound) => inbound.relay(&mut client).await,
             BackendConnection::Remote(stream) => {
-                udp::relay(&mut client, &mut frame_datagrams(stream), self.revoked(from)).await
+                let relay = |mut server| async move {
+                    udp::relay(&mut client, &mut server, self.revoked(from)).await
+                };
+                stream.serve_datagrams(permit, relay).await
             }
         };
         if let Err(error) = relayed {

@@ -4,7 +4,6 @@
 //! that has too many small frames in its queue. While the application does not read, small frames are therefore taken out
 //! of that queue and merged. The flow control window still limits the data, because no capacity is released for them.
 
-use crate::budget::BLOCKED_WRITE_BYTES;
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bytes::{Bytes, BytesMut};
@@ -20,12 +19,14 @@ use std::task::{Context, Poll};
 const MIN_UNCOPIED_BYTES: usize = 16 << 10;
 
 /// Runs `work`. Meanwhile, it takes the frames that `work` does not read out of h2's queue, and counts them against
-/// `permit`. If `work` reads from `receiver`, it must do so in the caller's async task.
+/// `permit`, except for the `reserved_bytes` that `work` counts itself. If `work` reads from `receiver`, it must do so in
+/// the caller's async task.
 ///
 /// `work` is borrowed, because an async function would store it twice in every connection.
 pub(super) async fn buffer_during<F: Future>(
     receiver: &Mutex<StreamReceiver>,
     permit: &Arc<ConnectionPermit>,
+    reserved_bytes: usize,
     mut work: Pin<&mut F>,
 ) -> F::Output {
     let mut unread = permit.reserve_buffer(0);
@@ -33,8 +34,7 @@ pub(super) async fn buffer_during<F: Future>(
         let result = work.as_mut().poll(cx);
         let mut receiver = lock(receiver);
         receiver.drain_frames(cx);
-        // A reader reserves the first part itself, for its blocked write.
-        unread.resize(receiver.unread_bytes().saturating_sub(BLOCKED_WRITE_BYTES));
+        unread.resize(receiver.unread_bytes().saturating_sub(reserved_bytes));
         result
     })
     .await

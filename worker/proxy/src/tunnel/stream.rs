@@ -1,6 +1,7 @@
 //! A TCP connection or UDP flow inside a tunnel.
 
 use super::receiver::{StreamReceiver, buffer_during};
+use crate::budget::BLOCKED_WRITE_BYTES;
 use crate::inbound::connect::ProxiedStreamEndpoint;
 use crate::queued_chunk;
 use crate::udp::DatagramEndpoint;
@@ -54,7 +55,30 @@ impl TunnelStream {
         serve: impl FnOnce(Self) -> F,
     ) -> F::Output {
         let receiver = self.receiver.clone();
-        buffer_during(&receiver, permit, pin!(serve(self))).await
+        // A TCP relay reserves the first part itself, for its blocked write.
+        buffer_during(&receiver, permit, BLOCKED_WRITE_BYTES, pin!(serve(self))).await
+    }
+
+    /// Like [`Self::serve`], for a stream of length-prefixed datagrams.
+    pub(crate) async fn serve_datagrams<F: Future>(
+        self,
+        permit: &Arc<ConnectionPermit>,
+        serve: impl FnOnce(DatagramTunnel) -> F,
+    ) -> F::Output {
+        let receiver = self.receiver.clone();
+        let datagrams = LengthDelimitedCodec::builder()
+            .length_field_type::<u16>()
+            .new_framed(self);
+        buffer_during(&receiver, permit, 0, pin!(serve(datagrams))).await
+    }
+
+    /// Runs `work` before the stream is served. The data that arrives meanwhile counts against `permit`.
+    pub(crate) async fn buffer_during<F: Future>(
+        &self,
+        permit: &Arc<ConnectionPermit>,
+        work: Pin<&mut F>,
+    ) -> F::Output {
+        buffer_during(&self.receiver, permit, 0, work).await
     }
 
     fn send_chunk(&mut self, chunk: Bytes) -> io::Result<()> {
@@ -156,12 +180,6 @@ impl ProxiedStreamEndpoint for TunnelStream {
 /// A tunnel stream to another node that carries length-prefixed datagrams.
 pub(crate) type DatagramTunnel = Framed<TunnelStream, LengthDelimitedCodec>;
 
-/// Wraps a tunnel stream in datagram framing.
-pub(crate) fn frame_datagrams(stream: TunnelStream) -> DatagramTunnel {
-    let mut codec = LengthDelimitedCodec::builder();
-    codec.length_field_type::<u16>().new_framed(stream)
-}
-
 impl DatagramEndpoint for DatagramTunnel {
     async fn recv_datagram(&mut self) -> io::Result<Bytes> {
         let next = StreamExt::next(self).await;
@@ -176,7 +194,6 @@ impl DatagramEndpoint for DatagramTunnel {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::budget::BLOCKED_WRITE_BYTES;
     use crate::budget::testing::{large_budget, permit};
     use std::time::Duration;
     use tokio::io::AsyncReadExt as _;

@@ -1,15 +1,18 @@
 use super::*;
 use crate::balancer::{Backend, LoadBalancer};
-use crate::budget::BLOCKED_WRITE_BYTES;
 use crate::budget::testing::{large_budget, permit};
 use crate::forward_proxy::ForwardProxy;
+use crate::handshake::tests::abandoned_client;
+use crate::inbound::connect::ExternalClient;
 use crate::ipc::WorkerClient;
 use crate::mesh::ServiceMesh;
 use crate::peer_trust::REPLACED_ISSUER_GRACE;
 use crate::peer_trust::tests::{CLUSTER, VALIDITY, certificate, issuer, list, task_path};
 use crate::routing_table::{RoutingTable, ServiceRoutes, TaskRoutes};
 use crate::tunnel::{self, ConnectionOrigin};
+use crate::udp::DatagramEndpoint;
 use bulkhead_launcher_client::LauncherConnection;
+use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_proto::policy::InboundPolicy;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
@@ -21,6 +24,8 @@ use tokio::task::yield_now;
 
 const CLIENT: u8 = 1;
 const SERVER: u8 = 2;
+/// The amount of data that a hostile peer sends in one stream. It fits into the stream's window.
+const SENT_BYTES: usize = 512 << 10;
 
 fn id(task: u8) -> TaskId {
     TaskId::from_bytes([task; 16])
@@ -164,8 +169,9 @@ async fn connection_waits_until_both_ends_know_the_new_issuer() {
             sleep(Duration::from_secs(1)).await; // longer than the usual attempts take
             learn_issuer(ends[1]).await;
         };
+        let permit = permit(&large_budget());
         let (result, ()) = tokio::join!(
-            Box::pin(nodes.client.proxy_udp(flow, from, &balancer)),
+            Box::pin(nodes.client.proxy_udp(flow, from, &balancer, &permit)),
             lagging_end
         );
         // The server's policy allows no client, so a denial shows that the tunnel has opened.
@@ -226,7 +232,6 @@ async fn tunnel_is_closed_after_a_ca_rotation_unless_its_certificates_are_renewe
 
 #[tokio::test(start_paused = true)]
 async fn data_that_arrives_before_the_response_counts_against_the_budget() {
-    const SENT_BYTES: usize = 512 << 10;
     // The launcher does not respond, so the connection to its task stays pending.
     let mesh = start_node(SERVER, watch::channel(1).1).await;
     let routes = ServiceRoutes {
@@ -274,8 +279,92 @@ async fn data_that_arrives_before_the_response_counts_against_the_budget() {
         permits,
     ));
     tokio::time::sleep(tunnel::CONNECT_TIMEOUT / 8).await;
-    assert_eq!(
-        budget.limiter.used().bytes - before,
-        SENT_BYTES - BLOCKED_WRITE_BYTES
-    );
+    assert_eq!(budget.limiter.used().bytes - before, SENT_BYTES);
+}
+
+/// Returns how many bytes count against the permit of `proxy`'s connection to a replica that sends `SENT_BYTES` and
+/// reads nothing.
+async fn bytes_counted_for_hostile_replica(
+    proxy: impl AsyncFnOnce(&ServiceMesh, ConnectionOrigin, &Mutex<LoadBalancer>, &Arc<ConnectionPermit>),
+) -> usize {
+    let (near, far) = tokio::io::duplex(1 << 20);
+    tokio::spawn(async move {
+        let mut builder = h2::server::Builder::new();
+        let connection = builder.initial_window_size(0).handshake(far).await;
+        let mut connection = connection.expect("a connection");
+        let (_request, mut respond) = connection.accept().await.expect("a stream").expect("no error");
+        tokio::spawn(async move { connection.accept().await.map(drop) });
+        let response = respond.send_response(http::Response::new(()), false);
+        let mut send = response.expect("an open stream");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        send.send_data(Bytes::from(vec![7; SENT_BYTES]), false)
+            .expect("an open stream");
+        std::future::pending::<()>().await;
+    });
+    let (requests, connection) = h2::client::Builder::new()
+        .initial_window_size(tunnel::STREAM_WINDOW)
+        .initial_connection_window_size(tunnel::CONNECTION_WINDOW)
+        .handshake(near)
+        .await
+        .expect("a connection");
+    tokio::spawn(connection);
+
+    let mesh = start_node(CLIENT, watch::channel(1).1).await;
+    // The client is external, so that it needs no route. The tunnel has no TLS, so any certificate will do.
+    let wanted = [(None, task_path(CLIENT))].into();
+    assert!(mesh.identities.reconcile(wanted).await.expect("a response"));
+    let svid = mesh.identities.svid(None).expect("a certificate");
+    let tunnel_permit = permit(&large_budget());
+    let opener = tunnel::TunnelStreamOpener {
+        requests,
+        permit: Arc::downgrade(&tunnel_permit),
+    };
+    *mesh.pool.slot_for(None, id(SERVER)).lock().await = Some((svid, opener));
+    let unused_address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let mut balancer = LoadBalancer::default();
+    balancer.set(&[Backend {
+        task: id(SERVER),
+        port: 80,
+        node_address: Some(unused_address),
+    }]);
+    let balancer = Mutex::new(balancer);
+    let from = ConnectionOrigin::External(ExternalClient::new(unused_address.ip(), unused_address));
+
+    let budget = large_budget();
+    let permit = permit(&budget);
+    let before = budget.limiter.used().bytes;
+    tokio::select! {
+        () = proxy(&mesh, from, &balancer, &permit) => panic!("the connection has closed"),
+        used = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            budget.limiter.used().bytes
+        } => used - before,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_for_a_client_that_delays_its_handshake_counts_against_the_budget() {
+    let counted = bytes_counted_for_hostile_replica(async |mesh, from, balancer, permit| {
+        let proxied = mesh.proxy_tcp(abandoned_client(), from, balancer, permit).await;
+        proxied.expect("the replica accepts");
+    });
+    assert_eq!(Box::pin(counted).await, SENT_BYTES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_for_a_blocked_udp_flow_counts_against_the_budget() {
+    struct FloodingClient;
+    impl DatagramEndpoint for FloodingClient {
+        async fn recv_datagram(&mut self) -> io::Result<Bytes> {
+            Ok(Bytes::from_static(b"request"))
+        }
+        async fn send_datagram(&mut self, _: Bytes) -> io::Result<()> {
+            Ok(())
+        }
+    }
+    let counted = bytes_counted_for_hostile_replica(async |mesh, from, balancer, permit| {
+        let proxied = mesh.proxy_udp(FloodingClient, from, balancer, permit).await;
+        proxied.expect("the replica accepts");
+    });
+    assert_eq!(Box::pin(counted).await, SENT_BYTES);
 }
