@@ -16,7 +16,10 @@ use std::sync::Arc;
 use bulkhead_identity::{Certificate, CertificateSubject, PeerIdentity};
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::{CallerClass, Code, KeyId, Role};
+use bulkhead_raft::state::State;
 use tonic::Status;
+
+use super::users;
 
 pub(crate) use call_limiter::RpcRateLimiter;
 pub use decide::{AuthzDecision, CallerKeyStatus, RaftReplicaFreshness, decide};
@@ -89,6 +92,22 @@ impl Principal {
         })
     }
 
+    /// Checks that a user is still authenticated in `state`, and still has the permissions with which its request was
+    /// authorized. Other callers always pass.
+    pub(crate) fn check_user_access(&self, state: &State, now_ms: i64) -> Result<(), Status> {
+        if self.caller != CallerClass::User {
+            return Ok(());
+        }
+        let (subject, key) = self.node_and_key()?;
+        let (user, _) =
+            users::authenticate(state, subject.node, key, now_ms).map_err(|error| error.status())?;
+        if users::access(user).includes(self.access.bindings()) {
+            Ok(())
+        } else {
+            Err(binding_removed_error(&self.access))
+        }
+    }
+
     /// Returns the calling node and the key with which it authenticated.
     ///
     /// # Errors
@@ -105,6 +124,17 @@ pub(crate) fn root_rotated_error() -> Status {
     Code::NotReady.to_status(
         "the root CA that issued this connection's certificate was rotated out",
         "reconnect with the latest certificate",
+    )
+}
+
+/// Returns the error for a call during which its user lost a role binding.
+fn binding_removed_error(access: &UserAccess) -> Status {
+    Code::Denied.to_status(
+        format!(
+            "a role binding of user {} was removed while this call was running",
+            access.name()
+        ),
+        "run the command again; `bulkhead auth can-i` shows what is still allowed",
     )
 }
 

@@ -122,6 +122,20 @@ impl ManagerComponents {
         tasks.spawn("quorum log", quorum::log_changes(context(), stop()));
     }
 
+    /// Builds a control service with its own request queues.
+    pub(crate) fn control_service(&self) -> ControlService {
+        ControlService {
+            context: self.context.clone(),
+            registry: self.registry.clone(),
+            ca: self.ca.clone(),
+            signing_turn: Arc::default(),
+            planning: Arc::default(),
+            scans: Arc::default(),
+            provider_limits: Arc::default(),
+            peers: self.peers.clone(),
+        }
+    }
+
     /// Builds the gRPC services, which stop together with `tasks`.
     pub(crate) fn services(
         &self,
@@ -143,16 +157,7 @@ impl ManagerComponents {
         let (health, health_loop) =
             control::health(context.fresh.clone(), context.replica.clone(), tasks.stop_token());
         tasks.spawn("the health service", health_loop);
-        let control = ControlService {
-            context: context.clone(),
-            registry: registry.clone(),
-            ca: self.ca.clone(),
-            signing_turn: Arc::default(),
-            planning: Arc::default(),
-            scans: Arc::default(),
-            provider_limits: Arc::default(),
-            peers: self.peers.clone(),
-        };
+        let control = self.control_service();
         let enrollment =
             EnrollmentService::new(context.clone(), self.ca.clone(), self.peers.addresses().clone())?;
         let dispatcher = DispatcherService::server(context.clone(), registry.clone(), enrollment.clone());

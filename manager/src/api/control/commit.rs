@@ -157,7 +157,8 @@ impl ControlService {
         super::definitions::check_signed(&state, &plan.changes, self.now())?;
         let plan = super::stack_limits::enforce(&state, &caller.access, plan)?;
         drop(state);
-        let (outcome, admitted) = Box::pin(self.propose_with_signatures(caller, request, &plan)).await?;
+        let (outcome, admitted) =
+            Box::pin(self.propose_with_signatures(caller, request, kind, &plan)).await?;
         match &outcome.rejection {
             Some(rejection) if rejection.code() == RejectionCode::Stale => Ok(None),
             Some(rejection) => {
@@ -183,6 +184,7 @@ impl ControlService {
         &self,
         caller: &Principal,
         request: RequestId,
+        kind: Kind,
         plan: &PlannedTransaction,
     ) -> Result<(Outcome, Vec<AdmittedImage>), Status> {
         let mut turn = None;
@@ -208,6 +210,11 @@ impl ControlService {
             }
             if let Some((_, denial)) = admission.denials.into_iter().next() {
                 return Err(denial);
+            }
+            // The request may have waited in a queue since it was authorized. Requests about users never wait, and a
+            // user that removes itself must still revoke what it has issued.
+            if kind != Kind::User {
+                caller.check_user_access(&self.state(), self.now())?;
             }
             let signs = !admission.signing.changes.is_empty();
             if !signs {
@@ -251,4 +258,62 @@ fn check_unchanged_object(state: &State, caller: &Principal, kind: Kind, id: &[u
     let stored = ObjectKey::parse(kind, id).and_then(|key| state.get(key));
     let owner = stored.and_then(|stored| ownership::owner_stack(state, stored.object.as_ref()?));
     owner.map_or(Ok(()), |stack| caller.access.require(Permission::Deploy, stack))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::Identity;
+    use bulkhead_proto::permission::UserAccess;
+    use bulkhead_proto::status_error::code;
+    use bulkhead_proto::wire::control_server::Control as _;
+    use bulkhead_proto::wire::{CreateConfigRequest, RoleBinding, User, UserRole};
+    use bulkhead_proto::{CallerClass, Code};
+    use bulkhead_raft::state::replace;
+
+    use super::*;
+    use crate::testing::TestManager;
+
+    /// Handles a write that the authorization layer admitted while `user` was an administrator.
+    async fn write_as_admin(manager: &TestManager, user: &Identity, name: &str) -> Result<(), Option<Code>> {
+        let new_id = || manager.request_id().expect("random").to_wire();
+        let mut request = Request::new(CreateConfigRequest {
+            request_id: new_id(),
+            config_id: new_id(),
+            name: name.into(),
+            value: b"value".to_vec(),
+            ..Default::default()
+        });
+        request.extensions_mut().insert(Principal {
+            caller: CallerClass::User,
+            certificate: Some(user.current().certificate.clone().into()),
+            actor: format!("user/{}", user.subject().node),
+            access: UserAccess::admin("alice"),
+            address: None,
+            opened_ms: 0,
+        });
+        let response = manager.control_service().create_config(request).await;
+        response.map(drop).map_err(|status| code(&status))
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn waiting_write_is_denied_after_its_user_was_demoted_or_removed() {
+        let manager = TestManager::start().await;
+        let bindings = |role| vec![RoleBinding::new(role, "")];
+        let alice = manager.add_user("alice", bindings(UserRole::Admin)).await;
+        assert_eq!(write_as_admin(&manager, &alice, "first").await, Ok(()));
+
+        let state = manager.replica.state();
+        let user = state.by_id::<User>(alice.subject().node.as_bytes());
+        let viewer = User {
+            bindings: bindings(UserRole::Viewer),
+            ..user.expect("the user exists").clone()
+        };
+        manager.commit(vec![replace(viewer)]).await;
+        let demoted = write_as_admin(&manager, &alice, "second").await;
+        assert_eq!(demoted, Err(Some(Code::Denied)));
+
+        manager.remove_user(&alice).await;
+        let removed = write_as_admin(&manager, &alice, "third").await;
+        assert_eq!(removed, Err(Some(Code::UnknownCaller)));
+    }
 }

@@ -19,8 +19,8 @@ use tonic::body::Body;
 
 use super::call_limiter::RpcPermit;
 use super::{
-    CallerKeyStatus, Principal, RpcAuthorizer, lost_contact_error, response_withheld_error,
-    root_rotated_error,
+    CallerKeyStatus, Principal, RpcAuthorizer, binding_removed_error, lost_contact_error,
+    response_withheld_error, root_rotated_error,
 };
 use crate::auth::users;
 
@@ -212,13 +212,7 @@ impl StreamAuthorization {
         let has_lost_access = |user: &_| !users::access(user).includes(access.bindings());
         if self.authorizer.read_user(&self.principal, has_lost_access) == Some(true) {
             tracing::info!(target: "audit", user = access.name(), "closed a stream because its user lost a role binding");
-            return Some(Code::Denied.to_status(
-                format!(
-                    "a role binding of user {} was removed while this call was running",
-                    access.name()
-                ),
-                "run the command again; `bulkhead auth can-i` shows what is still allowed",
-            ));
+            return Some(binding_removed_error(access));
         }
         self.authorizer.listing.is_root_retired(certificate).then(|| {
             tracing::info!(target: "audit", caller = %self.principal.caller, "closed a stream because the root CA of the client's certificate is no longer trusted");
