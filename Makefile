@@ -83,12 +83,11 @@ test-upgrade: setup
 	from="$(FROM)"; [ -d "$$from" ] || from=$$(bash scripts/build-revision.sh "$$from" "$(TARGET_DIR)/upgrade"); \
 	bash tests/hosts/upgrade.sh "$$from" "$(DEBUG)"
 
-# Regenerates the golden API descriptors, data directories and backup. See "Compatibility" in CONTRIBUTING.md. It needs root.
+# Records the API, the data directories and a backup of a new release. See "Releases" in CONTRIBUTING.md. It needs root.
 golden: setup
 	@bash scripts/setup.sh networks
 	cargo build --locked --workspace --bins
 	UPDATE_GOLDEN=1 cargo test --locked -p bulkhead-proto --lib compatibility::
-	UPDATE_GOLDEN=1 cargo test --locked -p bulkhead-proto --lib method::reference::
 	BULKHEAD_BIN="$(DEBUG)" bash tests/hosts/golden.sh create
 
 # Simulates Raft replicas with SEEDS seeds and whole daemons with 100. As root, it also injects all fault types into a real

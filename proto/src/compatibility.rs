@@ -1,5 +1,5 @@
 //! Compares the protobuf descriptors with `tests/golden/api.txt`, which lists each field, enum value and method on one
-//! line. The API may gain lines, but must not lose or change one. `make golden` rewrites the file.
+//! line. The API may gain lines, but must not lose or change one. `make golden` adds the new lines to the file.
 
 use std::collections::BTreeSet;
 
@@ -85,16 +85,17 @@ fn describe_field(scope: &str, message: &DescriptorProto, field: &FieldDescripto
 #[test]
 fn protobuf_api_stays_backward_compatible_with_the_golden_file() {
     let current = describe_api(&descriptors());
-    if std::env::var_os("UPDATE_GOLDEN").is_some_and(|value| value == "1") {
-        let text = Vec::from_iter(current.iter().cloned()).join("\n") + "\n";
-        std::fs::write(GOLDEN_FILE, text).expect("the golden file is writable");
-    }
     let golden = std::fs::read_to_string(GOLDEN_FILE).expect("the golden file exists");
     let missing: Vec<&str> = golden.lines().filter(|line| !current.contains(*line)).collect();
     assert!(
         missing.is_empty(),
         "these were removed or changed, which breaks upgrades; see \"Compatibility\" in CONTRIBUTING.md: {missing:#?}"
     );
+    // The update comes after the check, so that it cannot remove a line of a released API.
+    if std::env::var_os("UPDATE_GOLDEN").is_some_and(|value| value == "1") {
+        let text = Vec::from_iter(current).join("\n") + "\n";
+        std::fs::write(GOLDEN_FILE, text).expect("the golden file is writable");
+    }
 }
 
 #[test]

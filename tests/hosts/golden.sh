@@ -1,13 +1,18 @@
 #!/usr/bin/env bash
-# golden.sh create|check: writes the data directories and the backup in tests/golden, or checks that the binaries in
-# BULKHEAD_BIN read them. The check does not need the worker to connect, because the golden certificates expire.
+# golden.sh create: writes data directories and a backup to tests/golden/VERSION, with the binaries in BULKHEAD_BIN.
+# golden.sh check VERSION: checks that the binaries in BULKHEAD_BIN read those of that release.
+# The check does not need the worker to connect, because the golden certificates expire.
 . "$(dirname "$0")/lib.sh"
-golden=$(realpath "$(dirname "$0")/../golden")
+releases=$(realpath "$(dirname "$0")/../golden")
 add_host a 192.0.2.10
 
 local_manager() { bulkhead --socket "$(manager_socket "${host:-a}")" "$@"; }
 
 create() {
+    local version golden=$work/golden
+    version=$(bulkhead version | cut -d ' ' -f 2)
+    [ ! -e "$releases/$version" ] || fail "tests/golden/$version is frozen; raise the version in Cargo.toml for a new release"
+    mkdir "$golden"
     hostname golden
     init_cluster a
     join_cluster worker a
@@ -21,7 +26,6 @@ create() {
     tar -c -C "$work" table | bulkhead volume import data >/dev/null
     bulkhead service create --name db --secret password --config settings --volume data:/data --publish 5432:5432 \
         --env MODE=golden --stop-grace-period 1s pause:1 >/dev/null
-    rm -f "$golden"/{recovery.key,cluster.backup}
     local_manager cluster recovery-key create -o "$golden/recovery.key" >/dev/null
     bulkhead cluster backup create -o "$golden/cluster.backup" >/dev/null
     stop a manager
@@ -32,6 +36,7 @@ create() {
         "$work"/a/worker/launcher/{proxy,groups,tasks/*/record}
     tar -czp --numeric-owner --xattrs --xattrs-include='*' --warning=no-file-ignored \
         -f "$golden/data-directories.tar.gz" -C "$work/a" manager worker
+    mv -T "$golden" "$releases/$version"
 }
 
 # Checks that the manager of $host has every object that `create` made.
@@ -75,6 +80,7 @@ manager_hostname() { local_manager node ls --filter name=manager-a --format '{{.
 launcher_files() { (cd "$work/a/worker/launcher" && find layers volumes tasks/*/record -type f | sort); }
 
 check() {
+    local golden=$releases/$1
     hostname upgraded
     tar -xzp --numeric-owner --xattrs --xattrs-include='*' -f "$golden/data-directories.tar.gz" -C "$work/a"
     local files launcher=$work/a/worker/launcher
@@ -103,7 +109,7 @@ check() {
     check_objects
 }
 
-case ${1:-} in
-    create | check) "$1" ;;
-    *) fail "usage: golden.sh create|check" ;;
+case $#:${1:-} in
+    1:create | 2:check) "$@" ;;
+    *) fail "usage: golden.sh create, or golden.sh check VERSION" ;;
 esac

@@ -28,6 +28,12 @@ fn worker_behind_nat_is_reachable_and_ports_are_published_on_ipv4_and_ipv6() {
 }
 
 #[test]
-fn data_directories_of_earlier_builds_are_readable_and_newer_formats_are_left_untouched() {
-    run_script("golden.sh", &["check".as_ref()]);
+fn data_directories_of_releases_are_readable_and_newer_formats_are_left_untouched() {
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
+    let entries = golden.read_dir().expect("the directory exists");
+    let releases: Vec<_> = entries.map(|entry| entry.expect("an entry")).collect();
+    assert!(!releases.is_empty(), "{} has no release", golden.display());
+    for release in releases {
+        run_script("golden.sh", &["check".as_ref(), &release.file_name()]);
+    }
 }
