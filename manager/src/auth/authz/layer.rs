@@ -14,7 +14,7 @@ use bulkhead_proto::wire::User;
 use bulkhead_proto::{CODE_KEY, CallerClass, CallerKeyCheck, ClusterId, Code, Method};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
@@ -133,13 +133,8 @@ where
             let status = response.headers().get(Status::GRPC_STATUS);
             let code = status.map_or(tonic::Code::Ok, |code| tonic::Code::from_bytes(code.as_bytes()));
             authorizer.record_request(method, code, started);
-            // A handler denies a request about a stack in which the user lacks the permission.
-            let is_denied = response
-                .headers()
-                .get(CODE_KEY)
-                .is_some_and(|code| code == Code::Denied.as_str());
             if let Some(authorization) = &authorization
-                && is_denied
+                && is_denial(response.headers())
                 && authorization.principal.caller == CallerClass::User
             {
                 authorizer.record_denial(method, &authorization.principal);
@@ -150,6 +145,16 @@ where
         }
         .boxed()
     }
+}
+
+/// Returns whether a handler has denied a user's request. Either the request is about a stack in which the user
+/// lacks the permission, or the user was removed or expired after the request had been admitted.
+fn is_denial(headers: &HeaderMap) -> bool {
+    headers.get(CODE_KEY).is_some_and(|code| {
+        [Code::Denied, Code::UnknownCaller, Code::UserExpired]
+            .iter()
+            .any(|denial| code == denial.as_str())
+    })
 }
 
 /// Returns whether a call can remove the caller's own key. Such a caller must still receive the response: it

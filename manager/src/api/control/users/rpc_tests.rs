@@ -12,17 +12,22 @@ use bulkhead_proto::status_error::code;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::{
-    Cluster, CreateJoinTokenRequest, EnrollRequest, GetClusterStatusRequest, GetCurrentUserRequest, Node,
-    NodeDescription, Role as WireRole, RoleBinding, UserRole, WatchRequest, WatchResponse,
+    AuditAction, ChangeResponse, Cluster, CreateConfigRequest, CreateJoinTokenRequest, EnrollRequest,
+    GetClusterStatusRequest, GetCurrentUserRequest, Node, NodeDescription, Role as WireRole, RoleBinding,
+    UserRole, WatchRequest, WatchResponse,
 };
-use bulkhead_proto::{Code, NodeId};
+use bulkhead_proto::{Code, Method, NodeId};
 use bulkhead_raft::state::{FEATURE_VERSION, create, replace};
-use tonic::Streaming;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::client::Grpc;
 use tonic::transport::Channel;
+use tonic::{Request, Streaming};
+use tonic_prost::ProstCodec;
 
 use super::*;
 use crate::ca::{CertificateValidity, bootstrap};
-use crate::testing::{TestManager, generate_key, identity, issue};
+use crate::testing::{TestManager, generate_key, identity, issue, wait_until};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -183,6 +188,40 @@ async fn open_stream_ends_when_its_user_loses_a_role_binding_expires_or_is_remov
         .await
         .expect("removed");
     assert_eq!(end_code(watch).await, Some(Code::UnknownCaller));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_of_a_user_that_is_removed_while_it_runs_is_audited_as_denied() {
+    let manager = TestManager::start().await;
+    let user = add_user(&manager, &manager.admin, "ci", UserRole::Admin).await;
+    let channel = manager.channel(&user);
+    let mut same_connection = ControlClient::new(channel.clone());
+    let path = Method::ControlCreateConfig.path();
+    let (body, withheld) = mpsc::channel(1);
+    let call = async {
+        let mut grpc = Grpc::new(channel);
+        grpc.ready().await.expect("connected");
+        let codec = ProstCodec::<CreateConfigRequest, ChangeResponse>::default();
+        let request = Request::new(ReceiverStream::new(withheld));
+        grpc.client_streaming(request, path.parse().expect("a path"), codec)
+            .await
+    };
+    let remove_and_send = async {
+        // This request follows the withheld one, so the headers of both have arrived when it returns.
+        let status = same_connection.get_cluster_status(GetClusterStatusRequest {});
+        status.await.expect("still allowed");
+        manager.remove_user(&user).await;
+        drop(body.send(CreateConfigRequest::default()).await);
+        drop(body);
+    };
+    let (response, ()) = tokio::join!(biased; call, remove_and_send);
+    assert_eq!(code(&response.expect_err("denied")), Some(Code::UnknownCaller));
+    wait_until(|| {
+        let state = manager.replica.state();
+        let mut records = state.audit().records();
+        records.any(|record| record.action() == AuditAction::Deny && record.detail.contains(path))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
