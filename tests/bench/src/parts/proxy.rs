@@ -16,6 +16,7 @@ use super::BenchmarkRun;
 use crate::peer::{Peer, find_executable};
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
+use crate::system::BackgroundLoad;
 use crate::traffic::{self, NetworkPath};
 
 /// The regular expression for the paths that the HTTP policy allows, for GET requests only.
@@ -80,10 +81,17 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     for (routes, _) in &systems {
         routes.wait_until_ready().await?;
     }
+    let others = BackgroundLoad::start();
     for _ in 0..bench.times(9, 1) {
         run_round(&mut systems).await?;
     }
-    Ok(to_rows(&systems[0].1, systems.get(1).map(|(_, samples)| samples)))
+    // Once the cluster has stopped, the CPU time of its proxies and tasks would count as unrelated load.
+    let others_percent = Some(others.percent());
+    let mut rows = to_rows(&systems[0].1, systems.get(1).map(|(_, samples)| samples));
+    for row in &mut rows {
+        row.others_percent = others_percent;
+    }
+    Ok(rows)
 }
 
 /// Runs each load generator once against each system.
