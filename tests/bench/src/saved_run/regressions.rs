@@ -1,6 +1,6 @@
 //! Compares a run with an earlier one.
 //!
-//! A row that has a peer in both runs is compared by its speed relative to that peer, which cancels out most
+//! A row that has peers in both runs is compared by its speed relative to each of them, which cancels out most
 //! differences between machines. Any other row is compared by its value.
 
 use std::fmt;
@@ -67,27 +67,20 @@ impl fmt::Display for RunComparison {
     }
 }
 
-/// Describes the change from `before` to `after` if it is a regression.
+/// Describes the change from `before` to `after` if it is a regression. With several peers, the worst change counts.
 fn describe_regression(before: &Measurement, after: &Measurement) -> Option<String> {
-    let mut peers = after.peers.keys();
-    let relative = peers.find_map(|&peer| {
-        Some((
-            peer,
-            before.speed_relative_to(peer)?,
-            after.speed_relative_to(peer)?,
-        ))
+    let relative = after.peers.keys().filter_map(|&peer| {
+        let (before, after) = (before.speed_relative_to(peer)?, after.speed_relative_to(peer)?);
+        let change = format!("{before:.2} → {after:.2} × as fast as {peer}");
+        Some((after / before, change))
     });
     let unit = after.unit;
-    let (improvement, change) = match relative {
-        Some((peer, before, after)) => (
-            after / before,
-            format!("{before:.2} → {after:.2} × as fast as {peer}"),
-        ),
-        None => (
+    let (improvement, change) = relative.min_by(|a, b| a.0.total_cmp(&b.0)).unwrap_or_else(|| {
+        (
             unit.improvement(before.value, after.value),
             format!("{} → {}", unit.format(before.value), unit.format(after.value)),
-        ),
-    };
+        )
+    });
     (improvement * TOLERANCE < 1.0).then_some(change)
 }
 
@@ -137,6 +130,18 @@ mod tests {
             let comparison = RunComparison::of(&run(unit, before), &run(unit, after));
             assert_eq!(comparison.passed(), passed, "{case}: {comparison}");
         }
+    }
+
+    #[test]
+    fn regression_relative_to_any_peer_is_reported() {
+        let run = |etcd_mtls, etcd| {
+            let mut measurement = Measurement::new(100.0, PerSecond);
+            measurement.peers = [(Peer::EtcdMtls, Some(etcd_mtls)), (Peer::Etcd, Some(etcd))].into();
+            SavedRun::with_one_row("writes", measurement)
+        };
+        let baseline = run(100.0, 100.0);
+        assert!(!RunComparison::of(&baseline, &run(200.0, 100.0)).passed());
+        assert!(!RunComparison::of(&baseline, &run(100.0, 200.0)).passed());
     }
 
     #[test]
