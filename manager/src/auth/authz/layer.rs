@@ -134,8 +134,8 @@ where
             let code = status.map_or(tonic::Code::Ok, |code| tonic::Code::from_bytes(code.as_bytes()));
             authorizer.record_request(method, code, started);
             if let Some(authorization) = &authorization
-                && is_denial(response.headers())
                 && authorization.principal.caller == CallerClass::User
+                && authorizer.is_denial(response.headers(), &authorization.principal)
             {
                 authorizer.record_denial(method, &authorization.principal);
             }
@@ -145,16 +145,6 @@ where
         }
         .boxed()
     }
-}
-
-/// Returns whether a handler has denied a user's request. Either the request is about a stack in which the user
-/// lacks the permission, or the user was removed or expired after the request had been admitted.
-fn is_denial(headers: &HeaderMap) -> bool {
-    headers.get(CODE_KEY).is_some_and(|code| {
-        [Code::Denied, Code::UnknownCaller, Code::UserExpired]
-            .iter()
-            .any(|denial| code == denial.as_str())
-    })
 }
 
 /// Returns whether a call can remove the caller's own key. Such a caller must still receive the response: it
@@ -237,6 +227,16 @@ impl RpcAuthorizer {
     fn record_request(&self, method: Option<Method>, code: tonic::Code, started: Duration) {
         let duration = self.clock.monotonic().saturating_sub(started);
         self.metrics.record_request(method, code, duration);
+    }
+
+    /// Returns whether a handler has denied a user's request. Either the request is about a stack in which the
+    /// user lacks the permission, or the user was removed or expired after the request had been admitted.
+    fn is_denial(&self, headers: &HeaderMap, principal: &Principal) -> bool {
+        let has_code = |code: Code| headers.get(CODE_KEY).is_some_and(|sent| sent == code.as_str());
+        // `UserExpired` can also describe the user that a request names, so the caller's own key decides.
+        has_code(Code::Denied)
+            || ((has_code(Code::UnknownCaller) || has_code(Code::UserExpired))
+                && self.key(principal) != CallerKeyStatus::Listed)
     }
 
     fn record_denial(&self, method: Option<Method>, principal: &Principal) {

@@ -77,6 +77,12 @@ async fn update(manager: &TestManager, name: &str, edit: impl FnOnce(&mut Update
         .expect("updated");
 }
 
+fn has_denial(manager: &TestManager, method: Method) -> bool {
+    let state = manager.replica.state();
+    let mut records = state.audit().records();
+    records.any(|record| record.action() == AuditAction::Deny && record.detail.contains(method.path()))
+}
+
 async fn current_user_name(manager: &TestManager, user: &Identity) -> Result<String, Option<Code>> {
     let response = client(manager, user)
         .get_current_user(GetCurrentUserRequest {})
@@ -216,12 +222,28 @@ async fn request_of_a_user_that_is_removed_while_it_runs_is_audited_as_denied() 
     };
     let (response, ()) = tokio::join!(biased; call, remove_and_send);
     assert_eq!(code(&response.expect_err("denied")), Some(Code::UnknownCaller));
-    wait_until(|| {
-        let state = manager.replica.state();
-        let mut records = state.audit().records();
-        records.any(|record| record.action() == AuditAction::Deny && record.detail.contains(path))
-    })
-    .await;
+    wait_until(|| has_denial(&manager, Method::ControlCreateConfig)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn error_about_another_expired_user_is_not_audited_as_denied() {
+    let manager = TestManager::start().await;
+    let user = add_user(&manager, &manager.admin, "ci", UserRole::Viewer).await;
+    let watch = open_watch(&manager, &user).await;
+    update(&manager, "ci", |request| request.ttl_ms = Some(200)).await;
+    assert_eq!(end_code(watch).await, Some(Code::UserExpired));
+
+    let request = CreateLoginTokenRequest {
+        request_id: new_request_id(&manager),
+        selector: "ci".into(),
+        ttl_ms: 0,
+    };
+    let response = client(&manager, &manager.admin).create_login_token(request).await;
+    assert_eq!(code(&response.expect_err("expired")), Some(Code::UserExpired));
+    // Once this later denial is in the audit log, an earlier one would be too.
+    assert!(current_user_name(&manager, &user).await.is_err());
+    wait_until(|| has_denial(&manager, Method::ControlGetCurrentUser)).await;
+    assert!(!has_denial(&manager, Method::ControlCreateLoginToken));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
