@@ -32,16 +32,16 @@ all: setup
 
 # Installs the only native dependency: libseccomp's static archive and headers.
 setup:
-	@bash scripts/setup.sh
+	@bash tools/scripts/setup.sh
 
 test: setup
-	@bash scripts/setup.sh networks
-	@bash scripts/setup.sh guest
-	bash scripts/test.sh
+	@bash tools/scripts/setup.sh networks
+	@bash tools/scripts/setup.sh guest
+	bash tools/scripts/test.sh
 
 # Runs all of the launcher's integration tests in QEMU guests with Debian's 6.1 and 6.12 kernels. It needs root on amd64.
 test-kernels: setup
-	@bash scripts/setup.sh guest
+	@bash tools/scripts/setup.sh guest
 	bash tests/guest/kernel.sh 6.1
 	bash tests/guest/kernel.sh 6.12
 
@@ -50,10 +50,10 @@ test-kernels: setup
 # measure. BASELINE is the JSON of an earlier run; the target fails if a result has regressed since then.
 BENCH := $(TARGET_DIR)/$(HOST)/release/bulkhead-bench
 bench: setup
-	@bash scripts/setup.sh bench
+	@bash tools/scripts/setup.sh bench
 	cargo build --release --locked $(PACKAGES) -p bulkhead-bench --bins
 	$(call link,release,$(BINARIES))
-	etcd=$$(bash scripts/etcd.sh "$(TARGET_DIR)/etcd"); status=0; \
+	etcd=$$(bash tools/scripts/etcd.sh "$(TARGET_DIR)/etcd"); status=0; \
 	PATH="$$PATH:/usr/sbin$${etcd:+:$$(realpath "$$(dirname "$$etcd")")}" \
 	"$(BENCH)" --bin "$(TARGET_DIR)/release" --out "$(TARGET_DIR)/bench.json" $(if $(ONLY),--only $(ONLY)) $(if $(QUICK),--quick) \
 		$(if $(FORMAT),--format $(FORMAT)) $(if $(DIRECTORY),--dir "$(DIRECTORY)") $(if $(BASELINE),--baseline "$(BASELINE)") || status=$$?; \
@@ -70,7 +70,7 @@ test-rotation: setup
 
 # Runs the long tests of node groups: a short maximum age, a broken image, a power cut, and the Docker provider. It needs root.
 test-groups: setup
-	@bash scripts/setup.sh networks
+	@bash tools/scripts/setup.sh networks
 	cargo build --locked --workspace --bins
 	cargo test --locked --workspace --test e2e -- --ignored --nocapture --test-threads 1 groups::
 
@@ -78,14 +78,14 @@ test-groups: setup
 # built first, or a directory of binaries. It needs root.
 test-upgrade: setup
 	@[ -n "$(FROM)" ] || { echo "usage: make test-upgrade FROM=REVISION" >&2; exit 2; }
-	@bash scripts/setup.sh networks
+	@bash tools/scripts/setup.sh networks
 	cargo build --locked --workspace --bins
-	from="$(FROM)"; [ -d "$$from" ] || from=$$(bash scripts/build-revision.sh "$$from" "$(TARGET_DIR)/upgrade"); \
+	from="$(FROM)"; [ -d "$$from" ] || from=$$(bash tools/scripts/build-revision.sh "$$from" "$(TARGET_DIR)/upgrade"); \
 	bash tests/hosts/upgrade.sh "$$from" "$(DEBUG)"
 
 # Records the API, the data directories and a backup of a new release. See "Releases" in CONTRIBUTING.md. It needs root.
 golden: setup
-	@bash scripts/setup.sh networks
+	@bash tools/scripts/setup.sh networks
 	cargo build --locked --workspace --bins
 	UPDATE_GOLDEN=1 cargo test --locked -p bulkhead-proto --lib compatibility::
 	BULKHEAD_BIN="$(DEBUG)" bash tests/hosts/golden.sh create
@@ -96,7 +96,7 @@ golden: setup
 SEEDS ?= 1000
 MINUTES ?= 3
 chaos: setup
-	@bash scripts/setup.sh networks
+	@bash tools/scripts/setup.sh networks
 	cargo build --locked --workspace --bins
 	"$(DEBUG)/bulkhead-chaos" sim --seeds $(SEEDS)
 	"$(DEBUG)/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/wire
@@ -108,8 +108,8 @@ chaos: setup
 # Reports are written to soak-report/.
 HOURS ?= 1
 soak: all
-	@bash scripts/setup.sh networks
-	BULKHEAD_BIN="$(TARGET_DIR)/release" bash scripts/soak.sh "$(TARGET_DIR)/release/bulkhead-chaos" $(HOURS)
+	@bash tools/scripts/setup.sh networks
+	BULKHEAD_BIN="$(TARGET_DIR)/release" bash tools/scripts/soak.sh "$(TARGET_DIR)/release/bulkhead-chaos" $(HOURS)
 
 # Enables one mutant (injected bug) at a time, checks that it is detected, and reports how many seeds detect it.
 mutants: setup
@@ -120,13 +120,13 @@ mutants: setup
 # `make test` includes a short version that uses random and corrupted input.
 EACH ?= 60
 fuzz: setup
-	bash scripts/fuzz.sh $(EACH)
+	bash tools/scripts/fuzz.sh $(EACH)
 
 # Deploys unmodified software from Debian packages on local clusters. ONLY=postgres runs only that script of
 # tests/applications. It needs root.
 APPLICATIONS := $(filter-out lib,$(basename $(notdir $(wildcard tests/applications/*.sh))))
 test-applications: setup
-	@bash scripts/setup.sh applications
+	@bash tools/scripts/setup.sh applications
 	cargo build --locked $(PACKAGES) --bins
 	for application in $(or $(ONLY),$(APPLICATIONS)); do \
 		BULKHEAD_BIN="$(DEBUG)" APPLICATION_CACHE="$(TARGET_DIR)/applications" bash "tests/applications/$$application.sh"; \
@@ -135,8 +135,8 @@ test-applications: setup
 # Tests the alert rules with promtool, lets Debian's Prometheus scrape real clusters, and deploys the example monitoring stack. It takes
 # about 15 minutes and needs root.
 test-monitoring: setup
-	@bash scripts/setup.sh networks
-	@bash scripts/setup.sh monitoring
+	@bash tools/scripts/setup.sh networks
+	@bash tools/scripts/setup.sh monitoring
 	promtool check rules examples/prometheus/alerts.yml
 	promtool test rules tests/monitoring/alerts.test.yml
 	cargo build --locked $(PACKAGES) --bins
@@ -145,7 +145,7 @@ test-monitoring: setup
 
 # Drives Debian's Chromium through the dashboard of a real cluster. It takes a few minutes and needs root.
 test-dashboard: setup
-	@bash scripts/setup.sh dashboard
+	@bash tools/scripts/setup.sh dashboard
 	cargo build --locked $(PACKAGES) --bins
 	BULKHEAD_BIN="$(DEBUG)" /usr/bin/python3 -B tests/dashboard/test_dashboard.py
 
@@ -164,16 +164,16 @@ test-interop: setup
 # Runs the TUF conformance suite, which must be checked out in the directory SUITE. As root, it also tests a cluster with python-tuf.
 test-tuf: setup
 	cargo build --locked $(PACKAGES) -p bulkhead-tuf-client --bins
-	BULKHEAD_BIN="$(DEBUG)" bash scripts/test-tuf.sh "$(SUITE)"
+	BULKHEAD_BIN="$(DEBUG)" bash tools/scripts/test-tuf.sh "$(SUITE)"
 
 # Runs the demo on a real cluster; KEEP=1 leaves the cluster running. It builds only the binaries that the demo needs,
 # without optimization.
 demo:
-	@bash scripts/setup.sh demo
+	@bash tools/scripts/setup.sh demo
 	@echo "Building the binaries. The first build takes a few minutes."
 	cargo build --locked --profile demo $(DEMO_PACKAGES) $(DEMO_BINARIES:%=--bin %)
 	$(call link,demo,$(DEMO_BINARIES))
-	BULKHEAD_BIN="$(TARGET_DIR)/demo" KEEP=$(KEEP) bash scripts/demo.sh
+	BULKHEAD_BIN="$(TARGET_DIR)/demo" KEEP=$(KEEP) bash tools/scripts/demo.sh
 
 # Builds the image for the Compose cluster from these binaries. See chaos/compose/docker-compose.yml for usage.
 compose-image: all
@@ -189,19 +189,19 @@ compose-down:
 
 # Tests the Compose cluster from `up` to `down`, and follows the chaos tutorial on it. It needs Docker, Compose and root.
 compose-test: all
-	@bash scripts/setup.sh networks
-	@bash scripts/setup.sh voting
+	@bash tools/scripts/setup.sh networks
+	@bash tools/scripts/setup.sh voting
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/test.sh
 
 # Builds the Debian package, the tarball and SHA256SUMS in target/package.
 package: all
-	@bash scripts/setup.sh package
-	bash packaging/build.sh "$(TARGET_DIR)/release" "$(TARGET_DIR)/package"
+	@bash tools/scripts/setup.sh package
+	bash tools/packaging/build.sh "$(TARGET_DIR)/release" "$(TARGET_DIR)/package"
 
 # Checks the package with lintian, then installs it on three emulated Debian 12 guests and follows the tutorial. It needs root.
 # PHASES="boot install form" runs only those phases and leaves the guests running; PHASES=stop stops them.
 test-hosts: package
-	@bash scripts/setup.sh hosts
+	@bash tools/scripts/setup.sh hosts
 	lintian --fail-on error,warning "$(TARGET_DIR)"/package/*.deb
 	bash tests/guest/hosts.sh "$(TARGET_DIR)/package" $(PHASES)
 	$(if $(PHASES),,$(MAKE) test-os)
@@ -209,15 +209,15 @@ test-hosts: package
 # Builds the OS image, and boots it in QEMU: with Secure Boot, with the sandbox's attack tests, with DHCP and a NoCloud drive, and as
 # the machines of node groups. `make test-hosts` includes it. It needs root.
 test-os: all
-	@bash scripts/setup.sh hosts
+	@bash tools/scripts/setup.sh hosts
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash tests/guest/os.sh
 
 # Checks the formatting, the dependencies (see deny.toml), clippy's lints and the API documentation. Any warning from clippy or
 # rustdoc is an error.
 lint: setup
-	@bash scripts/setup.sh lint
+	@bash tools/scripts/setup.sh lint
 	cargo fmt --all --check
-	bash scripts/cargo-deny.sh "$(TARGET_DIR)/cargo-deny" --locked check bans licenses sources
+	bash tools/scripts/cargo-deny.sh "$(TARGET_DIR)/cargo-deny" --locked check bans licenses sources
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --workspace
 

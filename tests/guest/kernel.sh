@@ -35,7 +35,7 @@ if [ "$(id -u)" != 0 ] || [ "$(uname -m)" != x86_64 ]; then
     exit 0
 fi
 for tool in qemu-system-x86_64 cpio depmod xz strip "${HOST_TOOLS[@]}"; do
-    command -v "$tool" >/dev/null || fail "$tool is not installed: run 'bash scripts/setup.sh guest'"
+    command -v "$tool" >/dev/null || fail "$tool is not installed: run 'bash tools/scripts/setup.sh guest'"
 done
 
 selection=("$@")

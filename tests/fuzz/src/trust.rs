@@ -172,19 +172,19 @@ pub(crate) fn definitions() -> Vec<Vec<u8>> {
 /// A manifest and its layer, as recorded from cosign in each of its formats.
 const COSIGN_FILES: [[&[u8]; 2]; 2] = [
     [
-        include_bytes!("../../../trust/src/cosign/legacy-manifest.json"),
-        include_bytes!("../../../trust/src/cosign/legacy-payload.json"),
+        include_bytes!("../../../lib/trust/src/cosign/legacy-manifest.json"),
+        include_bytes!("../../../lib/trust/src/cosign/legacy-payload.json"),
     ],
     [
-        include_bytes!("../../../trust/src/cosign/bundle-manifest.json"),
-        include_bytes!("../../../trust/src/cosign/bundle.json"),
+        include_bytes!("../../../lib/trust/src/cosign/bundle-manifest.json"),
+        include_bytes!("../../../lib/trust/src/cosign/bundle.json"),
     ],
 ];
 
 /// Parses the fuzz input as the manifest and as the layer of a cosign signature. No input may be accepted as
 /// a signature for an image that the publisher has not signed.
 pub(crate) fn cosign_signature(bytes: &[u8]) {
-    let key = PublicKey::from_pem(include_str!("../../../trust/src/cosign/cosign.pub")).expect("a key");
+    let key = PublicKey::from_pem(include_str!("../../../lib/trust/src/cosign/cosign.pub")).expect("a key");
     let image = "127.0.0.1:5000/acme/web:1".parse().expect("a reference");
     for [manifest, blob] in COSIGN_FILES {
         for (manifest, blob) in [(bytes, blob), (manifest, bytes)] {

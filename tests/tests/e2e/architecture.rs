@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// The directories whose crates are not part of the product.
-const NON_PRODUCTION: [&str; 4] = ["chaos", "tests", "examples", "patches"];
+const NON_PRODUCTION: [&str; 4] = ["chaos", "tests", "examples", "tools"];
 
 /// The crate dependency graph. It maps the directory of each production crate to the directories of its
 /// workspace dependencies.

@@ -12,7 +12,7 @@ fn demo_succeeds_and_leaves_nothing_behind_on_the_host() {
     }
     // Dropping this checks for leaks.
     let cluster = TestCluster::empty();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/demo.sh");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tools/scripts/demo.sh");
     let output = Command::new("bash")
         .arg(script)
         .env("BULKHEAD_BIN", bin_dir())

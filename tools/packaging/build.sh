@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the Debian package, the tarball and their checksums from a directory of binaries.
-# Usage: packaging/build.sh BINARY-DIRECTORY OUTPUT-DIRECTORY
+# Usage: tools/packaging/build.sh BINARY-DIRECTORY OUTPUT-DIRECTORY
 #   COMPRESSION_LEVEL  1 to 9 (default 6)
 #   MAINTAINER         the package's maintainer (default: the author of the last commit)
 #   SOURCE_DATE_EPOCH  the timestamp of all files (default: the time of the last commit)
@@ -11,7 +11,7 @@ BINARIES=(bulkhead bulkhead-manager bulkhead-launcher bulkhead-worker bulkhead-p
 
 [ $# = 2 ] || { sed -n '3,6s/^# //p' "$0" >&2 && exit 2; }
 packaging=$(cd "$(dirname "$0")" && pwd)
-repository=$(dirname "$packaging")
+repository=$(cd "$packaging/../.." && pwd)
 binaries=$(realpath "$1")
 output=$(realpath -m "$2")
 level=${COMPRESSION_LEVEL:-6}

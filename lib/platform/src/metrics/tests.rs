@@ -2,7 +2,7 @@ use super::*;
 use crate::environment::{Clock as _, SystemClock};
 use crate::hardening::DaemonKind;
 
-const REFERENCE_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
+const REFERENCE_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
 
 fn samples(scrape: &Scrape) -> Vec<String> {
     let text = scrape.encode();

@@ -48,7 +48,7 @@ fn rows<T>(path: &str, keys: &[SchemaKey<T>]) -> String {
 mod tests {
     #[test]
     fn documentation_contains_up_to_date_table_of_stack_file_keys() {
-        let page = include_str!("../../docs/reference/stack-files.md");
+        let page = include_str!("../../../docs/reference/stack-files.md");
         assert!(
             page.contains(&super::key_reference()),
             "update the page with the output of 'bulkhead help stack-keys'"

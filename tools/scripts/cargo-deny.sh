@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs cargo-deny, and installs it first if necessary.
-# Usage: scripts/cargo-deny.sh INSTALL-DIRECTORY [ARGUMENT...]
+# Usage: tools/scripts/cargo-deny.sh INSTALL-DIRECTORY [ARGUMENT...]
 #
 # The script prefers a cargo-deny on the PATH, then conda-forge's prebuilt package if micromamba is available. Otherwise it
 # compiles cargo-deny. It installs only below INSTALL-DIRECTORY.

@@ -4,7 +4,7 @@
 set -euo pipefail
 
 seconds=$1
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 directory=${CARGO_TARGET_DIR:-target}/fuzz
 host=$(rustc -vV | sed -n 's/^host: //p')
 command -v c++ >/dev/null || { echo "fuzz: needs a C++ compiler: apt-get install -y g++" >&2; exit 3; }

@@ -12,7 +12,7 @@ use crate::support::{
     TOKEN, TestProvider, enter_network_namespace, find_file, is_available, kill, links, output,
 };
 
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/providers/netns");
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/providers/netns");
 
 fn provider(subnet: &str) -> TestProvider {
     TestProvider::new(

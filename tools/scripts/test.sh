@@ -5,7 +5,7 @@
 # run afterwards, on their own. Every command selects the whole workspace: with fewer crates, the dependencies would get different
 # features and be recompiled.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 # Incremental compilation only slows down a full build.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
