@@ -2,6 +2,5 @@
 
 pub mod audit;
 pub mod authz;
-pub mod ownership;
 pub(crate) mod users;
 pub(crate) mod visibility;

@@ -15,6 +15,7 @@ pub mod images;
 mod keyed_semaphore;
 pub mod keys;
 mod metrics;
+pub mod ownership;
 pub mod plan;
 pub mod queries;
 mod recovery;

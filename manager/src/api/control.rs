@@ -6,70 +6,31 @@
 //! The authorization layer has already run: the caller is in the request's [`Principal`], and the Raft replica was up
 //! to date.
 
-mod admission;
-mod audit;
-mod backup;
+pub(crate) mod access;
 mod change;
 mod check;
-mod cluster;
+pub(crate) mod cluster;
 mod commit;
-mod configs;
 mod create;
-mod default_limits;
-mod definitions;
-mod discovery;
-mod egress;
-pub(crate) mod exec;
-mod exposure;
-mod grants;
-mod groups;
-mod health;
-mod images;
-mod join_tokens;
+pub(crate) mod images;
 mod list;
-mod log_merge;
-mod logs;
-mod monitoring;
-mod networks;
-pub(crate) mod node_operations;
-mod node_query;
-mod nodes;
+pub(crate) mod nodes;
 mod object;
+pub(crate) mod observability;
 #[cfg(test)]
 mod ownership_tests;
-mod pending_joins;
 #[cfg(test)]
 mod permission_tests;
 mod planning;
-mod progress;
-mod providers;
-mod pull;
-mod rebalance;
-mod references;
-mod registries;
 mod remove;
-mod rotation;
 mod scan_queue;
-mod secrets;
-mod services;
-mod sharing;
-mod stack_limits;
-mod stacks;
-mod status;
-mod tasks;
+pub(crate) mod storage;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
-mod traffic;
-mod trust;
-mod usage;
-mod users;
-mod values;
-pub(crate) mod volume_mover;
-mod volume_replacement;
-mod volumes;
 mod watch;
+pub(crate) mod workloads;
 
 use std::sync::Arc;
 
@@ -84,7 +45,14 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 use zeroize::{Zeroize as _, Zeroizing};
 
+use self::access::{exposure, grants, sharing, stack_limits, users};
 use self::change::{cluster, conflict_error, plan_if_retry, request_id};
+use self::cluster::backup;
+use self::images::{pull, registries, trust};
+use self::nodes::{join_tokens, providers};
+use self::observability::{audit, status, traffic, usage};
+use self::storage::{volume_replacement, volumes};
+use self::workloads::{configs, logs, progress, rebalance, secrets, services, tasks};
 use crate::auth::authz::Principal;
 use crate::auth::visibility;
 use crate::ca::{self, ClusterCa};
@@ -95,7 +63,7 @@ use crate::keys::autolock::{self, AutolockError};
 use crate::replication::peers::PeerManagers;
 use crate::workers::execs::ExecOutputStream;
 
-pub(crate) use health::health;
+pub(crate) use observability::health::health;
 
 /// The control service. Clones share the same state.
 #[derive(Debug, Clone)]

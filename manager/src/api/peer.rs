@@ -17,7 +17,8 @@ use futures::stream::BoxStream;
 use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::control::{exec, node_operations};
+use crate::api::control::nodes::node_operations;
+use crate::api::control::workloads::exec;
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::context::ManagerContext;
 use crate::controllers::raft_membership;

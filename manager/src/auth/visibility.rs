@@ -7,7 +7,7 @@ use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{Cluster, Meta, Node, NodeDescription, RoleBinding, Service, Task, UserRole};
 use bulkhead_raft::state::{IntoObject as _, ObjectFilter, State, current_spec};
 
-use super::ownership::{owner_stack, shared_with};
+use crate::ownership::{owner_stack, shared_with};
 use crate::trust::may_read_role;
 
 /// Returns the part of `state` that a user with `access` may read. An administrator gets the state itself.

@@ -197,7 +197,7 @@ impl ManagerComponents {
         );
         let signers = external_signer::watch(self.replica.clone(), self.ca.clone(), stop());
         tasks.spawn("external signers", signers);
-        let mover = control::volume_mover::run(context(), self.peers.clone(), stop());
+        let mover = control::storage::volume_mover::run(context(), self.peers.clone(), stop());
         tasks.spawn("the volume mover", mover);
         let collection = images::collect_garbage(self.registry.clone(), context(), stop());
         tasks.spawn("image collection", collection);

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{Change, Object};
 use bulkhead_raft::state::State;
 use prost::Message as _;
 
-use crate::auth::ownership::{OWNED_KINDS, owner_stack};
+use crate::ownership::{OWNED_KINDS, owner_stack};
 
 /// Maximum encoded size of all objects of a stack, except for its tasks.
 pub(crate) const MAX_STACK_BYTES: usize = 64 << 20;

@@ -171,8 +171,7 @@ impl TestCluster {
         let decision =
             decision.map_err(|status| crate::status_error::code(&status).expect("an error code"))?;
         let changes = &decision.step.changes;
-        crate::auth::ownership::check_changes(&self.state, access, changes)
-            .expect("allowed at the commit too");
+        crate::ownership::check_changes(&self.state, access, changes).expect("allowed at the commit too");
         if let Some(step) = decision.step.if_any() {
             self.commit(step);
         }

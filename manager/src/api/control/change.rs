@@ -12,7 +12,7 @@ use crate::status_error::error_status;
 
 /// Returns the cluster object from `state`. The authorization layer has already checked that `state` is up to
 /// date.
-pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {
+pub(crate) fn cluster(state: &State) -> Result<&Cluster, Status> {
     state.cluster().ok_or_else(|| {
         Code::NotMember.to_status(
             "this manager is not part of a cluster yet",
@@ -24,10 +24,10 @@ pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {
 /// Maximum number of attempts to commit a request that conflicts with concurrent changes. Occasional
 /// conflicts are normal, because nodes report several times per second. Five in a row indicate contention
 /// that a user should see.
-pub(super) const MAX_PLAN_ATTEMPTS: usize = 5;
+pub(crate) const MAX_PLAN_ATTEMPTS: usize = 5;
 
 /// Returns an empty plan if this request has already created the object with the client-chosen `id`.
-pub(super) fn plan_if_retry(
+pub(crate) fn plan_if_retry(
     state: &State,
     kind: Kind,
     id: &[u8],
@@ -40,22 +40,22 @@ pub(super) fn plan_if_retry(
 }
 
 /// Returns the metadata of the object with this kind and id.
-pub(super) fn meta<'a>(state: &'a State, kind: Kind, id: &[u8]) -> Option<&'a Meta> {
+pub(crate) fn meta<'a>(state: &'a State, kind: Kind, id: &[u8]) -> Option<&'a Meta> {
     state.get(ObjectKey::parse(kind, id)?)?.object.as_ref()?.meta()
 }
 
 /// The changes that one API request commits atomically, computed from one snapshot of the cluster state. The
 /// plan is empty if the request was already applied or changes nothing.
 #[derive(Debug, Default)]
-pub(super) struct PlannedTransaction {
+pub(crate) struct PlannedTransaction {
     /// The id of the object that the request creates or changes, for the response.
-    pub(super) id: Vec<u8>,
-    pub(super) preconditions: Vec<Precondition>,
-    pub(super) changes: Vec<Change>,
+    pub(crate) id: Vec<u8>,
+    pub(crate) preconditions: Vec<Precondition>,
+    pub(crate) changes: Vec<Change>,
 }
 
 impl PlannedTransaction {
-    pub(super) fn about(id: &[u8]) -> Self {
+    pub(crate) fn about(id: &[u8]) -> Self {
         Self {
             id: id.to_vec(),
             ..Self::default()
@@ -63,13 +63,13 @@ impl PlannedTransaction {
     }
 
     /// Returns a plan with no changes, for a request whose object is already in the requested state.
-    pub(super) fn done(object: &impl StateObject) -> Self {
+    pub(crate) fn done(object: &impl StateObject) -> Self {
         Self::about(object.id())
     }
 
     /// Plans to replace `old` with `new`, unless `old` changes concurrently. The plan is empty if they are
     /// equal.
-    pub(super) fn change<T: StateObject + PartialEq>(old: &T, new: T) -> Self {
+    pub(crate) fn change<T: StateObject + PartialEq>(old: &T, new: T) -> Self {
         if *old == new {
             Self::done(old)
         } else {
@@ -78,53 +78,53 @@ impl PlannedTransaction {
     }
 
     /// Like [`PlannedTransaction::change`], with the new object produced by editing a copy of `old`.
-    pub(super) fn edit<T: StateObject + PartialEq>(old: &T, edit: impl FnOnce(&mut T)) -> Self {
+    pub(crate) fn edit<T: StateObject + PartialEq>(old: &T, edit: impl FnOnce(&mut T)) -> Self {
         let mut new = old.clone();
         edit(&mut new);
         Self::change(old, new)
     }
 
     /// Adds the precondition that the object has not changed since it was read.
-    pub(super) fn unless_changed<T: StateObject>(mut self, read: &T) -> Self {
+    pub(crate) fn unless_changed<T: StateObject>(mut self, read: &T) -> Self {
         self.preconditions.push(unchanged(read));
         self
     }
 
-    pub(super) fn create<T: StateObject>(self, object: T) -> Self {
+    pub(crate) fn create<T: StateObject>(self, object: T) -> Self {
         self.with(create(object))
     }
 
-    pub(super) fn replace<T: StateObject>(self, object: T) -> Self {
+    pub(crate) fn replace<T: StateObject>(self, object: T) -> Self {
         self.with(replace(object))
     }
 
-    pub(super) fn delete<T: StateObject>(self, object: &T) -> Self {
+    pub(crate) fn delete<T: StateObject>(self, object: &T) -> Self {
         self.with(delete(object))
     }
 
-    pub(super) fn with(mut self, change: impl Into<Change>) -> Self {
+    pub(crate) fn with(mut self, change: impl Into<Change>) -> Self {
         self.changes.push(change.into());
         self
     }
 }
 
 /// Parses a request id.
-pub(super) fn request_id(bytes: &[u8]) -> Result<RequestId, Status> {
+pub(crate) fn request_id(bytes: &[u8]) -> Result<RequestId, Status> {
     RequestId::try_from(bytes).map_err(|error| malformed(&error.to_string()))
 }
 
 /// Parses the id that a client chose for a new object.
-pub(super) fn new_id(bytes: &[u8]) -> Result<[u8; 16], Status> {
+pub(crate) fn new_id(bytes: &[u8]) -> Result<[u8; 16], Status> {
     let why = || format!("invalid object id: {} bytes (expected 16)", bytes.len());
     bytes.try_into().map_err(|_| malformed(&why()))
 }
 
-pub(super) fn malformed(what: &str) -> Status {
+pub(crate) fn malformed(what: &str) -> Status {
     Code::Invalid.to_status(what, "use a client of the same version as the cluster")
 }
 
 /// Converts the state machine's rejection of a transaction to a gRPC status.
-pub(super) fn rejected(state: &State, rejection: &Rejection) -> Status {
+pub(crate) fn rejected(state: &State, rejection: &Rejection) -> Status {
     let object = rejection.object.as_ref();
     let what = object.map_or_else(|| "the object".to_owned(), |reference| describe(state, reference));
     match rejection.code() {
@@ -169,7 +169,7 @@ pub(super) fn rejected(state: &State, rejection: &Rejection) -> Status {
 }
 
 /// Returns the error for an object that changed between reading and writing it.
-pub(super) fn conflict_error(what: &str) -> Status {
+pub(crate) fn conflict_error(what: &str) -> Status {
     Code::Conflict.to_status(
         format!("{what} was modified concurrently"),
         "inspect it again, and repeat the change if it still applies",

@@ -8,7 +8,7 @@ use tonic::Status;
 use crate::api::validate::{self, FieldError};
 
 /// Returns the error for a field with an invalid value.
-pub(super) fn invalid(field: &str, why: &str) -> Status {
+pub(crate) fn invalid(field: &str, why: &str) -> Status {
     Code::BadField.to_status(
         format!("{field}: {why}"),
         "correct the field and send the request again",
@@ -16,7 +16,7 @@ pub(super) fn invalid(field: &str, why: &str) -> Status {
 }
 
 /// Returns the error for a field that exceeds a limit.
-pub(super) fn over_limit(field: &str, why: &str) -> Status {
+pub(crate) fn over_limit(field: &str, why: &str) -> Status {
     Code::OverLimit.to_status(format!("{field}: {why}"), "stay within the limit")
 }
 
@@ -32,22 +32,22 @@ fn validation_error(errors: &[FieldError]) -> Status {
 }
 
 /// Validates the name of a new object.
-pub(super) fn name(text: &str) -> Result<(), Status> {
+pub(crate) fn name(text: &str) -> Result<(), Status> {
     selector::validate_new_name(text).map_err(|error| bad_name(&error))
 }
 
 /// Validates the name of a new object that is never used as a hostname.
-pub(super) fn file_name(text: &str) -> Result<(), Status> {
+pub(crate) fn file_name(text: &str) -> Result<(), Status> {
     selector::validate_new_file_name(text).map_err(|error| bad_name(&error))
 }
 
 /// Returns the error for an invalid name.
-pub(super) fn bad_name(error: &NameError) -> Status {
+pub(crate) fn bad_name(error: &NameError) -> Status {
     validation_error(&[validate::invalid_name("name", error)])
 }
 
 /// Validates the labels of an object.
-pub(super) fn labels(labels: &[Label]) -> Result<(), Status> {
+pub(crate) fn labels(labels: &[Label]) -> Result<(), Status> {
     match &validate::validate_labels("labels", labels)[..] {
         [] => Ok(()),
         errors => Err(validation_error(errors)),
@@ -55,12 +55,12 @@ pub(super) fn labels(labels: &[Label]) -> Result<(), Status> {
 }
 
 /// Runs the checks on a service spec that do not need the cluster state.
-pub(super) fn spec(spec: &ServiceSpec) -> Result<(), Status> {
+pub(crate) fn spec(spec: &ServiceSpec) -> Result<(), Status> {
     validate::validate_spec(spec).map_err(|errors| validation_error(&errors))
 }
 
 /// Validates an image name and returns it as `repository:tag`. The default tag is `latest`.
-pub(super) fn image_name(text: &str) -> Result<String, Status> {
+pub(crate) fn image_name(text: &str) -> Result<String, Status> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
     let ends = |c: char| c.is_ascii_alphanumeric();
     let most = limits::MAX_IMAGE_REFERENCE_CHARS - ":latest".len();

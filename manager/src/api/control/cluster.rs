@@ -1,5 +1,8 @@
 //! Changes to the cluster object: settings, autolock, and root CA rotation.
 
+pub(crate) mod backup;
+pub(crate) mod root_rotation;
+
 use std::time::Duration;
 
 use bulkhead_platform::error::error_chain;
@@ -13,7 +16,8 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::{PlannedTransaction, cluster};
-use super::{check, default_limits};
+use super::check;
+use super::workloads::default_limits;
 use crate::ca::CaError;
 use crate::ca::import::{self, ImportRootError};
 use crate::ca::rotation::{self, CancelRotationError, NewRootCa, RotationOptions};

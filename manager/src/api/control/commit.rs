@@ -7,14 +7,14 @@ use bulkhead_proto::wire::{self, AdmittedImage, ChangeResponse, Cluster, Kind, O
 use bulkhead_raft::state::{ObjectKey, State};
 use tonic::{Request, Response, Status};
 
-use super::admission::{ImageAdmissionDecision, admit_images, starts_images};
 use super::change::{
     MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, meta, plan_if_retry, rejected, request_id,
 };
+use super::images::admission::{ImageAdmissionDecision, admit_images, starts_images};
 use super::object::id_text;
 use super::{ControlResult, ControlService, cluster, split};
 use crate::auth::authz::Principal;
-use crate::auth::ownership;
+use crate::ownership;
 use crate::plan::AtomicChangeSet;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::internal;
@@ -24,7 +24,7 @@ use crate::status_error::internal;
 const MAX_SIGNING_ATTEMPTS: usize = 32;
 
 /// A control API request that changes the cluster state.
-pub(super) trait WriteRequest {
+pub(crate) trait WriteRequest {
     /// Returns the request id, which is the same in each retry.
     fn request_id(&self) -> &[u8];
 }
@@ -47,7 +47,7 @@ writes! {
 impl ControlService {
     /// Handles a write request: the callback `decide` computes the changes from the request and the latest
     /// cluster state, and this method commits them.
-    pub(super) async fn change<R: WriteRequest>(
+    pub(crate) async fn change<R: WriteRequest>(
         &self,
         request: Request<R>,
         kind: Kind,
@@ -64,7 +64,7 @@ impl ControlService {
 
     /// Handles a request that creates an object with a client-chosen `id`, in the same way as `change`. A
     /// retry finds that object and changes nothing.
-    pub(super) async fn create<R: WriteRequest>(
+    pub(crate) async fn create<R: WriteRequest>(
         &self,
         request: Request<R>,
         kind: Kind,
@@ -79,7 +79,7 @@ impl ControlService {
     }
 
     /// Handles a request that replaces the cluster object, in the same way as `change`.
-    pub(super) async fn change_cluster<R: WriteRequest>(
+    pub(crate) async fn change_cluster<R: WriteRequest>(
         &self,
         request: Request<R>,
         new: impl Fn(&State, &Cluster, &R) -> Result<Cluster, Status>,
@@ -92,7 +92,7 @@ impl ControlService {
 
     /// Computes a request's changes and commits them. Starts over if they conflict with a concurrent change.
     /// Computing the changes is async because it may call an external certificate signer.
-    pub(super) async fn plan_and_commit<F: Future<Output = Result<PlannedTransaction, Status>>>(
+    pub(crate) async fn plan_and_commit<F: Future<Output = Result<PlannedTransaction, Status>>>(
         &self,
         caller: &Principal,
         request: &[u8],
@@ -129,7 +129,7 @@ impl ControlService {
 
     /// Commits a plan and returns the Raft log index of the commit. An empty plan returns the index of the
     /// current state. Returns `None` if the plan conflicts with a concurrent change.
-    pub(super) async fn commit(
+    pub(crate) async fn commit(
         &self,
         caller: &Principal,
         request: RequestId,
@@ -142,7 +142,7 @@ impl ControlService {
 
     /// Commits a plan like [`ControlService::commit`], and also returns the signed images that the plan's
     /// services start to use.
-    pub(super) async fn admit_and_commit(
+    pub(crate) async fn admit_and_commit(
         &self,
         caller: &Principal,
         request: RequestId,
@@ -154,8 +154,8 @@ impl ControlService {
         }
         let state = self.state();
         ownership::check_changes(&state, &caller.access, &plan.changes)?;
-        super::definitions::check_signed(&state, &plan.changes, self.now())?;
-        let plan = super::stack_limits::enforce(&state, &caller.access, plan)?;
+        super::images::definitions::check_signed(&state, &plan.changes, self.now())?;
+        let plan = super::access::stack_limits::enforce(&state, &caller.access, plan)?;
         drop(state);
         let (outcome, admitted) =
             Box::pin(self.propose_with_signatures(caller, request, kind, &plan)).await?;
@@ -225,7 +225,8 @@ impl ControlService {
                 changes: plan.changes.clone(),
             };
             step.preconditions.extend(admission.signing.preconditions);
-            step.preconditions.extend(super::audit::quota(&caller.access));
+            step.preconditions
+                .extend(super::observability::audit::quota(&caller.access));
             step.changes.extend(admission.signing.changes);
             let outcome = self
                 .context
@@ -245,7 +246,7 @@ impl ControlService {
     }
 
     /// Generates a request id for a change that the manager makes on its own, without a client request.
-    pub(super) fn own_request(&self) -> Result<RequestId, Status> {
+    pub(crate) fn own_request(&self) -> Result<RequestId, Status> {
         let bytes =
             random(&*self.context.entropy).map_err(|error| internal("cannot get random bytes", &error))?;
         Ok(RequestId::from_bytes(bytes))

@@ -7,7 +7,7 @@ use bulkhead_raft::state::create as creation;
 use tonic::Status;
 
 use super::change::{PlannedTransaction, malformed};
-use super::networks;
+use super::workloads::networks;
 
 /// Plans the creation of an object. The state machine later checks that the name is free and that the
 /// referenced objects exist.

@@ -1,6 +1,12 @@
 //! Images. An image's content never changes, so all replicas of a spec run the same code. Storing other content under
 //! an existing name creates a new image, and marks the old one as superseded.
 
+pub(crate) mod admission;
+pub(crate) mod definitions;
+pub(crate) mod pull;
+pub(crate) mod registries;
+pub(crate) mod trust;
+
 use bulkhead_oci::image::InvalidImageError as Invalid;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::selector::{self, NameError};

@@ -8,8 +8,11 @@ use bulkhead_raft::state::{IntoObject as _, State};
 use prost::Message as _;
 use tonic::Status;
 
+use super::access::grants;
+use super::nodes::groups;
 use super::object::{all_from, current_spec, find_any, node_name, resolve_kind};
-use super::{grants, groups, services, tasks, volumes};
+use super::storage::volumes;
+use super::workloads::{services, tasks};
 
 /// Maximum size of a page: half of the gRPC message size limit, so that one more large object still fits.
 const MAX_PAGE_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
@@ -64,7 +67,7 @@ pub(super) fn page<'a>(
 pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem {
     let more = match object {
         Any::Service(service) => services::summarize(state, service, now_ms),
-        Any::Stack(stack) => super::stack_limits::summarize(state, stack),
+        Any::Stack(stack) => super::access::stack_limits::summarize(state, stack),
         Any::Task(task) => tasks::list_details(state, task),
         Any::Group(group) => groups::summarize(state, group),
         Any::Instance(instance) => groups::instance_details(state, instance),

@@ -1,5 +1,12 @@
 //! Nodes: availability, labels, removal.
 
+pub(crate) mod groups;
+pub(crate) mod join_tokens;
+pub(crate) mod node_operations;
+pub(crate) mod node_query;
+pub(crate) mod pending_joins;
+pub(crate) mod providers;
+
 use bulkhead_proto::wire::Role;
 use bulkhead_proto::wire::{
     Availability, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Task, UpdateNodeRequest, Volume,
@@ -10,8 +17,8 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::PlannedTransaction;
+use super::check;
 use super::object::{StateObject, companion, find, label};
-use super::{check, pending_joins};
 use crate::ca::ClusterCa;
 use crate::controllers::orchestrator::removal;
 use crate::replication::membership;

@@ -6,7 +6,7 @@ use bulkhead_proto::selector::{ObjectSelector, SHORT_ID_CHARS};
 use bulkhead_proto::wire::{Kind, Node, object::Object as Any};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::{ObjectKey, State};
-pub(super) use bulkhead_raft::state::{StateObject, current_spec};
+pub(crate) use bulkhead_raft::state::{StateObject, current_spec};
 use tonic::Status;
 
 use super::check;
@@ -18,24 +18,24 @@ const MAX_CANDIDATES: usize = 5;
 const MAX_SELECTOR_CHARS: usize = limits::MAX_IMAGE_REFERENCE_CHARS;
 
 /// Formats an id as base32.
-pub(super) fn id_text(id: &[u8]) -> String {
+pub(crate) fn id_text(id: &[u8]) -> String {
     base32_lower().encode(id)
 }
 
 /// Returns the name of the node with this id, or an empty string if there is none.
-pub(super) fn node_name(state: &State, id: &[u8]) -> String {
+pub(crate) fn node_name(state: &State, id: &[u8]) -> String {
     state
         .by_id::<Node>(id)
         .map_or_else(String::new, |node| node.name.clone())
 }
 
 /// Resolves the kind of object that a request is about.
-pub(super) fn resolve_kind(kind: Kind) -> Result<ObjectKindInfo, Status> {
+pub(crate) fn resolve_kind(kind: Kind) -> Result<ObjectKindInfo, Status> {
     kind_info(kind).ok_or_else(|| check::invalid("kind", "unknown object kind"))
 }
 
 /// Returns all objects of this kind, ordered by id and starting at `id`.
-pub(super) fn all_from<'a>(
+pub(crate) fn all_from<'a>(
     state: &'a State,
     what: ObjectKindInfo,
     id: &[u8],
@@ -45,18 +45,18 @@ pub(super) fn all_from<'a>(
 }
 
 /// Returns the other node on the same machine as `node`, if that machine has two roles.
-pub(super) fn companion<'a>(state: &'a State, node: &Node) -> Option<&'a Node> {
+pub(crate) fn companion<'a>(state: &'a State, node: &Node) -> Option<&'a Node> {
     state.by_id(&node.companion_id)
 }
 
 /// Finds the object of kind `T` that `selector` names, by the rules of [`ObjectSelector`].
-pub(super) fn find<'a, T: StateObject>(state: &'a State, selector: &str) -> Result<&'a T, Status> {
+pub(crate) fn find<'a, T: StateObject>(state: &'a State, selector: &str) -> Result<&'a T, Status> {
     let found = find_any(state, T::ABOUT, selector)?;
     Ok(T::of_any(found).expect("only objects of this kind were searched"))
 }
 
 /// Like [`find`], for an optional filter: returns `None` if `selector` is empty.
-pub(super) fn find_if_named<'a, T: StateObject>(
+pub(crate) fn find_if_named<'a, T: StateObject>(
     state: &'a State,
     selector: &str,
 ) -> Result<Option<&'a T>, Status> {
@@ -64,7 +64,7 @@ pub(super) fn find_if_named<'a, T: StateObject>(
 }
 
 /// Finds the object that `selector` names, for a kind that is only known at run time.
-pub(super) fn find_any<'a>(
+pub(crate) fn find_any<'a>(
     state: &'a State,
     what: ObjectKindInfo,
     selector: &str,
@@ -142,7 +142,7 @@ fn selectable_name(object: &Any) -> Option<&str> {
 }
 
 /// Returns a name as users type it: an image's name without `:latest`.
-pub(super) fn untagged(kind: Kind, name: &str) -> &str {
+pub(crate) fn untagged(kind: Kind, name: &str) -> &str {
     if kind == Kind::Image {
         name.strip_suffix(":latest").unwrap_or(name)
     } else {
@@ -151,7 +151,7 @@ pub(super) fn untagged(kind: Kind, name: &str) -> &str {
 }
 
 /// Returns the error for a selector that matches several objects.
-pub(super) fn ambiguous(
+pub(crate) fn ambiguous(
     noun: &str,
     selector: &str,
     candidates: impl ExactSizeIterator<Item = String>,
@@ -168,13 +168,13 @@ pub(super) fn ambiguous(
 }
 
 /// Formats an object's name and short id for an error message.
-pub(super) fn label<T: StateObject>(object: &T) -> String {
+pub(crate) fn label<T: StateObject>(object: &T) -> String {
     labelled(object.id(), object.name())
 }
 
 /// Formats an object's kind, name and short id for an error message. If the object is hidden from the calling
 /// user, the text only gives its kind.
-pub(super) fn describe<T: StateObject>(state: &State, object: &T) -> String {
+pub(crate) fn describe<T: StateObject>(state: &State, object: &T) -> String {
     if state.contains(object) {
         format!("{} {}", T::ABOUT.noun, label(object))
     } else {
@@ -183,7 +183,7 @@ pub(super) fn describe<T: StateObject>(state: &State, object: &T) -> String {
 }
 
 /// Formats an id and an optional name for an error message, like [`label`].
-pub(super) fn labelled(id: &[u8], name: Option<&str>) -> String {
+pub(crate) fn labelled(id: &[u8], name: Option<&str>) -> String {
     let id = id_text(id);
     let short = id.get(..SHORT_ID_CHARS).unwrap_or(&id);
     match name {

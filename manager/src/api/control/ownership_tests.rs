@@ -16,11 +16,13 @@ use bulkhead_raft::state::{State, current_spec};
 use tonic::Status;
 
 use super::change::PlannedTransaction;
+use super::create;
 use super::object::id_text;
+use super::storage::volumes;
 use super::testing::{apply_plan, assert_error, image, secret, service, state, task};
-use super::{configs, create, services, volumes};
-use crate::auth::ownership::check_changes;
+use super::workloads::{configs, services};
 use crate::auth::visibility::view;
+use crate::ownership::check_changes;
 
 const SECRET: [u8; 16] = [10; 16];
 const IMAGE: [u8; 16] = [14; 16];
@@ -497,8 +499,9 @@ fn deployer_cannot_fill_the_replicated_state_but_can_clean_up_a_full_stack() {
     };
     let web = service(1, "shop_web", 1, |spec| spec.stack = "shop".into());
     let state = state((0..64).map(|id| config(id, "shop").into_object()).chain([web]));
-    let enforce =
-        |access: UserAccess, plan| code(super::stack_limits::enforce(&state, &access, plan).map(drop));
+    let enforce = |access: UserAccess, plan| {
+        code(super::access::stack_limits::enforce(&state, &access, plan).map(drop))
+    };
     let growth = |stack| PlannedTransaction::default().create(config(99, stack));
     assert_eq!(enforce(deployer("shop"), growth("shop")), Some(Code::OverLimit));
     assert_eq!(enforce(deployer("billing"), growth("billing")), None);

@@ -7,10 +7,14 @@ use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State};
 use tonic::Status;
 
+use super::access::users::{RevocationScope, UserRevocation};
 use super::change::{PlannedTransaction, conflict_error};
+use super::images::registries;
+use super::nodes;
+use super::nodes::groups;
 use super::object::{find_any, labelled, resolve_kind};
-use super::users::{RevocationScope, UserRevocation};
-use super::{groups, nodes, registries, services, volumes};
+use super::storage::volumes;
+use super::workloads::services;
 
 /// Plans the removal of an object. Some kinds of object have their own rules. Any other object can be removed
 /// once no object refers to it.

@@ -14,10 +14,10 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
-use crate::auth::ownership::shared_with;
 use crate::controllers::orchestrator::update::{UpdateProgress, is_in_progress, policy};
 use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
+use crate::ownership::shared_with;
 use crate::plan::ControllerPlan;
 
 /// Maximum number of steps (atomic groups of changes) that one reconciliation pass collects before it defers

@@ -15,7 +15,7 @@ use super::filter_reason::NodeRejectionReason;
 use super::grants::{self, HostAccessRequest};
 use super::node_info::{Id, NodeEquivalenceClass, NodeInfo};
 use super::volumes::VolumeConstraint;
-use crate::auth::ownership::withheld_object;
+use crate::ownership::withheld_object;
 
 /// The requirements that a service's task places on a node.
 #[derive(Debug, Clone)]

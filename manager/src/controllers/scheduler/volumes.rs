@@ -8,7 +8,7 @@ use bulkhead_proto::wire;
 use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
 
-use crate::auth::ownership::new_owner;
+use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
 
 /// A volume that restricts where its tasks can run.

@@ -3,9 +3,9 @@
 use bulkhead_proto::wire::{Kind, Node, ShareObjectRequest};
 
 use super::*;
-use crate::api::control::sharing::share;
-use crate::auth::ownership::withheld_object;
+use crate::api::control::access::sharing::share;
 use crate::controllers::scheduler::PlacementRequest;
+use crate::ownership::withheld_object;
 
 fn share_request(kind: Kind, selector: &str) -> ShareObjectRequest {
     ShareObjectRequest {

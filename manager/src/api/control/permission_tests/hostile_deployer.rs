@@ -19,7 +19,7 @@ use super::fixture::{
     CANARY, ID_COUNT, OTHER_STACK, OWN_STACK, PUBLIC_IMAGE, TestRpcRequest, TwoStackTestCluster, object_id,
 };
 use super::requests;
-use crate::auth::ownership::owner_stack;
+use crate::ownership::owner_stack;
 
 const CALLS_PER_CASE: usize = 400;
 /// Object names in the attacker's own stack, and names that exist in the victim's stack or resemble them.

@@ -1,0 +1,282 @@
+//! Stores the limits of a stack, and applies them to each plan before it is committed.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint};
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::change::Change as Step;
+use bulkhead_proto::wire::precondition::Precondition as Condition;
+use bulkhead_proto::wire::{
+    Change, Kind, ListItem, Precondition, Sandbox, Service, SetStackLimitsRequest, Stack, StackLimits,
+};
+use bulkhead_proto::{Code, limits, selector};
+use bulkhead_raft::state::{ObjectKey, State};
+use tonic::Status;
+
+use crate::api::control::change::{PlannedTransaction, conflict_error};
+use crate::api::control::check;
+use crate::api::control::object::{StateObject as _, current_spec};
+use crate::api::control::workloads::stacks::{MAX_PROBLEMS, derived_id, to_problem};
+use crate::api::validate::PRIORITY_RANGE;
+use crate::stack_limits::{self, DeployPermissionScope, SpecChanges, StackLimitViolation, desired_spec};
+use crate::status_error::about;
+
+/// Plans to replace the limits of a stack. The stack need not have services yet.
+pub(crate) fn set(state: &State, request: &SetStackLimitsRequest) -> Result<PlannedTransaction, Status> {
+    selector::validate_name(&request.stack).map_err(|error| check::bad_name(&error))?;
+    let old = state.named::<Stack>(&request.stack);
+    let limits = request.limits.clone();
+    let limits = limits.filter(|limits| *limits != StackLimits::default());
+    limits.iter().try_for_each(validate)?;
+    if old.and_then(|old| old.limits.as_ref()) == limits.as_ref() {
+        return Ok(old.map(PlannedTransaction::done).unwrap_or_default());
+    }
+    if old.map_or(0, Stack::version) != request.version {
+        return Err(conflict_error(&format!("stack {}", request.stack)));
+    }
+    Ok(match old {
+        Some(old) if limits.is_none() => PlannedTransaction::done(old).unless_changed(old).delete(old),
+        Some(old) => PlannedTransaction::edit(old, |stack| stack.limits = limits),
+        None => {
+            let key = stack_key(&request.stack);
+            PlannedTransaction::about(key.id()).create(Stack {
+                meta: None,
+                id: key.id().to_vec(),
+                name: request.stack.clone(),
+                limits,
+            })
+        }
+    })
+}
+
+fn validate(limits: &StackLimits) -> Result<(), Status> {
+    let ranges = limits.ports.as_ref().map_or(&[][..], |ports| &ports.ranges);
+    if ranges.len().max(limits.constraints.len()) > limits::MAX_SPEC_LIST_ENTRIES {
+        let why = format!(
+            "at most {} port ranges and constraints are allowed",
+            limits::MAX_SPEC_LIST_ENTRIES
+        );
+        return Err(check::over_limit("limits", &why));
+    }
+    if let Some(range) = ranges.iter().find(|range| !range.is_valid()) {
+        return Err(check::invalid(
+            "ports",
+            &format!("{range} is not a range of ports from 1 to 65535"),
+        ));
+    }
+    if Sandbox::try_from(limits.sandbox).is_err() {
+        return Err(check::invalid("sandbox", "unknown sandbox profile"));
+    }
+    if limits
+        .max_priority
+        .is_some_and(|priority| !PRIORITY_RANGE.contains(&priority))
+    {
+        return Err(check::invalid(
+            "max_priority",
+            "a priority must be from -1000 to 1000",
+        ));
+    }
+    for constraint in &limits.constraints {
+        let constraint = PlacementConstraint::try_from(constraint);
+        let constraint = constraint.map_err(|error| check::invalid("constraints", &error.to_string()))?;
+        if constraint.attribute == NodeAttribute::Hostname {
+            let why = "a node reports its own hostname, so use node.id or node.labels to confine a stack";
+            return Err(check::invalid("constraints", why));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that `plan` stays within the resource limits of each stack that it changes. Returns the plan with
+/// preconditions that keep this true until it is committed.
+///
+/// A plan that changes services also rewrites their stack's object. Two concurrent plans therefore conflict,
+/// and the second is checked again against the result of the first.
+pub(crate) fn enforce(
+    state: &State,
+    access: &UserAccess,
+    mut plan: PlannedTransaction,
+) -> Result<PlannedTransaction, Status> {
+    if let Some(violation) = violations(state, access, &plan.changes).into_iter().next() {
+        return Err(match violation {
+            (service, status) if service.is_empty() => status,
+            (service, status) => about(&format!("service {service}"), &status),
+        });
+    }
+    let mut stacks = changes_by_stack(&plan.changes);
+    stacks.retain(|_, changes| changes.values().any(Option::is_some));
+    let keys: Vec<ObjectKey> = stacks.into_keys().map(stack_key).collect();
+    for key in keys {
+        match state.one::<Stack>(key) {
+            Some(stack) => plan = plan.unless_changed(stack).replace(stack.clone()),
+            None => plan.preconditions.push(Precondition {
+                precondition: Some(Condition::Absent(key.to_wire())),
+            }),
+        }
+    }
+    Ok(plan)
+}
+
+/// Returns an error for each stack limit that `changes` violate, with the service's name if the violation
+/// concerns a single service.
+pub(crate) fn violations(state: &State, access: &UserAccess, changes: &[Change]) -> Vec<(String, Status)> {
+    let scope = match access.allows(Permission::Deploy, "") {
+        true => DeployPermissionScope::Cluster,
+        false => DeployPermissionScope::Stack,
+    };
+    let mut errors = Vec::new();
+    for (stack, changes) in changes_by_stack(changes) {
+        for violation in stack_limits::check(state.unrestricted(), stack, &changes, scope) {
+            errors.push((violation.service.clone(), violation_error(stack, &violation)));
+        }
+    }
+    if scope == DeployPermissionScope::Stack
+        && let Some(stack) = stack_limits::oversized_stack(state.unrestricted(), changes)
+    {
+        let limit_mib = stack_limits::MAX_STACK_BYTES >> 20;
+        let error = Code::OverLimit.to_status(
+            format!(
+                "the objects of stack {stack} would take more than {limit_mib} MiB of the cluster's state"
+            ),
+            "remove the configs, secrets, services and images that the stack no longer needs",
+        );
+        errors.push((String::new(), error));
+    }
+    errors
+}
+
+/// Returns the computed fields of a stack in a list response: the resources that its services use, and the
+/// limits that they exceed.
+pub(crate) fn summarize(state: &State, stack: &Stack) -> ListItem {
+    let (usage, violations) = stack_limits::report(state.unrestricted(), stack);
+    let violations = violations.iter().take(MAX_PROBLEMS);
+    let problem = |violation: &StackLimitViolation| {
+        to_problem(&violation.service, &violation_error(&stack.name, violation))
+    };
+    ListItem {
+        usage: Some(usage),
+        violations: violations.map(problem).collect(),
+        ..ListItem::default()
+    }
+}
+
+/// Returns the services that `changes` create or replace, grouped by stack. Services outside any stack are
+/// omitted.
+fn changes_by_stack(changes: &[Change]) -> BTreeMap<&str, SpecChanges<'_>> {
+    let mut stacks: BTreeMap<&str, SpecChanges<'_>> = BTreeMap::new();
+    for change in changes {
+        if let Some(Step::Create(object) | Step::Replace(object)) = &change.change
+            && let Some(service) = Service::of(object)
+            && let Some(spec) = current_spec(service).filter(|spec| !spec.stack.is_empty())
+        {
+            stacks
+                .entry(spec.stack.as_str())
+                .or_default()
+                .insert(spec.name.as_str(), desired_spec(service));
+        }
+    }
+    stacks
+}
+
+pub(crate) fn violation_error(stack: &str, violation: &StackLimitViolation) -> Status {
+    let flag = violation.rule.name();
+    Code::StackLimit.to_status(
+        violation.to_string(),
+        format!("stay within the limit, or ask an administrator to change it: bulkhead stack limit {stack} --{flag} VALUE"),
+    )
+}
+
+/// Returns the key of the object that stores a stack's limits. The key depends only on the stack's name, so
+/// that a transaction can require that the object does not exist.
+fn stack_key(stack: &str) -> ObjectKey {
+    ObjectKey::new(Kind::Stack, derived_id(b"limits", stack))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{PortRange, PortRanges, RejectionCode, Transaction};
+    use bulkhead_raft::state::FEATURE_VERSION;
+    use prost::Message as _;
+
+    use super::*;
+    use crate::api::control::testing::{apply_plan, assert_error, service, state};
+
+    fn request(limits: StackLimits) -> SetStackLimitsRequest {
+        SetStackLimitsRequest {
+            stack: "shop".into(),
+            limits: Some(limits),
+            ..Default::default()
+        }
+    }
+
+    fn limit_to_three_replicas(state: &mut State) {
+        let limits = StackLimits {
+            replicas: Some(3),
+            ..Default::default()
+        };
+        let plan = set(state, &request(limits)).expect("valid limits");
+        apply_plan(state, &[9; 16], plan);
+    }
+
+    /// Plans to create a service with two replicas.
+    fn plan_service(state: &State, id: u8) -> Result<PlannedTransaction, Status> {
+        let service = service(id, &format!("shop_s{id}"), 2, |spec| spec.stack = "shop".into());
+        let plan = PlannedTransaction::default().with(Step::Create(service));
+        enforce(state, &UserAccess::admin("root"), plan)
+    }
+
+    fn is_stale(state: &State, plan: PlannedTransaction) -> bool {
+        let transaction = Transaction {
+            feature_version: FEATURE_VERSION,
+            preconditions: plan.preconditions,
+            changes: plan.changes,
+            ..Default::default()
+        };
+        let applied = state
+            .clone()
+            .apply(state.index() + 1, 1, &transaction.encode_to_vec());
+        let rejection = applied.expect("a supported feature version").outcome.rejection;
+        rejection.is_some_and(|rejection| rejection.code() == RejectionCode::Stale)
+    }
+
+    #[test]
+    fn two_concurrent_requests_cannot_together_exceed_a_stack_limit() {
+        let mut state = state([]);
+        limit_to_three_replicas(&mut state);
+        let [first, second] = [1, 2].map(|id| plan_service(&state, id).expect("each fits on its own"));
+        apply_plan(&mut state, &[1; 16], first);
+        assert!(is_stale(&state, second));
+        let status = plan_service(&state, 2).expect_err("four replicas");
+        assert_error(
+            &status,
+            Code::StackLimit,
+            "'replicas'",
+            "stack limit shop --replicas",
+        );
+    }
+
+    #[test]
+    fn request_is_rechecked_if_stack_limits_were_added_while_it_was_in_progress() {
+        let mut state = state([]);
+        let plan = plan_service(&state, 1).expect("there are no limits");
+        limit_to_three_replicas(&mut state);
+        assert!(is_stale(&state, plan));
+    }
+
+    #[test]
+    fn invalid_stack_limits_are_rejected() {
+        let ranges = vec![PortRange { first: 90, last: 80 }];
+        let reversed = StackLimits {
+            ports: Some(PortRanges { ranges }),
+            ..Default::default()
+        };
+        let too_high = StackLimits {
+            max_priority: Some(1_001),
+            ..Default::default()
+        };
+        for (limits, field) in [(reversed, "ports"), (too_high, "max_priority")] {
+            let status = set(&state([]), &request(limits)).expect_err(field);
+            assert_error(&status, Code::BadField, field, "");
+        }
+    }
+}

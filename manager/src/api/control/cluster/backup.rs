@@ -1,0 +1,163 @@
+//! The recovery key, and the backups that are encrypted to it.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use bulkhead_identity::keys::recovery_key;
+use bulkhead_proto::wire::{BackupChunk, Cluster, RecoveryKey, SetRecoveryKeyRequest};
+use bulkhead_proto::{Code, RequestId};
+use futures::StreamExt as _;
+use futures::stream::{self, BoxStream};
+use tonic::Status;
+
+use crate::api::control::check;
+use crate::api::control::cluster;
+use crate::context::ManagerContext;
+use crate::plan::AtomicChangeSet;
+use crate::recovery::backup::{CreateBackupError, create_backup};
+use crate::status_error::{failed_precondition, internal};
+
+/// Sets the recovery key, to which future backups are encrypted, to the public key in the request. Returns
+/// the updated cluster object.
+pub(crate) fn set_key(
+    cluster: &Cluster,
+    request: &SetRecoveryKeyRequest,
+    now_ms: i64,
+) -> Result<Cluster, Status> {
+    if !recovery_key::is_valid_public_key(&request.public_key) {
+        return Err(check::invalid("public_key", "not a valid X25519 public key"));
+    }
+    match &cluster.recovery_key {
+        Some(key) if key.public == request.public_key => return Ok(cluster.clone()),
+        Some(key) if !request.replace => {
+            return Err(failed_precondition(
+                Code::Conflict,
+                format!(
+                    "the cluster already has the recovery key {}",
+                    recovery_key::fingerprint(&key.public)
+                ),
+                "keep using it, or repeat with --replace; earlier backups can only be decrypted with the old key",
+            ));
+        }
+        Some(_) | None => {}
+    }
+    Ok(Cluster {
+        recovery_key: Some(RecoveryKey {
+            public: request.public_key.clone(),
+            since: now_ms,
+        }),
+        ..cluster.clone()
+    })
+}
+
+/// Streams a backup of the latest state. `volumes` is the number of volumes that the client appends to it.
+/// After the last chunk, the backup's time is committed with the id `request`.
+pub(crate) fn create(
+    context: &Arc<ManagerContext>,
+    actor: &str,
+    request: RequestId,
+    volumes: u32,
+) -> Result<BoxStream<'static, Result<BackupChunk, Status>>, Status> {
+    let state = context.replica.state();
+    let cluster = cluster(&state)?;
+    let parts = create_backup(
+        &state,
+        cluster,
+        &context.key_ring,
+        &*context.entropy,
+        context.now_ms(),
+        volumes,
+    );
+    let parts = parts.map_err(|error| match error {
+        CreateBackupError::NoRecoveryKey => Code::NoRecoveryKey.to_status(
+            "cannot create a backup: backups are encrypted to the cluster's recovery key, and no recovery \
+             key exists yet",
+            "on a manager's machine, run `bulkhead --socket DIR/manager.sock cluster recovery-key create \
+             -o FILE`; store that file elsewhere",
+        ),
+        error => internal("cannot create a backup", &error),
+    })?;
+    tracing::info!(target: "audit", actor, index = state.index(), "creating a backup");
+    let fresh = context.fresh.clone();
+    // Although encrypted, a backup holds the whole cluster, so the caller must stay authorized until the last
+    // chunk is sent.
+    let sent = move |data| {
+        if fresh.is_fresh() {
+            Ok(BackupChunk { data })
+        } else {
+            Err(crate::auth::authz::stale_replica_error())
+        }
+    };
+    // The server stops reading the stream after an error, so this runs only for a complete backup.
+    let recorded = stream::once(record_success(context.clone(), actor.to_owned(), request));
+    let chunks = stream::iter(parts).map(sent);
+    Ok(chunks.chain(recorded.filter_map(|()| ready(None))).boxed())
+}
+
+/// Stores the time of a complete backup in the cluster state, from which every manager reports it. The backup is valid
+/// even if this fails.
+async fn record_success(context: Arc<ManagerContext>, actor: String, request: RequestId) {
+    let now_ms = context.now_ms();
+    let recorded = context.change(&actor, request, |state| {
+        let set_time = |cluster: &mut Cluster| cluster.last_backup_at = now_ms;
+        Ok(AtomicChangeSet::editing(cluster(state)?, set_time).if_any())
+    });
+    if let Err(status) = recorded.await {
+        tracing::warn!(
+            error = status.message(),
+            "cannot record the time of a backup; the metrics still show the previous one"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::keys::recovery_key::RecoveryKey as Key;
+    use bulkhead_platform::environment::SystemEntropy;
+
+    use super::*;
+    use crate::api::control::testing::assert_error;
+
+    #[test]
+    fn existing_backup_recovery_key_is_overwritten_only_with_the_replace_flag() {
+        let public = || {
+            let key = Key::generate(&SystemEntropy).expect("random");
+            key.public().to_vec()
+        };
+        let (one, two) = (public(), public());
+        let request = |key: &[u8], replace| SetRecoveryKeyRequest {
+            request_id: vec![1; 16],
+            public_key: key.to_vec(),
+            replace,
+        };
+        let cluster = |key: Option<&[u8]>| Cluster {
+            id: vec![9; 16],
+            recovery_key: key.map(|key| RecoveryKey {
+                public: key.to_vec(),
+                since: 3,
+            }),
+            ..Default::default()
+        };
+        let public = |cluster: Result<Cluster, Status>| {
+            let key = cluster.expect("allowed").recovery_key.expect("a key");
+            (key.public, key.since)
+        };
+        let first = set_key(&cluster(None), &request(&one, false), 5);
+        assert_eq!(public(first), (one.clone(), 5));
+        let again = set_key(&cluster(Some(&one)), &request(&one, false), 5);
+        assert_eq!(public(again), (one.clone(), 3), "the key is unchanged");
+        let status = set_key(&cluster(Some(&one)), &request(&two, false), 5).expect_err("another");
+        assert_error(
+            &status,
+            Code::Conflict,
+            &recovery_key::fingerprint(&one),
+            "--replace",
+        );
+        let replaced = set_key(&cluster(Some(&one)), &request(&two, true), 5);
+        assert_eq!(public(replaced), (two, 5));
+        for bad in [vec![0; 32], vec![7; 5]] {
+            let status = set_key(&cluster(None), &request(&bad, false), 5).expect_err("no key");
+            assert_error(&status, Code::BadField, "X25519", "");
+        }
+    }
+}

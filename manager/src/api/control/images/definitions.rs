@@ -1,0 +1,255 @@
+//! The managers' checks of signed service definitions. Workers verify the signatures again and do not rely on
+//! these checks. The checks exist so that an update is denied before it stops a running task for a
+//! replacement that no worker would start.
+
+use bulkhead_proto::object::task_template;
+use bulkhead_proto::wire::change::Change as Step;
+use bulkhead_proto::wire::{Change, Config, Image, Service, ServiceSpec};
+use bulkhead_proto::{Code, Digest};
+use bulkhead_raft::state::State;
+use bulkhead_trust::{
+    AdmissionDenial, ContentDigests, DefinitionError, MetadataFreshness, ServiceDefinition, SignedContent,
+    TrustLevel,
+};
+use tonic::Status;
+
+use super::admission::denial_status;
+use crate::api::control::object::{StateObject as _, current_spec};
+use crate::stack_limits::desired_spec;
+use crate::trust::{self, StoredTufMetadata, trust_error_status};
+
+/// Ensures that the signed definition in a service spec matches the spec, or that the spec has no definition.
+/// A spec without a new definition keeps that of `current` if no signed field has changed. Any client can
+/// therefore scale a service without a signing key.
+pub(crate) fn keep_valid(
+    state: &State,
+    spec: &mut ServiceSpec,
+    current: Option<&ServiceSpec>,
+) -> Result<(), Status> {
+    let old = current.map_or(&[][..], |current| &current.definition);
+    let is_new = !spec.definition.is_empty() && spec.definition != old;
+    if !is_new {
+        spec.definition = old.to_vec();
+    }
+    match check_description(state, spec) {
+        Ok(()) => {}
+        Err(error) if is_new => return Err(unsigned_error(spec, &error)),
+        Err(_) => spec.definition.clear(),
+    }
+    Ok(())
+}
+
+fn check_description(state: &State, spec: &ServiceSpec) -> Result<(), DefinitionError> {
+    let definition = ServiceDefinition::of_spec(spec)?;
+    let files = state.by_id::<Image>(&spec.files_id);
+    let configs = spec
+        .configs
+        .iter()
+        .filter_map(|used| state.by_id::<Config>(&used.config_id));
+    definition.check_content(&ContentDigests {
+        files: files.and_then(|image| image.manifest_digest[..].try_into().ok().map(Digest::from_bytes)),
+        configs: configs.map(|config| Digest::of(&config.value)).collect(),
+    })
+}
+
+/// If the trust policy requires signed services, checks the signature of each service for which `changes`
+/// could start a task.
+pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Result<(), Status> {
+    let written = changes.iter().filter_map(|change| match &change.change {
+        Some(Step::Create(object) | Step::Replace(object)) => Service::of(object),
+        _ => None,
+    });
+    let updates = written.filter_map(|new| Some((state.by_id::<Service>(&new.id), desired_spec(new)?)));
+    let mut updates = updates
+        .filter(|(old, new)| needs_signature(old.and_then(current_spec), new))
+        .peekable();
+    if updates.peek().is_none() {
+        return Ok(());
+    }
+    let Some(mut repository) = trust::open(state).map_err(|error| trust_error_status(&error))? else {
+        return Ok(());
+    };
+    if repository
+        .policy()
+        .map_err(|error| trust_error_status(&error))?
+        .level
+        < TrustLevel::Services
+    {
+        return Ok(());
+    }
+    for (old, spec) in updates {
+        let definition = ServiceDefinition::of_spec(spec).map_err(|error| unsigned_error(spec, &error))?;
+        // Expired metadata denies only new definitions, and never scaling or a rollback.
+        let mut retained = old
+            .iter()
+            .flat_map(|old| &old.versions)
+            .flat_map(|version| &version.spec);
+        let freshness = match retained.any(|retained| retained.definition == spec.definition) {
+            true => MetadataFreshness::Any,
+            false => MetadataFreshness::Current(now_ms),
+        };
+        let checked = SignedContent::of_definition(&definition).check(
+            &mut repository,
+            &StoredTufMetadata(state),
+            freshness,
+        );
+        let is_current = old
+            .and_then(current_spec)
+            .is_some_and(|current| current.definition == spec.definition);
+        checked.map_err(|denial| match denial {
+            // The usual hint, `trust sign --running`, signs only the definitions that services already have.
+            AdmissionDenial::Unsigned { .. } if !is_current => Code::NotSigned.to_status(
+                denial.to_string(),
+                "deploy this version with a key that may sign the service; `bulkhead trust signer ls` lists the keys",
+            ),
+            denial => denial_status(&denial),
+        })?;
+    }
+    Ok(())
+}
+
+/// Returns whether a change to a service needs a signed definition: it could start a task, or it removes the
+/// service's definition. Adding a first definition needs no signature, so that an already running service can
+/// be signed afterward.
+fn needs_signature(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
+    old.is_none_or(|old| {
+        let keeps_definition = old.definition.is_empty() || old.definition == new.definition;
+        let adds_tasks = new.replicas > old.replicas || (new.global && !old.global);
+        !keeps_definition || adds_tasks || task_template(old) != task_template(new)
+    })
+}
+
+fn unsigned_error(spec: &ServiceSpec, error: &DefinitionError) -> Status {
+    Code::NotSigned.to_status(
+        format!("service {} cannot run at the trust level 'services': {error}", spec.name),
+        "have a key holder make this change with `bulkhead stack deploy`, `service create` or `service update`, which sign \
+         it; the Docker API cannot sign",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::ServiceId;
+    use bulkhead_proto::wire::ConfigReference;
+    use bulkhead_raft::state::{create, replace};
+    use bulkhead_trust::{RepositoryEditor, TrustError, TrustPolicy, role};
+
+    use super::*;
+    use crate::api::control::testing::assert_error;
+    use crate::controllers::orchestrator::revision;
+    use crate::testing::{self, InitialCluster};
+    use crate::trust::ManagerSigningKeys;
+
+    const NOW: i64 = 1_700_000_000_000;
+    const YEAR: i64 = 365 * 86_400_000;
+
+    /// Returns a service spec that runs `command`, with its service definition embedded.
+    fn spec(command: &str) -> ServiceSpec {
+        let mut spec = ServiceSpec {
+            name: "web".into(),
+            replicas: 2,
+            image_digest: vec![1; 32],
+            command: vec![command.into()],
+            ..ServiceSpec::default()
+        };
+        spec.definition = ServiceDefinition::new(&spec, ContentDigests::default(), [7; 16])
+            .as_bytes()
+            .to_vec();
+        spec
+    }
+
+    /// Returns a cluster that requires signed services. The specs with the commands `old`, `current` and
+    /// `next` are signed, and the service was updated from `old` to `current`.
+    fn cluster() -> (State, Service) {
+        let InitialCluster { mut state, ring, .. } = InitialCluster::new(NOW);
+        let keys = ManagerSigningKeys::open(&state, &ring).expect("the keys can be decrypted");
+        let mut repository = trust::open(&state)
+            .expect("valid metadata")
+            .expect("a repository");
+        let edit = |editor: &mut RepositoryEditor<'_>| -> Result<(), TrustError> {
+            for command in ["old", "current", "next"] {
+                let definition = ServiceDefinition::of_spec(&spec(command)).expect("a definition");
+                editor.add_target(role::CLUSTER, &definition.path(), definition.target())?;
+            }
+            editor.set_policy(&TrustPolicy {
+                level: TrustLevel::Services,
+                ..TrustPolicy::default()
+            })
+        };
+        let signed = keys
+            .sign_edit(&state, &mut repository, NOW, edit)
+            .expect("the managers hold all keys");
+        testing::commit(&mut state, signed.changes);
+        let first = revision::create(ServiceId::from_bytes([5; 16]), spec("old"), 0);
+        let service = revision::revise(&first, spec("current"), 0).expect("revised");
+        testing::commit(&mut state, vec![create(service.clone())]);
+        (state, service)
+    }
+
+    /// Runs the signature checks for an update of the service, as the control API does.
+    fn update(mut spec: ServiceSpec, now_ms: i64) -> Result<(), Status> {
+        let (state, service) = cluster();
+        keep_valid(&state, &mut spec, current_spec(&service))?;
+        let updated = revision::revise(&service, spec, 0).expect("revised");
+        check_signed(&state, &[replace(updated)], now_ms)
+    }
+
+    #[test]
+    fn service_update_is_denied_unless_the_new_definition_is_signed() {
+        update(spec("next"), NOW).expect("it is signed");
+        let status = update(spec("evil"), NOW).expect_err("it is not signed");
+        assert_error(&status, Code::NotSigned, "is not signed", "trust signer ls");
+        for (signed, why) in [("current", "no signed definition"), ("next", "'command' differs")] {
+            let forged = ServiceSpec {
+                command: vec!["evil".into()],
+                ..spec(signed)
+            };
+            assert_error(
+                &update(forged, NOW).expect_err(why),
+                Code::NotSigned,
+                why,
+                "stack deploy",
+            );
+        }
+    }
+
+    #[test]
+    fn expired_tuf_metadata_blocks_service_changes_except_scaling_restarting_and_rollback() {
+        let status = update(spec("next"), NOW + YEAR).expect_err("the metadata is stale");
+        assert_error(&status, Code::TrustDenied, "stale since", "trust renew");
+        let scaled_and_restarted = ServiceSpec {
+            replicas: 9,
+            force_update: 1,
+            definition: Vec::new(),
+            ..spec("current")
+        };
+        update(scaled_and_restarted, NOW + YEAR).expect("no signed field changes");
+        update(spec("old"), NOW + YEAR).expect("a rollback");
+    }
+
+    #[test]
+    fn signed_service_definition_is_invalid_if_a_config_has_different_content() {
+        let config = |id: u8, value: &str| Config {
+            id: vec![id; 16],
+            name: format!("page-{id}"),
+            value: value.into(),
+            ..Config::default()
+        };
+        let state = testing::state([config(1, "signed"), config(2, "other")].map(create));
+        let mut current = spec("current");
+        current.configs.push(ConfigReference::default());
+        let content = ContentDigests {
+            files: None,
+            configs: vec![Digest::of(b"signed")],
+        };
+        current.definition = ServiceDefinition::new(&current, content, [7; 16])
+            .as_bytes()
+            .to_vec();
+        for (id, is_kept) in [(1, true), (2, false)] {
+            let mut requested = current.clone();
+            requested.configs[0].config_id = vec![id; 16];
+            keep_valid(&state, &mut requested, Some(&current)).expect("the request has no new definition");
+            assert_eq!(!requested.definition.is_empty(), is_kept);
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! The metrics and the latest log lines of this manager and of the workers.
+//!
+//! These methods also work without a quorum, because that is when they are needed most. The caller is then authorized
+//! from the last state that this manager knows.
+
+use std::time::Duration;
+
+use bulkhead_platform::logging;
+use bulkhead_proto::text::printable_lines;
+use bulkhead_proto::wire::node_query::Query;
+use bulkhead_proto::wire::node_report::Report;
+use bulkhead_proto::wire::{
+    AuditAction, DaemonLog, DaemonLogsQuery, ListMetricsTargetsResponse, MetricsQuery, MetricsTarget, Node,
+};
+use bulkhead_proto::{Code, Method, NodeId, limits};
+use bulkhead_raft::state::State;
+use tokio::time::timeout;
+use tonic::Status;
+
+use crate::api::control::object::{companion, find};
+use crate::api::control::{ControlService, check};
+use crate::auth::authz::Principal;
+use crate::auth::users;
+use crate::metrics::scrape_member;
+use crate::status_error::failed_precondition;
+
+/// Time for which a request for daemon logs waits for its audit record to be committed.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The detail of that record. It does not name the daemon, so that a support bundle causes one record per manager at most.
+const AUDIT_DETAIL: &str = "daemon logs";
+/// The daemons whose logs a worker may report.
+const WORKER_DAEMONS: [&str; 2] = ["worker", "proxy"];
+/// Maximum length of the reason that a worker gives for a failure.
+const MAX_REASON_CHARS: usize = 200;
+
+impl ControlService {
+    /// Returns the metrics of the worker that `selector` names, or of this manager if it is empty.
+    pub(crate) async fn read_metrics(&self, caller: &Principal, selector: &str) -> Result<String, Status> {
+        self.authorize_again(caller, Method::ControlGetMetrics)?;
+        if selector.is_empty() {
+            let scan = self.scans.acquire(&caller.access).await;
+            let context = self.context.clone();
+            return scan.run(move || Ok(scrape_member(&context).encode())).await;
+        }
+        self.ask_worker(selector, Query::Metrics(MetricsQuery {}), validate_metrics)
+            .await
+    }
+
+    /// Returns the latest log lines of the worker that `selector` names, or of this manager if it is empty.
+    pub(crate) async fn read_daemon_logs(
+        &self,
+        caller: &Principal,
+        selector: &str,
+    ) -> Result<Vec<DaemonLog>, Status> {
+        self.authorize_again(caller, Method::ControlGetDaemonLogs)?;
+        self.audit_daemon_logs(caller).await;
+        if selector.is_empty() {
+            return Ok(vec![DaemonLog {
+                daemon: "manager".to_owned(),
+                text: logging::recent_lines(),
+            }]);
+        }
+        self.ask_worker(selector, Query::DaemonLogs(DaemonLogsQuery {}), validate_logs)
+            .await
+    }
+
+    /// Returns the managers and the workers. Standbys have no API through which they could be scraped.
+    pub(crate) fn read_metrics_targets(
+        &self,
+        caller: &Principal,
+    ) -> Result<ListMetricsTargetsResponse, Status> {
+        self.authorize_again(caller, Method::ControlListMetricsTargets)?;
+        let state = self.state();
+        let nodes = state
+            .nodes()
+            .filter(|node| node.role().is_raft_member() || node.role().runs_tasks());
+        let targets = nodes.map(|node| MetricsTarget {
+            node_id: node.id.clone(),
+            node_name: node.name.clone(),
+            role: node.role,
+            address: if node.role().is_raft_member() {
+                node.address.clone()
+            } else {
+                String::new()
+            },
+        });
+        Ok(ListMetricsTargetsResponse {
+            index: state.index(),
+            stale: !self.context.fresh.is_fresh(),
+            targets: targets.collect(),
+        })
+    }
+
+    /// Checks the caller's credential and permission again, now that the request's body has arrived. The authorization
+    /// layer does that only for the methods that need a quorum, and a client can withhold the body until it is revoked.
+    fn authorize_again(&self, caller: &Principal, method: Method) -> Result<(), Status> {
+        let Some(certificate) = &caller.certificate else {
+            return Ok(()); // the kernel has authenticated a caller on the local socket
+        };
+        let state = self.state();
+        let authenticated = users::authenticate(
+            &state,
+            certificate.subject().node,
+            certificate.key_id(),
+            self.now(),
+        );
+        let (user, _) = authenticated.map_err(|error| error.status())?;
+        method.permission().check(&users::access(user))
+    }
+
+    /// Writes the audit record of a request for daemon logs. Without a quorum, the record waits in memory for one.
+    async fn audit_daemon_logs(&self, caller: &Principal) {
+        let recording = self.record(caller, AuditAction::Read, None, AUDIT_DETAIL.to_owned());
+        let is_recorded =
+            self.context.fresh.is_fresh() && matches!(timeout(AUDIT_TIMEOUT, recording).await, Ok(Ok(())));
+        if !is_recorded {
+            tracing::info!(target: "audit", actor = caller.actor, "a client read daemon logs before its audit record was committed");
+            self.context
+                .notes
+                .record_read(&caller.actor, caller.ip(), AUDIT_DETAIL);
+        }
+    }
+
+    /// Sends `query` to the worker that `selector` names, and returns the part of its report that `validate` accepts.
+    async fn ask_worker<T>(
+        &self,
+        selector: &str,
+        query: Query,
+        validate: fn(Report) -> Result<T, String>,
+    ) -> Result<T, Status> {
+        let (id, name) = find_worker(&self.state(), selector)?;
+        let report = self.query_worker(id, query).await.and_then(validate);
+        report.map_err(|reason| {
+            let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+            failed_precondition(
+                Code::NotReady,
+                format!("cannot query worker {name}: {reason}"),
+                "`bulkhead node ls` shows whether the worker is connected",
+            )
+        })
+    }
+}
+
+/// Returns the id and the name of the worker on the machine that `selector` names.
+fn find_worker(state: &State, selector: &str) -> Result<(NodeId, String), Status> {
+    let node = find::<Node>(state, selector)?;
+    let mut records = [Some(node), companion(state, node)].into_iter().flatten();
+    let worker = records.find(|record| record.role().runs_tasks());
+    let id = worker.and_then(|worker| NodeId::try_from(&worker.id[..]).ok());
+    let id = id.ok_or_else(|| check::invalid("worker", &format!("node {} is not a worker", node.name)))?;
+    Ok((id, node.name.clone()))
+}
+
+fn validate_metrics(report: Report) -> Result<String, String> {
+    match report {
+        Report::Metrics(text) if text.len() <= limits::MAX_NODE_METRICS_BYTES => Ok(text),
+        Report::Metrics(_) => Err(format!(
+            "its metrics exceed {} bytes",
+            limits::MAX_NODE_METRICS_BYTES
+        )),
+        Report::Usage(_) | Report::DaemonLogs(_) => Err("it sent a different report".to_owned()),
+    }
+}
+
+/// Returns one log for each daemon that a worker may report about, with its control characters escaped.
+fn validate_logs(report: Report) -> Result<Vec<DaemonLog>, String> {
+    let Report::DaemonLogs(report) = report else {
+        return Err("it sent a different report".to_owned());
+    };
+    if report
+        .logs
+        .iter()
+        .any(|log| log.text.len() > limits::MAX_DAEMON_LOG_BYTES)
+    {
+        return Err(format!("a log exceeds {} bytes", limits::MAX_DAEMON_LOG_BYTES));
+    }
+    let logs = WORKER_DAEMONS.into_iter().filter_map(|daemon| {
+        let log = report.logs.iter().find(|log| log.daemon == daemon)?;
+        Some(DaemonLog {
+            daemon: daemon.to_owned(),
+            text: printable_lines(&log.text),
+        })
+    });
+    Ok(logs.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::GetDaemonLogsResponse;
+
+    use super::*;
+
+    fn logs(logs: &[(&str, &str)]) -> Vec<DaemonLog> {
+        let log = |(daemon, text): &(&str, &str)| DaemonLog {
+            daemon: (*daemon).to_owned(),
+            text: (*text).to_owned(),
+        };
+        logs.iter().map(log).collect()
+    }
+
+    fn report(sent: &[(&str, &str)]) -> Report {
+        Report::DaemonLogs(GetDaemonLogsResponse { logs: logs(sent) })
+    }
+
+    #[test]
+    fn worker_cannot_send_oversized_metrics_or_logs() {
+        let metrics = |bytes| validate_metrics(Report::Metrics("x".repeat(bytes)));
+        assert!(metrics(limits::MAX_NODE_METRICS_BYTES).is_ok());
+        assert!(metrics(limits::MAX_NODE_METRICS_BYTES + 1).is_err());
+        let log = |bytes| validate_logs(report(&[("worker", &"x".repeat(bytes))]));
+        assert!(log(limits::MAX_DAEMON_LOG_BYTES).is_ok());
+        assert!(log(limits::MAX_DAEMON_LOG_BYTES + 1).is_err());
+        assert!(validate_metrics(report(&[])).is_err());
+    }
+
+    #[test]
+    fn worker_cannot_forge_the_log_of_a_manager_or_send_terminal_escapes() {
+        let sent = [
+            ("manager", "forged"),
+            ("../../etc/passwd", "forged"),
+            ("worker", "one\n\u{1b}[2Jtwo\n"),
+            ("worker", "again"),
+        ];
+        assert_eq!(
+            validate_logs(report(&sent)),
+            Ok(logs(&[("worker", "one\n\\u{1b}[2Jtwo\n")]))
+        );
+    }
+}

@@ -1,0 +1,189 @@
+//! Reports the traffic between services: queries every worker for its counters and sums them.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use bulkhead_proto::wire::{
+    GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TaskState, TrafficStats,
+};
+use bulkhead_proto::{limits, policy};
+use bulkhead_raft::state::State;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use tonic::Status;
+
+use crate::api::control::ControlService;
+use crate::api::control::nodes::node_query::MAX_CONCURRENT_QUERIES;
+use crate::api::control::object::{StateObject, find_if_named};
+use crate::api::control::workloads::egress;
+use crate::api::control::workloads::logs::LogQuery;
+use crate::auth::visibility::shows_all_stacks;
+use crate::queries;
+
+/// Returns whether workers count any of this service's network traffic.
+fn has_counted_traffic(spec: &ServiceSpec) -> bool {
+    let declared = !spec.upstreams.is_empty() || !spec.egress.is_empty() || !spec.ports.is_empty();
+    declared || !spec.networks.is_empty() || policy::callers(spec).next().is_some()
+}
+
+/// Returns one query for traffic statistics per node that proxies traffic. Each query names a task on its
+/// node, because queries are routed to nodes by task, like log requests. The failed tasks of the service
+/// `only` count too, because denied traffic may be the reason why they failed.
+fn queries(state: &State, only: Option<&str>) -> Vec<LogQuery> {
+    let proxied = state.tasks().filter(|task| {
+        let has_failed = |spec: &ServiceSpec| task.state() == TaskState::Failed && only == Some(&*spec.name);
+        let is_relevant =
+            |spec: &ServiceSpec| (task.is_live() || has_failed(spec)) && has_counted_traffic(spec);
+        queries::spec_of(state, task).is_some()
+            && queries::newest_spec_of(state, task).is_some_and(is_relevant)
+    });
+    let by_node: BTreeMap<_, _> = proxied.map(|task| (&task.node_id, task)).collect();
+    let request = LogRequest {
+        traffic_stats: true,
+        ..Default::default()
+    };
+    let query = |task| LogQuery::for_task(state, task, request.clone());
+    by_node.into_values().filter_map(query).collect()
+}
+
+/// Returns a node's counters, or the reason why they are unavailable.
+async fn query_node(query: LogQuery, workers: &ControlService) -> Result<Vec<TrafficStats>, String> {
+    let response = workers.first_response(query.node, &query.request).await;
+    let response = response.map(|part| part.stats);
+    response.map_err(|why| format!("node {}: {why}", query.node_name))
+}
+
+/// Returns the traffic statistics, limited to `service` unless that is empty.
+pub(crate) async fn list(
+    state: &State,
+    service: &str,
+    workers: &ControlService,
+) -> Result<GetTrafficStatsResponse, Status> {
+    let only = find_if_named::<Service>(state, service)?.and_then(StateObject::name);
+    let responses = queries(state, only)
+        .into_iter()
+        .map(|query| query_node(query, workers).boxed());
+    let mut responses = stream::iter(responses).buffer_unordered(MAX_CONCURRENT_QUERIES);
+    let (mut all, mut missing) = (TrafficTotals::new(), Vec::new());
+    while let Some(response) = responses.next().await {
+        match response {
+            Ok(calls) => {
+                let readable = calls.into_iter().filter(|stats| is_readable(state, stats));
+                readable.for_each(|stats| add(&mut all, stats, only));
+            }
+            Err(why) => missing.push(why),
+        }
+    }
+    let mut calls: Vec<_> = all.into_values().collect();
+    let left_out = calls
+        .len()
+        .saturating_sub(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
+    if left_out > 0 {
+        // Keep denied traffic first, then the busiest.
+        calls.sort_by_key(|stats| std::cmp::Reverse((stats.denied > 0, stats.allowed)));
+        calls.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
+    }
+    for stats in &mut calls {
+        stats.hint = egress::denial_hint(state, stats).unwrap_or_default();
+    }
+    Ok(GetTrafficStatsResponse {
+        index: state.index(),
+        stats: calls,
+        missing,
+        omitted: u32::try_from(left_out).unwrap_or(u32::MAX),
+    })
+}
+
+/// Returns whether the calling user may see an entry of the traffic statistics. The user must be allowed to
+/// read its source or destination service.
+fn is_readable(state: &State, stats: &TrafficStats) -> bool {
+    let exists = |name: &str| state.named::<Service>(name).is_some();
+    // The counters of a removed service no longer have a stack.
+    exists(&stats.source) || exists(&stats.destination) || shows_all_stacks(state)
+}
+
+type TrafficTotals = BTreeMap<(String, String, u32, String), TrafficStats>;
+
+/// Adds one worker's counters to the totals.
+fn add(all: &mut TrafficTotals, stats: TrafficStats, only: Option<&str>) {
+    if only.is_some_and(|only| only != stats.source && only != stats.destination) {
+        return;
+    }
+    let caller = stats.source.clone();
+    let called = stats.destination.clone();
+    match all.entry((caller, called, stats.port, stats.request.clone())) {
+        Entry::Vacant(free) => drop(free.insert(stats)),
+        Entry::Occupied(mut known) => {
+            let known = known.get_mut();
+            known.allowed = known.allowed.saturating_add(stats.allowed);
+            if stats.denied > 0 && (known.denied == 0 || stats.last_ms_ago < known.last_ms_ago) {
+                known.denial_reason = stats.denial_reason;
+            }
+            known.denied = known.denied.saturating_add(stats.denied);
+            known.failed = known.failed.saturating_add(stats.failed);
+            known.unlisted = known.unlisted.saturating_add(stats.unlisted);
+            known.open = known.open.saturating_add(stats.open);
+            known.total_duration_ms = known.total_duration_ms.saturating_add(stats.total_duration_ms);
+            if stats.last_ms_ago < known.last_ms_ago {
+                known.last_ms_ago = stats.last_ms_ago;
+                known.reference = stats.reference;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::control::testing::{service, state, viewer_of};
+
+    #[test]
+    fn viewer_of_a_stack_sees_only_the_traffic_from_and_to_its_services() {
+        let state = state([
+            service(1, "shop_web", 1, |spec| spec.stack = "shop".into()),
+            service(2, "billing_db", 1, |spec| spec.stack = "billing".into()),
+        ]);
+        for (source, destination, is_visible) in [
+            ("shop_web", "example.com", true),
+            ("billing_db", "shop_web", true),
+            ("billing_db", "example.com", false),
+            ("", "billing_db", false),
+            ("billing_removed", "example.com", false),
+        ] {
+            let stats = TrafficStats {
+                source: source.into(),
+                destination: destination.into(),
+                ..Default::default()
+            };
+            assert_eq!(
+                is_readable(&viewer_of("shop", &state), &stats),
+                is_visible,
+                "{stats:?}"
+            );
+            assert!(is_readable(&viewer_of("", &state), &stats), "{stats:?}");
+        }
+    }
+
+    #[test]
+    fn traffic_counters_of_several_workers_are_summed() {
+        let stats = |caller: &str, passed, last_ms_ago, reference: &str| TrafficStats {
+            source: caller.into(),
+            destination: "api".into(),
+            port: 80,
+            allowed: passed,
+            failed: passed,
+            last_ms_ago,
+            reference: reference.into(),
+            ..Default::default()
+        };
+        let mut all = TrafficTotals::new();
+        for one in [
+            stats("web", 3, 90, "old"),
+            stats("web", 4, 10, "new"),
+            stats("db", 1, 5, ""),
+        ] {
+            add(&mut all, one, Some("web"));
+        }
+        let all: Vec<_> = all.into_values().collect();
+        assert_eq!(all, [stats("web", 7, 10, "new")]);
+    }
+}

@@ -1,0 +1,5 @@
+//! Volumes and their content.
+
+pub(crate) mod volume_mover;
+pub(crate) mod volume_replacement;
+pub(crate) mod volumes;

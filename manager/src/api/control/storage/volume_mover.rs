@@ -1,0 +1,181 @@
+//! The leader's loop that moves the volumes whose `move` field is set. It takes the same steps as `bulkhead volume move`: it
+//! creates a replacement on the destination, copies the files, and then replaces the original.
+//!
+//! The original is unchanged until the last step, and the destination has synced the copy to its disk by then. Only that
+//! step lets the source delete its data. An attempt does not outlive the leader's term. The loop removes every replacement
+//! that no attempt fills, whether its attempt failed, was canceled, or ran on an earlier leader.
+
+mod copy;
+mod plan;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_platform::backoff::BackoffPolicy;
+use bulkhead_platform::environment::{millis, random};
+use bulkhead_proto::wire::RejectionCode;
+use bulkhead_raft::state::State;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use self::plan::MoveAttempt;
+use super::volumes::NewVolumeEncryptionKey;
+use crate::api::control::change::{PlannedTransaction, cluster, rejected};
+use crate::api::control::object::id_text;
+use crate::context::{MAX_CONFLICT_ATTEMPTS, ManagerContext};
+use crate::plan::AtomicChangeSet;
+use crate::replication::peers::PeerManagers;
+use crate::replication::proposer::propose_error_status;
+use crate::status_error::contention_error;
+use crate::ticker::Ticker;
+
+/// Interval at which the leader looks for due moves, and at which an attempt checks whether it is still wanted.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay after a failed attempt. Each attempt adds audit records, so a move that keeps failing is retried rarely.
+const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_secs(2),
+    max: Duration::from_secs(600),
+};
+
+/// Moves volumes while this manager is the leader, until `stop` is canceled.
+pub(crate) async fn run(context: Arc<ManagerContext>, peers: PeerManagers, stop: CancellationToken) {
+    let mut ticker = Ticker::new(POLL_INTERVAL, &context.replica, &stop);
+    while ticker.next().await {
+        if let Some(term) = context.leading() {
+            let (context, peers) = (context.clone(), peers.clone());
+            stop.run_until_cancelled(VolumeMover { context, peers, term }.lead(&mut ticker))
+                .await;
+        }
+    }
+}
+
+/// The handles with which a leader moves volumes during one term.
+#[derive(Debug, Clone)]
+struct VolumeMover {
+    context: Arc<ManagerContext>,
+    peers: PeerManagers,
+    term: u64,
+}
+
+impl VolumeMover {
+    /// Starts attempts and removes abandoned replacements until the term ends, which aborts the running attempts.
+    async fn lead(&self, ticker: &mut Ticker) {
+        let mut running: Vec<(MoveAttempt, AbortOnDropHandle<()>)> = Vec::new();
+        // The number of attempts for each volume and destination.
+        let mut counts: BTreeMap<(Vec<u8>, Vec<u8>), u32> = BTreeMap::new();
+        while ticker.next().await && self.context.leading() == Some(self.term) {
+            running.retain(|(_, task)| !task.is_finished());
+            let attempts: Vec<&MoveAttempt> = running.iter().map(|(attempt, _)| attempt).collect();
+            let removal = self.commit(|state| Ok(plan::discard_abandoned(state, &attempts)));
+            if let Err(error) = removal.await {
+                tracing::warn!(
+                    error = error.message(),
+                    "could not remove the unfinished copy of a volume; will retry"
+                );
+            }
+            let state = self.context.replica.state();
+            counts.retain(|(volume, destination), _| {
+                plan::moving_volume(&state, volume, destination).is_some()
+            });
+            for volume in plan::due_volumes(&state, &attempts, self.context.now_ms()) {
+                let Ok(replacement_id) = random(&*self.context.entropy) else {
+                    break; // the next pass tries again
+                };
+                let attempt = MoveAttempt::new(volume, replacement_id);
+                let count = counts
+                    .entry((volume.id.clone(), attempt.destination_id.clone()))
+                    .or_default();
+                let task = self
+                    .clone()
+                    .run_attempt(attempt.clone(), RETRY_BACKOFF.delay(*count));
+                *count = count.saturating_add(1);
+                running.push((attempt, AbortOnDropHandle::new(tokio::spawn(task))));
+            }
+        }
+    }
+
+    /// Runs one attempt. If it fails, stores the reason in the volume, and delays the next attempt by `retry_delay`.
+    async fn run_attempt(self, attempt: MoveAttempt, retry_delay: Duration) {
+        let volume = id_text(&attempt.volume_id);
+        let Err(error) = Box::pin(self.move_volume(&attempt)).await else {
+            tracing::info!(target: "audit", volume, "moved a volume to another worker");
+            return;
+        };
+        tracing::warn!(volume, error = error.message(), "could not move a volume");
+        let retry_at = self.context.now_ms().saturating_add(millis(retry_delay));
+        let stored =
+            self.commit(|state| Ok(plan::record_failure(state, &attempt, error.message(), retry_at)));
+        if let Err(error) = stored.await {
+            tracing::debug!(
+                volume,
+                error = error.message(),
+                "could not store why a volume was not moved"
+            );
+        }
+    }
+
+    async fn move_volume(&self, attempt: &MoveAttempt) -> Result<(), Status> {
+        let context = &self.context;
+        let actor = context.proposer.own_actor();
+        let key = NewVolumeEncryptionKey::generate(&*context.entropy)?;
+        self.commit(|state| {
+            let cluster = cluster(state)?;
+            plan::begin(state, attempt, actor, |name| {
+                key.seal(name, cluster, &context.key_ring)
+            })
+        })
+        .await?;
+        tokio::select! {
+            biased;
+            copied = copy::copy_volume(context, &self.peers, attempt) => copied?,
+            reason = self.wait_until_obsolete(attempt) => return Err(reason),
+        }
+        self.commit(|state| plan::finish(state, attempt, actor)).await
+    }
+
+    /// Waits until a copy can no longer replace its original, and returns the reason.
+    async fn wait_until_obsolete(&self, attempt: &MoveAttempt) -> Status {
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        loop {
+            ticks.tick().await;
+            if let Err(reason) = plan::check_copying(&self.context.replica.state(), attempt) {
+                return reason;
+            }
+        }
+    }
+
+    /// Commits the changes that `decide` plans, and waits until they are applied. Plans again after a conflict.
+    async fn commit(
+        &self,
+        decide: impl Fn(&State) -> Result<PlannedTransaction, Status>,
+    ) -> Result<(), Status> {
+        let ManagerContext {
+            replica, proposer, ..
+        } = &*self.context;
+        for _ in 0..MAX_CONFLICT_ATTEMPTS {
+            let PlannedTransaction {
+                preconditions,
+                changes,
+                ..
+            } = decide(&replica.state())?;
+            let Some(step) = (AtomicChangeSet {
+                preconditions,
+                changes,
+            })
+            .if_any() else {
+                return Ok(());
+            };
+            let outcome = proposer.propose_in_term(self.term, step).await;
+            let outcome = outcome.map_err(|error| propose_error_status(&error))?;
+            replica.wait_applied(outcome.index).await;
+            match outcome.rejection {
+                None => return Ok(()),
+                Some(rejection) if rejection.code() == RejectionCode::Stale => {}
+                Some(rejection) => return Err(rejected(&replica.state(), &rejection)),
+            }
+        }
+        Err(contention_error())
+    }
+}

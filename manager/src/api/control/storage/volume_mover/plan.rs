@@ -1,0 +1,208 @@
+//! Decides which volumes the leader moves, and plans the transactions of a move.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use bulkhead_proto::Code;
+use bulkhead_proto::text::printable;
+use bulkhead_proto::wire::{
+    AuditAction, AuditNote, CreateVolumeRequest, Label, Node, NodeStatus, ReplaceVolumeRequest, Secret,
+    Volume, VolumeMove, change::Change,
+};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::super::{volume_replacement, volumes};
+use crate::api::control::change::PlannedTransaction;
+use crate::api::control::object::{StateObject as _, id_text, node_name};
+
+/// Maximum number of abandoned replacements that one transaction removes.
+const MAX_DISCARDS_PER_PASS: usize = 4;
+/// Maximum length of the reason for a failure, which may quote a worker.
+const MAX_ERROR_CHARS: usize = 512;
+/// The label that distinguishes the leader's replacements from those of users. A finished replacement has the labels of its
+/// original instead.
+const MOVER_LABEL: &str = "moved-by-leader";
+
+/// One attempt to move a volume.
+#[derive(Debug, Clone)]
+pub(super) struct MoveAttempt {
+    pub(super) volume_id: Vec<u8>,
+    pub(super) replacement_id: Vec<u8>,
+    pub(super) source_id: Vec<u8>,
+    pub(super) destination_id: Vec<u8>,
+}
+
+impl MoveAttempt {
+    pub(super) fn new(volume: &Volume, replacement_id: [u8; 16]) -> Self {
+        Self {
+            volume_id: volume.id.clone(),
+            replacement_id: replacement_id.to_vec(),
+            source_id: volume.node_id.clone(),
+            destination_id: volume.r#move.clone().unwrap_or_default().node_id,
+        }
+    }
+}
+
+/// Returns the volumes for which an attempt should start now. A node is the source of one move at a time, and never waits
+/// for another node, whose move may be slow. The planner of node groups limits the number of sources in each group.
+pub(super) fn due_volumes<'a>(state: &'a State, running: &[&MoveAttempt], now_ms: i64) -> Vec<&'a Volume> {
+    let mut sources: BTreeSet<&[u8]> = running.iter().map(|attempt| &*attempt.source_id).collect();
+    let is_due = |volume: &&Volume| {
+        volume
+            .r#move
+            .as_ref()
+            .is_some_and(|wanted| wanted.retry_at <= now_ms && wanted.node_id != volume.node_id)
+            && !volume.removing
+            && volumes::live_tasks(state, volume).next().is_none()
+    };
+    state
+        .volumes()
+        .filter(is_due)
+        .filter(|volume| sources.insert(&volume.node_id))
+        .collect()
+}
+
+/// Plans the removal of the leader's replacements that no running attempt fills.
+pub(super) fn discard_abandoned(state: &State, running: &[&MoveAttempt]) -> PlannedTransaction {
+    let is_abandoned = |volume: &&Volume| {
+        is_leaders_replacement(volume) && running.iter().all(|attempt| attempt.replacement_id != volume.id)
+    };
+    let abandoned = state.volumes().filter(is_abandoned).take(MAX_DISCARDS_PER_PASS);
+    abandoned.fold(PlannedTransaction::default(), |plan, volume| {
+        volume_replacement::discard(plan, state, volume)
+    })
+}
+
+fn is_leaders_replacement(volume: &Volume) -> bool {
+    !volume.replaces.is_empty()
+        && !volume.removing
+        && volume.labels.iter().any(|label| label.key == MOVER_LABEL)
+}
+
+/// Returns the volume with this id, if it should still move to this destination.
+pub(super) fn moving_volume<'a>(state: &'a State, id: &[u8], destination_id: &[u8]) -> Option<&'a Volume> {
+    let is_wanted = |wanted: &VolumeMove| wanted.node_id == destination_id;
+    state
+        .by_id::<Volume>(id)
+        .filter(|volume| !volume.removing && volume.r#move.as_ref().is_some_and(is_wanted))
+}
+
+/// Plans the creation of the replacement. `key` encrypts a new key for the volume with the given name.
+pub(super) fn begin(
+    state: &State,
+    attempt: &MoveAttempt,
+    actor: &str,
+    key: impl Fn(&str) -> Result<Secret, Status>,
+) -> Result<PlannedTransaction, Status> {
+    let original = original(state, attempt)?;
+    check_nodes_are_up(state, attempt)?;
+    // Creating a replacement removes the others, and a user may be restoring the volume.
+    if let Some(other) = state.by_id::<Volume>(&original.replacement)
+        && !other.removing
+        && !is_leaders_replacement(other)
+    {
+        return Err(obstacle(format!(
+            "a user is moving or restoring the volume; wait for that command, or run `bulkhead volume rm {}`",
+            other.name
+        )));
+    }
+    let request = CreateVolumeRequest {
+        volume_id: attempt.replacement_id.clone(),
+        name: format!("replacement-{}", id_text(&attempt.replacement_id)),
+        node: id_text(&attempt.destination_id),
+        size_bytes: original.size_bytes,
+        replaces: original.id.clone(),
+        labels: vec![Label {
+            key: MOVER_LABEL.to_owned(),
+            value: "true".to_owned(),
+        }],
+        ..Default::default()
+    };
+    let plan = volumes::create(state, &request, || key(&original.name))?;
+    Ok(plan.with(audit_note(state, attempt, actor, original, "copying")))
+}
+
+/// Fails if a running copy should be aborted.
+pub(super) fn check_copying(state: &State, attempt: &MoveAttempt) -> Result<(), Status> {
+    if original(state, attempt)?.replacement != attempt.replacement_id {
+        return Err(obstacle(
+            "a task or a user used the volume during the copy".to_owned(),
+        ));
+    }
+    volume_replacement::existing(state, &attempt.replacement_id)?;
+    check_nodes_are_up(state, attempt)
+}
+
+/// Plans the step that replaces the original with its complete copy.
+pub(super) fn finish(
+    state: &State,
+    attempt: &MoveAttempt,
+    actor: &str,
+) -> Result<PlannedTransaction, Status> {
+    original(state, attempt)?;
+    // The source deletes its data after this step, so the only other copy must not be on a node that has just failed.
+    check_node_is_up(state, &attempt.destination_id, "destination")?;
+    let request = ReplaceVolumeRequest {
+        replacement_id: attempt.replacement_id.clone(),
+        ..Default::default()
+    };
+    let replacement = volume_replacement::existing(state, &attempt.replacement_id)?;
+    let plan = volume_replacement::finish(state, &request)?;
+    Ok(plan.with(audit_note(state, attempt, actor, replacement, "moved")))
+}
+
+/// Plans to store why an attempt failed. The plan is empty if the move has been canceled or has another destination.
+pub(super) fn record_failure(
+    state: &State,
+    attempt: &MoveAttempt,
+    reason: &str,
+    retry_at: i64,
+) -> PlannedTransaction {
+    let failed = VolumeMove {
+        node_id: attempt.destination_id.clone(),
+        error: printable(reason).chars().take(MAX_ERROR_CHARS).collect(),
+        retry_at,
+    };
+    let store = |volume: &Volume| PlannedTransaction::edit(volume, |volume| volume.r#move = Some(failed));
+    original(state, attempt).map(store).unwrap_or_default()
+}
+
+fn original<'a>(state: &'a State, attempt: &MoveAttempt) -> Result<&'a Volume, Status> {
+    let volume = moving_volume(state, &attempt.volume_id, &attempt.destination_id);
+    volume.ok_or_else(|| obstacle("the move was canceled".to_owned()))
+}
+
+fn check_nodes_are_up(state: &State, attempt: &MoveAttempt) -> Result<(), Status> {
+    check_node_is_up(state, &attempt.source_id, "source")?;
+    check_node_is_up(state, &attempt.destination_id, "destination")
+}
+
+fn check_node_is_up(state: &State, id: &[u8], side: &str) -> Result<(), Status> {
+    let problem = match state.by_id::<Node>(id) {
+        None => "is not in the cluster".to_owned(),
+        Some(node) if node.quarantined_at != 0 => format!("{} is quarantined", node.name),
+        Some(node) if node.status() == NodeStatus::Down => format!("{} is down", node.name),
+        Some(_) => return Ok(()),
+    };
+    Err(obstacle(format!("the {side} node {problem}")))
+}
+
+fn audit_note(state: &State, attempt: &MoveAttempt, actor: &str, volume: &Volume, verb: &str) -> Change {
+    let [source, destination] = [&attempt.source_id, &attempt.destination_id].map(|id| node_name(state, id));
+    Change::Note(AuditNote {
+        action: AuditAction::Exec.into(),
+        actor: actor.to_owned(),
+        object: Some(volume.reference()),
+        detail: format!("{verb} from node {source} to node {destination}"),
+        count: 1,
+        ..Default::default()
+    })
+}
+
+/// Returns an error whose message users read in the volume's `move` field.
+pub(super) fn obstacle(reason: String) -> Status {
+    Code::Conflict.to_status(reason, "the leader tries again")
+}

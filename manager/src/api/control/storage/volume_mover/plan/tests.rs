@@ -1,0 +1,219 @@
+use bulkhead_proto::wire::{Role, TaskState, TaskStatus};
+use bulkhead_raft::state::StateObject;
+
+use super::*;
+use crate::api::control::object::find;
+use crate::api::control::testing::{apply_plan, image, node, plan, service, state, task, volume};
+
+fn commit(state: &mut State, plan: PlannedTransaction) {
+    let request = u128::from(state.index()).to_be_bytes();
+    apply_plan(state, &request, plan);
+}
+
+fn edit<T: StateObject + PartialEq>(state: &mut State, name: &str, change: impl FnOnce(&mut T)) {
+    let edited = PlannedTransaction::edit(find::<T>(state, name).expect(name), change);
+    commit(state, edited);
+}
+
+fn move_to(state: &mut State, name: &str, node: u8) {
+    let node_id = vec![node; 16];
+    edit(state, name, |volume: &mut Volume| {
+        volume.r#move = Some(VolumeMove {
+            node_id,
+            ..Default::default()
+        })
+    });
+}
+
+/// Returns a state in which the volume `data` should move from the node `old` to the node `new`.
+fn cluster() -> State {
+    let mut state = state([
+        node(4, "old", Role::Worker),
+        node(5, "new", Role::Worker),
+        node(6, "other", Role::Worker),
+        image(1, "web:1"),
+        service(9, "shop", 1, |spec| spec.image_id = vec![1; 16]),
+        volume(20, "data", 4),
+        volume(21, "logs", 4),
+        volume(22, "cache", 6),
+    ]);
+    move_to(&mut state, "data", 5);
+    state
+}
+
+fn data(state: &State) -> &Volume {
+    find(state, "data").expect("the name always refers to a volume")
+}
+
+fn try_begin(state: &State, attempt: &MoveAttempt) -> Result<PlannedTransaction, Status> {
+    let key = Secret {
+        id: vec![11; 16],
+        name: "volume-key".into(),
+        ..Default::default()
+    };
+    begin(state, attempt, "manager/leader", |_| Ok(key.clone()))
+}
+
+fn start(state: &mut State) -> MoveAttempt {
+    let attempt = MoveAttempt::new(data(state), [30; 16]);
+    let begun = try_begin(state, &attempt).expect("the move can start");
+    commit(state, begun);
+    attempt
+}
+
+fn due(state: &State, running: &[&MoveAttempt], now_ms: i64) -> Vec<String> {
+    due_volumes(state, running, now_ms)
+        .iter()
+        .map(|volume| volume.name.clone())
+        .collect()
+}
+
+#[test]
+fn move_waits_until_no_task_uses_the_volume() {
+    let mut state = cluster();
+    let user = task(40, 9, |task| {
+        task.node_id = vec![4; 16];
+        task.volumes = vec![vec![20; 16]];
+        task.status = Some(TaskStatus {
+            state: TaskState::Running.into(),
+            ..Default::default()
+        });
+    });
+    assert_eq!(due(&state, &[], 0), ["data"]);
+    commit(
+        &mut state,
+        PlannedTransaction::default().with(Change::Create(user)),
+    );
+    assert_eq!(due(&state, &[], 0), [""; 0]);
+}
+
+#[test]
+fn node_is_the_source_of_one_move_at_a_time() {
+    let mut state = cluster();
+    move_to(&mut state, "logs", 5);
+    move_to(&mut state, "cache", 5);
+    assert_eq!(due(&state, &[], 0), ["data", "cache"]);
+    let attempt = start(&mut state);
+    assert_eq!(due(&state, &[&attempt], 0), ["cache"]);
+}
+
+#[test]
+fn move_does_not_wait_for_the_moves_of_other_nodes() {
+    let state = cluster();
+    let slow = Vec::from_iter((100..116).map(|node| MoveAttempt {
+        source_id: vec![node; 16],
+        ..MoveAttempt::new(data(&state), [node; 16])
+    }));
+    assert_eq!(due(&state, &Vec::from_iter(&slow), 0), ["data"]);
+}
+
+#[test]
+fn finished_move_keeps_the_size_owner_labels_and_sharing_and_is_audited() {
+    let mut state = cluster();
+    let original = Volume {
+        id: vec![23; 16],
+        name: "shop_db".into(),
+        stack: "shop".into(),
+        shared_with: vec!["blog".into()],
+        size_bytes: 1 << 30,
+        ..data(&state).clone()
+    };
+    commit(&mut state, PlannedTransaction::default().create(original.clone()));
+    let attempt = MoveAttempt::new(&original, [30; 16]);
+    let begun = try_begin(&state, &attempt).expect("the move can start");
+    commit(&mut state, begun);
+    check_copying(&state, &attempt).expect("nothing has changed");
+    let finished = finish(&state, &attempt, "manager/leader").expect("the copy is current");
+    commit(&mut state, finished);
+
+    let moved = find::<Volume>(&state, "shop_db").expect("the name is kept");
+    let expected = Volume {
+        meta: moved.meta.clone(),
+        id: vec![30; 16],
+        node_id: vec![5; 16],
+        secret_id: vec![11; 16],
+        has_data: true,
+        r#move: None,
+        ..original
+    };
+    assert_eq!(*moved, expected);
+    assert!(
+        state
+            .by_id::<Volume>(&[23; 16])
+            .is_some_and(|old| old.removing && old.r#move.is_none())
+    );
+    assert!(discard_abandoned(&state, &[]).changes.is_empty());
+    let mut records = state.audit().records();
+    assert!(
+        records.any(|record| record.name == "shop_db" && record.detail == "moved from node old to node new")
+    );
+}
+
+#[test]
+fn new_leader_removes_the_unfinished_copy_and_keeps_the_original() {
+    let mut state = cluster();
+    let attempt = start(&mut state);
+    assert!(discard_abandoned(&state, &[&attempt]).changes.is_empty());
+    let discarded = plan(discard_abandoned(&state, &[]));
+    commit(&mut state, discarded);
+    assert!(state.by_id::<Volume>(&[30; 16]).is_some_and(|copy| copy.removing));
+    assert!(finish(&state, &attempt, "manager/leader").is_err());
+    assert_eq!(
+        (&data(&state).node_id[..], data(&state).removing),
+        (&[4; 16][..], false)
+    );
+    assert!(try_begin(&state, &MoveAttempt::new(data(&state), [31; 16])).is_ok());
+}
+
+#[test]
+fn outdated_copy_is_aborted_and_never_replaces_the_original() {
+    let changes: [fn(&mut State); 5] = [
+        |state| edit(state, "data", |volume: &mut Volume| volume.r#move = None),
+        |state| move_to(state, "data", 6),
+        |state| edit(state, "data", |volume: &mut Volume| volume.replacement.clear()), // a task used it
+        |state| edit(state, "new", |node: &mut Node| node.set_status(NodeStatus::Down)),
+        |state| edit(state, "new", |node: &mut Node| node.quarantined_at = 1),
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut state = cluster();
+        let attempt = start(&mut state);
+        change(&mut state);
+        assert!(check_copying(&state, &attempt).is_err(), "{number}");
+        assert!(finish(&state, &attempt, "manager/leader").is_err(), "{number}");
+    }
+}
+
+#[test]
+fn failure_is_stored_escaped_and_delays_the_next_attempt() {
+    let mut state = cluster();
+    let attempt = start(&mut state);
+    let failed = plan(record_failure(&state, &attempt, &"\x1b[2J".repeat(1_000), 50));
+    commit(&mut state, failed);
+    let error = data(&state)
+        .r#move
+        .clone()
+        .expect("the move is still wanted")
+        .error;
+    assert!(error.len() == MAX_ERROR_CHARS && !error.contains('\x1b'));
+    assert_eq!((due(&state, &[], 49).len(), due(&state, &[], 50).len()), (0, 1));
+
+    move_to(&mut state, "data", 6);
+    assert!(record_failure(&state, &attempt, "late", 50).changes.is_empty());
+}
+
+#[test]
+fn replacement_of_a_user_is_not_removed() {
+    let mut state = cluster();
+    let request = CreateVolumeRequest {
+        volume_id: vec![29; 16],
+        name: "restored".into(),
+        node: "other".into(),
+        replaces: vec![20; 16],
+        ..Default::default()
+    };
+    let created = volumes::create(&state, &request, || unreachable!("the volume has no size"));
+    commit(&mut state, created.expect("the volume is unused"));
+    assert!(discard_abandoned(&state, &[]).changes.is_empty());
+    let error = try_begin(&state, &MoveAttempt::new(data(&state), [30; 16])).expect_err("a user is at work");
+    assert!(error.message().contains("volume rm restored"), "{error}");
+}

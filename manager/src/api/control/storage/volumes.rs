@@ -1,0 +1,287 @@
+//! Creates and removes named volumes. The node that hosts a volume deletes its content.
+
+use bulkhead_platform::environment::Entropy;
+use bulkhead_proto::wire::{Cluster, CreateVolumeRequest, Node, Secret, Service, ServiceSpec, Task, Volume};
+use bulkhead_proto::{Code, limits, stack_name};
+use bulkhead_raft::state::State;
+use tonic::Status;
+use zeroize::Zeroizing;
+
+use super::volume_replacement;
+use crate::api::control::change::PlannedTransaction;
+use crate::api::control::check;
+use crate::api::control::object::{current_spec, describe, find_if_named, label};
+use crate::api::control::remove::in_use;
+use crate::api::control::workloads::secrets;
+use crate::controllers::scheduler::may_use;
+use crate::keys::key_ring::KeyRing;
+use crate::ownership::new_owner;
+use crate::queries;
+use crate::status_error::{failed_precondition, internal};
+
+/// Encryption key for a fixed-size volume, and the id of the secret that stores it.
+pub(crate) struct NewVolumeEncryptionKey {
+    id: [u8; 16],
+    value: Zeroizing<[u8; limits::VOLUME_KEY_BYTES]>,
+}
+
+impl NewVolumeEncryptionKey {
+    pub(crate) fn generate(entropy: &dyn Entropy) -> Result<Self, Status> {
+        let (mut id, mut value) = ([0; 16], Zeroizing::new([0; limits::VOLUME_KEY_BYTES]));
+        let filled = entropy.fill(&mut id).and_then(|()| entropy.fill(&mut *value));
+        filled.map_err(|error| internal("cannot get random bytes", &error))?;
+        Ok(Self { id, value })
+    }
+
+    /// Encrypts the key and returns the secret that stores it.
+    pub(crate) fn seal(&self, volume: &str, cluster: &Cluster, ring: &KeyRing) -> Result<Secret, Status> {
+        let about = ("volume-key", "volume", volume);
+        secrets::owned_secret(self.id, about, &*self.value, cluster, ring)
+    }
+}
+
+/// Plans the creation of a volume. If no node is given, the volume is bound to the node of the first task
+/// that uses it. `key` is called only for a fixed-size volume.
+pub(crate) fn create(
+    state: &State,
+    request: &CreateVolumeRequest,
+    key: impl Fn() -> Result<Secret, Status>,
+) -> Result<PlannedTransaction, Status> {
+    check::file_name(&request.name)?;
+    check::labels(&request.labels)?;
+    let sizes = limits::VOLUME_BYTES_MIN..=limits::VOLUME_BYTES_MAX;
+    if request.size_bytes != 0 && !sizes.contains(&request.size_bytes) {
+        return Err(check::over_limit(
+            "size",
+            "the volume size, if given, must be between 16 MiB and 16 TiB",
+        ));
+    }
+    let mut volume = Volume {
+        id: request.volume_id.clone(),
+        name: request.name.clone(),
+        labels: request.labels.clone(),
+        size_bytes: request.size_bytes,
+        stack: new_owner(state, &request.stack, &request.name),
+        ..Default::default()
+    };
+    let mut plan = PlannedTransaction::about(&volume.id);
+    if let Some(node) = find_if_named::<Node>(state, &request.node)? {
+        if !node.role().runs_tasks() {
+            return Err(Code::Invalid.to_status(
+                format!(
+                    "node {} is not a worker; only workers can have volumes",
+                    label(node)
+                ),
+                "specify a worker; `bulkhead node ls` shows the roles",
+            ));
+        }
+        let sizeless = node
+            .description
+            .as_ref()
+            .is_some_and(|description| description.no_volume_size);
+        if request.size_bytes > 0 && sizeless {
+            return Err(failed_precondition(
+                Code::Invalid,
+                format!("node {} does not support volumes with a size", label(node)),
+                "specify another worker; `bulkhead node inspect` shows what this node lacks",
+            ));
+        }
+        plan = plan.unless_changed(node);
+        volume.node_id.clone_from(&node.id);
+    }
+    if !request.replaces.is_empty() {
+        plan = volume_replacement::begin(plan, state, &mut volume, &request.replaces)?;
+    }
+    if let Some(node) = state.by_id::<Node>(&volume.node_id)
+        && let Some(violation) = crate::stack_limits::check_node(state, &volume.stack, node)
+    {
+        return Err(crate::api::control::access::stack_limits::violation_error(
+            &volume.stack,
+            &violation,
+        ));
+    }
+    if request.size_bytes > 0 {
+        let mut secret = key()?;
+        secret.name = stack_name::with_prefix(&volume.stack, &secret.name);
+        secret.stack.clone_from(&volume.stack);
+        volume.secret_id.clone_from(&secret.id);
+        plan = plan.create(secret);
+    }
+    Ok(plan.create(volume))
+}
+
+/// Plans the removal of an unused volume. The record remains until its node confirms that the content is
+/// deleted. With `force`, or if the node has left the cluster, the record is deleted immediately.
+pub(crate) fn remove(state: &State, volume: &Volume, force: bool) -> Result<PlannedTransaction, Status> {
+    // A service that mounts the volume counts as a user even with zero replicas.
+    let services = mounting_services(state.unrestricted(), volume).map(|service| describe(state, service));
+    let tasks = live_tasks(state.unrestricted(), volume).map(|task| describe(state, task));
+    let users: Vec<String> = services.chain(tasks).collect();
+    if !users.is_empty() {
+        return Err(in_use(&format!("volume {}", label(volume)), &users));
+    }
+    if force || state.by_id::<Node>(&volume.node_id).is_none() {
+        let plan = PlannedTransaction::about(&volume.id)
+            .unless_changed(volume)
+            .delete(volume);
+        return Ok(secrets::delete_owned_secret(plan, state, &volume.secret_id));
+    }
+    Ok(PlannedTransaction::edit(volume, |volume| volume.removing = true))
+}
+
+/// Fails if a non-terminal task uses the volume.
+pub(crate) fn check_no_live_tasks(state: &State, volume: &Volume) -> Result<(), Status> {
+    let Some(task) = live_tasks(state.unrestricted(), volume).next() else {
+        return Ok(());
+    };
+    if !state.contains(task) {
+        return Err(in_use(
+            &format!("volume {}", volume.name),
+            &[describe(state, task)],
+        ));
+    }
+    let service = queries::newest_spec_of(state, task).map_or("", |spec| &*spec.name);
+    Err(Code::InUse.to_status(
+        format!("a task of {service} uses volume {}", volume.name),
+        format!("stop it first: `bulkhead service scale {service}=0`"),
+    ))
+}
+
+/// Returns the non-terminal tasks that use the volume.
+pub(crate) fn live_tasks<'a>(state: &'a State, volume: &'a Volume) -> impl Iterator<Item = &'a Task> {
+    state.users_of::<Task>(volume).filter(|task| task.is_live())
+}
+
+/// Returns the services that mount the volume, or whose mount template can match it.
+pub(crate) fn mounting_services<'a>(
+    state: &'a State,
+    volume: &'a Volume,
+) -> impl Iterator<Item = &'a Service> {
+    let mounts = |spec: &ServiceSpec| spec.volumes.iter().any(|mount| may_use(mount, &volume.name));
+    state
+        .services()
+        .filter(move |service| !service.removing && current_spec(service).is_some_and(mounts))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::Role;
+    use bulkhead_proto::wire::{TaskState, TaskStatus, VolumeMount};
+
+    use super::*;
+    use crate::api::control::object::{StateObject as _, find};
+    use crate::api::control::testing::{
+        apply_plan, assert_error, image, node, plan, service, state, task, volume,
+    };
+
+    /// Computes the state changes that remove the volume with this name.
+    fn remove_by_name(state: &State, name: &str, force: bool) -> Result<PlannedTransaction, Status> {
+        remove(state, find(state, name)?, force)
+    }
+
+    fn key() -> Result<Secret, Status> {
+        Ok(Secret {
+            id: vec![11; 16],
+            name: "volume-key".into(),
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn volume_encryption_key_is_created_and_deleted_together_with_its_volume() {
+        let mut state = state([]);
+        let request = CreateVolumeRequest {
+            request_id: vec![5; 16],
+            volume_id: vec![9; 16],
+            name: "data".into(),
+            size_bytes: 1 << 30,
+            ..Default::default()
+        };
+        let decided = plan(create(&state, &request, key).expect("planned"));
+        apply_plan(&mut state, &[5; 16], decided);
+        let secret = state.by_id::<Secret>(&[11; 16]).expect("created with the volume");
+        let users = crate::api::control::remove::users(&state, secret.key().expect("an id"));
+        assert_eq!(users, ["volume data"]);
+        let decided = plan(remove_by_name(&state, "data", true).expect("planned"));
+        apply_plan(&mut state, &[4; 16], decided);
+        assert!(state.by_id::<Secret>(&[11; 16]).is_none());
+    }
+
+    #[test]
+    fn create_volume_validates_node_size_and_name() {
+        let mut state = state([node(4, "here", Role::Worker), node(5, "boss", Role::Manager)]);
+        let request = |node: &str| CreateVolumeRequest {
+            request_id: vec![5; 16],
+            volume_id: vec![9; 16],
+            name: "shop_db-data".into(),
+            node: node.into(),
+            ..Default::default()
+        };
+        let error = create(&state, &request("boss"), key).expect_err("a manager");
+        assert_error(&error, Code::Invalid, "is not a worker", "specify a worker");
+        let decided = plan(create(&state, &request("here"), key).expect("planned"));
+        apply_plan(&mut state, &[5; 16], decided);
+        let created = find::<Volume>(&state, "shop_db-data").expect("there");
+        assert_eq!(created.node_id, [4; 16]);
+        let tiny = CreateVolumeRequest {
+            volume_id: vec![8; 16],
+            size_bytes: 1 << 20,
+            ..request("here")
+        };
+        let error = create(&state, &tiny, key).expect_err("no file system fits");
+        assert_error(&error, Code::OverLimit, "16 MiB", "limit");
+        let odd = CreateVolumeRequest {
+            volume_id: vec![8; 16],
+            name: "../x".into(),
+            ..request("")
+        };
+        assert_error(
+            &create(&state, &odd, key).expect_err("a path"),
+            Code::BadField,
+            "'../x'",
+            "letters",
+        );
+    }
+
+    #[test]
+    fn volume_in_use_cannot_be_removed() {
+        let mut state = state([
+            node(4, "here", Role::Worker),
+            image(1, "web:1"),
+            service(9, "shop", 0, |spec| {
+                spec.image_id = vec![1; 16];
+                let source = "data-{{.Task.Slot}}".into();
+                let path = "/data".into();
+                spec.volumes = vec![VolumeMount {
+                    source,
+                    path,
+                    read_only: false,
+                }];
+            }),
+            volume(20, "data-7", 4),
+            volume(21, "data-x", 4),
+            volume(22, "busy", 4),
+            task(30, 9, |task| {
+                task.node_id = vec![4; 16];
+                task.volumes = vec![vec![22; 16]];
+                let state = TaskState::Running.into();
+                task.status = Some(TaskStatus {
+                    state,
+                    ..Default::default()
+                });
+            }),
+        ]);
+        for (name, by) in [("data-7", "service shop"), ("busy", "task ")] {
+            let error = remove_by_name(&state, name, true).expect_err(name);
+            assert_error(&error, Code::InUse, by, "first");
+        }
+        let decided = plan(remove_by_name(&state, "data-x", false).expect("planned"));
+        apply_plan(&mut state, &[4; 16], decided);
+        let marked = find::<Volume>(&state, "data-x").expect("kept until its node confirms the removal");
+        assert!(marked.removing);
+        assert!(remove_by_name(&state, "data-x", false).is_ok_and(|plan| plan.changes.is_empty()));
+        let decided = plan(remove_by_name(&state, "data-x", true).expect("forced removal"));
+        apply_plan(&mut state, &[6; 16], decided);
+        assert!(find::<Volume>(&state, "data-x").is_err());
+    }
+}

@@ -1,0 +1,363 @@
+//! Runs a user's command in a task, or copies the files of a volume. Before a command starts, the audit log
+//! records the user, the command and the target.
+
+use std::time::Duration;
+
+use bulkhead_proto::permission::Permission;
+use bulkhead_proto::wire::copy_files::Way;
+use bulkhead_proto::wire::exec_input::Message;
+use bulkhead_proto::wire::peer_client::PeerClient;
+use bulkhead_proto::wire::{
+    AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Node, Service, Task, TaskState, Volume,
+};
+use bulkhead_proto::{Code, NodeId, limits};
+use bulkhead_raft::state::State;
+use futures::stream::iter;
+use futures::{FutureExt as _, StreamExt as _};
+use prost::Message as _;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+
+use crate::api::control::ControlService;
+use crate::api::control::check;
+use crate::api::control::object::{StateObject as _, find, id_text, node_name};
+use crate::api::control::storage::{volume_replacement, volumes};
+use crate::auth::authz::Principal;
+use crate::context::ManagerContext;
+use crate::queries;
+use crate::replication::peers::PeerManagers;
+use crate::workers::execs::{
+    ExecInputSource, ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable,
+};
+
+/// Time limit for receiving the first message of an exec stream, which specifies the command.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of a command name in the audit log.
+const NAME_CHARS: usize = 120;
+
+/// Reads and validates the first message of an exec stream, which has the target and the command.
+pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(ExecStart, ExecCommand), Status> {
+    let missing_start = || {
+        check::invalid(
+            "start",
+            "the first message of an exec stream must specify the command",
+        )
+    };
+    let Ok(Ok(Some(first))) = timeout(START_TIMEOUT, input.message()).await else {
+        return Err(missing_start());
+    };
+    let Some(Message::Start(mut start)) = first.message else {
+        return Err(missing_start());
+    };
+    let command = start.command.take().ok_or_else(missing_start)?;
+    if command.copy.is_none() && command.command.first().is_none_or(String::is_empty) {
+        return Err(check::invalid("command", "specify the command to run"));
+    }
+    if command.encoded_len() > limits::MAX_EXEC_COMMAND_BYTES {
+        let most = limits::MAX_EXEC_COMMAND_BYTES >> 10;
+        return Err(check::over_limit(
+            "command",
+            &format!("the command is too large (the limit is {most} KiB)"),
+        ));
+    }
+    let named = |entry: &String| entry.find('=').is_some_and(|at| at > 0);
+    if !command.environment.iter().all(named) {
+        return Err(check::invalid("environment", "use the format NAME=value"));
+    }
+    Ok((start, command))
+}
+
+/// Finds the task or volume that an exec request targets in the cluster state.
+pub(crate) fn target<'a>(
+    state: &'a State,
+    requested: &ExecStart,
+    command: &ExecCommand,
+) -> Result<ExecTarget<'a>, Status> {
+    let name = &requested.volume;
+    if name.is_empty() {
+        return task(state, &requested.task).map(ExecTarget::Task);
+    }
+    let volume = find::<Volume>(state, name)?;
+    if volume.node_id.is_empty() {
+        let why = format!("volume {name} is not on any node yet and has no content");
+        return Err(Code::NotRunning.to_status(
+            why,
+            "remove it and create it again with --node, or start a service that uses it",
+        ));
+    }
+    if volume.removing {
+        return Err(Code::NotRunning.to_status(
+            format!("volume {name} is being removed"),
+            "its name can be reused once the removal has finished",
+        ));
+    }
+    let copy = command.copy.as_ref();
+    let fills = copy.is_some_and(|copy| !matches!(copy.way, Some(Way::Out(_))));
+    if fills {
+        volumes::check_no_live_tasks(state, volume)?;
+        volume_replacement::check_import(state, volume)?;
+    }
+    Ok(ExecTarget::Volume(volume))
+}
+
+/// Finds a running task by its id, by `NAME.SLOT`, or as the first task of a service.
+fn task<'a>(state: &'a State, selector: &str) -> Result<&'a Task, Status> {
+    let slot = selector
+        .rsplit_once('.')
+        .and_then(|(service, slot)| Some((service, slot.parse::<u32>().ok()?)));
+    let (service, slot) = slot.map_or((selector, None), |(service, slot)| (service, Some(slot)));
+    let service = match find::<Service>(state, service) {
+        Ok(service) => service,
+        // Not a service, so try it as a task id.
+        Err(unknown) => {
+            let task = find::<Task>(state, selector).map_err(|_| unknown)?;
+            return if is_running(task) {
+                Ok(task)
+            } else {
+                Err(not_running_error(selector))
+            };
+        }
+    };
+    let tasks = state.users_of::<Task>(service);
+    let running = tasks.filter(|task| is_running(task) && slot.is_none_or(|slot| task.slot == slot));
+    running
+        .min_by_key(|task| task.slot)
+        .ok_or_else(|| not_running_error(selector))
+}
+
+/// Returns whether a task has a running process. This includes a task that is not healthy yet, which
+/// users may want to debug.
+fn is_running(task: &Task) -> bool {
+    let state = task.state();
+    let has_process = task.status.as_ref().is_some_and(|status| status.pid != 0);
+    task.desired() <= DesiredState::Running
+        && (state == TaskState::Running || state == TaskState::Starting && has_process)
+}
+
+fn not_running_error(selector: &str) -> Status {
+    Code::NotRunning.to_status(
+        format!("no task of '{selector}' is running"),
+        "`bulkhead task ls --all` shows each task's state, and why it is pending",
+    )
+}
+
+/// Returns the audit detail for an exec. It omits the arguments, which may contain passwords.
+fn audit_detail(state: &State, target: ExecTarget<'_>, command: &ExecCommand) -> String {
+    let way = command.copy.as_ref().and_then(|copy| copy.way.as_ref());
+    let what = match way {
+        None => command.command.first().cloned().unwrap_or_default(),
+        Some(Way::Out(path)) => format!("reading {path}"),
+        Some(Way::In(path)) => format!("writing {path}"),
+        Some(Way::All(_)) => "writing everything".to_owned(),
+    };
+    let location = match target {
+        ExecTarget::Task(task) => {
+            let service = queries::newest_spec_of(state, task).map(|spec| &*spec.name);
+            format!("task {}.{}", service.unwrap_or_default(), task.slot)
+        }
+        ExecTarget::Volume(volume) => format!("volume {}", volume.name),
+    };
+    let node = node_name(state, target.node_id());
+    format!("{what:.NAME_CHARS$} in {location} on node {node}")
+}
+
+/// The manager through which a node is reached.
+pub(crate) enum ServingManager {
+    Local,
+    Remote(PeerClient<Channel>),
+}
+
+impl ControlService {
+    /// Runs a user's command on a worker, through the manager that has the worker's session.
+    pub(crate) async fn run_exec(
+        &self,
+        caller: &Principal,
+        mut input: Streaming<ExecInput>,
+    ) -> Result<ExecOutputStream, Status> {
+        let (requested, command) = start(&mut input).await?;
+        let state = self.view(caller);
+        let target = target(&state, &requested, &command)?;
+        caller.access.require(Permission::Exec, target.stack(&state))?;
+        // Do not audit a command that cannot run.
+        manager_of_target(&self.context, &self.peers, &state, target)?;
+        let object = match target {
+            ExecTarget::Task(task) => state.by_id::<Service>(&task.service_id).map(Service::reference),
+            ExecTarget::Volume(volume) => Some(volume.reference()),
+        };
+        self.record(
+            caller,
+            AuditAction::Exec,
+            object,
+            audit_detail(&state, target, &command),
+        )
+        .await?;
+        open(&self.context, &self.peers, &state, target, command, input).await
+    }
+}
+
+/// Starts a command or a copy that has been authorized and audited.
+pub(crate) async fn open(
+    context: &ManagerContext,
+    peers: &PeerManagers,
+    state: &State,
+    target: ExecTarget<'_>,
+    command: ExecCommand,
+    input: impl ExecInputSource,
+) -> Result<ExecOutputStream, Status> {
+    let ServingManager::Remote(mut manager) = manager_of_target(context, peers, state, target)? else {
+        let opener = (state.unrestricted(), &context.key_ring);
+        return context.sessions.exec(opener, target, command, input).await;
+    };
+    let mut start = ExecStart {
+        command: Some(command),
+        ..Default::default()
+    };
+    match target {
+        ExecTarget::Task(task) => start.task = id_text(&task.id),
+        ExecTarget::Volume(volume) => start.volume = id_text(&volume.id),
+    }
+    let message = Some(Message::Start(start));
+    let (input, input_guard) = guarded_input(input);
+    let all = iter([ExecInput { message }]).chain(input).boxed();
+    let response = manager.relay_exec(all).boxed().await?;
+    Ok(with_guard(response.into_inner(), input_guard))
+}
+
+fn manager_of_target(
+    context: &ManagerContext,
+    peers: &PeerManagers,
+    state: &State,
+    target: ExecTarget<'_>,
+) -> Result<ServingManager, Status> {
+    let node = state.by_id::<Node>(target.node_id());
+    node.and_then(|node| serving_manager(context, peers, node))
+        .ok_or_else(worker_unreachable)
+}
+
+/// Returns the manager that has the session of a worker. A manager serves itself.
+pub(crate) fn serving_manager(
+    context: &ManagerContext,
+    peers: &PeerManagers,
+    node: &Node,
+) -> Option<ServingManager> {
+    let id = NodeId::try_from(node.id()).ok()?;
+    if id == context.node || context.sessions.has(id) {
+        return Some(ServingManager::Local);
+    }
+    let member = if node.role().is_raft_member() {
+        node.member_id
+    } else {
+        node.session.as_ref()?.member_id
+    };
+    let other = Some(member).filter(|id| *id != context.replica.member())?;
+    peers.client(other).map(ServingManager::Remote)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{CopyFiles, Role, TaskStatus};
+
+    use super::*;
+    use crate::api::control::testing::{assert_error, image, node, service, state, task, volume};
+
+    fn fixture() -> State {
+        let running = |id: u8, slot: u32, observed: TaskState| {
+            task(id, 9, |task| {
+                task.slot = slot;
+                task.status = Some(TaskStatus {
+                    state: observed.into(),
+                    ..Default::default()
+                });
+            })
+        };
+        state([
+            image(1, "web:1"),
+            service(9, "shop", 3, |spec| spec.image_id = vec![1; 16]),
+            running(20, 1, TaskState::Failed),
+            running(21, 2, TaskState::Running),
+            running(22, 3, TaskState::Running),
+        ])
+    }
+
+    #[test]
+    fn exec_selects_a_task_by_service_name_replica_number_or_task_id() {
+        let state = fixture();
+        let id = id_text(&[22; 16]);
+        for (selector, expected) in [
+            ("shop", 21),
+            ("shop.2", 21),
+            ("shop.3", 22),
+            (&id, 22),
+            (&id[..12], 22),
+        ] {
+            assert_eq!(
+                super::task(&state, selector).expect(selector).id,
+                [expected; 16],
+                "{selector}"
+            );
+        }
+        for (selector, code) in [
+            ("shop.1", Code::NotRunning),
+            (&id_text(&[20; 16]), Code::NotRunning),
+            ("shop.9", Code::NotRunning),
+            ("nope", Code::NotFound),
+            ("nope.1", Code::NotFound),
+            ("", Code::Invalid),
+        ] {
+            assert_error(&super::task(&state, selector).expect_err(selector), code, "", "");
+        }
+    }
+
+    #[test]
+    fn copying_into_volume_is_allowed_only_while_volume_is_unused() {
+        let state = state([
+            node(4, "here", Role::Worker),
+            image(1, "web:1"),
+            service(9, "shop", 1, |spec| spec.image_id = vec![1; 16]),
+            volume(20, "free", 4),
+            volume(21, "soon", 4),
+            // This task is starting, and may run before the copy finishes.
+            task(30, 9, |task| {
+                task.node_id = vec![4; 16];
+                task.volumes = vec![vec![21; 16]];
+            }),
+        ]);
+        let resolve = |name: &str, way| {
+            let command = ExecCommand {
+                copy: Some(CopyFiles {
+                    way: Some(way),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let requested = ExecStart {
+                volume: name.into(),
+                ..Default::default()
+            };
+            target(&state, &requested, &command).map(|found| found.node_id().to_vec())
+        };
+        assert_eq!(resolve("free", Way::All(true)).expect("free"), [4; 16]);
+        assert_eq!(resolve("soon", Way::Out("/".into())).expect("only read"), [4; 16]);
+        assert_error(
+            &resolve("soon", Way::All(true)).expect_err("in use"),
+            Code::InUse,
+            "shop",
+            "stop it",
+        );
+    }
+
+    #[test]
+    fn exec_audit_record_has_command_but_no_arguments() {
+        let command = ExecCommand {
+            command: vec!["mysql".into(), "-psecret".into()],
+            ..Default::default()
+        };
+        let state = fixture();
+        let task = super::task(&state, "shop").expect("it runs");
+        assert_eq!(
+            audit_detail(&state, ExecTarget::Task(task), &command),
+            "mysql in task shop.2 on node "
+        );
+    }
+}

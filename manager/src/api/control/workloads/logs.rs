@@ -1,0 +1,411 @@
+//! Streams the logs of tasks from their workers, through the manager that each worker is connected to.
+//!
+//! Unreachable logs are reported in the response and do not delay the others.
+
+use std::time::Duration;
+
+use bulkhead_proto::NodeId;
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::{
+    LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, ObjectRef, RelayLogsRequest, Service, Task,
+};
+use bulkhead_raft::state::State;
+use futures::StreamExt as _;
+use futures::stream::{BoxStream, FuturesUnordered, unfold};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use super::log_merge::merged;
+use crate::api::control::object::{StateObject as _, current_spec, find, find_if_named, id_text};
+use crate::api::control::{ControlService, check};
+use crate::images::PeerManagerChannels as _;
+use crate::queries;
+use crate::replication::peers;
+use crate::workers::assignments::may_still_run;
+
+/// Maximum number of tasks whose logs one request collects. The newest tasks take precedence.
+const MAX_TASKS_PER_REQUEST: usize = 256;
+/// Time limit for another manager to report whether it has the worker's session.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Idle time after which a worker's stream is abandoned, unless the log is being followed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a followed log is requested again after its stream broke.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// The reason shown to a client when a task's log is unavailable because its worker cannot be reached.
+pub(crate) const WORKER_UNREACHABLE: &str = "the worker is not connected to any reachable manager";
+
+/// The stream on which a worker sends the log lines of a task.
+type LogStream = BoxStream<'static, Result<LogUp, Status>>;
+
+/// The interface for requesting task logs from workers. Tests substitute a fake.
+pub(crate) trait WorkerLogClient: Clone + Send + Sync + 'static {
+    /// Sends a log request to a worker through the manager that the worker is connected to, and returns the
+    /// response stream.
+    fn open(&self, node: NodeId, request: &LogRequest) -> impl Future<Output = Option<LogStream>> + Send;
+    /// Returns whether a task may still produce output.
+    fn may_write(&self, task: &[u8]) -> bool;
+}
+
+impl WorkerLogClient for ControlService {
+    async fn open(&self, node: NodeId, request: &LogRequest) -> Option<LogStream> {
+        let local = self.context.sessions.logs(&self.state(), node, request.clone());
+        if let Some(parts) = local {
+            return Some(parts.map(Ok).boxed());
+        }
+        // The managers are asked concurrently, so that one that does not respond delays nothing.
+        let relay = |(_, channel)| {
+            let request = RelayLogsRequest {
+                request: Some(request.clone()),
+                node_id: node.to_wire(),
+            };
+            async move { timeout(RELAY_TIMEOUT, peers::client(channel).relay_logs(request)).await }
+        };
+        let mut relays: FuturesUnordered<_> = self.peers.others().into_iter().map(relay).collect();
+        while let Some(response) = relays.next().await {
+            if let Ok(Ok(parts)) = response {
+                return Some(parts.into_inner().boxed());
+            }
+        }
+        None
+    }
+
+    fn may_write(&self, task: &[u8]) -> bool {
+        self.state().by_id(task).is_some_and(may_still_run)
+    }
+}
+
+/// A log request for a task, and the node to send it to.
+#[derive(Debug)]
+pub(crate) struct LogQuery {
+    pub(crate) node: NodeId,
+    pub(crate) node_name: String,
+    pub(crate) request: LogRequest,
+}
+
+impl LogQuery {
+    /// Returns the query for a task, or `None` if the task has no node.
+    pub(crate) fn for_task(state: &State, task: &Task, mut request: LogRequest) -> Option<Self> {
+        let node = state.by_id::<Node>(&task.node_id)?;
+        request.task_id.clone_from(&task.id);
+        Some(Self {
+            node: node.id().try_into().ok()?,
+            node_name: node.name.clone(),
+            request,
+        })
+    }
+}
+
+/// Checks that a user may read the logs of the service, task or stack that a request selects.
+pub(crate) fn authorize(state: &State, access: &UserAccess, request: &LogsRequest) -> Result<(), Status> {
+    let service = find_if_named::<Service>(state, &request.service)?.and_then(current_spec);
+    let task = find_if_named::<Task>(state, &request.task)?;
+    let spec = service.or_else(|| queries::newest_spec_of(state, task?));
+    access.require(Permission::Logs, spec.map_or(&request.stack, |spec| &spec.stack))
+}
+
+/// Returns the object and the description that the audit log records for a request to read logs.
+pub(crate) fn audit_target(
+    state: &State,
+    request: &LogsRequest,
+) -> Result<(Option<ObjectRef>, String), Status> {
+    let task = find_if_named::<Task>(state, &request.task)?;
+    let service = find_if_named::<Service>(state, &request.service)?;
+    Ok(match service.or_else(|| state.by_id(&task?.service_id)) {
+        Some(service) => (Some(service.reference()), "logs".to_owned()),
+        None => (None, format!("logs of stack {}", request.stack)),
+    })
+}
+
+/// Returns a log query for each task that a logs request selects.
+fn select_tasks(state: &State, request: &LogsRequest) -> Result<Vec<LogQuery>, Status> {
+    let mut tasks: Vec<&Task> = match (&*request.service, &*request.task, &*request.stack) {
+        (service, "", "") if !service.is_empty() => {
+            state.users_of(find::<Service>(state, service)?).collect()
+        }
+        ("", task, "") if !task.is_empty() => vec![find(state, task)?],
+        ("", "", stack) if !stack.is_empty() => {
+            let is_its =
+                |task: &&Task| queries::newest_spec_of(state, task).is_some_and(|spec| spec.stack == stack);
+            state.tasks().filter(is_its).collect()
+        }
+        _ => {
+            return Err(check::invalid(
+                "service, task, stack",
+                "specify exactly one of them",
+            ));
+        }
+    };
+    tasks.sort_by_key(|task| std::cmp::Reverse(task.meta().map_or(0, |meta| meta.created_index)));
+    let request = LogRequest {
+        follow: request.follow,
+        tail: request.tail,
+        since: request.since,
+        ..Default::default()
+    };
+    let placed = tasks
+        .iter()
+        .filter_map(|task| LogQuery::for_task(state, task, request.clone()));
+    Ok(placed.take(MAX_TASKS_PER_REQUEST).collect())
+}
+
+/// Streams the logs of the selected tasks, merged by time.
+pub(crate) fn logs(
+    state: &State,
+    request: &LogsRequest,
+    workers: &impl WorkerLogClient,
+) -> Result<BoxStream<'static, Result<LogsResponse, Status>>, Status> {
+    let each = select_tasks(state, request)?.into_iter().map(|query| {
+        let log = TaskLog {
+            workers: workers.clone(),
+            query,
+            parts: None,
+            attempts: 0,
+        };
+        unfold(log, |mut log| async move { Some((log.next().await?, log)) }).boxed()
+    });
+    Ok(merged(each.collect(), request.follow).map(Ok).boxed())
+}
+
+/// The log stream of one task. If the client follows the log, the stream stays open as long as the task can
+/// produce output. If the worker reconnects to any manager, the stream resumes after the last line received.
+struct TaskLog<W> {
+    workers: W,
+    query: LogQuery,
+    /// The log stream from the worker. `None` before the request is sent and after the stream has ended.
+    parts: Option<LogStream>,
+    attempts: u64,
+}
+
+impl<W: WorkerLogClient> TaskLog<W> {
+    /// Returns the task's next log lines, or the reason why they are unavailable. Returns `None` at the end
+    /// of the log.
+    async fn next(&mut self) -> Option<LogsResponse> {
+        loop {
+            if self.parts.is_none() && !self.connect().await {
+                return None;
+            }
+            match self.read().await {
+                Ok(None) => {}
+                Ok(Some(part)) => {
+                    let why = Some(part.error).filter(|error| !error.is_empty());
+                    return Some(self.build_response(part.lines, why));
+                }
+                // An unavailable log is reported only on the first attempt.
+                Err(broken) if self.attempts == 1 => {
+                    return Some(self.build_response(Vec::new(), Some(broken)));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Opens or reopens the stream from the worker. Returns `false` if the log has ended.
+    async fn connect(&mut self) -> bool {
+        let LogQuery { node, request, .. } = &mut self.query;
+        if self.attempts > 0 {
+            if !request.follow {
+                return false;
+            }
+            sleep(RETRY_DELAY).await;
+            if !self.workers.may_write(&request.task_id) {
+                return false;
+            }
+            request.tail = None;
+        }
+        self.attempts += 1;
+        self.parts = self.workers.open(*node, request).await;
+        true
+    }
+
+    /// Returns the worker's next message, or the reason why its stream broke.
+    async fn read(&mut self) -> Result<Option<LogUp>, String> {
+        let mut parts = self.parts.take().ok_or(WORKER_UNREACHABLE)?;
+        let next = if self.query.request.follow {
+            Ok(parts.next().await)
+        } else {
+            timeout(IDLE_TIMEOUT, parts.next()).await
+        };
+        let next = next
+            .map_err(|_| "the task's worker stopped responding")?
+            .transpose();
+        let part = next.map_err(|status| status.message().to_owned())?;
+        if part.as_ref().is_some_and(|part| part.error.is_empty()) {
+            self.parts = Some(parts);
+        }
+        Ok(part)
+    }
+
+    /// Builds a log response from `lines` and an optional error. Also records the position of the last line,
+    /// so that the log resumes there after a reconnect.
+    fn build_response(&mut self, lines: Vec<LogLine>, why: Option<String>) -> LogsResponse {
+        let LogQuery {
+            node_name, request, ..
+        } = &mut self.query;
+        let after = lines.iter().map(|line| line.at.saturating_add(1));
+        request.since = after.fold(request.since, i64::max);
+        let describe = |why: String| {
+            format!(
+                "task {:.12} on node {node_name}: {why}",
+                id_text(&request.task_id)
+            )
+        };
+        let missing = why.map(describe).into_iter().collect();
+        LogsResponse { lines, missing }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use bulkhead_proto::Code;
+    use bulkhead_proto::wire::Role;
+
+    use super::*;
+    use crate::api::control::testing::{assert_error, image, node, service, state, task};
+
+    #[derive(Clone)]
+    struct FakeWorkers;
+
+    impl WorkerLogClient for FakeWorkers {
+        fn may_write(&self, _: &[u8]) -> bool {
+            true
+        }
+
+        async fn open(&self, node: NodeId, request: &LogRequest) -> Option<LogStream> {
+            let line = LogLine {
+                task_id: request.task_id.clone(),
+                text: b"hello".to_vec(),
+                ..Default::default()
+            };
+            let part = LogUp {
+                lines: vec![line],
+                ..Default::default()
+            };
+            let last = LogUp {
+                error: "the log is corrupt".into(),
+                ..Default::default()
+            };
+            (node.as_bytes() == &[4; 16]).then(|| futures::stream::iter([Ok(part), Ok(last)]).boxed())
+        }
+    }
+
+    fn fixture() -> State {
+        let on = |id: u8, node: u8| task(id, 9, |task| task.node_id = vec![node; 16]);
+        state([
+            node(4, "here", Role::Worker),
+            node(5, "gone", Role::Worker),
+            image(1, "web:1"),
+            service(9, "shop", 2, |spec| spec.image_id = vec![1; 16]),
+            on(20, 4),
+            on(21, 5),
+            task(22, 9, |_| {}),
+        ])
+    }
+
+    fn request(service: &str) -> LogsRequest {
+        LogsRequest {
+            service: service.into(),
+            ..Default::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn logs_request_reports_unreachable_workers_and_still_delivers_other_logs() {
+        let parts = logs(&fixture(), &request("shop"), &FakeWorkers).expect("a stream");
+        let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
+        let lines: Vec<_> = parts.iter().flat_map(|part| &part.lines).collect();
+        assert_eq!((lines.len(), &lines[0].text[..]), (1, &b"hello"[..]));
+        let mut missing: Vec<&String> = parts.iter().flat_map(|part| &part.missing).collect();
+        missing.sort();
+        assert_eq!(missing.len(), 2, "{missing:?}");
+        assert!(
+            missing
+                .iter()
+                .any(|reason| reason.contains(&format!("node gone: {WORKER_UNREACHABLE}"))),
+            "{missing:?}"
+        );
+        assert!(
+            missing
+                .iter()
+                .any(|reason| reason.contains("node here: the log is corrupt")),
+            "{missing:?}"
+        );
+    }
+
+    /// A worker that starts a new session after each line. It records its requests in order.
+    #[derive(Clone, Default)]
+    struct ReconnectingWorker(Arc<Mutex<Vec<LogRequest>>>);
+    impl WorkerLogClient for ReconnectingWorker {
+        fn may_write(&self, _: &[u8]) -> bool {
+            self.0.lock().expect("no panic").len() < 3
+        }
+
+        async fn open(&self, _: NodeId, request: &LogRequest) -> Option<LogStream> {
+            let mut requests = self.0.lock().expect("no panic");
+            let at = 10 * i64::try_from(requests.len()).expect("few") + 10;
+            let line = LogLine {
+                task_id: request.task_id.clone(),
+                at,
+                ..Default::default()
+            };
+            requests.push(request.clone());
+            let part = LogUp {
+                lines: vec![line],
+                ..Default::default()
+            };
+            Some(futures::stream::iter([Ok(part)]).boxed())
+        }
+    }
+
+    #[tokio::test]
+    async fn following_a_task_log_resumes_after_the_worker_reconnects_and_ends_when_the_task_stops() {
+        let worker = ReconnectingWorker::default();
+        let one = LogsRequest {
+            task: id_text(&[20; 16]),
+            follow: true,
+            tail: Some(2),
+            ..Default::default()
+        };
+        let parts = logs(&fixture(), &one, &worker).expect("a stream");
+        let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
+        let lines: Vec<i64> = parts
+            .iter()
+            .flat_map(|part| &part.lines)
+            .map(|line| line.at)
+            .collect();
+        assert_eq!(lines, [10, 20, 30]);
+        let requests = worker.0.lock().expect("no panic");
+        let requests: Vec<_> = requests
+            .iter()
+            .map(|request| (request.tail, request.since))
+            .collect();
+        assert_eq!(requests, [(Some(2), 0), (None, 11), (None, 21)]);
+    }
+
+    #[test]
+    fn logs_request_must_name_exactly_one_of_service_task_or_stack() {
+        let check = |service: &str, task: &str, code| {
+            let logs_request = LogsRequest {
+                task: task.into(),
+                ..request(service)
+            };
+            assert_error(
+                &select_tasks(&fixture(), &logs_request).expect_err("refused"),
+                code,
+                "",
+                "",
+            );
+        };
+        check("", "", Code::BadField);
+        check("shop", "x", Code::BadField);
+        check("nope", "", Code::NotFound);
+        assert_eq!(
+            select_tasks(&fixture(), &request("shop"))
+                .expect("two placed")
+                .len(),
+            2
+        );
+    }
+}

@@ -1,0 +1,214 @@
+//! Summarizes the replicas of a service, for clients that wait until it matches its spec.
+//!
+//! A request is a long poll, so it is authorized and rate-limited like any other read, and the manager keeps
+//! nothing between two requests. The client decides what the summary means for its command.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bulkhead_proto::restart;
+use bulkhead_proto::wire::object::Object as Any;
+use bulkhead_proto::wire::{
+    DesiredState, FailingReplica, GetServiceProgressRequest, ListItem, ReplicaCount, ReplicaProgress,
+    RestartPolicy, Service, ServiceProgress, ServiceSpec, Task, TaskState,
+};
+use bulkhead_raft::RaftReplica;
+use bulkhead_raft::state::{State, StateObject as _, current_spec};
+use tokio::time::timeout;
+use tonic::Status;
+
+use crate::api::control::list::{redacted, to_list_item};
+use crate::api::control::object::find;
+use crate::controllers::orchestrator::revision;
+
+/// Maximum time for which a request is held. The caller was authorized when the request arrived.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// Maximum number of replicas that a summary lists. It only counts those of a larger service.
+const MAX_LISTED_REPLICAS: usize = 50;
+/// Number of exits after which a replica is considered to be in a crash loop.
+const CRASH_LOOP_EXITS: usize = 3;
+
+/// Waits until the state is newer than the one that the client has seen, or the request's time has passed.
+pub(crate) async fn wait_for_commit(replica: &RaftReplica, request: &GetServiceProgressRequest) {
+    let limit = Duration::from_millis(request.wait_ms).min(MAX_WAIT);
+    let _unchanged = timeout(limit, replica.wait_applied(request.after.saturating_add(1))).await;
+}
+
+/// Returns the summary of the service that the request selects.
+pub(crate) fn summarize(
+    state: &State,
+    request: &GetServiceProgressRequest,
+) -> Result<ServiceProgress, Status> {
+    let service = find::<Service>(state, &request.service)?;
+    let replicas = match current_spec(service).filter(|_| !service.removing) {
+        Some(spec) => summarize_replicas(state, service, spec, request.exits_after.unwrap_or(u64::MAX)),
+        None => ServiceProgress::default(),
+    };
+    Ok(ServiceProgress {
+        index: state.index(),
+        service: Some(redacted(state, Any::Service(Box::new(service.clone())).shown())),
+        ..replicas
+    })
+}
+
+fn summarize_replicas(
+    state: &State,
+    service: &Service,
+    spec: &ServiceSpec,
+    exits_after: u64,
+) -> ServiceProgress {
+    let rules = StartRules {
+        current_versions: revision::up_to_date_versions(service),
+        restart: spec.restart.unwrap_or_default(),
+        exits_after,
+    };
+    let describe = |slot, newest: Option<&Task>| ReplicaProgress {
+        slot,
+        task: newest.map(|task| list_item(state, task)),
+        is_current: newest.is_some_and(|task| rules.is_current(task)),
+    };
+    let mut tasks: Vec<&Task> = state.users_of(service).collect();
+    tasks.sort_by_cached_key(|task| (task.slot, task.attempt));
+    let replicas = desired_replicas(spec, &tasks);
+    let mut progress = ServiceProgress::default();
+    let mut counts: BTreeMap<TaskState, u32> = BTreeMap::new();
+    let mut last_started: Option<&Task> = None;
+    for &(slot, attempts) in &replicas {
+        let newest = attempts.last().copied();
+        *counts
+            .entry(newest.map_or(TaskState::Unspecified, Task::state))
+            .or_default() += 1;
+        if replicas.len() <= MAX_LISTED_REPLICAS {
+            progress.replicas.push(describe(slot, newest));
+        }
+        let Some(newest) = newest else { continue };
+        if newest.state() == TaskState::Pending {
+            let created = newest.meta.as_ref().map_or(0, |meta| meta.created_index);
+            progress.oldest_pending_index = Some(
+                progress
+                    .oldest_pending_index
+                    .map_or(created, |known| known.min(created)),
+            );
+        } else if newest.is_serving() && rules.is_current(newest) {
+            progress.settled += 1;
+            last_started = last_started
+                .filter(|known| known.version() >= newest.version())
+                .or(Some(newest));
+        }
+        match rules.outcome(attempts) {
+            StartOutcome::Undecided => {}
+            StartOutcome::Done => progress.settled += 1,
+            StartOutcome::Failing {
+                last,
+                exit_count,
+                will_restart,
+            } => {
+                progress.failing.get_or_insert_with(|| FailingReplica {
+                    task: Some(list_item(state, last)),
+                    exit_count: u32::try_from(exit_count).unwrap_or(u32::MAX),
+                    will_restart,
+                });
+            }
+        }
+    }
+    let mut surplus = tasks.iter().rev().take_while(|task| task.slot > spec.replicas);
+    let to_count = |(state, count): (TaskState, u32)| ReplicaCount {
+        state: state.into(),
+        count,
+    };
+    ServiceProgress {
+        counts: counts.into_iter().map(to_count).collect(),
+        last_started: last_started.map(|task| describe(task.slot, Some(task))),
+        has_surplus: !spec.global && surplus.any(|task| task.is_live()),
+        ..progress
+    }
+}
+
+/// Returns each slot that should have a task, with its tasks. `tasks` must be ordered by slot and attempt.
+fn desired_replicas<'a>(spec: &ServiceSpec, tasks: &'a [&'a Task]) -> Vec<(u32, &'a [&'a Task])> {
+    let slots = tasks.chunk_by(|first, second| first.slot == second.slot);
+    let mut slots = slots.map(|attempts| (attempts[0].slot, attempts)).peekable();
+    if spec.global {
+        // The slots of a global service depend on its nodes.
+        let is_wanted = |newest: &&Task| newest.desired() <= DesiredState::Running;
+        return slots
+            .filter(|(_, attempts)| attempts.last().is_some_and(is_wanted))
+            .collect();
+    }
+    let with_tasks = |slot| slots.next_if(|(next, _)| *next == slot).unwrap_or((slot, &[]));
+    (1..=spec.replicas).map(with_tasks).collect()
+}
+
+fn list_item(state: &State, task: &Task) -> ListItem {
+    ListItem {
+        spec: None,
+        ..to_list_item(state, &Any::Task(Box::new(task.clone())), 0)
+    }
+}
+
+/// Whether a replica has completed, keeps failing, or may still start.
+#[derive(Debug, PartialEq)]
+enum StartOutcome<'a> {
+    /// The replica may still come up.
+    Undecided,
+    /// The replica completed successfully and will not be restarted.
+    Done,
+    /// The replica does not stay up.
+    Failing {
+        last: &'a Task,
+        exit_count: usize,
+        will_restart: bool,
+    },
+}
+
+/// The inputs that decide the [`StartOutcome`] of a service's replicas.
+struct StartRules {
+    /// The spec versions that have the service's current task template.
+    current_versions: BTreeSet<u64>,
+    restart: RestartPolicy,
+    /// The index after which an exit counts toward a crash loop.
+    exits_after: u64,
+}
+
+impl StartRules {
+    fn is_current(&self, task: &Task) -> bool {
+        self.current_versions.contains(&task.spec_version)
+    }
+
+    /// Determines the outcome of one replica from its tasks, which are ordered oldest first. Only tasks with
+    /// the current task template count.
+    fn outcome<'a>(&self, attempts: &[&'a Task]) -> StartOutcome<'a> {
+        let exits = attempts
+            .iter()
+            .filter(|task| has_exited(task) && self.is_current(task));
+        let (Some(last), Some(newest)) = (exits.clone().next_back(), attempts.last()) else {
+            return StartOutcome::Undecided;
+        };
+        let restarts = |status| restart::should_restart(status, last.restarts, &self.restart);
+        let will_restart = last.status.as_ref().is_some_and(restarts);
+        let exit_count = exits.filter(|task| task.version() > self.exits_after).count();
+        let is_final = last.attempt == newest.attempt && !will_restart;
+        if is_final && last.state() == TaskState::Complete {
+            StartOutcome::Done
+        } else if is_final || exit_count >= CRASH_LOOP_EXITS {
+            StartOutcome::Failing {
+                last,
+                exit_count,
+                will_restart,
+            }
+        } else {
+            StartOutcome::Undecided
+        }
+    }
+}
+
+/// Returns whether a task exited on its own or was rejected.
+fn has_exited(task: &Task) -> bool {
+    matches!(
+        task.state(),
+        TaskState::Complete | TaskState::Failed | TaskState::Rejected
+    )
+}
+
+#[cfg(test)]
+mod tests;

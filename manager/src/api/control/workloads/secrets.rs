@@ -1,0 +1,100 @@
+//! Secrets: encrypted before any other component sees them, and never returned.
+
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{Cluster, CreateSecretRequest, Kind, Label, Secret};
+use bulkhead_raft::state::{ObjectKey, State};
+use subtle::ConstantTimeEq as _;
+use tonic::Status;
+
+use super::values;
+use crate::api::control::change::{PlannedTransaction, cluster, new_id};
+use crate::api::control::check;
+use crate::api::control::object::{StateObject, id_text};
+use crate::keys::key_ring::KeyRing;
+use crate::status_error::internal;
+
+/// Encrypts `value`, and plans to store it as a new secret or as the new value of an existing secret. The
+/// caller has moved the plaintext from `request` into `value`.
+pub(crate) fn create(
+    state: &State,
+    request: &CreateSecretRequest,
+    value: &[u8],
+    ring: &KeyRing,
+) -> Result<PlannedTransaction, Status> {
+    let cluster = cluster(state)?;
+    let id = new_id(&request.secret_id)?;
+    check::file_name(&request.name)?;
+    check::labels(&request.labels)?;
+    values::check_size("secret", value.len(), limits::MAX_SECRET_BYTES)?;
+    let old = state.named::<Secret>(&request.name).filter(|_| request.replace);
+    let old_owner = old.map(|old| old.stack.as_str());
+    let stack = values::owner(state, Kind::Secret, &request.name, &request.stack, old_owner)?;
+    // This comes before the comparison, so that the error does not reveal whether a guess is right.
+    old.map_or(Ok(()), |old| values::check_replaceable(state, old))?;
+    if let Some(old) = old
+        && has_value(old, value, cluster, ring)?
+    {
+        return Ok(PlannedTransaction::edit(old, |secret| {
+            secret.labels.clone_from(&request.labels)
+        }));
+    }
+    values::check_combined_size(old.map_or(0, |secret| secret.size as usize), value.len())?;
+    let mut new = encrypted_secret(id, value, cluster, ring)?;
+    (new.name, new.labels) = (request.name.clone(), request.labels.clone());
+    new.stack = stack;
+    new.shared_with = old.map(|old| old.shared_with.clone()).unwrap_or_default();
+    Ok(values::store(old, new, |secret| &mut secret.successor))
+}
+
+/// Returns whether a secret already has this value.
+fn has_value(secret: &Secret, value: &[u8], cluster: &Cluster, ring: &KeyRing) -> Result<bool, Status> {
+    let (Some(key), Some(sealed)) = (secret.key(), secret.value.as_ref()) else {
+        return Ok(false);
+    };
+    let known = ring.open(cluster, key, sealed);
+    let known = known.map_err(|error| internal("cannot decrypt secrets", &error))?;
+    Ok(known.ct_eq(value).into())
+}
+
+/// Returns a secret with the encrypted value, and no name or labels yet.
+fn encrypted_secret(id: [u8; 16], value: &[u8], cluster: &Cluster, ring: &KeyRing) -> Result<Secret, Status> {
+    let sealed = ring
+        .seal(cluster, ObjectKey::new(Kind::Secret, id), value)
+        .map_err(|error| internal("cannot encrypt secrets", &error))?;
+    Ok(Secret {
+        id: id.to_vec(),
+        value: Some(sealed),
+        size: u32::try_from(value.len()).unwrap_or(u32::MAX),
+        ..Default::default()
+    })
+}
+
+/// Builds a secret that belongs to another object, such as a volume's encryption key. The secret is named
+/// after its purpose and labeled with the owner's name.
+pub(crate) fn owned_secret(
+    id: [u8; 16],
+    (purpose, kind, name): (&str, &str, &str),
+    value: &[u8],
+    cluster: &Cluster,
+    ring: &KeyRing,
+) -> Result<Secret, Status> {
+    let mut secret = encrypted_secret(id, value, cluster, ring)?;
+    secret.name = format!("{purpose}-{:.12}", id_text(&id));
+    secret.labels.push(Label {
+        key: kind.to_owned(),
+        value: name.to_owned(),
+    });
+    Ok(secret)
+}
+
+/// Adds the deletion of an object's secret to `plan`, if the secret exists.
+pub(crate) fn delete_owned_secret(
+    plan: PlannedTransaction,
+    state: &State,
+    secret_id: &[u8],
+) -> PlannedTransaction {
+    match state.unrestricted().by_id::<Secret>(secret_id) {
+        Some(secret) => plan.delete(secret),
+        None => plan,
+    }
+}

@@ -1,0 +1,388 @@
+//! Stack deployment. The services of a stack and the objects that they use are changed in one transaction, so a
+//! rejected deployment changes nothing.
+
+mod effects;
+mod objects;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::{
+    Config, DeployStackRequest, DeployStackResponse, Kind, Meta, Secret, Service, ServiceSpec, StackChange,
+    StackObjectChange, StackProblem,
+};
+use bulkhead_proto::{Code, HINT_KEY, ServiceId, limits, selector, status_error};
+use bulkhead_raft::state::{State, create, replace};
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+use tonic::Status;
+
+use super::services::{self, ServiceSpecResolutionContext, check_port_conflicts, in_use, revised};
+use crate::api::control::access::stack_limits;
+use crate::api::control::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
+use crate::api::control::images::admission;
+use crate::api::control::object::{StateObject, current_spec};
+use crate::api::control::{ControlService, check};
+use crate::auth::authz::Principal;
+use crate::controllers::orchestrator::revision;
+use crate::controllers::scheduler::{SchedulerCache, explain};
+use crate::keys::key_ring::KeyRing;
+use crate::ownership;
+use crate::status_error::failed_precondition;
+
+/// Maximum number of services in a stack. All of them must fit in one transaction.
+const MAX_STACK_SERVICES: usize = 256;
+/// Maximum number of problems that a dry run reports.
+pub(crate) const MAX_PROBLEMS: usize = 200;
+
+/// Maximum size of the changes in one stack deployment. The rest of the transaction size limit is reserved
+/// for the transaction's header and the object with the stack's limits.
+const MAX_PLAN_BYTES: usize = limits::MAX_TRANSACTION_BYTES - (16 << 10);
+
+/// The changes needed to deploy a stack.
+#[derive(Debug)]
+struct StackDeploymentPlan {
+    /// The changes to commit. Empty if the deployed stack already matches the request.
+    plan: PlannedTransaction,
+    changes: Vec<StackChange>,
+    object_changes: Vec<StackObjectChange>,
+    /// All reasons why a real deployment would fail. Empty unless this is a dry run.
+    problems: Vec<StackProblem>,
+}
+
+/// The inputs of a stack deployment, other than the cluster state and the request.
+#[derive(Debug)]
+struct DeployContext<'a> {
+    access: &'a UserAccess,
+    ring: &'a KeyRing,
+    now_ms: i64,
+}
+
+impl ControlService {
+    /// Plans a deployment and commits it, unless it is a dry run. Starts over if it conflicts with a concurrent change.
+    pub(crate) async fn deploy(
+        &self,
+        caller: &Principal,
+        request: &DeployStackRequest,
+    ) -> Result<DeployStackResponse, Status> {
+        let id = request_id(&request.request_id)?;
+        for _ in 0..MAX_PLAN_ATTEMPTS {
+            let state = self.view(caller);
+            let context = DeployContext {
+                access: &caller.access,
+                ring: &self.context.key_ring,
+                now_ms: self.now(),
+            };
+            let plan = || plan_deployment(&state, request, &context);
+            let deployment = self.planning.run(&caller.access, plan).await?;
+            let committed = if request.dry_run || deployment.plan.changes.is_empty() {
+                Some((state.index(), Vec::new()))
+            } else {
+                self.admit_and_commit(caller, id, Kind::Service, deployment.plan)
+                    .await?
+            };
+            if let Some((index, admitted_images)) = committed {
+                return Ok(DeployStackResponse {
+                    index,
+                    admitted_images,
+                    changes: deployment.changes,
+                    object_changes: deployment.object_changes,
+                    problems: deployment.problems,
+                });
+            }
+        }
+        Err(conflict_error(&format!("stack {}", request.stack)))
+    }
+}
+
+/// Compares the current stack with the request and returns the changes to apply.
+fn plan_deployment(
+    state: &State,
+    request: &DeployStackRequest,
+    context: &DeployContext<'_>,
+) -> Result<StackDeploymentPlan, Status> {
+    selector::validate_name(&request.stack).map_err(|error| check::bad_name(&error))?;
+    // A dry run needs this permission too, because it reveals whether a secret has a given value.
+    context.access.require(Permission::Deploy, &request.stack)?;
+    if request.services.len() > MAX_STACK_SERVICES {
+        return Err(check::over_limit(
+            "services",
+            &format!("a stack can have at most {MAX_STACK_SERVICES} services"),
+        ));
+    }
+    if request.if_index > 0 && last_change(state, request) > request.if_index {
+        return Err(conflict_error(&format!("stack {}", request.stack)));
+    }
+    let with = ServiceSpecResolutionContext {
+        dry_run: request.dry_run,
+        published_ports: super::egress::published_ports(&request.services),
+        ..Default::default()
+    };
+    let objects = objects::plan(state, request, context, &with)?;
+    let mut problems = take_problems(&with, "");
+    let (changes, written) = plan_services(&objects.state, request, context, &with, &mut problems)?;
+    let plan = add_services(state, objects.plan, written);
+    with.collect(check_size(&plan))?;
+    problems.extend(take_problems(&with, ""));
+    // The commit checks the limits and the images of a real deployment.
+    if request.dry_run {
+        let mut violations = stack_limits::violations(state, context.access, &plan.changes);
+        violations
+            .extend(admission::admit_images(state, &plan.changes, context.ring, context.now_ms)?.denials);
+        problems.extend(
+            violations
+                .iter()
+                .map(|(service, status)| to_problem(service, status)),
+        );
+    }
+    problems.truncate(MAX_PROBLEMS);
+    let mut object_changes = objects.changes;
+    object_changes.extend(effects::removals(&objects.state, &request.stack, &changes));
+    Ok(StackDeploymentPlan {
+        plan,
+        changes,
+        object_changes,
+        problems,
+    })
+}
+
+/// Returns the commit index of the last change to the stack's services or to the values of its secrets and configs.
+/// Skips this request's own changes, so that a retry after a lost response does not conflict with itself.
+fn last_change(state: &State, request: &DeployStackRequest) -> u64 {
+    let stack = &request.stack;
+    let is_foreign = |meta: &&Meta| meta.last_request != request.request_id;
+    let services = services_of(state, stack).filter_map(Service::meta);
+    let secrets = state
+        .all::<Secret>()
+        .filter(|secret| secret.stack == *stack && secret.successor.is_empty());
+    let configs = state
+        .all::<Config>()
+        .filter(|config| config.stack == *stack && config.successor.is_empty());
+    let values = secrets
+        .filter_map(Secret::meta)
+        .chain(configs.filter_map(Config::meta));
+    // A new value is a new object. Its version also changes when it is encrypted with a new key.
+    let created = values.filter(is_foreign).map(|meta| meta.created_index);
+    let changed = services.filter(is_foreign).map(|meta| meta.version);
+    changed.chain(created).max().unwrap_or(0)
+}
+
+fn services_of<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a Service> {
+    let of_stack = move |service: &&Service| current_spec(service).is_some_and(|spec| spec.stack == stack);
+    state.services().filter(of_stack)
+}
+
+/// A service before a stack deployment (`None` if it is new) and after it.
+type WrittenService<'a> = (Option<&'a Service>, Service);
+
+/// Plans the services of a deployment, and adds the problems of a dry run to `problems`. `state` must contain the
+/// objects that the deployment creates.
+fn plan_services<'a>(
+    state: &'a State,
+    request: &'a DeployStackRequest,
+    context: &DeployContext<'_>,
+    with: &ServiceSpecResolutionContext,
+    problems: &mut Vec<StackProblem>,
+) -> Result<(Vec<StackChange>, Vec<WrittenService<'a>>), Status> {
+    let mut existing: BTreeMap<&str, &Service> = services_of(state, &request.stack)
+        .filter_map(|service| Some((service.name()?, service)))
+        .collect();
+    // Expensive to build, so all services share it.
+    let cache = request
+        .dry_run
+        .then(|| SchedulerCache::of(state.unrestricted().clone()));
+    let mut changes = Vec::new();
+    let mut written = Vec::new();
+    let mut specs: Vec<ServiceSpec> = Vec::new();
+    let mut names = BTreeSet::new();
+    for requested in &request.services {
+        if requested.stack != request.stack || !names.insert(&requested.name) {
+            let why = format!(
+                "service '{}' does not belong to this stack or is listed twice",
+                requested.name
+            );
+            return Err(check::invalid("services", &why));
+        }
+        let old = existing.remove(&*requested.name);
+        let current = old.and_then(current_spec);
+        // `service restart` raises this counter, and a stack file cannot set it. Resetting it would replace the tasks again.
+        let requested = &ServiceSpec {
+            force_update: current
+                .map_or(0, |spec| spec.force_update)
+                .max(requested.force_update),
+            ..requested.clone()
+        };
+        let resolved = services::resolve(state, requested, current, with);
+        let resolved = with.collect(resolved)?;
+        // The check for conflicts takes quadratic time. A list that is too long has its own error.
+        let has_few_ports = |spec: &&ServiceSpec| spec.ports.len() <= limits::MAX_SPEC_LIST_ENTRIES;
+        if let Some(spec) = resolved.as_ref().filter(has_few_ports) {
+            let others = other_stacks(state, &request.stack).chain(&specs);
+            with.collect(check_port_conflicts(state, others, spec, &[]))?;
+            specs.push(spec.clone());
+        }
+        // The scheduler must not see an invalid spec. A missing grant does not make it invalid.
+        let is_invalid = |error: &Status| status_error::code(error) != Some(Code::Denied);
+        let resolved = resolved.filter(|_| !with.errors.borrow().iter().any(is_invalid));
+        let new = resolved
+            .clone()
+            .map(|spec| updated_service(state, request, old, spec, context.now_ms));
+        let new = with.collect(new.transpose())?.flatten();
+        // The scheduler's explanation must not describe a volume or a port of another stack.
+        let check_ownership = |new: Service| {
+            let change = if old.is_some() {
+                replace(new.clone())
+            } else {
+                create(new.clone())
+            };
+            ownership::check_changes(state, context.access, &[change]).map(|()| new)
+        };
+        let new = with.collect(new.map(check_ownership).transpose())?.flatten();
+        problems.extend(take_problems(with, &requested.name));
+        problems.truncate(MAX_PROBLEMS);
+        let Some((new, spec)) = new.zip(resolved) else {
+            continue;
+        };
+        if old == Some(&new) {
+            continue;
+        }
+        let number = |service: &Service| service.versions.last().map(|version| version.number);
+        let replaces_tasks = old.is_none_or(|old| number(old) != number(&new));
+        let cache = cache.as_ref().filter(|_| replaces_tasks);
+        changes.push(StackChange {
+            placement: cache.and_then(|cache| Some(explain(cache, &new.id, &spec, None)?.placement())),
+            before: old.and_then(current_spec).cloned(),
+            after: Some(spec),
+            replaces_tasks,
+            orphaned: false,
+        });
+        written.push((old, new));
+    }
+    for old in existing.into_values().filter(|old| !old.removing) {
+        if request.prune {
+            written.push((Some(old), revision::remove(old)));
+        } else if let Some(kept) = current_spec(old) {
+            with.collect(check_port_conflicts(state, specs.iter(), kept, &[]))?;
+            problems.extend(take_problems(with, &kept.name));
+            specs.push(kept.clone());
+        }
+        changes.push(StackChange {
+            before: current_spec(old).cloned(),
+            after: None,
+            orphaned: !request.prune,
+            ..Default::default()
+        });
+    }
+    with.collect(super::networks::check_capacity(
+        other_stacks(state, &request.stack),
+        &specs,
+    ))?;
+    Ok((changes, written))
+}
+
+/// Returns the existing service `old`, or a new service, with `spec` as its newest version.
+fn updated_service(
+    state: &State,
+    request: &DeployStackRequest,
+    old: Option<&Service>,
+    spec: ServiceSpec,
+    now_ms: i64,
+) -> Result<Service, Status> {
+    let name = spec.name.clone();
+    let Some(old) = old else {
+        let id = ServiceId::from_bytes(derived_id(&request.request_id, &name));
+        return Ok(revision::create(id, spec, now_ms));
+    };
+    revised(state, old, spec, now_ms).map_err(|error| {
+        let why = format!("{name}: {error}");
+        failed_precondition(Code::Invalid, why, "check the stack with `bulkhead stack ps`")
+    })
+}
+
+/// Removes the errors that a dry run has collected, and returns them as problems of `service`.
+fn take_problems(with: &ServiceSpecResolutionContext, service: &str) -> Vec<StackProblem> {
+    let errors = with.errors.take();
+    errors.iter().map(|status| to_problem(service, status)).collect()
+}
+
+/// Converts an error to an entry in a dry run's list of problems. The entry concerns `service`, or the whole
+/// stack if `service` is empty.
+pub(crate) fn to_problem(service: &str, status: &Status) -> StackProblem {
+    let hint = status.metadata().get_bin(HINT_KEY);
+    let hint = hint.and_then(|hint| hint.to_bytes().ok()).unwrap_or_default();
+    StackProblem {
+        service: service.chars().take(limits::MAX_NAME_CHARS).collect(),
+        code: status_error::code(status)
+            .unwrap_or(Code::Invalid)
+            .as_str()
+            .to_owned(),
+        message: status.message().to_owned(),
+        hint: String::from_utf8_lossy(&hint).into_owned(),
+    }
+}
+
+/// Adds to `plan` the creation or replacement of each service.
+fn add_services(
+    state: &State,
+    mut plan: PlannedTransaction,
+    services: Vec<WrittenService<'_>>,
+) -> PlannedTransaction {
+    // Trim the version history if the services would not otherwise fit in one transaction.
+    let bytes = encoded_len(&plan) + services.iter().map(|(_, new)| new.encoded_len()).sum::<usize>();
+    for (old, mut new) in services {
+        if bytes > limits::MAX_TRANSACTION_BYTES / 2 {
+            let needed = in_use(state, &new);
+            revision::prune_versions(&mut new, &needed);
+        }
+        plan = match old {
+            None => plan.create(new),
+            Some(old) => plan.unless_changed(old).replace(new),
+        };
+    }
+    plan
+}
+
+/// Checks that a plan fits in one transaction.
+fn check_size(plan: &PlannedTransaction) -> Result<(), Status> {
+    match encoded_len(plan) {
+        bytes if bytes <= MAX_PLAN_BYTES => Ok(()),
+        bytes => Err(Code::OverLimit.to_status(
+            format!("the changed services, secrets and configs have {bytes} bytes, but one deployment can commit at most {MAX_PLAN_BYTES}"),
+            "store large values with `bulkhead secret create` or `bulkhead config create`, and declare them with 'external: true'",
+        )),
+    }
+}
+
+/// Returns an upper bound on the encoded size of a plan's changes in a transaction.
+fn encoded_len(plan: &PlannedTransaction) -> usize {
+    const FRAMING_BYTES: usize = 4;
+    let changes = plan.changes.iter().map(|change| change.encoded_len());
+    let preconditions = plan
+        .preconditions
+        .iter()
+        .map(|precondition| precondition.encoded_len());
+    changes
+        .chain(preconditions)
+        .map(|bytes| bytes + FRAMING_BYTES)
+        .sum()
+}
+
+/// Returns the specs of all services that do not belong to `stack`.
+fn other_stacks<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a ServiceSpec> {
+    let specs = state.unrestricted().services().filter_map(current_spec);
+    specs.filter(move |spec| spec.stack != stack)
+}
+
+/// Derives an id from the request id, so that a retry yields the same id.
+pub(crate) fn derived_id(request: &[u8], what: &str) -> [u8; 16] {
+    let digest = Sha256::new()
+        .chain_update(b"bulkhead stack 1\0")
+        .chain_update(request)
+        .chain_update(what)
+        .finalize();
+    *digest
+        .first_chunk()
+        .expect("a SHA-256 digest has at least 16 bytes")
+}
