@@ -5,18 +5,22 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bulkhead_client::{Client, Event, Frontend};
 use bulkhead_proto::text::{printable, printable_lines};
 use clap::Args;
 use serde_json::Value;
 
 use crate::args::environment::{self, ProcessEnvironment};
+use crate::args::input::prompt_without_echo;
 use crate::client::connection::ApiConnection;
-use crate::client::context::{CliContextStore, DEFAULT, name as context_name};
+use crate::client::context::{ContextStore, DEFAULT, name as context_name};
 use crate::client::credential::ClientCredential;
 use crate::client::daemon::DaemonKind;
+use crate::client::passphrase::{self, MAX_PASSPHRASE_BYTES, Passphrase};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{
     self, FilterArgs, OutputFormat, OutputStyleArgs, OutputTable, ProgressDisplay, ProgressKind,
+    ProgressLines,
 };
 
 /// Flags that every command accepts, at any position.
@@ -80,6 +84,8 @@ pub(crate) struct CliInvocation<'a> {
     pub(crate) is_watching: bool,
     /// The credential that was read last. It is kept so that a command prompts for a passphrase only once.
     credential: RefCell<Option<Arc<ClientCredential>>>,
+    /// The progress lines of the library's events, since the last other output.
+    progress_lines: ProgressLines,
 }
 
 impl<'a> CliInvocation<'a> {
@@ -93,6 +99,7 @@ impl<'a> CliInvocation<'a> {
             remote_exit_code: None,
             is_watching: false,
             credential: RefCell::default(),
+            progress_lines: ProgressLines::default(),
         }
     }
 
@@ -102,8 +109,8 @@ impl<'a> CliInvocation<'a> {
     }
 
     /// Returns the store of CLI contexts, which hold the user's saved cluster connections.
-    pub(crate) fn contexts(&self) -> CliContextStore {
-        CliContextStore::under(&self.environment.config)
+    pub(crate) fn contexts(&self) -> ContextStore {
+        ContextStore::under(&self.environment.config)
     }
 
     /// Connects to the selected cluster.
@@ -115,6 +122,14 @@ impl<'a> CliInvocation<'a> {
         }
     }
 
+    /// Returns a client of the selected cluster.
+    pub(crate) fn client(&self) -> Result<Client, CliError> {
+        Ok(Client {
+            connection: self.connect()?,
+            config: self.environment.client_config(),
+        })
+    }
+
     /// Returns the credential for this command. In order of precedence, it comes from `--context`, from
     /// `BULKHEAD_CREDENTIAL`, or from the current context.
     pub(crate) fn credential(&self) -> Result<Arc<ClientCredential>, CliError> {
@@ -123,10 +138,7 @@ impl<'a> CliInvocation<'a> {
         if let Some(cached) = cached.filter(|cached| named.is_none() || cached.context_name() == named) {
             return Ok(cached);
         }
-        let credential = Arc::new(match environment::credential() {
-            Some(text) if named.is_none() => ClientCredential::from_text(text.as_encoded_bytes())?,
-            _ => ClientCredential::from_context(self.contexts().find(named)?, self.environment.may_prompt)?,
-        });
+        let credential = Arc::new(self.environment.client_config().credential(named, self)?);
         self.credential.replace(Some(credential.clone()));
         Ok(credential)
     }
@@ -166,12 +178,14 @@ impl<'a> CliInvocation<'a> {
 
     /// Returns a progress reporter that writes to stderr.
     pub(crate) fn progress(&mut self) -> ProgressDisplay<'_> {
+        self.progress_lines = ProgressLines::default();
         ProgressDisplay::new(self.global.progress, self.environment.stderr_terminal, self.err)
     }
 
     /// Prints a command's result, with control characters escaped. A closed pipe, as with `| head`, is not an
     /// error.
     pub(crate) fn print(&mut self, text: &str) -> Result<(), CliError> {
+        self.progress_lines = ProgressLines::default();
         let written = self.out.write_all(printable_lines(text).as_bytes());
         match written.and_then(|()| self.out.flush()) {
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
@@ -208,6 +222,7 @@ impl<'a> CliInvocation<'a> {
 
     /// Prints a message to stderr unconditionally, for example the details that precede an error.
     pub(crate) fn print_stderr(&mut self, text: &str) {
+        self.progress_lines = ProgressLines::default();
         let _ = writeln!(self.err, "{}", printable_lines(text)); // if stderr is closed, the exit code still reports the result
     }
 
@@ -268,6 +283,43 @@ impl<'a> CliInvocation<'a> {
             _ => not_confirmed("canceled at the prompt"),
         }
     }
+}
+
+impl Frontend for CliInvocation<'_> {
+    fn report(&mut self, event: Event) {
+        match event {
+            Event::Progress { subject, state } => {
+                let lines = std::mem::take(&mut self.progress_lines);
+                let mut progress = self.progress().resume(lines);
+                progress.set(&subject, &state);
+                self.progress_lines = progress.suspend();
+            }
+            Event::Info { message } => self.progress().note(&message),
+            Event::Warning { message } => self.print_stderr(&message),
+            Event::SigningReview { lines } => self.print_stderr(&lines.join("\n")),
+        }
+    }
+
+    fn confirm(&mut self, question: &str) -> Result<(), CliError> {
+        CliInvocation::confirm(self, question)
+    }
+
+    fn passphrase(&self, key: &str) -> Result<Passphrase, CliError> {
+        if !self.environment.may_prompt {
+            return Err(passphrase::missing());
+        }
+        prompt_for_passphrase(&format!("Passphrase of {key}: "))
+    }
+
+    fn new_passphrase(&self) -> Result<Passphrase, CliError> {
+        let first = prompt_for_passphrase("New passphrase: ")?;
+        first.confirm(&prompt_for_passphrase("Repeat the new passphrase: ")?)
+    }
+}
+
+fn prompt_for_passphrase(question: &str) -> Result<Passphrase, CliError> {
+    let line = prompt_without_echo(question, MAX_PASSPHRASE_BYTES);
+    Passphrase::new(&line.map_err(|_| passphrase::missing())?)
 }
 
 /// Builds the single-threaded runtime for a command.

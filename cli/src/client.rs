@@ -1,12 +1,8 @@
-//! Connections to a cluster or to a local daemon, and the contexts and credentials that they use.
+//! Connections to a cluster, which the client library provides, and to the daemons on this host.
 
 pub(crate) mod addresses;
-pub(crate) mod connection;
-pub(crate) mod context;
-pub(crate) mod credential;
 pub(crate) mod daemon;
 pub(crate) mod join;
-pub(crate) mod key;
-pub(crate) mod login;
-pub(crate) mod passphrase;
 pub(crate) mod wait;
+
+pub(crate) use bulkhead_client::{connection, context, credential, key, login, passphrase};

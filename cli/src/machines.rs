@@ -5,6 +5,7 @@ pub(crate) mod image_records;
 pub(crate) mod image_store;
 pub(crate) mod state;
 
+use bulkhead_os_builder::OsImageError;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::InstanceTemplate;
 use bulkhead_providers::{GroupSettings, ProviderError};
@@ -27,5 +28,15 @@ pub(crate) fn provider_error(name: &str, error: &ProviderError) -> CliError {
         format!("provider {name}"),
         error_chain(error),
         help,
+    )
+}
+
+/// Converts the error of an OS image directory.
+pub(crate) fn image_error(error: OsImageError) -> CliError {
+    CliError::new(
+        error.code(),
+        error.path().display().to_string(),
+        error_chain(&error),
+        error.hint(),
     )
 }

@@ -6,7 +6,6 @@ pub(crate) mod free_space;
 pub(crate) mod new_file;
 mod progress;
 pub(crate) mod template;
-pub(crate) mod text;
 
 use bulkhead_proto::text::{printable, printable_json};
 use clap::Args;
@@ -15,7 +14,8 @@ use unicode_width::UnicodeWidthStr as _;
 
 use crate::error::{CliError, Code};
 
-pub(crate) use progress::{ProgressDisplay, ProgressKind};
+pub(crate) use bulkhead_client::text;
+pub(crate) use progress::{ProgressDisplay, ProgressKind, ProgressLines};
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -20,7 +20,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::app::{CliInvocation, GlobalOptions};
 use crate::args::input;
-use crate::client::context::CliContext;
+use crate::client::context::Context;
 use crate::client::credential::ClientCredential;
 use crate::client::login::{exchange, parse_token};
 use crate::error::{CliError, CliResultExt as _, Code};
@@ -113,13 +113,13 @@ fn run(
 }
 
 /// Returns the provider's context, if it has logged in.
-pub(crate) fn stored_context(directory: &ProviderDirectory) -> Option<CliContext> {
+pub(crate) fn stored_context(directory: &ProviderDirectory) -> Option<Context> {
     Some(directory.context()).filter(|context| context.key_file().exists())
 }
 
 /// Returns whether the provider has stored one of the user's credentials.
 pub(crate) fn has_credential_of(directory: &ProviderDirectory, user: &User) -> bool {
-    ClientCredential::from_context(directory.context(), false).is_ok_and(|stored| {
+    ClientCredential::from_context(directory.context(), &bulkhead_client::Unattended).is_ok_and(|stored| {
         let mut credentials = user.credentials.iter();
         credentials.any(|credential| credential.key_id == stored.key_id().as_bytes())
     })
@@ -130,7 +130,7 @@ pub(crate) async fn log_in(
     directory: &ProviderDirectory,
     token: &JoinToken,
     cluster: Option<ClusterId>,
-) -> Result<CliContext, CliError> {
+) -> Result<Context, CliError> {
     let context = directory.contexts().create(&directory.name)?;
     let login = exchange(token, Vec::new()).await?;
     let issuer = login.credentials.certificate.subject().cluster;

@@ -2,6 +2,6 @@
 
 pub(crate) mod differences;
 pub(crate) mod message;
-pub(crate) mod policy_file;
-pub(crate) mod spec;
 pub(crate) mod task;
+
+pub(crate) use bulkhead_client::{policy_file, spec};

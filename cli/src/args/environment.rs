@@ -1,14 +1,11 @@
 //! Settings that the CLI reads from its environment variables and its terminal.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
-use bulkhead_platform::secret_variables::is_secret;
-pub(crate) use bulkhead_platform::secret_variables::{
-    CREDENTIAL_PREFIX, CREDENTIAL_VARIABLE, PASSPHRASE_FILE_VARIABLE, PASSPHRASE_VARIABLE,
-    SIGNING_KEY_PREFIX, SIGNING_KEY_VARIABLE, child_command,
-};
+use bulkhead_client::ClientConfig;
+pub(crate) use bulkhead_client::environment::*;
 
 /// The process environment of one invocation.
 #[derive(Debug, Clone)]
@@ -32,12 +29,9 @@ pub struct ProcessEnvironment {
 impl ProcessEnvironment {
     /// Reads the process's environment.
     pub fn from_process() -> Self {
-        let home = home_directory();
         let dumb = std::env::var_os("TERM").is_none_or(|term| term == OsStr::new("dumb"));
         Self {
-            config: directory_from_env("XDG_CONFIG_HOME")
-                .unwrap_or_else(|| home.join(".config"))
-                .join("bulkhead"),
+            config: config_directory(),
             user: std::env::var_os("USER")
                 .map_or_else(String::new, |user| user.to_string_lossy().into_owned()),
             stdout_terminal: std::io::stdout().is_terminal(),
@@ -47,40 +41,12 @@ impl ProcessEnvironment {
             signing_key_files: Vec::new(),
         }
     }
-}
 
-/// Returns the value of `BULKHEAD_CREDENTIAL`. An empty value counts as set, because CI systems pass a
-/// missing secret as an empty string, and the job must not fall back to another credential.
-pub(crate) fn credential() -> Option<OsString> {
-    std::env::var_os(CREDENTIAL_VARIABLE)
-}
-
-/// Returns the environment variables that a stack file can read: those that are valid UTF-8 and not the CLI's secrets.
-pub(crate) fn variables() -> Vec<(String, String)> {
-    let text =
-        |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
-    let public = std::env::vars_os().filter(|(name, value)| !is_secret(name, value));
-    public.filter_map(text).collect()
-}
-
-/// Returns the user's data directory (`$XDG_DATA_HOME`).
-pub(crate) fn data_directory() -> PathBuf {
-    directory_from_env("XDG_DATA_HOME").unwrap_or_else(|| home_directory().join(".local/share"))
-}
-
-/// Returns the user's state directory (`$XDG_STATE_HOME`).
-pub(crate) fn state_directory() -> PathBuf {
-    directory_from_env("XDG_STATE_HOME").unwrap_or_else(|| home_directory().join(".local/state"))
-}
-
-fn home_directory() -> PathBuf {
-    directory_from_env("HOME").unwrap_or_else(|| PathBuf::from("/"))
-}
-
-/// Returns the absolute directory in the variable `name`. The XDG Base Directory Specification requires
-/// ignoring relative paths.
-fn directory_from_env(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name)
-        .map(PathBuf::from)
-        .filter(|path| path.is_absolute())
+    /// Returns where the client library finds contexts and keys.
+    pub(crate) fn client_config(&self) -> ClientConfig {
+        ClientConfig {
+            directory: self.config.clone(),
+            signing_key_files: self.signing_key_files.clone(),
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 pub use bulkhead_compose::value::quantity::{cpus, duration, size};
 pub(crate) use bulkhead_compose::value::quantity::{
-    in_millis, millis, millis_or_never, millis_or_never_text, nonzero,
+    in_millis, millis, millis_or_never, millis_or_never_text,
 };
 
 /// An absolute or relative point in time.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgAction, Args};
 
 use crate::args::quantity;
-use crate::client::connection::ApiConnection;
+pub(crate) use crate::client::connection::follow_managers;
 use crate::error::{CliError, Code};
 
 /// Polling interval of a waiting command. Faster updates would not be readable.
@@ -59,16 +59,4 @@ pub(crate) async fn with_timeout<T>(
             Err(CliError::new(Code::NotConverged, subject, reason, help))
         }
     }
-}
-
-/// Prepares a long-lived connection for its next poll, so that it outlives every manager. The next request selects a
-/// manager again, which updates the managers' addresses, the root CAs and the certificate.
-pub(crate) fn follow_managers(connection: &mut ApiConnection) -> Result<(), CliError> {
-    match connection.credential() {
-        Some(credential) if credential.managers()? != connection.addresses() => {
-            *connection = ApiConnection::with_credential(credential)?;
-        }
-        _ => connection.reset_endpoint(),
-    }
-    Ok(())
 }

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bulkhead_client::Frontend as _;
 use clap::Subcommand;
 use serde_json::json;
 
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
-use crate::client::context::{self, CliContext};
+use crate::client::context::{self, Context};
 use crate::client::credential::ClientCredential;
 use crate::client::key::KeyFileSummary;
 use crate::client::passphrase::Passphrase;
@@ -93,12 +94,11 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
             remove,
         } => {
             let context = contexts.find(Some(&name))?;
-            let file = context
-                .read_key(|| Passphrase::existing(&format!("context {name}"), app.environment.may_prompt))?;
+            let file = context.read_key(|| Passphrase::existing(&format!("context {name}"), app))?;
             let passphrase = match new_passphrase_file {
                 Some(path) => Some(Passphrase::from_file(&path)?),
                 None if remove => None,
-                None => Some(Passphrase::prompt_for_new()?),
+                None => Some(app.new_passphrase()?),
             };
             context.set_passphrase(&file, passphrase.as_ref())?;
             app.print(&format!("{name}\n"))?;
@@ -145,7 +145,7 @@ pub(super) async fn export(
 
 /// Builds the `context ls` row of a CLI context. A context with an unreadable key is still listed, so that it
 /// can be removed.
-fn row(context: &CliContext, current: bool) -> OutputTableRow {
+fn row(context: &Context, current: bool) -> OutputTableRow {
     let managers = context.managers().unwrap_or_default();
     let describe = |key: KeyFileSummary| (key.subject.cluster.to_string(), key.user, key.has_passphrase);
     let (cluster, user, has_passphrase) = context.summary().map(describe).unwrap_or_default();

@@ -150,19 +150,17 @@ async fn serve_client(client: UnixStream, permit: Arc<ConnectionPermit>, session
     permit.clone().run_until_closed(serving).await;
 }
 
-impl From<CliError> for ApiError {
-    fn from(error: CliError) -> Self {
-        let message = format!("{}; {}", error.reason(), error.help());
-        match error.code() {
-            Code::NotFound => Self::NotFound(message),
-            Code::NameTaken | Code::InUse => Self::Conflict(message),
-            Code::BadField | Code::Invalid | Code::OverLimit | Code::UnknownReference => {
-                Self::BadRequest(message)
-            }
-            Code::Denied => Self::Forbidden(message),
-            Code::Conflict => Self::OutOfSequence(error.reason().to_string()),
-            _ => Self::Unavailable(message),
+fn api_error(error: CliError) -> ApiError {
+    let message = format!("{}; {}", error.reason(), error.help());
+    match error.code() {
+        Code::NotFound => ApiError::NotFound(message),
+        Code::NameTaken | Code::InUse => ApiError::Conflict(message),
+        Code::BadField | Code::Invalid | Code::OverLimit | Code::UnknownReference => {
+            ApiError::BadRequest(message)
         }
+        Code::Denied => ApiError::Forbidden(message),
+        Code::Conflict => ApiError::OutOfSequence(error.reason().to_string()),
+        _ => ApiError::Unavailable(message),
     }
 }
 
@@ -170,14 +168,14 @@ impl ClusterStateReader for DockerClientSession {
     async fn list(&self, kind: Kind) -> Result<Vec<DockerObject>, ApiError> {
         let mut connection = self.connection.lock().await;
         let status = match kind {
-            Kind::Node => connection.status().await?,
+            Kind::Node => connection.status().await.map_err(api_error)?,
             _ => ClusterStatus::default(),
         };
         let request = ListRequest {
             all: true,
             ..ListRequest::of(kind)
         };
-        let items = connection.list(request).await?;
+        let items = connection.list(request).await.map_err(api_error)?;
         let objects = items
             .iter()
             .filter_map(|item| view::object(item, &status, &NoReachableAddresses));
@@ -185,7 +183,7 @@ impl ClusterStateReader for DockerClientSession {
     }
 
     async fn info(&self) -> Result<SystemInfo, ApiError> {
-        let status = self.connection.lock().await.status().await?;
+        let status = self.connection.lock().await.status().await.map_err(api_error)?;
         Ok(view::info(&status, &self.list(Kind::Node).await?))
     }
 }
@@ -217,18 +215,24 @@ async fn handle_request(
     }
     let body = match path_segments(&path)[..] {
         ["_ping"] => Full::new(Bytes::from_static(b"OK")).boxed_unsync(),
-        ["events"] => events::stream(&mut *session.connection.lock().await, query).await?,
+        ["events"] => events::stream(&mut *session.connection.lock().await, query)
+            .await
+            .map_err(api_error)?,
         [kind @ ("services" | "tasks"), selector, "logs"] => {
             let kind = kind_for_segment(kind).expect("services and tasks can be listed");
             let objects = session.list(kind).await?;
             let object = find_by_selector(&objects, selector)
                 .ok_or_else(|| ApiError::NotFound(format!("{selector} not found")))?;
-            logs::stream(&mut *session.connection.lock().await, object, query).await?
+            logs::stream(&mut *session.connection.lock().await, object, query)
+                .await
+                .map_err(api_error)?
         }
         ["configs", selector] => {
             // Inspecting a single config includes its content.
             let mut connection = session.connection.lock().await;
-            json_body(&view::config(&connection.get(&url_decode(selector)).await?))
+            json_body(&view::config(
+                &connection.get(&url_decode(selector)).await.map_err(api_error)?,
+            ))
         }
         ["distribution", .., "json"] => json_body(&distribution(session, &path).await?),
         _ => handle_get(session, &path, &query).await?,
@@ -242,9 +246,16 @@ async fn distribution(session: &DockerClientSession, path: &str) -> Result<Distr
     let name = url_decode(rest.strip_suffix("/json").unwrap_or_default());
     let name = short_image_name(&name);
     let mut connection = session.connection.lock().await;
-    let stack = OwnerStackArgs::default().image_stack(&mut connection).await?;
-    image::resolve_quietly(&mut connection, &stack, name, None).await?;
-    let image = image::find(&mut connection, &stack, name).await?;
+    let stack = OwnerStackArgs::default()
+        .image_stack(&mut connection)
+        .await
+        .map_err(api_error)?;
+    image::resolve_quietly(&mut connection, &stack, name, None)
+        .await
+        .map_err(api_error)?;
+    let image = image::find(&mut connection, &stack, name)
+        .await
+        .map_err(api_error)?;
     let media_type = if image.manifests.is_empty() {
         bulkhead_oci::media_type::MANIFEST
     } else {

@@ -52,7 +52,7 @@ pub(crate) async fn run(args: LoginArgs, app: &mut CliInvocation<'_>) -> Result<
         return Box::pin(contexts::export(app, credential, pin.read_only())).await;
     }
     let passphrase = if args.passphrase {
-        Some(Passphrase::from_environment()?.map_or_else(Passphrase::prompt_for_new, Ok)?)
+        Some(Passphrase::for_new_key(app)?)
     } else {
         None
     };

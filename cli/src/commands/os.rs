@@ -6,7 +6,7 @@ mod template;
 use std::path::{Path, PathBuf};
 
 use bulkhead_compose::YamlDocument;
-use bulkhead_os_builder::{BuildError, OsImageDirectory, OsImageError};
+use bulkhead_os_builder::{BuildError, OsImageDirectory};
 use bulkhead_platform::error::error_chain;
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use self::file::OsFileReader;
 use crate::app::CliInvocation;
 use crate::error::{CliError, CliResultExt as _, Code};
+use crate::machines::image_error;
 use crate::output::new_file::parent_directory;
 
 #[derive(Debug, Subcommand)]
@@ -41,7 +42,9 @@ pub(crate) fn run(command: OsCommand, app: &mut CliInvocation<'_>) -> Result<(),
     match command {
         OsCommand::Init(args) => template::write(&args, app),
         OsCommand::Build { file, output } => build(&file, output, app),
-        OsCommand::Inspect { directory } => app.inspect(&[describe(&OsImageDirectory::open(&directory)?)]),
+        OsCommand::Inspect { directory } => app.inspect(&[describe(
+            &OsImageDirectory::open(&directory).map_err(image_error)?,
+        )]),
     }
 }
 
@@ -72,7 +75,7 @@ fn build(file: &Path, output: Option<PathBuf>, app: &mut CliInvocation<'_>) -> R
     };
     let image = bulkhead_os_builder::build(definition, &output).map_err(|error| match error {
         BuildError::Parts(problems) => report_errors(file, &reader.locate(file, &problems), app),
-        BuildError::Output(error) => error.into(),
+        BuildError::Output(error) => image_error(error),
         BuildError::Encode(_) => failed(&error, "remove parts from the image"),
         BuildError::Sign(_) => failed(
             &error,
@@ -109,15 +112,4 @@ fn describe(image: &OsImageDirectory) -> Value {
         "disk_digest": image.disk_digest().map(|digest| digest.to_string()),
         "descriptor": image.descriptor(),
     })
-}
-
-impl From<OsImageError> for CliError {
-    fn from(error: OsImageError) -> Self {
-        Self::new(
-            error.code(),
-            error.path().display().to_string(),
-            error_chain(&error),
-            error.hint(),
-        )
-    }
 }

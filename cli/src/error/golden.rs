@@ -2,7 +2,7 @@
 //!
 //! `UPDATE_GOLDEN=1 cargo test -p bulkhead-cli --lib golden` rewrites the file.
 //!
-//! The texts are string literals from the sources of the CLI and the manager. The scan works on tokens and knows no
+//! The texts are string literals from the sources of the CLI, its libraries and the manager. The scan works on tokens and knows no
 //! types. It collects:
 //! - the arguments of a call that names a [`Code`], and of a call to a helper that builds an error;
 //! - the variables and constants of the same file that those arguments name;
@@ -16,7 +16,8 @@ use bulkhead_proto::Code;
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 const GOLDEN_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/errors.txt");
-const SOURCE_DIRECTORIES: [&str; 2] = ["src", "../manager/src"];
+/// The source directories, in groups that call each other's helpers.
+const SOURCE_DIRECTORIES: [&[&str]; 2] = [&["src", "../lib/client/src"], &["../manager/src"]];
 /// The heading in the golden file for error texts whose error code is chosen in another place.
 const NO_CODE_HEADING: &str = "code chosen at run time";
 
@@ -160,7 +161,10 @@ fn error_helper(tokens: &[RustSourceToken]) -> Option<(&str, &[RustSourceToken])
     let name = tokens.get(1).filter(|_| tokens[0].word() == "fn")?.word();
     let end = tokens.iter().position(RustSourceToken::ends_item)?;
     let is_hint = |word: &str| word == "help" || word.ends_with("hint");
-    let returns_error = matches!(tokens[end - 1].word(), "CliError" | "Status" | "ApiError");
+    let returns_error = matches!(
+        tokens[end - 1].word(),
+        "CliError" | "ClientError" | "Status" | "ApiError"
+    );
     let takes_hint = tokens[..end]
         .iter()
         .flat_map(RustSourceToken::children)
@@ -247,8 +251,9 @@ fn error_texts(file: &[RustSourceToken], crate_helpers: &BTreeMap<&str, String>)
 /// Lists the error texts under their codes. Both are sorted, so moving code does not change the list.
 fn render() -> String {
     let mut sections: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for directory in SOURCE_DIRECTORIES {
-        let files = read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(directory));
+    for directories in SOURCE_DIRECTORIES {
+        let read = |directory| read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(directory));
+        let files = Vec::from_iter(directories.iter().flat_map(read));
         let helpers = helper_headings(files.iter().map(Vec::as_slice));
         for (heading, text) in files.iter().flat_map(|file| error_texts(file, &helpers)) {
             sections.entry(heading).or_default().insert(text);

@@ -7,6 +7,7 @@ use bulkhead_os_builder::OsImageDirectory;
 use bulkhead_os_protocol::image::DESCRIPTOR_FILE;
 use bulkhead_proto::Digest;
 
+use super::image_error;
 use super::state::{create_private, list_directory};
 use crate::client::context::unwritable;
 use crate::error::CliError;
@@ -40,7 +41,7 @@ impl OsImageStore {
         if target.exists() {
             std::fs::remove_dir_all(&target).map_err(|error| unwritable(&target, error))?;
         }
-        Ok(image.copy_to(&target)?)
+        image.copy_to(&target).map_err(image_error)
     }
 
     /// Returns the image with this digest after verifying its files, or `None` if the store does not have it.
@@ -48,7 +49,7 @@ impl OsImageStore {
         for path in list_directory(&self.path)? {
             let descriptor = read_limited(&path.join(DESCRIPTOR_FILE), MAX_DESCRIPTOR_BYTES);
             if descriptor.is_ok_and(|descriptor| Digest::of(&descriptor).as_bytes() == digest) {
-                let image = OsImageDirectory::open(&path)?;
+                let image = OsImageDirectory::open(&path).map_err(image_error)?;
                 // The directory may have been replaced since its descriptor was read.
                 return Ok(Some(image).filter(|image| image.digest().as_bytes() == digest));
             }

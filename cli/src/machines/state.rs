@@ -20,7 +20,7 @@ use super::image_records::{ImageRecordingDriver, MachineImageRecords};
 use super::image_store::OsImageStore;
 use super::provider_error;
 use crate::args::{environment, input};
-use crate::client::context::{CliContext, CliContextStore, replace, unwritable};
+use crate::client::context::{Context, ContextStore, replace, unwritable};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::trust::provider::ProviderTrustStore;
 
@@ -143,12 +143,12 @@ pub(crate) struct ProviderDirectory {
 
 impl ProviderDirectory {
     /// Returns the store of the provider's only context, which has the provider's name.
-    pub(crate) fn contexts(&self) -> CliContextStore {
-        CliContextStore::under(&self.path)
+    pub(crate) fn contexts(&self) -> ContextStore {
+        ContextStore::under(&self.path)
     }
 
     /// Returns the provider's context, which need not exist.
-    pub(crate) fn context(&self) -> CliContext {
+    pub(crate) fn context(&self) -> Context {
         self.contexts().at(&self.name)
     }
 

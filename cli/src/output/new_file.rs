@@ -5,6 +5,8 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+pub(crate) use bulkhead_client::input::parent_directory;
+
 use crate::error::{CliError, CliResultExt as _, Code};
 
 /// Creates a new file with mode 0600. Call this before generating the file's content, such as a key. An
@@ -13,12 +15,6 @@ pub(crate) fn create_private(path: &Path) -> Result<File, CliError> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
     options.open(path).map_err(|error| unwritable(path, &error))
-}
-
-/// Returns the directory that contains `path`.
-pub(crate) fn parent_directory(path: &Path) -> &Path {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    parent.unwrap_or(Path::new("."))
 }
 
 /// Returns the error for a file that cannot be written.

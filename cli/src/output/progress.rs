@@ -30,6 +30,12 @@ pub(crate) enum ProgressKind {
 pub(crate) struct ProgressDisplay<'a> {
     kind: ProgressKind,
     out: &'a mut dyn Write,
+    shown: ProgressLines,
+}
+
+/// The lines that a progress display shows.
+#[derive(Debug, Default)]
+pub(crate) struct ProgressLines {
     /// The key and state of each line, in insertion order.
     lines: Vec<(String, String)>,
     painted: usize,
@@ -46,18 +52,27 @@ impl<'a> ProgressDisplay<'a> {
         Self {
             kind,
             out,
-            lines: Vec::new(),
-            painted: 0,
+            shown: ProgressLines::default(),
         }
+    }
+
+    /// Continues the lines of an earlier display. Nothing else may have been printed since.
+    pub(crate) fn resume(self, shown: ProgressLines) -> Self {
+        Self { shown, ..self }
+    }
+
+    /// Releases the output, and returns the lines for [`Self::resume`].
+    pub(crate) fn suspend(self) -> ProgressLines {
+        self.shown
     }
 
     /// Sets the state of `key`. Prints nothing if it is unchanged.
     pub(crate) fn set(&mut self, key: &str, line: &str) {
         let (key, line) = (printable(key), printable(line));
-        match self.lines.iter_mut().find(|(kept, _)| *kept == key) {
+        match self.shown.lines.iter_mut().find(|(kept, _)| *kept == key) {
             Some((_, kept)) if *kept == line => return,
             Some((_, kept)) => kept.clone_from(&line),
-            None => self.lines.push((key.clone(), line.clone())),
+            None => self.shown.lines.push((key.clone(), line.clone())),
         }
         let text = match self.kind {
             ProgressKind::None => String::new(),
@@ -75,18 +90,21 @@ impl<'a> ProgressDisplay<'a> {
             ProgressKind::Json => json_line(&json!({ "note": text })),
             ProgressKind::Plain | ProgressKind::Auto | ProgressKind::Tty => printable_lines(text) + "\n",
         };
-        self.lines.clear();
-        self.painted = 0;
+        self.shown = ProgressLines::default();
         self.write_text(&text);
     }
 
     fn repaint(&mut self) -> String {
-        let up = match self.painted {
+        let up = match self.shown.painted {
             0 => String::new(),
             lines => format!("\x1b[{lines}A\x1b[J"),
         };
-        self.painted = self.lines.len();
-        let body = self.lines.iter().map(|(key, line)| format!("{key}  {line}\n"));
+        self.shown.painted = self.shown.lines.len();
+        let body = self
+            .shown
+            .lines
+            .iter()
+            .map(|(key, line)| format!("{key}  {line}\n"));
         up + &body.collect::<String>()
     }
 

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::ledger::OrderOutcome;
 use crate::client::connection::{ApiConnection, Control};
-use crate::client::context::CliContext;
+use crate::client::context::Context;
 use crate::client::credential::ClientCredential;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::machines::cluster_file::ProviderSection;
@@ -41,9 +41,12 @@ impl OrderExecutor {
         state: &ClusterStateDirectory,
         directory: ProviderDirectory,
         section: &ProviderSection,
-        context: CliContext,
+        context: Context,
     ) -> Result<Self, CliError> {
-        let credential = Arc::new(ClientCredential::from_context(context, false)?);
+        let credential = Arc::new(ClientCredential::from_context(
+            context,
+            &bulkhead_client::Unattended,
+        )?);
         let configured = section.images.clone().map(OsImageStore::at);
         Ok(Self {
             driver: directory.driver(section, credential.cluster_id())?,

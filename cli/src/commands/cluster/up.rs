@@ -380,7 +380,7 @@ async fn wait_for_first_manager(
 async fn wait_for_quorum(app: &CliInvocation<'_>, within: Duration) -> Result<ApiConnection, CliError> {
     let deadline = Instant::now() + within;
     loop {
-        match Box::pin(RemoteTufRepository::open(app)).await {
+        match Box::pin(RemoteTufRepository::open(&app.client()?)).await {
             Ok(remote) => return Ok(remote.connection),
             Err(error)
                 if (error.exit() == Exit::NoQuorum || error.code() == Code::NotReady)

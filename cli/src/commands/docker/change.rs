@@ -26,6 +26,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::DockerClientSession;
+use super::api_error;
 use super::spec::translator;
 use crate::client::connection::{ApiConnection, Control, removal};
 use crate::commands::{config, image, secret, service};
@@ -110,9 +111,14 @@ async fn create_service(session: &DockerClientSession, body: &Value) -> HandlerR
     let networks = session.list(Kind::Network).await?;
     let TranslatedServiceSpec { spec, warnings } = translator(&networks).translate(body)?;
     let mut connection = session.connection.lock().await;
-    pull_if_missing(&mut connection, &spec).await?;
+    pull_if_missing(&mut connection, &spec).await.map_err(api_error)?;
     let id = match spec.stack.is_empty() {
-        true => service::send_create(&mut connection, &spec).await?.id,
+        true => {
+            service::send_create(&mut connection, &spec)
+                .await
+                .map_err(api_error)?
+                .id
+        }
         // Create a stack's service the way 'bulkhead stack deploy' does, so that all clients see it as part
         // of the stack.
         false => {
@@ -127,8 +133,11 @@ async fn create_service(session: &DockerClientSession, body: &Value) -> HandlerR
                 services: vec![spec],
                 ..Default::default()
             };
-            connection.change(&target, request, Control::deploy_stack).await?;
-            connection.get::<Service>(&name).await?.id
+            connection
+                .change(&target, request, Control::deploy_stack)
+                .await
+                .map_err(api_error)?;
+            connection.get::<Service>(&name).await.map_err(api_error)?.id
         }
     };
     created(&ServiceCreateResponse {
@@ -145,7 +154,10 @@ async fn update_service(
 ) -> HandlerResult {
     let networks = session.list(Kind::Network).await?;
     let mut connection = session.connection.lock().await;
-    let summary = connection.one(Service::ABOUT, &url_decode(selector)).await?;
+    let summary = connection
+        .one(Service::ABOUT, &url_decode(selector))
+        .await
+        .map_err(api_error)?;
     let service = summary.of::<Service>().cloned().unwrap_or_default();
     let current = service::newest(&service);
     let TranslatedServiceSpec { spec, warnings } = if query.option("rollback") == "previous" {
@@ -160,7 +172,7 @@ async fn update_service(
         translator(&networks).translate_update(&current, &reported.spec, body)?
     };
     if spec.image_name != current.image_name {
-        pull_if_missing(&mut connection, &spec).await?;
+        pull_if_missing(&mut connection, &spec).await.map_err(api_error)?;
     }
     let version = query.option("version").parse();
     let request = UpdateServiceRequest {
@@ -172,7 +184,8 @@ async fn update_service(
     let target = format!("service {}", current.name);
     connection
         .change(&target, request, Control::update_service)
-        .await?;
+        .await
+        .map_err(api_error)?;
     Ok((StatusCode::OK, json_body(&ServiceUpdateResponse { warnings })))
 }
 
@@ -187,7 +200,7 @@ fn resolve_store_name(
     match (found, existing) {
         (Ok(found), Some(_)) => Ok(found),
         (Ok(found), None) => Err(ApiError::Conflict(format!("{found} already exists"))),
-        (Err(error), Some(_)) => Err(error.into()),
+        (Err(error), Some(_)) => Err(api_error(error)),
         (Err(_), None) => annotations.name().map(str::to_owned),
     }
 }
@@ -218,7 +231,7 @@ async fn store_secret(
     let name = resolve_store_name(&body.annotations, existing, found.map(|secret| secret.name))?;
     let labels = body.annotations.labels();
     let id = secret::store(&mut connection, (&name, &labels), &value, existing.is_some()).await;
-    store_response(&id?, existing)
+    store_response(&id.map_err(api_error)?, existing)
 }
 
 async fn store_config(
@@ -241,7 +254,10 @@ async fn store_config(
         replace: existing.is_some(),
         ..Default::default()
     };
-    store_response(&config::store(&mut connection, request).await?, existing)
+    store_response(
+        &config::store(&mut connection, request).await.map_err(api_error)?,
+        existing,
+    )
 }
 
 async fn create_network(session: &DockerClientSession, body: &NetworkCreateRequest) -> HandlerResult {
@@ -257,7 +273,13 @@ async fn create_network(session: &DockerClientSession, body: &NetworkCreateReque
         stack,
         ..Default::default()
     };
-    let id = session.connection.lock().await.create(network).await?;
+    let id = session
+        .connection
+        .lock()
+        .await
+        .create(network)
+        .await
+        .map_err(api_error)?;
     created(&NetworkCreateResponse {
         id: text::id(&id),
         warning: String::new(),
@@ -280,14 +302,15 @@ async fn create_volume(session: &DockerClientSession, body: &VolumeCreateOptions
     let target = format!("volume {}", request.name);
     connection
         .change(&target, request.clone(), Control::create_volume)
-        .await?;
-    let volume: Volume = connection.get(&request.name).await?;
+        .await
+        .map_err(api_error)?;
+    let volume: Volume = connection.get(&request.name).await.map_err(api_error)?;
     created(&view::volume(&volume))
 }
 
 async fn update_node(session: &DockerClientSession, selector: &str, body: &NodeSpec) -> HandlerResult {
     let mut connection = session.connection.lock().await;
-    let node: Node = connection.get(&url_decode(selector)).await?;
+    let node: Node = connection.get(&url_decode(selector)).await.map_err(api_error)?;
     let is_manager = node.role().is_raft_member();
     if body
         .role
@@ -310,7 +333,10 @@ async fn update_node(session: &DockerClientSession, selector: &str, body: &NodeS
         ..Default::default()
     };
     let target = format!("node {}", node.name);
-    connection.change(&target, request, Control::update_node).await?;
+    connection
+        .change(&target, request, Control::update_node)
+        .await
+        .map_err(api_error)?;
     Ok((StatusCode::OK, json_body(&Value::Null)))
 }
 
@@ -326,7 +352,9 @@ async fn remove(
     };
     let mut connection = session.connection.lock().await;
     if matches!(object_kind, Kind::Network | Kind::Secret | Kind::Config) {
-        wait_for_service_removals(&mut connection).await?;
+        wait_for_service_removals(&mut connection)
+            .await
+            .map_err(api_error)?;
     }
     let request = RemoveRequest {
         selector: url_decode(selector),
@@ -337,7 +365,7 @@ async fn remove(
     match connection.remove(&target, request).await {
         // A stack's network is removed with its last service, which may have happened already.
         Err(error) if error.code() == Code::NotFound && object_kind == Kind::Network => no_content(),
-        Err(error) => Err(error.into()),
+        Err(error) => Err(api_error(error)),
         Ok(_) => no_content(),
     }
 }

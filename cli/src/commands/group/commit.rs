@@ -71,7 +71,7 @@ pub(crate) async fn apply(
 ) -> Result<GroupPlans, CliError> {
     let images = Vec::from_iter(file.groups.iter().filter_map(|group| group.image.as_ref()));
     if !images.is_empty() {
-        let mut session = Box::pin(SigningSession::open(app)).await?;
+        let mut session = Box::pin(SigningSession::open(&app.client()?)).await?;
         Box::pin(sign_os_images(app, &mut session, &images)).await?;
     }
     let mut connection = app.connect()?;

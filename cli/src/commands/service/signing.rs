@@ -49,7 +49,7 @@ pub(crate) struct ServiceDefinitionSigner {
 impl ServiceDefinitionSigner {
     /// Returns a signer, or `None` if the cluster's trust level does not require users to sign anything.
     pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Option<Box<Self>>, CliError> {
-        let session = match Box::pin(SigningSession::open(app)).await {
+        let session = match Box::pin(SigningSession::open(&app.client()?)).await {
             Err(error) if error.code() == Code::NotReady => return Ok(None),
             session => session?,
         };

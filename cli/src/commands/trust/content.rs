@@ -57,7 +57,7 @@ pub(super) struct TrustRevokeArgs {
 }
 
 pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Result<(), CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     session.require_key_holders()?;
     if args.running {
         let level = session.policy().level;
@@ -147,7 +147,7 @@ pub(super) async fn running_targets(
 }
 
 pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -> Result<(), CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     let digest = digest_of(&mut session.remote.connection, &args).await?;
     let platforms = platform_digests(&session.remote.connection.all::<Image>().await?, digest);
     let edit = |editor: &mut RepositoryEditor<'_>| {
@@ -270,7 +270,7 @@ async fn digest_of(connection: &mut ApiConnection, args: &TrustRevokeArgs) -> Re
 }
 
 pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Result<Exit, CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     let services: Vec<Service> = session.remote.connection.all().await?;
     let images: Vec<Image> = session.remote.connection.all().await?;
     let mut rows = Vec::new();

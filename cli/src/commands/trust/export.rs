@@ -12,7 +12,7 @@ use crate::trust::SigningSession;
 
 /// Writes the repository in the layout of the TUF specification (section 6): `metadata/` and `targets/`.
 pub(super) async fn export(app: &mut CliInvocation<'_>, directory: &Path) -> Result<(), CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     let roles = session
         .remote
         .read(|repository, files| RepositoryEditor::new(repository, files).role_tree(role::TARGETS));
@@ -48,7 +48,7 @@ pub(super) async fn export(app: &mut CliInvocation<'_>, directory: &Path) -> Res
 
 /// Prints the content for `/etc/bulkhead/trust`, which pins the current TUF root and trust level on a host.
 pub(super) async fn print_host_file(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    let session = SigningSession::open(app).await?;
+    let session = SigningSession::open(&app.client()?).await?;
     let root = session.require_key_holders()?;
     let file =
         json!({ "minimum_level": session.policy().level.name(), "root": String::from_utf8_lossy(root) });

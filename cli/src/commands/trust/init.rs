@@ -38,7 +38,7 @@ pub(super) struct InitTrustArgs {
 }
 
 pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Result<(), CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     if session.remote.key_holders_root().is_some() {
         let help =
             "see 'bulkhead trust status'; 'trust level' changes the level, and 'trust rotate' replaces a key";
@@ -52,7 +52,7 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
     require_signing_level(args.level)?;
     let given = args.key.iter().map(|path| read_public_key(path));
     let given: Vec<PublicKey> = given.collect::<Result<_, _>>()?;
-    let keys = session.keys(app)?;
+    let keys = session.keys()?;
     let mut key_files = Vec::new();
     let mut signers = |purposes: &[&str]| {
         let mut public = given.clone();
@@ -127,7 +127,7 @@ pub(super) async fn set_level(
     grace_period: Option<Duration>,
 ) -> Result<(), CliError> {
     require_signing_level(level)?;
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     session.require_key_holders()?;
     // Only a higher level needs more signatures. Otherwise this would sign what someone else has started.
     let running = if level > session.policy().level {

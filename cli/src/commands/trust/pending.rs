@@ -111,7 +111,7 @@ pub(super) async fn approve(app: &mut CliInvocation<'_>, args: TrustApproveArgs)
     if let Some(path) = &args.file {
         return approve_offline(app, path);
     }
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     let pending: PendingTrustChange = session
         .remote
         .connection
@@ -165,7 +165,7 @@ fn approve_offline(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliEr
     repository.refresh(&current, ExpiryCheck::Skip)?;
     let mut change = file.change();
     let requirements = change.requirements(&mut repository, &current)?;
-    let mut keys = SigningKeys::load(&app.environment)?;
+    let mut keys = SigningKeys::load(&app.environment.client_config())?;
     if keys.select(&requirements).is_empty() {
         return Err(no_key(&requirements, None));
     }
@@ -185,7 +185,7 @@ fn approve_offline(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliEr
     )?;
     app.print_stderr(lines(&review).trim_end());
     app.confirm("Sign this change?")?;
-    keys.sign(&mut change, &requirements)?;
+    keys.sign(&mut change, &requirements, app)?;
     file.set_change(&change);
     let replace = || {
         let mut new = tempfile::NamedTempFile::new_in(parent_directory(path))?;
@@ -213,7 +213,7 @@ pub(super) async fn reject(app: &mut CliInvocation<'_>, change: &str) -> Result<
 }
 
 pub(super) async fn import(app: &mut CliInvocation<'_>, args: TrustImportArgs) -> Result<(), CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     let Some(name) = args.role else {
         let file = OfflineSigningRequest::read(&args.file)?;
         let id = base32_lower().decode(file.id.as_bytes());

@@ -47,7 +47,7 @@ fn repositories(text: &str) -> Result<String, String> {
 }
 
 pub(super) async fn run(app: &mut CliInvocation<'_>, command: PublisherCommand) -> Result<(), CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     match command {
         PublisherCommand::Ls(filters) => list(app, &session.policy().publishers, &filters),
         PublisherCommand::Add { repositories, key } => {

@@ -94,7 +94,7 @@ fn rotated_role(text: &str) -> Result<String, String> {
 }
 
 pub(super) async fn run(app: &mut CliInvocation<'_>, command: SignerCommand) -> Result<(), CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     let (args, added, removed, secret) = match command {
         SignerCommand::Ls(filters) => return list(app, &mut session, &filters),
         SignerCommand::Add { keys, generate, role } => {
@@ -103,7 +103,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, command: SignerCommand) -> 
                 .map(|path| read_public_key(path))
                 .collect::<Result<_, _>>()?;
             let generated = generate
-                .then(|| session.keys(app)?.generate_for_pipeline())
+                .then(|| session.keys()?.generate_for_pipeline())
                 .transpose()?;
             let (public, secret) = generated.unzip();
             added.extend(public);
@@ -227,7 +227,7 @@ fn list(
     filters: &FilterArgs,
 ) -> Result<(), CliError> {
     let (roles, manager_key) = (session.roles()?, session.manager_key().ok());
-    let keys = session.keys(app)?;
+    let keys = session.keys()?;
     let mut rows = Vec::new();
     for (name, signers) in &roles {
         for key in &signers.keys {
@@ -251,21 +251,21 @@ fn list(
 }
 
 pub(super) fn generate_key(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    let mut keys = SigningKeys::load(&app.environment)?;
+    let mut keys = SigningKeys::load(&app.environment.client_config())?;
     let (public, path) = keys.generate("key")?;
-    keys.save_generated()?;
+    keys.save_generated(app)?;
     app.info(&format!("the private key is in {}", path.display()));
     app.print(&json_line(&json!(public)))
 }
 
 pub(super) async fn rotate(app: &mut CliInvocation<'_>, args: TrustRotateArgs) -> Result<(), CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     session.require_key_holders()?;
     if args.role == MANAGERS {
         return rotate_manager_key(app, &mut session).await;
     }
     let signers = signers_of(&session, &args.role)?;
-    let keys = session.keys(app)?;
+    let keys = session.keys()?;
     let held = Vec::from_iter(
         signers
             .keys
@@ -336,14 +336,17 @@ pub(super) async fn renew(app: &mut CliInvocation<'_>, mut roles: Vec<String>) -
             app.confirm(
                 "Was the cluster restored from a backup? Publish the newer metadata that this machine has?",
             )?;
-            SigningSession::new(Box::pin(RemoteTufRepository::open_after_restore(app)).await?)?
+            SigningSession::new(
+                Box::pin(RemoteTufRepository::open_after_restore(&app.client()?)).await?,
+                app.environment.client_config(),
+            )?
         }
         session => session?,
     };
     session.require_key_holders()?;
     if roles.is_empty() {
         let all = session.roles()?;
-        let keys = session.keys(app)?;
+        let keys = session.keys()?;
         roles.extend(
             all.into_iter()
                 .filter(|(_, signers)| keys.count_of(&signers.keys) > 0)
@@ -379,7 +382,7 @@ pub(super) async fn renew(app: &mut CliInvocation<'_>, mut roles: Vec<String>) -
 /// Fetches the TUF metadata, and verifies every role of which this machine has stored an earlier version, in
 /// order to detect a rollback.
 async fn open_verified(app: &CliInvocation<'_>) -> Result<SigningSession, CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     for name in Vec::from_iter(session.remote.repository().accepted_files().keys().cloned()) {
         let verified = session
             .remote

@@ -57,7 +57,7 @@ struct TrustRoleSummary {
 }
 
 pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    let mut session = SigningSession::open(app).await?;
+    let mut session = SigningSession::open(&app.client()?).await?;
     let all = session.roles()?;
     let manager_keys = all
         .iter()
@@ -65,7 +65,7 @@ pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         .map(|(_, signers)| signers.clone());
     let mut roles = Vec::new();
     for (name, signers) in all {
-        let holder = match session.keys(app)?.count_of(&signers.keys) {
+        let holder = match session.keys()?.count_of(&signers.keys) {
             _ if manager_keys.as_ref() == Some(&signers) => "the managers",
             0 => "elsewhere",
             held if held == signers.keys.len() => "this machine",

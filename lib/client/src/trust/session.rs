@@ -1,5 +1,6 @@
 //! Prepares a change to the trust metadata, shows it, signs it and publishes it.
 
+use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::PendingTrustChange;
 use bulkhead_trust::{
     ExpiryCheck, MetadataChange, PublicKey, RepositoryEditor, RoleSigners, RootDocument,
@@ -10,14 +11,14 @@ use bytes::Bytes;
 use super::keys::SigningKeys;
 use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, change_of, send};
 use super::review::{SigningReviewScope, TargetNotes, describe};
-use crate::app::CliInvocation;
-use crate::args::environment::{CREDENTIAL_VARIABLE, SIGNING_KEY_VARIABLE};
-use crate::error::{CliError, Code};
-use crate::output::{lines, text};
+use crate::environment::{CREDENTIAL_VARIABLE, SIGNING_KEY_VARIABLE};
+use crate::error::{ClientError, Code};
+use crate::frontend::{Event, Frontend};
+use crate::{Client, ClientConfig, text};
 
 /// The result of submitting a signed change to the TUF metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum TrustChangeOutcome {
+pub enum TrustChangeOutcome {
     /// The change is in effect.
     Published,
     /// The change waits for more signatures, under this ID.
@@ -25,12 +26,14 @@ pub(crate) enum TrustChangeOutcome {
 }
 
 /// The verified TUF metadata of the selected cluster, and the signing keys that this machine has for it.
-pub(crate) struct SigningSession {
-    pub(crate) remote: RemoteTufRepository,
+#[derive(Debug)]
+pub struct SigningSession {
+    pub remote: RemoteTufRepository,
     policy: TrustPolicy,
+    config: ClientConfig,
     /// The signing keys. They are loaded on first use, because most commands sign nothing.
     keys: Option<SigningKeys>,
-    pub(crate) notes: TargetNotes,
+    pub notes: TargetNotes,
     /// Whether a target lookup needed a delegated TUF role that this user may not read.
     has_hidden_roles: bool,
     /// The description of the change that the user has confirmed.
@@ -39,14 +42,19 @@ pub(crate) struct SigningSession {
 
 impl SigningSession {
     /// Fetches the cluster's TUF metadata, and verifies it against the metadata that this machine has pinned.
-    pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Self, CliError> {
-        Self::new(Box::pin(RemoteTufRepository::open(app)).await?)
+    pub async fn open(client: &Client) -> Result<Self, ClientError> {
+        Self::new(
+            Box::pin(RemoteTufRepository::open(client)).await?,
+            client.config.clone(),
+        )
     }
 
-    pub(crate) fn new(remote: RemoteTufRepository) -> Result<Self, CliError> {
+    /// Starts a session on a repository that is already verified.
+    pub fn new(remote: RemoteTufRepository, config: ClientConfig) -> Result<Self, ClientError> {
         Ok(Self {
             policy: remote.repository().policy()?,
             remote,
+            config,
             keys: None,
             notes: TargetNotes::default(),
             has_hidden_roles: false,
@@ -55,21 +63,21 @@ impl SigningSession {
     }
 
     /// Returns the trust policy.
-    pub(crate) fn policy(&self) -> &TrustPolicy {
+    pub fn policy(&self) -> &TrustPolicy {
         &self.policy
     }
 
     /// Returns the public signing key of the managers, as they report it.
-    pub(crate) fn manager_key(&self) -> Result<PublicKey, CliError> {
+    pub fn manager_key(&self) -> Result<PublicKey, ClientError> {
         self.remote.manager_key()
     }
 
     /// Returns the TUF root. Fails if the managers' key still signs it, which is the case before
     /// `trust init`.
-    pub(crate) fn require_key_holders(&self) -> Result<&Bytes, CliError> {
+    pub fn require_key_holders(&self) -> Result<&Bytes, ClientError> {
         self.remote.key_holders_root().ok_or_else(|| {
             let reason = "the managers still hold all signing keys of this cluster";
-            CliError::new(
+            ClientError::new(
                 Code::NoSigningKey,
                 "trust",
                 reason,
@@ -79,7 +87,7 @@ impl SigningSession {
     }
 
     /// Returns the keys of the top-level roles and of the roles that `targets` delegates to.
-    pub(crate) fn roles(&self) -> Result<Vec<(String, RoleSigners)>, CliError> {
+    pub fn roles(&self) -> Result<Vec<(String, RoleSigners)>, ClientError> {
         let files = self.remote.repository().accepted_files();
         let root = RootDocument::parse(&files[role::ROOT])?;
         let top_level = |name: &str| Some((name.to_owned(), root.signers(name)?));
@@ -99,17 +107,17 @@ impl SigningSession {
     }
 
     /// Returns the keys that this machine can sign with.
-    pub(crate) fn keys(&mut self, app: &CliInvocation<'_>) -> Result<&mut SigningKeys, CliError> {
+    pub fn keys(&mut self) -> Result<&mut SigningKeys, ClientError> {
         let keys = match self.keys.take() {
             Some(keys) => keys,
-            None => SigningKeys::load(&app.environment)?,
+            None => SigningKeys::load(&self.config)?,
         };
         Ok(self.keys.insert(keys))
     }
 
     /// Returns the signed TUF target at `path`. A target in an expired delegated role counts as missing, so
     /// that it is signed again.
-    pub(crate) async fn find(&mut self, path: &str) -> Result<Option<Target>, CliError> {
+    pub async fn find(&mut self, path: &str) -> Result<Option<Target>, ClientError> {
         let found = self
             .remote
             .read(|repository, files| repository.find(path, files, ExpiryCheck::Skip));
@@ -126,7 +134,7 @@ impl SigningSession {
 
     /// Looks up the TUF target `path` only in the delegated role of its stack. A user who is limited to one
     /// stack may not read the other delegated roles.
-    async fn find_in_stack_role(&mut self, path: &str) -> Result<Option<Target>, CliError> {
+    async fn find_in_stack_role(&mut self, path: &str) -> Result<Option<Target>, ClientError> {
         self.has_hidden_roles = true;
         let Some((stack, _)) = path.strip_prefix("stacks/").and_then(|rest| rest.split_once('/')) else {
             return Ok(None);
@@ -149,36 +157,36 @@ impl SigningSession {
     /// its keys, and otherwise in the role `cluster`.
     ///
     /// Fails with [`Code::SignaturesMissing`] if the change needs more signatures from other people.
-    pub(crate) async fn sign_targets(
+    pub async fn sign_targets(
         &mut self,
-        app: &mut CliInvocation<'_>,
+        frontend: &mut dyn Frontend,
         stack: &str,
         targets: &[(String, Target, String)],
-    ) -> Result<(), CliError> {
+    ) -> Result<(), ClientError> {
         let mut unsigned = self.unsigned(targets).await?;
         if self.has_hidden_roles {
             // What this user cannot sign may be signed in a role that it cannot read. The managers deny it otherwise.
-            let has_key = self.holds_key_of(app, &role::for_stack(stack))?;
+            let has_key = self.holds_key_of(&role::for_stack(stack))?;
             unsigned.retain(|(path, _)| has_key && is_in_stack(path, stack));
         }
         if unsigned.is_empty() {
             return Ok(());
         }
-        let role = self.role_for(app, stack, &unsigned)?;
+        let role = self.role_for(stack, &unsigned)?;
         let add = |editor: &mut RepositoryEditor<'_>| {
             unsigned
                 .iter()
                 .try_for_each(|(path, target)| editor.add_target(&role, path, *target))
         };
         let description = format!("sign {}", unsigned[0].0);
-        match Box::pin(self.submit(app, &description, add)).await? {
+        match Box::pin(self.submit(frontend, &description, add)).await? {
             TrustChangeOutcome::Published => Ok(()),
             TrustChangeOutcome::Pending(id) => {
                 let help = format!(
                     "ask another key holder to run 'bulkhead trust approve {id}'; then repeat this command"
                 );
                 let reason = format!("role {role} needs more signatures than this machine can make");
-                Err(CliError::new(
+                Err(ClientError::new(
                     Code::SignaturesMissing,
                     format!("change {id}"),
                     reason,
@@ -190,10 +198,10 @@ impl SigningSession {
 
     /// Returns the TUF targets that are not signed yet, and remembers where their digests came from for the
     /// signing prompt.
-    pub(crate) async fn unsigned(
+    pub async fn unsigned(
         &mut self,
         targets: &[(String, Target, String)],
-    ) -> Result<Vec<(String, Target)>, CliError> {
+    ) -> Result<Vec<(String, Target)>, ClientError> {
         let mut unsigned = Vec::new();
         for (path, target, origin) in targets {
             if self.find(path).await? != Some(*target) {
@@ -204,24 +212,17 @@ impl SigningSession {
         Ok(unsigned)
     }
 
-    fn holds_key_of(&mut self, app: &CliInvocation<'_>, role: &str) -> Result<bool, CliError> {
-        let (roles, keys) = (self.roles()?, self.keys(app)?);
+    fn holds_key_of(&mut self, role: &str) -> Result<bool, ClientError> {
+        let (roles, keys) = (self.roles()?, self.keys()?);
         Ok(roles
             .iter()
             .any(|(name, signers)| name == role && keys.count_of(&signers.keys) > 0))
     }
 
-    fn role_for(
-        &mut self,
-        app: &CliInvocation<'_>,
-        stack: &str,
-        targets: &[(String, Target)],
-    ) -> Result<String, CliError> {
+    fn role_for(&mut self, stack: &str, targets: &[(String, Target)]) -> Result<String, ClientError> {
         let own_role = role::for_stack(stack);
-        let (has_own_key, has_cluster_key) = (
-            self.holds_key_of(app, &own_role)?,
-            self.holds_key_of(app, role::CLUSTER)?,
-        );
+        let (has_own_key, has_cluster_key) =
+            (self.holds_key_of(&own_role)?, self.holds_key_of(role::CLUSTER)?);
         match targets.iter().find(|(path, _)| !is_in_stack(path, stack)) {
             None if has_own_key => Ok(own_role),
             Some((path, _)) if has_own_key && !has_cluster_key => {
@@ -232,7 +233,7 @@ impl SigningSession {
                     "store the image in the stack with 'bulkhead image pull --stack {stack}', or have a holder of the \
                      cluster's key run 'bulkhead trust sign'"
                 );
-                Err(CliError::new(
+                Err(ClientError::new(
                     Code::NoSigningKey,
                     format!("role {own_role}"),
                     reason,
@@ -246,19 +247,19 @@ impl SigningSession {
     /// Applies `edit` to the current TUF metadata, asks the user to confirm the change, and signs and
     /// publishes it. If another change is published first, starts over, and asks again only if the change is
     /// now different.
-    pub(crate) async fn submit(
+    pub async fn submit(
         &mut self,
-        app: &mut CliInvocation<'_>,
+        frontend: &mut dyn Frontend,
         description: &str,
         edit: impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
-    ) -> Result<TrustChangeOutcome, CliError> {
+    ) -> Result<TrustChangeOutcome, ClientError> {
         let mut attempts = 1;
         loop {
             let change = self.prepare(&edit).await?;
-            if let Some(id) = Box::pin(self.find_own_pending(app, &change)).await? {
-                return Ok(report_pending(app, &id));
+            if let Some(id) = Box::pin(self.find_own_pending(&change)).await? {
+                return Ok(report_pending(frontend, &id));
             }
-            match Box::pin(self.sign_and_send(app, &text::new_id(), change, description)).await {
+            match Box::pin(self.sign_and_send(frontend, &text::new_id(), change, description)).await {
                 Err(error) if error.code() == Code::Conflict && attempts < MAX_ATTEMPTS => attempts += 1,
                 outcome => return outcome,
             }
@@ -268,23 +269,23 @@ impl SigningSession {
 
     /// Applies `edit` like [`Self::submit`], but has the managers sign it. They do that for an administrator until
     /// `trust init`.
-    pub(crate) async fn submit_to_managers(
+    pub async fn submit_to_managers(
         &mut self,
-        app: &mut CliInvocation<'_>,
+        frontend: &mut dyn Frontend,
         description: &str,
         edit: impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
-    ) -> Result<TrustChangeOutcome, CliError> {
+    ) -> Result<TrustChangeOutcome, ClientError> {
         let change = self.prepare(&edit).await?;
         let (_, review) = self.review(&change).await?;
-        app.print_stderr(lines(&review).trim_end());
-        app.confirm("Have the managers sign this change?")?;
-        self.send(app, &text::new_id(), &change, description).await
+        show_review(frontend, &review);
+        frontend.confirm("Have the managers sign this change?")?;
+        self.send(frontend, &text::new_id(), &change, description).await
     }
 
     async fn prepare(
         &mut self,
         edit: &impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
-    ) -> Result<MetadataChange, CliError> {
+    ) -> Result<MetadataChange, ClientError> {
         let prepared = self.remote.read(|repository, files| {
             let mut editor = RepositoryEditor::new(repository, files);
             edit(&mut editor)?;
@@ -295,11 +296,7 @@ impl SigningSession {
 
     /// Returns the ID of a pending change that has the same effect as `change`, and that this machine has already
     /// signed with all of its keys.
-    async fn find_own_pending(
-        &mut self,
-        app: &CliInvocation<'_>,
-        change: &MetadataChange,
-    ) -> Result<Option<Vec<u8>>, CliError> {
+    async fn find_own_pending(&mut self, change: &MetadataChange) -> Result<Option<Vec<u8>>, ClientError> {
         let all: Vec<PendingTrustChange> = self.remote.connection.all().await?;
         if all.is_empty() {
             return Ok(None);
@@ -310,7 +307,7 @@ impl SigningSession {
             let Ok((requirements, pending_review)) = self.review(&change_of(&pending)).await else {
                 continue;
             };
-            let keys = self.keys(app)?;
+            let keys = self.keys()?;
             let has_signed = requirements
                 .iter()
                 .any(|requirement| keys.count_of(&requirement.signed_by) > 0);
@@ -322,26 +319,26 @@ impl SigningSession {
     }
 
     /// Shows a change, adds this machine's signatures after a confirmation, and sends it under the ID `id`.
-    pub(crate) async fn sign_and_send(
+    pub async fn sign_and_send(
         &mut self,
-        app: &mut CliInvocation<'_>,
+        frontend: &mut dyn Frontend,
         id: &[u8],
         mut change: MetadataChange,
         description: &str,
-    ) -> Result<TrustChangeOutcome, CliError> {
+    ) -> Result<TrustChangeOutcome, ClientError> {
         let (requirements, review) = self.review(&change).await?;
-        let selected = self.keys(app)?.select(&requirements);
+        let selected = self.keys()?.select(&requirements);
         if selected.is_empty() {
             return Err(no_key(&requirements, self.manager_key().ok().as_ref()));
         }
-        let is_pipeline = self.keys(app)?.includes_pipeline_key(&selected);
+        let is_pipeline = self.keys()?.includes_pipeline_key(&selected);
         // Under a root of its own, a manager can present any entries as signed, and the new signature would cover them.
         if is_pipeline && self.remote.accepts_any_root() {
             let reason = format!(
                 "it pins no trust root, so {SIGNING_KEY_VARIABLE} could sign metadata that a manager has forged"
             );
             let help = "replace it with the output of 'bulkhead context export'";
-            return Err(CliError::new(
+            return Err(ClientError::new(
                 Code::UnverifiedMetadata,
                 CREDENTIAL_VARIABLE,
                 reason,
@@ -349,23 +346,23 @@ impl SigningSession {
             ));
         }
         if review != self.confirmed {
-            app.print_stderr(lines(&review).trim_end());
+            show_review(frontend, &review);
             if !is_pipeline {
-                app.confirm("Sign this change?")?;
+                frontend.confirm("Sign this change?")?;
             }
             self.confirmed = review;
         }
-        let keys = self.keys(app)?;
-        keys.sign(&mut change, &requirements)?;
-        keys.save_generated()?;
-        self.send(app, id, &change, description).await
+        let keys = self.keys()?;
+        keys.sign(&mut change, &requirements, frontend)?;
+        keys.save_generated(frontend)?;
+        self.send(frontend, id, &change, description).await
     }
 
     /// Returns the signatures that a change needs, and the lines that describe it.
-    pub(crate) async fn review(
+    pub async fn review(
         &mut self,
         change: &MetadataChange,
-    ) -> Result<(Vec<SignatureRequirement>, Vec<String>), CliError> {
+    ) -> Result<(Vec<SignatureRequirement>, Vec<String>), ClientError> {
         let notes = &self.notes;
         let review = self.remote.read(|repository, files| {
             let requirements = change.requirements(repository, files)?;
@@ -383,16 +380,16 @@ impl SigningSession {
     }
 
     /// Sends a change with the signatures that it has, and tells the user the outcome.
-    pub(crate) async fn send(
+    pub async fn send(
         &mut self,
-        app: &mut CliInvocation<'_>,
+        frontend: &mut dyn Frontend,
         id: &[u8],
         change: &MetadataChange,
         description: &str,
-    ) -> Result<TrustChangeOutcome, CliError> {
+    ) -> Result<TrustChangeOutcome, ClientError> {
         let definitions = self.notes.definitions_to_send();
         if !send(&mut self.remote.connection, id, change, description, definitions).await? {
-            return Ok(report_pending(app, id));
+            return Ok(report_pending(frontend, id));
         }
         // Pin the new versions, so that a manager cannot take the change back.
         self.remote.refresh(Vec::new()).await?;
@@ -404,16 +401,21 @@ impl SigningSession {
         });
         Box::pin(verified).await?;
         self.policy = self.remote.repository().policy()?;
-        app.info("the change is signed and published");
+        frontend.report(Event::info("the change is signed and published"));
         Ok(TrustChangeOutcome::Published)
     }
 }
 
-fn report_pending(app: &mut CliInvocation<'_>, id: &[u8]) -> TrustChangeOutcome {
+fn show_review(frontend: &mut dyn Frontend, review: &[String]) {
+    let lines = review.iter().map(|line| printable(line)).collect();
+    frontend.report(Event::SigningReview { lines });
+}
+
+fn report_pending(frontend: &mut dyn Frontend, id: &[u8]) -> TrustChangeOutcome {
     let id = text::short(&text::id(id));
-    app.print_stderr(&format!(
+    frontend.report(Event::warning(format!(
         "the change is pending, and has no effect until other key holders run 'bulkhead trust approve {id}'"
-    ));
+    )));
     TrustChangeOutcome::Pending(id)
 }
 
@@ -422,14 +424,14 @@ fn is_in_stack(path: &str, stack: &str) -> bool {
 }
 
 /// Returns the error for a change to which this machine can add no signature.
-pub(crate) fn no_key(requirements: &[SignatureRequirement], manager_key: Option<&PublicKey>) -> CliError {
+pub fn no_key(requirements: &[SignatureRequirement], manager_key: Option<&PublicKey>) -> ClientError {
     let unmet = Vec::from_iter(requirements.iter().filter(|requirement| !requirement.is_met()));
     let is_managers = |requirement: &&SignatureRequirement| {
         manager_key.is_some_and(|key| requirement.signers.keys.contains(key))
     };
     let Some(needed) = unmet.iter().find(|requirement| !is_managers(requirement)) else {
         let reason = "the managers hold the keys for this change";
-        return CliError::new(
+        return ClientError::new(
             Code::NoSigningKey,
             "trust",
             reason,
@@ -450,5 +452,5 @@ pub(crate) fn no_key(requirements: &[SignatureRequirement], manager_key: Option<
          ask a key holder to add your key with 'bulkhead trust signer add FILE --role {}'",
         role::without_hash_bin(&needed.role)
     );
-    CliError::new(Code::NoSigningKey, format!("role {}", needed.role), reason, help)
+    ClientError::new(Code::NoSigningKey, format!("role {}", needed.role), reason, help)
 }

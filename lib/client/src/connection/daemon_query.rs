@@ -13,8 +13,8 @@ use tonic::{Response, Status};
 use super::renewal::may_need_new_certificate;
 use super::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use super::{endpoints, root_cause};
-use crate::error::{CliError, from_status};
-use crate::output::text;
+use crate::error::{ClientError, from_status};
+use crate::text;
 
 /// Timeout of a query, with all retries. It is below the timeout of a Prometheus scrape, which is 10 seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -22,13 +22,13 @@ const STATUS_HINT: &str = "'bulkhead cluster status' and 'bulkhead node ls' show
 
 impl ApiConnection {
     /// Lists the managers and the workers. This needs no quorum.
-    pub(crate) async fn list_daemons(&mut self) -> Result<ListMetricsTargetsResponse, CliError> {
+    pub async fn list_daemons(&mut self) -> Result<ListMetricsTargetsResponse, ClientError> {
         let request = ListMetricsTargetsRequest {};
         self.query("nodes", request, Control::list_metrics_targets).await
     }
 
     /// Returns a daemon's metrics in Prometheus's text format. A worker's text is untrusted.
-    pub(crate) async fn daemon_metrics(&self, daemon: &MetricsTarget) -> Result<String, CliError> {
+    pub async fn daemon_metrics(&self, daemon: &MetricsTarget) -> Result<String, ClientError> {
         let request = |worker| GetMetricsRequest { worker };
         Ok(self
             .query_daemon(daemon, request, Control::get_metrics)
@@ -37,7 +37,7 @@ impl ApiConnection {
     }
 
     /// Returns the latest log lines of a manager, or of a worker and its proxy. A worker's text is untrusted.
-    pub(crate) async fn daemon_logs(&self, daemon: &MetricsTarget) -> Result<Vec<DaemonLog>, CliError> {
+    pub async fn daemon_logs(&self, daemon: &MetricsTarget) -> Result<Vec<DaemonLog>, ClientError> {
         let request = |worker| GetDaemonLogsRequest { worker };
         Ok(self
             .query_daemon(daemon, request, Control::get_daemon_logs)
@@ -51,7 +51,7 @@ impl ApiConnection {
         daemon: &MetricsTarget,
         request: impl FnOnce(String) -> Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
-    ) -> Result<R, CliError> {
+    ) -> Result<R, ClientError> {
         let subject = format!("{} {}", text::role(daemon.role()), daemon.node_name);
         let is_manager = daemon.role() == Role::Manager;
         let request = request(if is_manager {
@@ -78,12 +78,16 @@ impl ApiConnection {
         };
         timeout(QUERY_TIMEOUT, Box::pin(query)).await.unwrap_or_else(|_| {
             let reason = format!("no response within {} s", QUERY_TIMEOUT.as_secs());
-            Err(CliError::new(Code::Unreachable, &subject, reason, STATUS_HINT))
+            Err(ClientError::new(Code::Unreachable, &subject, reason, STATUS_HINT))
         })
     }
 
     /// Opens a new connection to `manager`, and renews the user's certificate if the manager rejects it.
-    async fn connect_to_manager(&self, manager: &MetricsTarget, subject: &str) -> Result<Control, CliError> {
+    async fn connect_to_manager(
+        &self,
+        manager: &MetricsTarget,
+        subject: &str,
+    ) -> Result<Control, ClientError> {
         let mut direct = self.clone();
         if let Some(credential) = &self.credential {
             direct.endpoints = endpoints(credential, vec![manager.address.clone()])?;
@@ -102,6 +106,6 @@ impl ApiConnection {
             Ok(_) => (format!("another manager listens at {address}"), STATUS_HINT),
             Err(status) => (format!("{address}: {}", root_cause(&status)), STATUS_HINT),
         };
-        Err(CliError::new(Code::Unreachable, subject, reason, help))
+        Err(ClientError::new(Code::Unreachable, subject, reason, help))
     }
 }

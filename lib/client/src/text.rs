@@ -1,19 +1,19 @@
 //! Formats wire values for human-readable and JSON output.
 
 use bulkhead_platform::environment::{Entropy, SystemEntropy};
-pub(crate) use bulkhead_proto::describe::{bytes, id, relative_time, role, rough_duration};
+pub use bulkhead_proto::describe::{bytes, id, relative_time, role, rough_duration};
 use bulkhead_proto::ids::ID_BYTES;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::wire::Label;
 use serde_json::Value;
 
 /// Truncates an ID for display in a table.
-pub(crate) fn short(id: &str) -> String {
+pub fn short(id: &str) -> String {
     id.chars().take(SHORT_ID_CHARS).collect()
 }
 
 /// Generates a random object or request ID. The client chooses both, so that retries are idempotent.
-pub(crate) fn new_id() -> [u8; ID_BYTES] {
+pub fn new_id() -> [u8; ID_BYTES] {
     let mut bytes = [0; ID_BYTES];
     SystemEntropy
         .fill(&mut bytes)
@@ -22,7 +22,7 @@ pub(crate) fn new_id() -> [u8; ID_BYTES] {
 }
 
 /// Formats a timestamp as RFC 3339, or `null` if it is unset.
-pub(crate) fn time(ms: i64) -> Value {
+pub fn time(ms: i64) -> Value {
     match jiff::Timestamp::from_millisecond(ms) {
         Ok(time) if ms != 0 => Value::String(time.to_string()),
         _ => Value::Null,
@@ -30,42 +30,42 @@ pub(crate) fn time(ms: i64) -> Value {
 }
 
 /// Formats a timestamp as RFC 3339, or a dash if it is unset.
-pub(crate) fn date(ms: i64) -> String {
+pub fn date(ms: i64) -> String {
     time(ms).as_str().unwrap_or("-").to_owned()
 }
 
 /// Returns the current Unix time in milliseconds.
-pub(crate) fn now_ms() -> i64 {
+pub fn now_ms() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
 
 /// Joins the non-empty parts with a separator.
-pub(crate) fn joined(parts: &[&str], separator: &str) -> String {
+pub fn joined(parts: &[&str], separator: &str) -> String {
     Vec::from_iter(parts.iter().copied().filter(|part| !part.is_empty())).join(separator)
 }
 
 /// Returns `text`, or a dash if it is empty.
-pub(crate) fn or_dash(text: &str) -> String {
+pub fn or_dash(text: &str) -> String {
     or(text, "-").to_owned()
 }
 
 /// Returns `text`, or `instead` if it is empty.
-pub(crate) fn or<'a>(text: &'a str, instead: &'a str) -> &'a str {
+pub fn or<'a>(text: &'a str, instead: &'a str) -> &'a str {
     if text.is_empty() { instead } else { text }
 }
 
 /// Formats `at` relative to the current time; see [`relative_time`].
-pub(crate) fn from_now(at: i64) -> String {
+pub fn from_now(at: i64) -> String {
     relative_time(at, now_ms())
 }
 
 /// Converts labels to a JSON object.
-pub(crate) fn labels(labels: &[Label]) -> Value {
+pub fn labels(labels: &[Label]) -> Value {
     labels.iter().map(|label| (&*label.key, &*label.value)).collect()
 }
 
 /// Formats bytes as hex, for digests and key IDs.
-pub(crate) fn hex(bytes: &[u8]) -> String {
+pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -11,22 +11,22 @@ use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::EnrollResponse;
 use rustix::fs::{FlockOperation, flock};
 
-use crate::client::context::{CliContext, unwritable};
-use crate::client::passphrase::{self, Passphrase};
-use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::new_file::parent_directory;
+use crate::context::{Context, unwritable};
+use crate::error::{ClientError, Code, ResultExt as _};
+use crate::input::parent_directory;
+use crate::passphrase::{self, Passphrase};
 
 /// The parts of a key file that are readable without its passphrase.
 #[derive(Debug)]
-pub(crate) struct KeyFileSummary {
-    pub(crate) subject: CertificateSubject,
-    pub(crate) user: String,
-    pub(crate) has_passphrase: bool,
+pub struct KeyFileSummary {
+    pub subject: CertificateSubject,
+    pub user: String,
+    pub has_passphrase: bool,
 }
 
-impl CliContext {
+impl Context {
     /// Describes the key file. This needs no passphrase.
-    pub(crate) fn summary(&self) -> Result<KeyFileSummary, CliError> {
+    pub fn summary(&self) -> Result<KeyFileSummary, ClientError> {
         let path = self.key_file();
         let (subject, user, has_passphrase) = match KeyFile::load(&path) {
             Ok(file) => (file.subject(), file.name, false),
@@ -41,10 +41,10 @@ impl CliContext {
     }
 
     /// Reads the key file. Calls `passphrase` only if the file has one.
-    pub(crate) fn read_key(
+    pub fn read_key(
         &self,
-        passphrase: impl FnOnce() -> Result<Passphrase, CliError>,
-    ) -> Result<KeyFile, CliError> {
+        passphrase: impl FnOnce() -> Result<Passphrase, ClientError>,
+    ) -> Result<KeyFile, ClientError> {
         let path = self.key_file();
         let file = match KeyFile::load(&path) {
             Err(KeyFileError::Locked(locked)) => {
@@ -56,11 +56,7 @@ impl CliContext {
     }
 
     /// Stores the credential of a new context, and the managers' addresses.
-    pub(crate) fn save_login(
-        &self,
-        login: UserLogin,
-        passphrase: Option<&Passphrase>,
-    ) -> Result<(), CliError> {
+    pub fn save_login(&self, login: UserLogin, passphrase: Option<&Passphrase>) -> Result<(), ClientError> {
         let (mut file, path) = (key_file_of(login), self.key_file());
         file.lock = passphrase.map(|passphrase| passphrase.derive_key(file.subject()));
         // The key is written last, because a context with a key counts as complete.
@@ -69,19 +65,15 @@ impl CliContext {
     }
 
     /// Stores a private key together with the certificate that a new cluster issued for that key.
-    pub(crate) fn save_credentials(
-        &self,
-        key: PrivateKey,
-        response: &EnrollResponse,
-    ) -> Result<(), CliError> {
+    pub fn save_credentials(&self, key: PrivateKey, response: &EnrollResponse) -> Result<(), ClientError> {
         let help = "see the manager's log; check that the CLI and the manager have the same version";
         let certificate = Certificate::from_der(&response.certificate);
         let bundle = TrustBundle::from_ders(response.roots.clone());
         let credentials = Credentials {
             key,
-            certificate: certificate.or_cli_error(Code::WrongPeer, "certificate", help)?,
+            certificate: certificate.or_error(Code::WrongPeer, "certificate", help)?,
             chain: response.chain.clone(),
-            bundle: bundle.or_cli_error(Code::WrongPeer, "certificate", help)?,
+            bundle: bundle.or_error(Code::WrongPeer, "certificate", help)?,
         };
         let login = UserLogin {
             credentials,
@@ -93,11 +85,7 @@ impl CliContext {
 
     /// Sets, changes or removes the passphrase of the key file. `read` is the content that this command read
     /// earlier.
-    pub(crate) fn set_passphrase(
-        &self,
-        read: &KeyFile,
-        passphrase: Option<&Passphrase>,
-    ) -> Result<(), CliError> {
+    pub fn set_passphrase(&self, read: &KeyFile, passphrase: Option<&Passphrase>) -> Result<(), ClientError> {
         let lock = passphrase.map(|passphrase| passphrase.derive_key(read.subject()));
         self.update_key(read, |file| file.lock = lock)
     }
@@ -106,11 +94,11 @@ impl CliContext {
     ///
     /// Several commands may do this at once, so the file is read again under a lock. A renewal therefore
     /// cannot undo a new passphrase, or overwrite the key of a later login.
-    pub(super) fn update_key(
+    pub(crate) fn update_key(
         &self,
         read: &KeyFile,
         change: impl FnOnce(&mut KeyFile),
-    ) -> Result<(), CliError> {
+    ) -> Result<(), ClientError> {
         let path = self.key_file();
         let directory = File::open(parent_directory(&path)).map_err(|error| unwritable(&path, error))?;
         flock(&directory, FlockOperation::LockExclusive).map_err(|error| unwritable(&path, error))?;
@@ -125,7 +113,7 @@ impl CliContext {
 }
 
 /// Returns the key file that holds the result of a login.
-pub(crate) fn key_file_of(login: UserLogin) -> KeyFile {
+pub fn key_file_of(login: UserLogin) -> KeyFile {
     KeyFile {
         credentials: Arc::new(login.credentials),
         name: login.name,
@@ -137,12 +125,12 @@ pub(crate) fn key_file_of(login: UserLogin) -> KeyFile {
 }
 
 /// Returns the managers' addresses in a key file.
-pub(super) fn addresses_in(file: &KeyFile) -> Vec<String> {
+pub(crate) fn addresses_in(file: &KeyFile) -> Vec<String> {
     let addresses = file.managers.iter().map(|manager| manager.address.clone());
     addresses.filter(|address| !address.is_empty()).collect()
 }
 
-fn unreadable(path: &Path, error: &KeyFileError) -> CliError {
+fn unreadable(path: &Path, error: &KeyFileError) -> ClientError {
     const LOGIN_HINT: &str = "remove the context with 'bulkhead context rm', and log in with a token from 'bulkhead \
         user token'";
     if let KeyFileError::WrongUnlockKey { .. } | KeyFileError::Locked(_) = error {
@@ -152,7 +140,7 @@ fn unreadable(path: &Path, error: &KeyFileError) -> CliError {
             &format!("try again; if the passphrase is lost, {LOGIN_HINT}"),
         );
     }
-    CliError::new(
+    ClientError::new(
         Code::Unreadable,
         path.display().to_string(),
         error.to_string(),
@@ -161,18 +149,18 @@ fn unreadable(path: &Path, error: &KeyFileError) -> CliError {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use bulkhead_identity::CertificateAuthority;
     use bulkhead_identity::x509::csr;
     use bulkhead_proto::wire::ManagerAddress;
     use bulkhead_proto::{ClusterId, NodeId, Role};
 
     use super::*;
-    use crate::client::context::CliContextStore;
-    use crate::output::text;
+    use crate::context::ContextStore;
+    use crate::text;
 
     /// Returns a login of the user `ci` with `key`, whose certificate is signed by a new root.
-    pub(in crate::client) fn login(key: PrivateKey) -> UserLogin {
+    pub(crate) fn login(key: PrivateKey) -> UserLogin {
         let subject = CertificateSubject {
             cluster: ClusterId::from_bytes([1; 16]),
             node: NodeId::from_bytes([2; 16]),
@@ -200,18 +188,18 @@ pub(super) mod tests {
         }
     }
 
-    pub(in crate::client) fn new_key() -> PrivateKey {
+    pub(crate) fn new_key() -> PrivateKey {
         PrivateKey::generate().expect("the kernel provides entropy")
     }
 
-    fn passphrase(text: &str) -> Result<Passphrase, CliError> {
+    fn passphrase(text: &str) -> Result<Passphrase, ClientError> {
         Passphrase::new(text.as_bytes())
     }
 
     #[test]
     fn passphrase_protected_key_file_stays_protected_after_certificate_renewal() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let context = CliContextStore::under(directory.path())
+        let context = ContextStore::under(directory.path())
             .create("a")
             .expect("a context");
         let key = new_key();
@@ -250,7 +238,7 @@ pub(super) mod tests {
     #[test]
     fn certificate_renewal_does_not_overwrite_a_key_file_from_a_newer_login() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let context = CliContextStore::under(directory.path())
+        let context = ContextStore::under(directory.path())
             .create("a")
             .expect("a context");
         context

@@ -20,25 +20,26 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use zeroize::Zeroizing;
 
-use crate::args::environment::{CREDENTIAL_PREFIX, CREDENTIAL_VARIABLE};
-use crate::client::context::CliContext;
-use crate::client::key::addresses_in;
-use crate::client::passphrase::Passphrase;
-use crate::error::{CliError, CliResultExt as _, Code, from_status};
-use crate::output::text;
+use crate::context::Context;
+use crate::environment::{CREDENTIAL_PREFIX, CREDENTIAL_VARIABLE};
+use crate::error::{ClientError, Code, ResultExt as _, from_status};
+use crate::frontend::Frontend;
+use crate::key::addresses_in;
+use crate::passphrase::Passphrase;
+use crate::text;
 
 const EXPORT_HINT: &str = "set it to the whole output of 'bulkhead login --export TOKEN'";
 
 /// A user's key and certificate. All connections of a command share one value.
 #[derive(Debug)]
-pub(crate) struct ClientCredential {
+pub struct ClientCredential {
     /// The key file as it was when the command started.
     stored: KeyFile,
     /// The user's current certificate, and the trusted root CAs.
     identity: Identity,
     /// The CLI context that stores the credential, or `None` if the credential came from an environment
     /// variable.
-    context: Option<CliContext>,
+    context: Option<Context>,
     /// The pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one.
     trust_root: Option<Bytes>,
     /// The managers' addresses, for a credential without a context.
@@ -48,18 +49,18 @@ pub(crate) struct ClientCredential {
 }
 
 impl ClientCredential {
-    /// Reads the credential of a context. `may_prompt` allows a prompt for its passphrase.
-    pub(crate) fn from_context(context: CliContext, may_prompt: bool) -> Result<Self, CliError> {
+    /// Reads the credential of a context. `frontend` is asked for its passphrase, if it has one.
+    pub fn from_context(context: Context, frontend: &dyn Frontend) -> Result<Self, ClientError> {
         let file =
-            context.read_key(|| Passphrase::existing(&format!("context {}", context.name), may_prompt))?;
+            context.read_key(|| Passphrase::existing(&format!("context {}", context.name), frontend))?;
         Self::new(file, Some(context))
     }
 
     /// Parses a credential in the format of [`Self::to_text`]. Errors never include the text, because it
     /// contains a private key.
-    pub(crate) fn from_text(text: &[u8]) -> Result<Self, CliError> {
+    pub fn from_text(text: &[u8]) -> Result<Self, ClientError> {
         let invalid =
-            |reason: &str| CliError::new(Code::BadCredential, CREDENTIAL_VARIABLE, reason, EXPORT_HINT);
+            |reason: &str| ClientError::new(Code::BadCredential, CREDENTIAL_VARIABLE, reason, EXPORT_HINT);
         let encoded = text.trim_ascii().strip_prefix(CREDENTIAL_PREFIX.as_bytes());
         let encoded =
             encoded.ok_or_else(|| invalid(&format!("the value does not start with {CREDENTIAL_PREFIX}")))?;
@@ -77,14 +78,14 @@ impl ClientCredential {
     }
 
     /// Creates a credential that exists only in memory and is not stored in a CLI context.
-    pub(crate) fn in_memory(file: KeyFile) -> Result<Self, CliError> {
+    pub fn in_memory(file: KeyFile) -> Result<Self, ClientError> {
         Self::new(file, None)
     }
 
-    fn new(stored: KeyFile, context: Option<CliContext>) -> Result<Self, CliError> {
+    fn new(stored: KeyFile, context: Option<Context>) -> Result<Self, ClientError> {
         let identity = Identity::new(stored.credentials.clone());
         Ok(Self {
-            identity: identity.or_cli_error(Code::BadCredential, "credential", "log in again")?,
+            identity: identity.or_error(Code::BadCredential, "credential", "log in again")?,
             addresses: Mutex::new(addresses_in(&stored)),
             stored,
             context,
@@ -95,11 +96,11 @@ impl ClientCredential {
 
     /// Encodes the credential as a value for `BULKHEAD_CREDENTIAL`. The value has the current certificate and
     /// the unencrypted private key.
-    pub(crate) fn to_text(
+    pub fn to_text(
         &self,
         addresses: Vec<String>,
         trust_root: Option<&Bytes>,
-    ) -> Result<Zeroizing<String>, CliError> {
+    ) -> Result<Zeroizing<String>, ClientError> {
         let file = KeyFile {
             credentials: self.identity.current(),
             managers: managers_at(addresses),
@@ -108,7 +109,7 @@ impl ClientCredential {
         };
         let bytes = file
             .encode()
-            .or_cli_error(Code::Internal, "credential", "try again")?;
+            .or_error(Code::Internal, "credential", "try again")?;
         let root = trust_root.map(|root| format!("-{}", base32_lower().encode(root)));
         let encoded = base32_lower().encode(&bytes);
         Ok(Zeroizing::new(format!(
@@ -118,31 +119,31 @@ impl ClientCredential {
     }
 
     /// Returns the pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one.
-    pub(crate) fn trust_root(&self) -> Option<&Bytes> {
+    pub fn trust_root(&self) -> Option<&Bytes> {
         self.trust_root.as_ref()
     }
 
     /// Returns the cluster that issued the credential.
-    pub(crate) fn cluster_id(&self) -> ClusterId {
+    pub fn cluster_id(&self) -> ClusterId {
         self.stored.subject().cluster
     }
 
     /// Returns the hash of the user's public key, which stays the same when the certificate is renewed.
-    pub(crate) fn key_id(&self) -> KeyId {
+    pub fn key_id(&self) -> KeyId {
         self.stored.credentials.certificate.key_id()
     }
 
     /// Returns the name of the context that stores the credential.
-    pub(crate) fn context_name(&self) -> Option<&str> {
+    pub fn context_name(&self) -> Option<&str> {
         self.context.as_ref().map(|context| &*context.name)
     }
 
-    pub(super) fn identity(&self) -> &Identity {
+    pub(crate) fn identity(&self) -> &Identity {
         &self.identity
     }
 
     /// Returns the managers' addresses.
-    pub(super) fn managers(&self) -> Result<Vec<String>, CliError> {
+    pub fn managers(&self) -> Result<Vec<String>, ClientError> {
         match &self.context {
             Some(context) => context.managers(),
             None => Ok(lock(&self.addresses).clone()),
@@ -151,7 +152,7 @@ impl ClientCredential {
 
     /// Stores the managers' addresses for the next command. A failure is ignored, because that command can
     /// search for a manager again.
-    pub(super) fn cache_managers(&self, addresses: &[String]) {
+    pub(crate) fn cache_managers(&self, addresses: &[String]) {
         match &self.context {
             Some(context) => drop(context.save_managers(addresses)),
             None => addresses.clone_into(&mut lock(&self.addresses)),
@@ -159,7 +160,7 @@ impl ClientCredential {
     }
 
     /// Adopts the root CAs in `status`, records a warning if the user expires soon, and returns whether the certificate should be renewed.
-    pub(crate) fn review(&self, status: &ClusterStatus) -> bool {
+    pub fn review(&self, status: &ClusterStatus) -> bool {
         let now = text::now_ms();
         if let Some(warning) = status.caller.as_ref().and_then(|user| expiry_warning(user, now)) {
             self.warn(warning);
@@ -177,7 +178,7 @@ impl ClientCredential {
 
     /// Requests a new certificate from the managers at `addresses`, and uses the first one that is issued.
     /// Returns `false` if no manager either issued a certificate or denied the request.
-    pub(super) async fn renew(&self, addresses: &[String]) -> Result<bool, CliError> {
+    pub(crate) async fn renew(&self, addresses: &[String]) -> Result<bool, ClientError> {
         let current = self.identity.current();
         let mut attempts = FuturesUnordered::new();
         for address in addresses {
@@ -203,7 +204,7 @@ impl ClientCredential {
                          a manager can run",
                         self.stored.name
                     );
-                    result = Err(CliError::new(Code::WrongPeer, &subject, reason, help));
+                    result = Err(ClientError::new(Code::WrongPeer, &subject, reason, help));
                 }
                 Err(_) => {}
             }
@@ -212,10 +213,10 @@ impl ClientCredential {
     }
 
     /// Uses renewed credentials for new connections, and stores them if possible.
-    fn install(&self, credentials: Credentials) -> Result<(), CliError> {
+    fn install(&self, credentials: Credentials) -> Result<(), ClientError> {
         let credentials = Arc::new(credentials);
         let replaced = self.identity.replace(credentials.clone());
-        replaced.or_cli_error(Code::WrongPeer, "certificate", "see the manager's log")?;
+        replaced.or_error(Code::WrongPeer, "certificate", "see the manager's log")?;
         let roots = credentials.bundle.ders();
         let stored_roots = self.stored.credentials.bundle.ders();
         match &self.context {
@@ -235,7 +236,7 @@ impl ClientCredential {
     }
 
     /// Records a warning, which is printed when the command ends.
-    pub(crate) fn warn(&self, warning: String) {
+    pub fn warn(&self, warning: String) {
         self.warnings
             .lock()
             .expect("no holder of the lock panics")
@@ -243,13 +244,13 @@ impl ClientCredential {
     }
 
     /// Returns the warnings that have not been printed yet.
-    pub(crate) fn take_warnings(&self) -> BTreeSet<String> {
+    pub fn take_warnings(&self) -> BTreeSet<String> {
         std::mem::take(&mut *self.warnings.lock().expect("no holder of the lock panics"))
     }
 }
 
 /// Returns a manager record for each address, with all other fields empty.
-pub(crate) fn managers_at(addresses: Vec<String>) -> Vec<ManagerAddress> {
+pub fn managers_at(addresses: Vec<String>) -> Vec<ManagerAddress> {
     let manager = |address| ManagerAddress {
         address,
         ..ManagerAddress::default()
@@ -258,7 +259,7 @@ pub(crate) fn managers_at(addresses: Vec<String>) -> Vec<ManagerAddress> {
 }
 
 /// Returns a warning if a user has expired or expires soon.
-pub(crate) fn expiry_warning(user: &UserExpiry, now: i64) -> Option<String> {
+pub fn expiry_warning(user: &UserExpiry, now: i64) -> Option<String> {
     let warns_from = user
         .expires_at
         .saturating_sub(bulkhead_platform::environment::millis(
@@ -277,9 +278,9 @@ pub(crate) fn expiry_warning(user: &UserExpiry, now: i64) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::context::CliContextStore;
-    use crate::client::key::key_file_of;
-    use crate::client::key::tests::{login, new_key};
+    use crate::context::ContextStore;
+    use crate::key::key_file_of;
+    use crate::key::tests::{login, new_key};
 
     #[test]
     fn exported_credential_round_trips_and_a_corrupt_one_is_rejected_without_being_printed() {
@@ -302,14 +303,15 @@ mod tests {
     #[test]
     fn renewed_certificate_is_used_even_if_it_cannot_be_stored() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let context = CliContextStore::under(directory.path())
+        let context = ContextStore::under(directory.path())
             .create("a")
             .expect("a context");
         let key = new_key();
         context
             .save_login(login(key.clone()), None)
             .expect("the directory is writable");
-        let credential = ClientCredential::from_context(context.clone(), false).expect("a credential");
+        let credential =
+            ClientCredential::from_context(context.clone(), &crate::Unattended).expect("a credential");
         let renew = || {
             let renewed = login(key.clone()).credentials;
             let roots = renewed.bundle.ders();

@@ -28,8 +28,6 @@ pub(super) fn may_need_new_certificate(status: &Status) -> bool {
     }
 }
 
-/// Awaits a daemon's response to a request that must not be sent twice. `help` explains how to check the
-/// outcome after a timeout.
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,10 +1,11 @@
-//! Formats a service spec for `inspect` and `diff`.
+//! Converts a service spec to the JSON that users read and that signers review.
 
 use bulkhead_compose::value::file::SECRETS_DIR;
-use bulkhead_compose::value::quantity::millis_or_never_text;
+use bulkhead_compose::value::keyword::{FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER};
+use bulkhead_compose::value::quantity::{millis_or_never_text, nonzero};
 use bulkhead_compose::value::service::{egress_text, extra_host_text};
 use bulkhead_proto::constraint;
-pub(crate) use bulkhead_proto::describe::service_port as format_service_port;
+pub use bulkhead_proto::describe::service_port as format_service_port;
 use bulkhead_proto::wire::{
     ConfigReference, FileOwner, HealthCheck, PublishMode, PublishedPort, Schedule, SecretReference,
     ServiceSpec, UpdatePolicy, Upstream,
@@ -12,12 +13,10 @@ use bulkhead_proto::wire::{
 use serde_json::{Value, json};
 
 use super::policy_file;
-use crate::args::field::{FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER};
-use crate::args::quantity::nonzero;
-use crate::output::text;
+use crate::text;
 
 /// Returns a spec's JSON representation. Values that the cluster fills in are marked as defaults.
-pub(crate) fn spec_json(spec: &ServiceSpec) -> Value {
+pub fn spec_json(spec: &ServiceSpec) -> Value {
     let limit = spec.limit.unwrap_or_default();
     let default_limit = spec.default_limit.unwrap_or_default();
     let reservation = spec.reservation.unwrap_or_default();
@@ -142,7 +141,7 @@ fn port_json(port: &PublishedPort) -> Value {
 }
 
 /// Returns a health check's JSON representation. Unset values are null.
-pub(crate) fn health_json(check: &HealthCheck) -> Value {
+pub fn health_json(check: &HealthCheck) -> Value {
     json!({
         "none": check.none,
         "command": check.command,
@@ -178,7 +177,7 @@ fn owner_json(file_owner: FileOwner) -> Value {
 }
 
 /// Formats an upstream with its alias: `database=db:5432`.
-pub(crate) fn upstream_text(upstream: &Upstream) -> String {
+pub fn upstream_text(upstream: &Upstream) -> String {
     match upstream.alias.as_str() {
         "" => format_service_port(&upstream.service, upstream.port),
         alias => format!(

@@ -13,19 +13,20 @@ use bytes::Bytes;
 
 use super::pin::PinnedTrustMetadata;
 use super::review::version_of;
-use crate::app::CliInvocation;
-use crate::args::environment::CREDENTIAL_VARIABLE;
-use crate::client::connection::{ApiConnection, Control};
-use crate::error::{CliError, Code};
-use crate::output::text;
+use crate::Client;
+use crate::connection::{ApiConnection, Control};
+use crate::environment::CREDENTIAL_VARIABLE;
+use crate::error::{ClientError, Code};
+use crate::text;
 
 /// Maximum number of attempts to read or change the TUF repository while other clients are changing it.
 pub(super) const MAX_ATTEMPTS: usize = 8;
 
 /// The verified TUF metadata of the selected cluster. Expired metadata is accepted, so that it can be
 /// renewed.
-pub(crate) struct RemoteTufRepository {
-    pub(crate) connection: ApiConnection,
+#[derive(Debug)]
+pub struct RemoteTufRepository {
+    pub connection: ApiConnection,
     pin: PinnedTrustMetadata,
     /// The files that the managers sent. They are not verified.
     files: MetadataFiles,
@@ -35,9 +36,9 @@ pub(crate) struct RemoteTufRepository {
 
 impl RemoteTufRepository {
     /// Fetches and verifies the metadata of the four top-level TUF roles.
-    pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Self, CliError> {
-        let mut connection = app.connect()?;
-        let pin = load_pin(app, &mut connection).await?;
+    pub async fn open(client: &Client) -> Result<Self, ClientError> {
+        let mut connection = client.connection.clone();
+        let pin = load_pin(client, &mut connection).await?;
         let remote = Self::open_with(connection, pin).await?;
         if let Some(credential) = remote.connection.credential()
             && remote.accepts_any_root()
@@ -52,17 +53,17 @@ impl RemoteTufRepository {
     }
 
     /// Like [`Self::open`], for a connection other than the selected one.
-    pub(crate) async fn open_with(
+    pub async fn open_with(
         mut connection: ApiConnection,
         pin: PinnedTrustMetadata,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self, ClientError> {
         let pinned_version = pin.root().map_or(0, |root| version_of(root));
         let (files, manager_key) = fetch(&mut connection, pinned_version, Vec::new()).await?;
         let mut accepted = pin.roles();
         if pin.root().is_none() {
             let first = files.0.get(&MetadataFiles::root_name(1)).ok_or_else(|| {
                 let reason = "the cluster's leader has not created the trust repository yet";
-                CliError::new(Code::NotReady, "trust metadata", reason, "try again")
+                ClientError::new(Code::NotReady, "trust metadata", reason, "try again")
             })?;
             accepted = [(role::ROOT.to_owned(), first.clone())].into();
         }
@@ -81,9 +82,9 @@ impl RemoteTufRepository {
     /// Opens the TUF repository of a cluster that was restored from a backup. First publishes the metadata
     /// files of which this machine has a newer version than the cluster. The rollback check skips only the
     /// snapshot and the timestamp.
-    pub(crate) async fn open_after_restore(app: &CliInvocation<'_>) -> Result<Self, CliError> {
-        let mut connection = app.connect()?;
-        let mut pin = load_pin(app, &mut connection).await?;
+    pub async fn open_after_restore(client: &Client) -> Result<Self, ClientError> {
+        let mut connection = client.connection.clone();
+        let mut pin = load_pin(client, &mut connection).await?;
         pin.files
             .retain(|name, _| name != role::SNAPSHOT && name != role::TIMESTAMP);
         let mut newer = BTreeMap::new();
@@ -140,7 +141,7 @@ impl RemoteTufRepository {
 
     /// Fetches the current metadata of the top-level TUF roles and of the delegated `roles`. Only the
     /// top-level roles are verified here.
-    pub(super) async fn refresh(&mut self, roles: Vec<String>) -> Result<(), CliError> {
+    pub async fn refresh(&mut self, roles: Vec<String>) -> Result<(), ClientError> {
         let (files, manager_key) = fetch(&mut self.connection, self.repository.root_version(), roles).await?;
         if files.0.get(role::SNAPSHOT) != self.files.0.get(role::SNAPSHOT) {
             self.files.0.retain(|name, _| !role::is_valid_name(name)); // only the roots stay current
@@ -153,10 +154,10 @@ impl RemoteTufRepository {
 
     /// Calls `read` on the TUF repository. Whenever it fails because a delegated role is missing, fetches
     /// that role and calls it again.
-    pub(crate) async fn read<T>(
+    pub async fn read<T>(
         &mut self,
         read: impl Fn(&mut TrustedRepository, &MetadataFiles) -> Result<T, TrustError>,
-    ) -> Result<T, CliError> {
+    ) -> Result<T, ClientError> {
         let mut requested = BTreeMap::new();
         loop {
             let missing = match read(&mut self.repository, &self.files) {
@@ -172,7 +173,7 @@ impl RemoteTufRepository {
             if *attempts > MAX_ATTEMPTS || !self.files.0.contains_key(&missing) {
                 let reason = format!("the managers did not send the role {missing}");
                 let help = "check the role's name; a user of one stack cannot read the roles of other stacks";
-                return Err(CliError::new(Code::NotFound, "trust metadata", reason, help));
+                return Err(ClientError::new(Code::NotFound, "trust metadata", reason, help));
             }
         }
     }
@@ -187,12 +188,12 @@ impl RemoteTufRepository {
     }
 
     /// Returns the verified top-level roles.
-    pub(crate) fn repository(&self) -> &TrustedRepository {
+    pub fn repository(&self) -> &TrustedRepository {
         &self.repository
     }
 
     /// Returns the verified files that were read so far, with every root that this machine has seen.
-    pub(crate) fn verified_files(&self) -> MetadataFiles {
+    pub fn verified_files(&self) -> MetadataFiles {
         let mut files = self.repository.as_source();
         for name in (1..=self.repository.root_version()).map(MetadataFiles::root_name) {
             let root = self.pin.files.get(&name).or(self.files.0.get(&name)).cloned();
@@ -202,13 +203,13 @@ impl RemoteTufRepository {
     }
 
     /// Returns the public signing key of the managers, as they report it. The CLI cannot verify this key.
-    pub(crate) fn manager_key(&self) -> Result<PublicKey, CliError> {
+    pub fn manager_key(&self) -> Result<PublicKey, ClientError> {
         Ok(PublicKey::from_ed25519(&self.manager_key)?)
     }
 
     /// Returns the TUF root if users' keys sign it, or `None` while the managers' key does. Such a root is
     /// not worth pinning, because the managers can replace it at any time.
-    pub(crate) fn key_holders_root(&self) -> Option<&Bytes> {
+    pub fn key_holders_root(&self) -> Option<&Bytes> {
         let file = self.repository.accepted_files().get(role::ROOT)?;
         let root = RootDocument::parse(file).ok()?;
         (root.signers(role::ROOT) != root.signers(role::TIMESTAMP)).then_some(file)
@@ -216,7 +217,7 @@ impl RemoteTufRepository {
 
     /// Stores the verified TUF metadata on this machine, so that later commands detect a rollback. If the
     /// configuration directory is read-only, a user's command continues with a warning.
-    fn update_pin(&mut self) -> Result<(), CliError> {
+    fn update_pin(&mut self) -> Result<(), ClientError> {
         match (self.store_verified_files(), self.connection.credential()) {
             (Err(error), Some(credential)) => {
                 let (path, reason) = (error.subject(), error.reason());
@@ -230,7 +231,7 @@ impl RemoteTufRepository {
     }
 
     /// Stores the verified TUF metadata on this machine, once key holders sign the root.
-    pub(super) fn store_verified_files(&mut self) -> Result<(), CliError> {
+    pub fn store_verified_files(&mut self) -> Result<(), ClientError> {
         if self.pin.root().is_none() && self.key_holders_root().is_none() {
             return Ok(());
         }
@@ -256,10 +257,10 @@ fn signs_targets(root: &[u8], pin: &PinnedTrustMetadata) -> bool {
 }
 
 async fn load_pin(
-    app: &CliInvocation<'_>,
+    client: &Client,
     connection: &mut ApiConnection,
-) -> Result<PinnedTrustMetadata, CliError> {
-    let config = &app.environment.config;
+) -> Result<PinnedTrustMetadata, ClientError> {
+    let config = &client.config.directory;
     match connection.credential() {
         Some(credential) => PinnedTrustMetadata::of_credential(config, &credential),
         None => PinnedTrustMetadata::load(config, &text::id(&connection.status().await?.cluster_id)),
@@ -272,7 +273,7 @@ async fn fetch(
     connection: &mut ApiConnection,
     root_version: u64,
     roles: Vec<String>,
-) -> Result<(MetadataFiles, Vec<u8>), CliError> {
+) -> Result<(MetadataFiles, Vec<u8>), ClientError> {
     let request = GetTrustMetadataRequest { root_version, roles };
     let response = connection
         .query("trust metadata", request, Control::get_trust_metadata)
@@ -285,7 +286,7 @@ async fn fetch(
 }
 
 /// Returns the TUF metadata files of a change that is waiting for more signatures.
-pub(crate) fn change_of(pending: &PendingTrustChange) -> MetadataChange {
+pub fn change_of(pending: &PendingTrustChange) -> MetadataChange {
     let files = pending.files.iter().map(|file| {
         let (content, base_version) = (Bytes::from(file.content.clone()), file.base_version);
         (
@@ -309,7 +310,7 @@ pub(super) async fn send(
     change: &MetadataChange,
     description: &str,
     definitions: Vec<Vec<u8>>,
-) -> Result<bool, CliError> {
+) -> Result<bool, ClientError> {
     let file = |(role, file): (&String, &ChangedMetadataFile)| ChangedTrustFile {
         role: role.clone(),
         content: file.content.to_vec(),

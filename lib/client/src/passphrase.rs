@@ -9,11 +9,13 @@ use argon2::{Algorithm, Argon2, Block, Params, Version};
 use bulkhead_identity::{CertificateSubject, UnlockKey};
 use zeroize::Zeroizing;
 
-use crate::args::environment::{PASSPHRASE_FILE_VARIABLE, PASSPHRASE_VARIABLE};
-use crate::args::input;
-use crate::error::{CHECK_PATH_HINT, CliError, Code};
+use crate::environment::{PASSPHRASE_FILE_VARIABLE, PASSPHRASE_VARIABLE};
+use crate::error::{CHECK_PATH_HINT, ClientError, Code};
+use crate::frontend::Frontend;
+use crate::input;
 
-const MAX_PASSPHRASE_BYTES: usize = 1_024;
+/// Maximum length of a passphrase, with its line break.
+pub const MAX_PASSPHRASE_BYTES: usize = 1_024;
 /// The version of the Argon2 parameters below, which each key file records. Increment it whenever the
 /// parameters change.
 const PARAMETERS_VERSION: u32 = 1;
@@ -24,30 +26,35 @@ const LANES: u32 = 4;
 const KEY_BYTES: usize = 32;
 
 /// A non-empty passphrase.
-pub(crate) struct Passphrase(Zeroizing<Vec<u8>>);
+pub struct Passphrase(Zeroizing<Vec<u8>>);
+
+impl std::fmt::Debug for Passphrase {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Passphrase(..)")
+    }
+}
 
 impl Passphrase {
-    /// Returns the passphrase of an existing key file, from the environment or else from a prompt. The prompt
-    /// shows the name `key`.
-    pub(crate) fn existing(key: &str, may_prompt: bool) -> Result<Self, CliError> {
-        match Self::from_environment()? {
-            Some(passphrase) => Ok(passphrase),
-            None if may_prompt => Self::prompt(&format!("Passphrase of {key}: ")),
-            None => Err(missing()),
-        }
+    /// Returns the passphrase of the existing key file `key`, from the environment or else from `frontend`.
+    pub fn existing(key: &str, frontend: &dyn Frontend) -> Result<Self, ClientError> {
+        Self::from_environment()?.map_or_else(|| frontend.passphrase(key), Ok)
     }
 
-    /// Prompts twice for a new passphrase.
-    pub(crate) fn prompt_for_new() -> Result<Self, CliError> {
-        let first = Self::prompt("New passphrase: ")?;
-        if first.0 != Self::prompt("Repeat the new passphrase: ")?.0 {
+    /// Returns the passphrase for a new key file, from the environment or else from `frontend`.
+    pub fn for_new_key(frontend: &dyn Frontend) -> Result<Self, ClientError> {
+        Self::from_environment()?.map_or_else(|| frontend.new_passphrase(), Ok)
+    }
+
+    /// Returns the passphrase if `repeated` is the same.
+    pub fn confirm(self, repeated: &Self) -> Result<Self, ClientError> {
+        if self.0 != repeated.0 {
             return Err(invalid("the two passphrases differ", "try again"));
         }
-        Ok(first)
+        Ok(self)
     }
 
     /// Returns the passphrase that the environment variables specify, if any.
-    pub(crate) fn from_environment() -> Result<Option<Self>, CliError> {
+    fn from_environment() -> Result<Option<Self>, ClientError> {
         if let Some(path) = std::env::var_os(PASSPHRASE_FILE_VARIABLE) {
             return Self::from_file(&PathBuf::from(path)).map(Some);
         }
@@ -56,12 +63,12 @@ impl Passphrase {
     }
 
     /// Reads a passphrase from a file, or from stdin if `path` is `-`.
-    pub(crate) fn from_file(path: &Path) -> Result<Self, CliError> {
+    pub fn from_file(path: &Path) -> Result<Self, ClientError> {
         Self::new(&input::read(path, MAX_PASSPHRASE_BYTES, CHECK_PATH_HINT)?.bytes)
     }
 
     /// Creates a passphrase from a line of input, without its line break.
-    pub(crate) fn new(line: &[u8]) -> Result<Self, CliError> {
+    pub fn new(line: &[u8]) -> Result<Self, ClientError> {
         let bytes = line.strip_suffix(b"\n").unwrap_or(line);
         if bytes.is_empty() || line.len() > MAX_PASSPHRASE_BYTES {
             let help = format!("use a passphrase of 1 to {MAX_PASSPHRASE_BYTES} bytes");
@@ -70,18 +77,14 @@ impl Passphrase {
         Ok(Self(Zeroizing::new(bytes.to_vec())))
     }
 
-    fn prompt(question: &str) -> Result<Self, CliError> {
-        Self::new(&input::prompt_without_echo(question, MAX_PASSPHRASE_BYTES).map_err(|_| missing())?)
-    }
-
     /// Derives the key that encrypts a key file of `user`. The salt is the IDs of the cluster and the user, which are
     /// random and do not change when a certificate is renewed.
-    pub(super) fn derive_key(&self, user: CertificateSubject) -> UnlockKey {
+    pub(crate) fn derive_key(&self, user: CertificateSubject) -> UnlockKey {
         self.derive_key_with_salt(&[&user.cluster.as_bytes()[..], &user.node.as_bytes()[..]].concat())
     }
 
     /// Derives an encryption key. `salt` must be unique and have at least 16 bytes.
-    pub(crate) fn derive_key_with_salt(&self, salt: &[u8]) -> UnlockKey {
+    pub fn derive_key_with_salt(&self, salt: &[u8]) -> UnlockKey {
         let params =
             Params::new(MEMORY_KIB, PASSES, LANES, Some(KEY_BYTES)).expect("the parameters are valid");
         let memory = vec![Block::default(); params.block_count()];
@@ -94,11 +97,12 @@ impl Passphrase {
 }
 
 /// Returns the error for a passphrase that cannot be used.
-pub(crate) fn invalid(reason: &str, help: &str) -> CliError {
-    CliError::new(Code::Passphrase, "passphrase", reason, help)
+pub fn invalid(reason: &str, help: &str) -> ClientError {
+    ClientError::new(Code::Passphrase, "passphrase", reason, help)
 }
 
-fn missing() -> CliError {
+/// Returns the error for a passphrase that nobody can be asked for.
+pub fn missing() -> ClientError {
     let help = format!(
         "set {PASSPHRASE_FILE_VARIABLE} or {PASSPHRASE_VARIABLE}; 'context passphrase' reads the new passphrase from \
          --new-passphrase-file"

@@ -10,17 +10,17 @@ use bulkhead_proto::limits;
 use bulkhead_trust::role;
 use bytes::Bytes;
 
-use crate::args::input;
-use crate::client::context::{replace, unwritable};
-use crate::client::credential::ClientCredential;
-use crate::error::{CliError, CliResultExt as _};
+use crate::context::{replace, unwritable};
+use crate::credential::ClientCredential;
+use crate::error::{ClientError, ResultExt as _};
+use crate::input;
 
 const EXTENSION: &str = ".json";
 
 /// The TUF metadata that this machine has verified: the latest file of each role, and each earlier root as
 /// `VERSION.root`.
 #[derive(Debug)]
-pub(crate) struct PinnedTrustMetadata {
+pub struct PinnedTrustMetadata {
     /// The directory that stores the files, or `None` if they are kept only in memory.
     directory: Option<PathBuf>,
     pub(super) files: BTreeMap<String, Bytes>,
@@ -29,7 +29,7 @@ pub(crate) struct PinnedTrustMetadata {
 impl PinnedTrustMetadata {
     /// Reads the TUF metadata that this machine has verified for a cluster. It is empty if the machine has
     /// never verified any. All CLI contexts of the cluster share it.
-    pub(crate) fn load(config: &Path, cluster_id: &str) -> Result<Self, CliError> {
+    pub fn load(config: &Path, cluster_id: &str) -> Result<Self, ClientError> {
         let directory = config.join("trust").join(cluster_id);
         let mut files = BTreeMap::new();
         let entries = match std::fs::read_dir(&directory) {
@@ -51,7 +51,7 @@ impl PinnedTrustMetadata {
 
     /// Returns the pinned TUF metadata for a credential's cluster. For a credential from
     /// `BULKHEAD_CREDENTIAL`, that is only the TUF root in the credential.
-    pub(crate) fn of_credential(config: &Path, credential: &ClientCredential) -> Result<Self, CliError> {
+    pub fn of_credential(config: &Path, credential: &ClientCredential) -> Result<Self, ClientError> {
         if credential.context_name().is_some() {
             return Self::load(config, &credential.cluster_id().to_string());
         }
@@ -65,7 +65,7 @@ impl PinnedTrustMetadata {
     }
 
     /// Returns a copy of the pinned metadata that keeps updates in memory and never writes to disk.
-    pub(crate) fn read_only(self) -> Self {
+    pub fn read_only(self) -> Self {
         Self {
             directory: None,
             ..self
@@ -73,7 +73,7 @@ impl PinnedTrustMetadata {
     }
 
     /// Deletes the pinned TUF metadata, so that the next command accepts any TUF root.
-    pub(crate) fn delete(self) -> Result<(), CliError> {
+    pub fn delete(self) -> Result<(), ClientError> {
         match self.directory.filter(|directory| directory.exists()) {
             Some(directory) => {
                 std::fs::remove_dir_all(&directory).map_err(|error| unwritable(&directory, error))
@@ -83,19 +83,19 @@ impl PinnedTrustMetadata {
     }
 
     /// Returns the pinned root file.
-    pub(super) fn root(&self) -> Option<&Bytes> {
+    pub fn root(&self) -> Option<&Bytes> {
         self.files.get(role::ROOT)
     }
 
     /// Returns the latest file of each role, by the role's name.
-    pub(super) fn roles(&self) -> BTreeMap<String, Bytes> {
+    pub fn roles(&self) -> BTreeMap<String, Bytes> {
         let mut files = self.files.clone();
         files.retain(|name, _| role::is_valid_name(name));
         files
     }
 
     /// Stores a verified file, unless it is already stored. `name` must be a valid role name or `VERSION.root`.
-    pub(super) fn store(&mut self, name: &str, content: &Bytes) -> Result<(), CliError> {
+    pub fn store(&mut self, name: &str, content: &Bytes) -> Result<(), ClientError> {
         if self.files.get(name) == Some(content) {
             return Ok(());
         }

@@ -13,11 +13,12 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::agent::{self, SshAgentKey};
-use crate::args::environment::{ProcessEnvironment, SIGNING_KEY_PREFIX, SIGNING_KEY_VARIABLE};
-use crate::args::input;
-use crate::client::context::{replace, unwritable};
-use crate::client::passphrase::{self, Passphrase};
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::context::{replace, unwritable};
+use crate::environment::{SIGNING_KEY_PREFIX, SIGNING_KEY_VARIABLE};
+use crate::error::{ClientError, Code, ResultExt as _};
+use crate::input;
+use crate::passphrase::{self, Passphrase};
+use crate::{ClientConfig, Frontend};
 
 const MAX_KEY_FILE_BYTES: usize = 16 << 10;
 const EXTENSION: &str = "key";
@@ -36,7 +37,7 @@ struct EncryptedSigningKey {
 }
 
 impl EncryptedSigningKey {
-    fn encrypt(seed: &Seed, passphrase: &Passphrase) -> Result<Self, CliError> {
+    fn encrypt(seed: &Seed, passphrase: &Passphrase) -> Result<Self, ClientError> {
         let public_key = Ed25519Signer::from_seed(seed).public_key().clone();
         let sealed = passphrase.derive_key_with_salt(public_key.id().as_bytes()).seal(
             PURPOSE,
@@ -44,11 +45,7 @@ impl EncryptedSigningKey {
             &SystemEntropy,
         );
         Ok(Self {
-            encrypted_seed: base32_lower().encode(&sealed.or_cli_error(
-                Code::Internal,
-                "key",
-                "try again",
-            )?),
+            encrypted_seed: base32_lower().encode(&sealed.or_error(Code::Internal, "key", "try again")?),
             public_key,
         })
     }
@@ -79,7 +76,7 @@ impl SigningKey {
 }
 
 /// The keys that this machine can sign with.
-pub(crate) struct SigningKeys {
+pub struct SigningKeys {
     keys: Vec<SigningKey>,
     directory: PathBuf,
     /// The generated keys that are not stored yet, with their file names.
@@ -87,13 +84,20 @@ pub(crate) struct SigningKeys {
     /// The passphrase that the user entered last. It is tried first, because it usually decrypts the other
     /// keys too.
     passphrase: Option<Passphrase>,
-    may_prompt: bool,
+}
+
+impl std::fmt::Debug for SigningKeys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list()
+            .entries(self.keys.iter().map(SigningKey::public))
+            .finish()
+    }
 }
 
 impl SigningKeys {
     /// Finds the signing keys in files, in `ssh-agent` and in the environment, without decrypting any of
     /// them.
-    pub(crate) fn load(environment: &ProcessEnvironment) -> Result<Self, CliError> {
+    pub fn load(config: &ClientConfig) -> Result<Self, ClientError> {
         let mut keys = Vec::new();
         if let Some(text) = std::env::var_os(SIGNING_KEY_VARIABLE) {
             keys.push(SigningKey::Variable(parse_variable(text.as_encoded_bytes())?));
@@ -102,17 +106,17 @@ impl SigningKeys {
         let in_agent =
             std::env::var_os("SSH_AUTH_SOCK").and_then(|socket| agent::list_keys(Path::new(&socket)).ok());
         keys.extend(in_agent.into_iter().flatten().map(SigningKey::Agent));
-        let directory = environment.config.join("signing-keys");
+        let directory = config.directory.join("signing-keys");
         let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
         let mut stored = Vec::from_iter(entries.map(|entry| entry.path()));
         stored.retain(|path| path.extension().is_some_and(|extension| extension == EXTENSION));
         stored.sort();
-        for path in environment.signing_key_files.iter().chain(&stored) {
+        for path in config.signing_key_files.iter().chain(&stored) {
             let key = serde_json::from_slice(&input::read_required(path, MAX_KEY_FILE_BYTES)?);
             let help = "use a key file that 'bulkhead trust' has created";
             keys.push(SigningKey::File(
                 path.clone(),
-                key.or_cli_error(Code::Unreadable, path.display(), help)?,
+                key.or_error(Code::Unreadable, path.display(), help)?,
             ));
         }
         Ok(Self {
@@ -120,12 +124,11 @@ impl SigningKeys {
             directory,
             unsaved: Vec::new(),
             passphrase: None,
-            may_prompt: environment.may_prompt,
         })
     }
 
     /// Returns where the private key of `public` is, or `None` if this machine does not have it.
-    pub(crate) fn location(&self, public: &PublicKey) -> Option<String> {
+    pub fn location(&self, public: &PublicKey) -> Option<String> {
         Some(match self.keys.iter().find(|key| key.public() == public)? {
             SigningKey::Variable(_) => SIGNING_KEY_VARIABLE.to_owned(),
             SigningKey::Generated(_) => "this command".to_owned(),
@@ -135,7 +138,7 @@ impl SigningKeys {
     }
 
     /// Returns how many of `keys` this machine has.
-    pub(crate) fn count_of(&self, keys: &[PublicKey]) -> usize {
+    pub fn count_of(&self, keys: &[PublicKey]) -> usize {
         keys.iter().filter(|key| self.location(key).is_some()).count()
     }
 
@@ -147,7 +150,7 @@ impl SigningKeys {
     }
 
     /// Generates a key, which [`Self::save_generated`] stores. Returns it with the path that it will have.
-    pub(crate) fn generate(&mut self, purpose: &str) -> Result<(PublicKey, PathBuf), CliError> {
+    pub fn generate(&mut self, purpose: &str) -> Result<(PublicKey, PathBuf), ClientError> {
         let (public, seed) = self.generate_in_memory()?;
         let name = format!("{purpose}-{public}.{EXTENSION}");
         let path = self.directory.join(&name);
@@ -156,7 +159,7 @@ impl SigningKeys {
     }
 
     /// Generates a key that is never stored. Returns it with the value for `BULKHEAD_SIGNING_KEY`.
-    pub(crate) fn generate_for_pipeline(&mut self) -> Result<(PublicKey, Zeroizing<String>), CliError> {
+    pub fn generate_for_pipeline(&mut self) -> Result<(PublicKey, Zeroizing<String>), ClientError> {
         let (public, seed) = self.generate_in_memory()?;
         Ok((
             public,
@@ -164,9 +167,9 @@ impl SigningKeys {
         ))
     }
 
-    fn generate_in_memory(&mut self) -> Result<(PublicKey, Seed), CliError> {
+    fn generate_in_memory(&mut self) -> Result<(PublicKey, Seed), ClientError> {
         let seed =
-            Zeroizing::new(random::<32>(&SystemEntropy).or_cli_error(Code::Internal, "key", "try again")?);
+            Zeroizing::new(random::<32>(&SystemEntropy).or_error(Code::Internal, "key", "try again")?);
         let signer = Ed25519Signer::from_seed(&seed);
         let public = signer.public_key().clone();
         self.keys.push(SigningKey::Generated(signer));
@@ -175,11 +178,11 @@ impl SigningKeys {
 
     /// Encrypts the generated keys and writes them to disk. Call this before publishing metadata that lists
     /// the keys, so that they cannot be lost.
-    pub(crate) fn save_generated(&mut self) -> Result<(), CliError> {
+    pub fn save_generated(&mut self, frontend: &dyn Frontend) -> Result<(), ClientError> {
         for (name, seed) in std::mem::take(&mut self.unsaved) {
             let passphrase = match self.passphrase.take() {
                 Some(passphrase) => passphrase,
-                None => Passphrase::from_environment()?.map_or_else(Passphrase::prompt_for_new, Ok)?,
+                None => Passphrase::for_new_key(frontend)?,
             };
             let file = serde_json::to_vec(&EncryptedSigningKey::encrypt(&seed, &passphrase)?);
             self.passphrase = Some(passphrase);
@@ -197,7 +200,7 @@ impl SigningKeys {
 
     /// Returns the keys that [`Self::sign`] would use. For each TUF role, that is only as many keys as it
     /// needs to reach its signature threshold.
-    pub(crate) fn select(&self, requirements: &[SignatureRequirement]) -> Vec<PublicKey> {
+    pub fn select(&self, requirements: &[SignatureRequirement]) -> Vec<PublicKey> {
         let mut selected: Vec<PublicKey> = Vec::new();
         for requirement in requirements {
             let keys = &requirement.signers.keys;
@@ -219,21 +222,21 @@ impl SigningKeys {
     }
 
     /// Adds the signatures that `change` needs and that this machine can make.
-    pub(crate) fn sign(
+    pub fn sign(
         &mut self,
         change: &mut MetadataChange,
         requirements: &[SignatureRequirement],
-    ) -> Result<(), CliError> {
+        frontend: &dyn Frontend,
+    ) -> Result<(), ClientError> {
         for public in self.select(requirements) {
             match self.keys.iter().find(|key| *key.public() == public) {
                 Some(SigningKey::Variable(signer) | SigningKey::Generated(signer)) => {
                     change.sign(requirements, signer)?
                 }
                 Some(SigningKey::Agent(key)) => change.sign(requirements, key)?,
-                Some(SigningKey::File(path, key)) => change.sign(
-                    requirements,
-                    &unlock(path, key, &mut self.passphrase, self.may_prompt)?,
-                )?,
+                Some(SigningKey::File(path, key)) => {
+                    change.sign(requirements, &unlock(path, key, &mut self.passphrase, frontend)?)?
+                }
                 None => 0,
             };
         }
@@ -241,29 +244,29 @@ impl SigningKeys {
     }
 }
 
-/// Decrypts a key file with the passphrase in `last`. If that fails, prompts for a passphrase and stores it
+/// Decrypts a key file with the passphrase in `last`. If that fails, asks for a passphrase and stores it
 /// in `last`.
 fn unlock(
     path: &Path,
     key: &EncryptedSigningKey,
     last: &mut Option<Passphrase>,
-    may_prompt: bool,
-) -> Result<Ed25519Signer, CliError> {
+    frontend: &dyn Frontend,
+) -> Result<Ed25519Signer, ClientError> {
     if let Some(signer) = last.as_ref().and_then(|passphrase| key.decrypt(passphrase)) {
         return Ok(signer);
     }
     let name = path.display().to_string();
-    let passphrase = last.insert(Passphrase::existing(&name, may_prompt)?);
+    let passphrase = last.insert(Passphrase::existing(&name, frontend)?);
     let wrong = || passphrase::invalid(&format!("the passphrase does not decrypt {name}"), "try again");
     key.decrypt(passphrase).ok_or_else(wrong)
 }
 
-fn parse_variable(text: &[u8]) -> Result<Ed25519Signer, CliError> {
+fn parse_variable(text: &[u8]) -> Result<Ed25519Signer, ClientError> {
     let encoded = text.trim_ascii().strip_prefix(SIGNING_KEY_PREFIX.as_bytes());
     let seed = encoded.and_then(|encoded| <[u8; 32]>::try_from(base32_lower().decode(encoded).ok()?).ok());
     seed.map(|seed| Ed25519Signer::from_seed(&seed)).ok_or_else(|| {
         let help = "set it to the output of 'bulkhead trust signer add --stack STACK --generate'";
-        CliError::new(
+        ClientError::new(
             Code::NoSigningKey,
             SIGNING_KEY_VARIABLE,
             "the value is not a signing key",
@@ -273,7 +276,7 @@ fn parse_variable(text: &[u8]) -> Result<Ed25519Signer, CliError> {
 }
 
 /// Reads a public key: an OpenSSH `.pub` file, a PEM block, or a TUF key object as `trust keygen` prints it.
-pub(crate) fn read_public_key(path: &Path) -> Result<PublicKey, CliError> {
+pub fn read_public_key(path: &Path) -> Result<PublicKey, ClientError> {
     let file = input::read_required(path, MAX_KEY_FILE_BYTES)?;
     let text = String::from_utf8_lossy(&file);
     let from_ssh =
@@ -284,7 +287,7 @@ pub(crate) fn read_public_key(path: &Path) -> Result<PublicKey, CliError> {
         .or_else(from_ssh);
     key.ok_or_else(|| {
         let help = "use an OpenSSH or PEM public key, or the output of 'bulkhead trust keygen'";
-        CliError::new(
+        ClientError::new(
             Code::BadField,
             path.display().to_string(),
             "it is not an Ed25519 or P-256 public key",
@@ -327,7 +330,6 @@ mod tests {
             directory: PathBuf::new(),
             unsaved: Vec::new(),
             passphrase: None,
-            may_prompt: false,
         };
         for (threshold, signed_by, expected) in [
             (1, &[][..], &[1][..]),

@@ -4,11 +4,11 @@ use bulkhead_proto::wire::ServiceSpec;
 use bulkhead_trust::ServiceDefinition;
 use serde_json::Value;
 
-use crate::view::spec::spec_json;
+use crate::spec::spec_json;
 
 /// Whether the signing prompt shows the values of environment variables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum VariableValues {
+pub enum VariableValues {
     /// Show only the names. This is for the user's own definition, whose prompt may end up in a pipeline's log.
     Hidden,
     /// Show the values too. This is for a definition from a manager or another user, because a value can run code.

@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 /// One rule in the JSON file of an HTTP access policy.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct PolicyFileEntry {
-    pub(crate) permission: HttpRequestPattern,
-    pub(crate) allow: Vec<String>,
+pub struct PolicyFileEntry {
+    pub permission: HttpRequestPattern,
+    pub allow: Vec<String>,
 }
 
 impl PolicyFileEntry {
-    pub(crate) fn of(permission: &Permission) -> Self {
+    pub fn of(permission: &Permission) -> Self {
         let (method, resource) = (permission.method.clone(), permission.resource.clone());
         Self {
             permission: HttpRequestPattern {
@@ -31,15 +31,15 @@ impl PolicyFileEntry {
 /// The HTTP requests that a policy rule applies to.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct HttpRequestPattern {
-    pub(crate) method: String,
-    pub(crate) resource: String,
+pub struct HttpRequestPattern {
+    pub method: String,
+    pub resource: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) port: Option<NonZeroU16>,
+    pub port: Option<NonZeroU16>,
 }
 
 /// Returns permissions as JSON, in the format of a policy file.
-pub(crate) fn json(permissions: &[Permission]) -> Value {
+pub fn json(permissions: &[Permission]) -> Value {
     permissions
         .iter()
         .map(|permission| json!(PolicyFileEntry::of(permission)))

@@ -32,10 +32,10 @@ use tonic::{Response, Status};
 use bulkhead_identity::tls::{self, ExpectedServerIdentity};
 use bulkhead_platform::unix_socket::{self, DialError, SocketError};
 
-use crate::client::context::reorder;
-use crate::client::credential::ClientCredential;
-use crate::error::{CliError, CliResultExt as _, from_status};
-use crate::output::text;
+use crate::context::reorder;
+use crate::credential::ClientCredential;
+use crate::error::{ClientError, ResultExt as _, from_status};
+use crate::text;
 
 /// Timeout of a status probe. A manager that does not respond in time is skipped. Connecting and probing
 /// take three round trips, and a lost packet adds a second.
@@ -63,15 +63,15 @@ const DENIAL_RETRY_TIME: Duration = Duration::from_millis(500);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client of one manager's control service.
-pub(crate) type Control = ControlClient<Channel>;
+pub type Control = ControlClient<Channel>;
 
 /// The timeouts of a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RequestTimeouts {
+pub struct RequestTimeouts {
     /// The timeout of one attempt.
-    pub(crate) attempt: Duration,
+    pub attempt: Duration,
     /// The timeout across all attempts.
-    pub(crate) total: Duration,
+    pub total: Duration,
 }
 
 impl Default for RequestTimeouts {
@@ -86,13 +86,13 @@ impl Default for RequestTimeouts {
 impl RequestTimeouts {
     /// Timeouts for requests in which a manager may contact an external certificate signer. A root CA rotation contacts
     /// the signer twice.
-    pub(crate) const SIGNING: Self = Self {
+    pub const SIGNING: Self = Self {
         attempt: ATTEMPT_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
         total: TOTAL_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
     };
 
     /// Timeouts for blob transfers, in which a single attempt may take long.
-    pub(crate) const BLOBS: Self = Self {
+    pub const BLOBS: Self = Self {
         attempt: Duration::from_secs(600),
         total: Duration::from_secs(600),
     };
@@ -107,7 +107,7 @@ struct ManagerEndpoint {
 
 /// The side effects of a request, which determine whether it can be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RequestSideEffect {
+pub enum RequestSideEffect {
     /// The request changes nothing.
     Read,
     /// An idempotent request that changes the cluster. It may have been applied even if no response arrived.
@@ -119,16 +119,16 @@ pub(crate) enum RequestSideEffect {
 
 /// The result of a status request to one manager.
 #[derive(Debug)]
-pub(crate) struct ManagerStatusResult {
+pub struct ManagerStatusResult {
     /// The manager's name, or its address if the name is unknown.
-    pub(crate) who: String,
+    pub who: String,
     /// The status, or the error message.
-    pub(crate) status: Result<ClusterStatus, String>,
+    pub status: Result<ClusterStatus, String>,
 }
 
 /// A connection to the managers of one cluster, or to the local socket of one daemon. Clones share the channels.
 #[derive(Debug, Clone)]
-pub(crate) struct ApiConnection {
+pub struct ApiConnection {
     endpoints: Vec<ManagerEndpoint>,
     /// Index of the manager endpoint that requests are sent to, or `None` if none has been selected yet.
     chosen: Option<usize>,
@@ -140,7 +140,7 @@ pub(crate) struct ApiConnection {
 
 impl ApiConnection {
     /// Connects to the cluster of a credential.
-    pub(crate) fn with_credential(credential: Arc<ClientCredential>) -> Result<Self, CliError> {
+    pub fn with_credential(credential: Arc<ClientCredential>) -> Result<Self, ClientError> {
         Ok(Self {
             endpoints: endpoints(&credential, credential.managers()?)?,
             chosen: None,
@@ -150,7 +150,7 @@ impl ApiConnection {
     }
 
     /// Connects to the local socket of a daemon.
-    pub(crate) fn to_socket(path: &Path) -> Self {
+    pub fn to_socket(path: &Path) -> Self {
         let endpoint = ManagerEndpoint {
             address: path.display().to_string(),
             channel: unix_socket::connect(path),
@@ -164,29 +164,29 @@ impl ApiConnection {
     }
 
     /// Returns the user's credential, or `None` for a local socket.
-    pub(crate) fn credential(&self) -> Option<Arc<ClientCredential>> {
+    pub fn credential(&self) -> Option<Arc<ClientCredential>> {
         self.credential.clone()
     }
 
     /// Returns a client for the local API of the daemon at the socket.
-    pub(crate) fn local(&self) -> LocalClient<Channel> {
+    pub fn local(&self) -> LocalClient<Channel> {
         LocalClient::new(self.endpoints[0].channel.clone())
     }
 
     /// Sends a read-only request. `subject` names the object in error messages.
-    pub(crate) async fn query<Q: Clone, R>(
+    pub async fn query<Q: Clone, R>(
         &mut self,
         subject: &str,
         request: Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
-    ) -> Result<R, CliError> {
+    ) -> Result<R, ClientError> {
         let call = async |mut control| method(&mut control, request.clone()).await;
         self.call(RequestSideEffect::Read, RequestTimeouts::default(), subject, call)
             .await
     }
 
     /// Fetches all pages of a list.
-    pub(crate) async fn list(&mut self, mut request: ListRequest) -> Result<Vec<ListItem>, CliError> {
+    pub async fn list(&mut self, mut request: ListRequest) -> Result<Vec<ListItem>, ClientError> {
         let subject = list_subject(&request);
         let mut all = Vec::new();
         loop {
@@ -203,17 +203,13 @@ impl ApiConnection {
 
     /// Lists all objects of one kind, such as all services. The results omit the status information that
     /// managers compute for list responses.
-    pub(crate) async fn all<T: StateObject>(&mut self) -> Result<Vec<T>, CliError> {
+    pub async fn all<T: StateObject>(&mut self) -> Result<Vec<T>, ClientError> {
         let all = self.list(ListRequest::of(T::KIND)).await?;
         Ok(all.iter().filter_map(|listed| listed.of().cloned()).collect())
     }
 
     /// Fetches the object of the given kind whose name or ID is `selector`.
-    pub(crate) async fn one(
-        &mut self,
-        kind_info: ObjectKindInfo,
-        selector: &str,
-    ) -> Result<ListItem, CliError> {
+    pub async fn one(&mut self, kind_info: ObjectKindInfo, selector: &str) -> Result<ListItem, ClientError> {
         let request = ListRequest {
             selector: selector.to_owned(),
             ..ListRequest::of(kind_info.kind)
@@ -223,18 +219,18 @@ impl ApiConnection {
         found.ok_or_else(|| {
             let help = format!("run 'bulkhead {}' to list them", kind_info.list_command);
             let reason = "no object has this name, ID or ID prefix";
-            CliError::new(Code::NotFound, subject, reason, help)
+            ClientError::new(Code::NotFound, subject, reason, help)
         })
     }
 
     /// Fetches the stored object with the name or ID `selector`, without the status that managers compute for lists.
-    pub(crate) async fn get<T: StateObject + Default>(&mut self, selector: &str) -> Result<T, CliError> {
+    pub async fn get<T: StateObject + Default>(&mut self, selector: &str) -> Result<T, ClientError> {
         let found = self.one(T::ABOUT, selector).await?;
         Ok(found.of().cloned().unwrap_or_default())
     }
 
     /// Creates a cluster object that the manager stores without modification, and returns the object's ID.
-    pub(crate) async fn create<T: StateObject>(&mut self, object: T) -> Result<Vec<u8>, CliError> {
+    pub async fn create<T: StateObject>(&mut self, object: T) -> Result<Vec<u8>, ClientError> {
         let subject = format!("{} {}", T::ABOUT.noun, object.name().unwrap_or_default());
         let request = CreateRequest {
             request_id: text::new_id().to_vec(),
@@ -245,43 +241,43 @@ impl ApiConnection {
     }
 
     /// Removes an object.
-    pub(crate) async fn remove(&mut self, subject: &str, request: RemoveRequest) -> Result<(), CliError> {
+    pub async fn remove(&mut self, subject: &str, request: RemoveRequest) -> Result<(), ClientError> {
         let removed = self.change(subject, request, Control::remove_object);
         removed.await.map(drop)
     }
 
     /// Sends an idempotent change. Every attempt sends the same request, including its IDs.
-    pub(crate) async fn change<Q: Clone, R>(
+    pub async fn change<Q: Clone, R>(
         &mut self,
         subject: &str,
         request: Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
-    ) -> Result<R, CliError> {
+    ) -> Result<R, ClientError> {
         self.change_within(RequestTimeouts::default(), subject, request, method)
             .await
     }
 
     /// Like [`ApiConnection::change`], with custom timeouts.
-    pub(crate) async fn change_within<Q: Clone, R>(
+    pub async fn change_within<Q: Clone, R>(
         &mut self,
         timeouts: RequestTimeouts,
         subject: &str,
         request: Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
-    ) -> Result<R, CliError> {
+    ) -> Result<R, ClientError> {
         let call = async |mut control| method(&mut control, request.clone()).await;
         self.call(RequestSideEffect::Change, timeouts, subject, call)
             .await
     }
 
     /// Sends a request, retrying until it succeeds, fails permanently or times out.
-    pub(crate) async fn call<R>(
+    pub async fn call<R>(
         &mut self,
         effect: RequestSideEffect,
         timeouts: RequestTimeouts,
         subject: &str,
         call: impl AsyncFn(Control) -> Result<Response<R>, Status>,
-    ) -> Result<R, CliError> {
+    ) -> Result<R, ClientError> {
         let started = Instant::now();
         let deadline = started + timeouts.total;
         let mut backoff = RETRY_BACKOFF.start();
@@ -320,14 +316,14 @@ impl ApiConnection {
     }
 
     /// Returns the cluster status, even if the manager that responds is not up to date.
-    pub(crate) async fn status(&mut self) -> Result<ClusterStatus, CliError> {
+    pub async fn status(&mut self) -> Result<ClusterStatus, ClientError> {
         let request = GetClusterStatusRequest {};
         self.query("cluster status", request, Control::get_cluster_status)
             .await
     }
 
     /// Returns the name and the roles of the current user.
-    pub(crate) async fn access(&mut self) -> Result<UserAccess, CliError> {
+    pub async fn access(&mut self) -> Result<UserAccess, ClientError> {
         let user = self
             .query(
                 "current user",
@@ -339,7 +335,7 @@ impl ApiConnection {
     }
 
     /// Requests the cluster status from each known manager.
-    pub(crate) async fn each_status(&mut self) -> Result<Vec<ManagerStatusResult>, CliError> {
+    pub async fn each_status(&mut self) -> Result<Vec<ManagerStatusResult>, ClientError> {
         // The list of managers comes from the latest status.
         let members = self.status().await?.members;
         let mut all = Vec::new();
@@ -364,7 +360,7 @@ impl ApiConnection {
     }
 
     /// Makes the next request select a manager again, as a new command would.
-    pub(crate) fn reset_endpoint(&mut self) {
+    pub fn reset_endpoint(&mut self) {
         if self.credential.is_some() {
             self.chosen = None;
         }
@@ -389,14 +385,14 @@ impl ApiConnection {
         Ok(response.map_err(timed_out)??.into_inner())
     }
 
-    fn timeout_error(&self, at: usize, subject: &str) -> CliError {
+    fn timeout_error(&self, at: usize, subject: &str) -> ClientError {
         let reason = format!("{} did not respond in time", self.endpoints[at].address);
         let help = "run 'bulkhead cluster status' to see which managers are reachable";
-        CliError::new(Code::Unreachable, subject, reason, help)
+        ClientError::new(Code::Unreachable, subject, reason, help)
     }
 
     /// Returns the managers' addresses.
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    pub fn addresses(&self) -> Vec<String> {
         self.endpoints
             .iter()
             .map(|endpoint| endpoint.address.clone())
@@ -406,7 +402,7 @@ impl ApiConnection {
     /// Returns the index of the manager that requests are sent to. If none is selected yet, selects the first
     /// manager whose state is up to date. If there is no such manager, selects one whose state may be
     /// outdated.
-    async fn choose(&mut self) -> Result<usize, CliError> {
+    async fn choose(&mut self) -> Result<usize, ClientError> {
         if let Some(at) = self.chosen {
             return Ok(at);
         }
@@ -421,7 +417,7 @@ impl ApiConnection {
 
     /// Renews the user's certificate through one of the managers at `addresses`, and reconnects with it.
     /// Returns whether the certificate was renewed.
-    async fn renew(&mut self, addresses: Vec<String>) -> Result<bool, CliError> {
+    async fn renew(&mut self, addresses: Vec<String>) -> Result<bool, ClientError> {
         let Some(credential) = self.credential.clone() else {
             return Ok(false);
         };
@@ -464,7 +460,7 @@ impl ApiConnection {
     async fn find_manager(
         &mut self,
         results: Vec<(usize, Result<ClusterStatus, Status>)>,
-    ) -> Result<usize, CliError> {
+    ) -> Result<usize, ClientError> {
         let (mut stale, mut reasons) = (None, Vec::new());
         for (at, result) in results {
             let address = &self.endpoints[at].address;
@@ -494,11 +490,11 @@ impl ApiConnection {
         }
         let help = "check that the managers are running and that their ports are reachable from this machine; if their \
              addresses have changed, run 'bulkhead context update NAME --manager ADDRESS'";
-        Err(CliError::new(Code::Unreachable, "managers", reason, help))
+        Err(ClientError::new(Code::Unreachable, "managers", reason, help))
     }
 
     /// Returns a clock skew error if skew explains why a certificate failed its validity check.
-    async fn diagnose_clock_skew(&self, reason: &str) -> Option<CliError> {
+    async fn diagnose_clock_skew(&self, reason: &str) -> Option<ClientError> {
         for endpoint in self.endpoints.iter().filter(|_| self.credential.is_some()) {
             let sent_at = text::now_ms();
             if let Ok(Ok(theirs)) = timeout(PROBE_TIMEOUT, tls::fetch_clock(&endpoint.address)).await {
@@ -533,7 +529,7 @@ impl ApiConnection {
 fn endpoints(
     credential: &ClientCredential,
     addresses: Vec<String>,
-) -> Result<Vec<ManagerEndpoint>, CliError> {
+) -> Result<Vec<ManagerEndpoint>, ClientError> {
     let endpoint = |address: String| {
         let help = "correct the context's list of managers, or log in again";
         let channel = tls::channel(
@@ -541,30 +537,32 @@ fn endpoints(
             &address,
             ExpectedServerIdentity::AnyManager,
         );
-        let channel = channel.or_cli_error(Code::Unreachable, &address, help)?;
+        let channel = channel.or_error(Code::Unreachable, &address, help)?;
         Ok(ManagerEndpoint { address, channel })
     };
     addresses.into_iter().map(endpoint).collect()
 }
 
-pub(crate) async fn call_once<T>(
+/// Awaits a daemon's response to a request that must not be sent twice. `help` explains how to check the
+/// outcome after a timeout.
+pub async fn call_once<T>(
     subject: &str,
     within: Duration,
     help: &str,
     call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, CliError> {
+) -> Result<T, ClientError> {
     match timeout(within, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(from_status(&status, subject)),
         Err(_) => {
             let reason = format!("no response within {} s", within.as_secs());
-            Err(CliError::new(Code::OutcomeUnknown, subject, reason, help))
+            Err(ClientError::new(Code::OutcomeUnknown, subject, reason, help))
         }
     }
 }
 
 /// The hint shown to the user when a manager did not respond.
-pub(crate) const READ_LOG_HINT: &str = "see the manager's log; 'bulkhead health --socket' shows its state";
+pub const READ_LOG_HINT: &str = "see the manager's log; 'bulkhead health --socket' shows its state";
 
 /// Returns the text that names a list request in error messages.
 fn list_subject(request: &ListRequest) -> String {
@@ -580,7 +578,7 @@ fn list_subject(request: &ListRequest) -> String {
 /// Returns the request that removes an object by ID. Removing by name would be unsafe. A stalled manager
 /// could process the request long after another manager has handled a retry, and would then remove a newer
 /// object with the same name.
-pub(crate) fn removal(kind: Kind, id: &[u8]) -> RemoveRequest {
+pub fn removal(kind: Kind, id: &[u8]) -> RemoveRequest {
     RemoveRequest {
         request_id: text::new_id().to_vec(),
         kind: kind.into(),
@@ -598,7 +596,7 @@ fn is_validity_error(reason: &str) -> bool {
 
 /// Returns an error that shows this machine's clock and the manager's clock, if they differ by more than the
 /// allowed clock skew.
-fn clock_skew_error(ours: i64, theirs: i64, address: &str, reason: &str) -> Option<CliError> {
+fn clock_skew_error(ours: i64, theirs: i64, address: &str, reason: &str) -> Option<ClientError> {
     let apart = Duration::from_millis(ours.abs_diff(theirs));
     if apart <= limits::MAX_CLOCK_SKEW {
         return None;
@@ -612,7 +610,7 @@ fn clock_skew_error(ours: i64, theirs: i64, address: &str, reason: &str) -> Opti
     );
     let help = "synchronize both clocks, preferably with NTP, and try again; 'bulkhead node ls' shows the clocks \
          of all nodes";
-    Some(CliError::new(Code::ClockSkew, "managers", reason, help))
+    Some(ClientError::new(Code::ClockSkew, "managers", reason, help))
 }
 
 /// Whether to retry a request to a manager after an attempt has failed.
@@ -662,13 +660,25 @@ fn root_cause(status: &Status) -> String {
     innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-fn give_up(effect: RequestSideEffect, sent: bool, subject: &str, last: CliError) -> CliError {
+fn give_up(effect: RequestSideEffect, sent: bool, subject: &str, last: ClientError) -> ClientError {
     if effect == RequestSideEffect::Read || !sent {
         return last;
     }
     let reason = format!("the change was sent, but no response arrived: {}", last.reason());
     let help = "the change may have been applied; check with 'ls' or 'inspect' before you try again";
-    CliError::new(Code::OutcomeUnknown, subject, reason, help)
+    ClientError::new(Code::OutcomeUnknown, subject, reason, help)
+}
+
+/// Prepares a long-lived connection for its next poll, so that it outlives every manager. The next request selects a
+/// manager again, which updates the managers' addresses, the root CAs and the certificate.
+pub fn follow_managers(connection: &mut ApiConnection) -> Result<(), ClientError> {
+    match connection.credential() {
+        Some(credential) if credential.managers()? != connection.addresses() => {
+            *connection = ApiConnection::with_credential(credential)?;
+        }
+        _ => connection.reset_endpoint(),
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -760,7 +770,7 @@ mod tests {
 
     #[test]
     fn cli_reports_an_unknown_outcome_only_for_a_write_that_failed_after_being_sent() {
-        let last = || CliError::new(Code::NoQuorum, "x", "no leader", "wait");
+        let last = || ClientError::new(Code::NoQuorum, "x", "no leader", "wait");
         assert_eq!(
             give_up(RequestSideEffect::Change, true, "x", last()).code(),
             Code::OutcomeUnknown

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use bulkhead_platform::fs::remove_if_exists;
 
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{ClientError, Code, ResultExt as _};
 
 /// The name of a new context if none is specified.
-pub(crate) const DEFAULT: &str = "default";
+pub const DEFAULT: &str = "default";
 /// Maximum number of manager addresses in a CLI context. A cluster has far fewer managers.
 const MAX_ADDRESSES: usize = 64;
 /// A symbolic link to the list of addresses of another context.
@@ -22,7 +22,7 @@ const SHARED_MANAGERS_LINK: &str = "shared-managers";
 const PERMISSIONS_HINT: &str = "check the directory's owner and mode";
 
 /// Validates a context name, which becomes a directory name.
-pub(crate) fn name(text: &str) -> Result<String, String> {
+pub fn name(text: &str) -> Result<String, String> {
     let inner = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     if text.len() <= 63 && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(inner) {
         return Ok(text.to_owned());
@@ -32,34 +32,34 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
 
 /// The directory that holds all CLI contexts. A context stores the credentials and addresses for one cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct CliContextStore {
+pub struct ContextStore {
     root: PathBuf,
 }
 
 /// A CLI context: a named directory with the user's key and the managers' addresses for one cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct CliContext {
+pub struct Context {
     /// The context's name.
-    pub(crate) name: String,
+    pub name: String,
     directory: PathBuf,
     /// The lock that keeps other commands from creating the same context. Only a new context has it.
     _creation_lock: Option<Arc<File>>,
 }
 
-impl CliContextStore {
+impl ContextStore {
     /// Returns the contexts in a configuration directory, which need not exist.
-    pub(crate) fn under(config: &Path) -> Self {
+    pub fn under(config: &Path) -> Self {
         Self {
             root: config.to_owned(),
         }
     }
 
     /// Returns the names of all contexts, sorted.
-    pub(crate) fn names(&self) -> Result<Vec<String>, CliError> {
+    pub fn names(&self) -> Result<Vec<String>, ClientError> {
         let directory = self.root.join("contexts");
         let entries = match std::fs::read_dir(&directory) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.or_cli_error(Code::Unreadable, directory.display(), PERMISSIONS_HINT)?,
+            entries => entries.or_error(Code::Unreadable, directory.display(), PERMISSIONS_HINT)?,
         };
         let mut names: Vec<String> = entries
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
@@ -70,19 +70,19 @@ impl CliContextStore {
     }
 
     /// Returns the name of the current context, as set by `context use`.
-    pub(crate) fn current(&self) -> Option<String> {
+    pub fn current(&self) -> Option<String> {
         let text = std::fs::read_to_string(self.root.join("current")).ok()?;
         name(text.trim()).ok()
     }
 
     /// Returns the named context, or the current one if `named` is `None`.
-    pub(crate) fn find(&self, named: Option<&str>) -> Result<CliContext, CliError> {
+    pub fn find(&self, named: Option<&str>) -> Result<Context, ClientError> {
         let chosen = named.map(str::to_owned).or_else(|| self.current());
         let chosen = chosen.ok_or_else(|| {
             let reason = "no context is selected, and --context is not set";
             let help = "if this host is in no cluster, run 'bulkhead init', 'bulkhead join' or 'bulkhead dev up'; on a \
                         manager, use sudo; elsewhere, run 'bulkhead login TOKEN' or 'bulkhead context use'";
-            CliError::new(Code::NoContext, "context", reason, help)
+            ClientError::new(Code::NoContext, "context", reason, help)
         })?;
         let context = self.at(&chosen);
         if context.directory.is_dir() {
@@ -96,11 +96,11 @@ impl CliContextStore {
             }
             names => format!("available contexts: {}", names.join(", ")),
         };
-        Err(CliError::new(Code::NoContext, "context", reason, help))
+        Err(ClientError::new(Code::NoContext, "context", reason, help))
     }
 
     /// Creates the directory of a new context. Reuses a directory without a key, which a killed command left behind.
-    pub(crate) fn create(&self, name: &str) -> Result<CliContext, CliError> {
+    pub fn create(&self, name: &str) -> Result<Context, ClientError> {
         let context = self.at(name);
         let failed = |error| unwritable(&context.directory, error);
         let created = DirBuilder::new()
@@ -117,27 +117,27 @@ impl CliContextStore {
         if is_taken {
             let reason = format!("context '{name}' already exists");
             let help = format!("choose another name with --context, or run 'bulkhead context rm {name}'");
-            return Err(CliError::new(Code::ContextExists, "context", reason, help));
+            return Err(ClientError::new(Code::ContextExists, "context", reason, help));
         }
-        Ok(CliContext {
+        Ok(Context {
             _creation_lock: Some(Arc::new(lock)),
             ..context
         })
     }
 
     /// Removes a newly created context for which no key was stored, so that its name can be used again.
-    pub(crate) fn discard(&self, context: &CliContext) {
+    pub fn discard(&self, context: &Context) {
         let _ = self.remove(&context.name); // if this fails, the next attempt reports it
     }
 
     /// Makes a context the current one.
-    pub(crate) fn select(&self, name: &str) -> Result<(), CliError> {
+    pub fn select(&self, name: &str) -> Result<(), ClientError> {
         let context = self.find(Some(name))?;
         replace(&self.root, "current", format!("{}\n", context.name).as_bytes())
     }
 
     /// Removes a context, including its key.
-    pub(crate) fn remove(&self, name: &str) -> Result<(), CliError> {
+    pub fn remove(&self, name: &str) -> Result<(), ClientError> {
         let context = self.find(Some(name))?;
         std::fs::remove_dir_all(&context.directory).map_err(|e| unwritable(&context.directory, e))?;
         if self.current().as_deref() == Some(name) {
@@ -148,8 +148,8 @@ impl CliContextStore {
     }
 
     /// Returns the context with this name, which need not exist.
-    pub(crate) fn at(&self, name: &str) -> CliContext {
-        CliContext {
+    pub fn at(&self, name: &str) -> Context {
+        Context {
             name: name.to_owned(),
             directory: self.root.join("contexts").join(name),
             _creation_lock: None,
@@ -157,20 +157,17 @@ impl CliContextStore {
     }
 }
 
-impl CliContext {
-    /// Returns the path of the user's key file, which [`crate::client::key`] reads and writes.
-    pub(crate) fn key_file(&self) -> PathBuf {
+impl Context {
+    /// Returns the path of the user's key file, which [`crate::key`] reads and writes.
+    pub fn key_file(&self) -> PathBuf {
         self.directory.join("key")
     }
 
     /// Returns the managers' addresses, starting with the one that responded last. Shared addresses come last.
-    pub(crate) fn managers(&self) -> Result<Vec<String>, CliError> {
+    pub fn managers(&self) -> Result<Vec<String>, ClientError> {
         let path = self.directory.join("managers");
-        let text = std::fs::read_to_string(&path).or_cli_error(
-            Code::Unreadable,
-            path.display(),
-            PERMISSIONS_HINT,
-        )?;
+        let text =
+            std::fs::read_to_string(&path).or_error(Code::Unreadable, path.display(), PERMISSIONS_HINT)?;
         // Most contexts have no such link.
         let shared = std::fs::read_to_string(self.directory.join(SHARED_MANAGERS_LINK)).unwrap_or_default();
         let is_new = |address: &&str| text.lines().all(|own| own != *address);
@@ -183,14 +180,14 @@ impl CliContext {
 
     /// Makes this context also try the addresses that `other` knows at that time. A provider keeps its context current, so
     /// this context still works after every manager has been replaced. TLS authenticates a manager at any address.
-    pub(crate) fn share_managers_of(&self, other: &Self) -> Result<(), CliError> {
+    pub fn share_managers_of(&self, other: &Self) -> Result<(), ClientError> {
         let link = self.directory.join(SHARED_MANAGERS_LINK);
         let linked = remove_if_exists(&link).and_then(|()| symlink(other.directory.join("managers"), &link));
         linked.map_err(|error| unwritable(&link, error))
     }
 
     /// Saves the managers' addresses.
-    pub(crate) fn save_managers(&self, addresses: &[String]) -> Result<(), CliError> {
+    pub fn save_managers(&self, addresses: &[String]) -> Result<(), ClientError> {
         let kept = addresses.iter().take(MAX_ADDRESSES);
         let lines: String = kept.map(|address| format!("{address}\n")).collect();
         replace(&self.directory, "managers", lines.as_bytes())
@@ -199,7 +196,7 @@ impl CliContext {
 
 /// Returns the list of manager addresses to save in the CLI context. The manager that responded comes first,
 /// followed by the other managers. Returns `None` if the list equals `saved`.
-pub(crate) fn reorder(saved: &[String], responder: usize, members: &[String]) -> Option<Vec<String>> {
+pub fn reorder(saved: &[String], responder: usize, members: &[String]) -> Option<Vec<String>> {
     let mut list = vec![saved.get(responder)?.clone()];
     for address in if members.is_empty() { saved } else { members } {
         if !address.is_empty() && !list.contains(address) {
@@ -210,7 +207,7 @@ pub(crate) fn reorder(saved: &[String], responder: usize, members: &[String]) ->
 }
 
 /// Replaces a file atomically, readable only by its owner.
-pub(crate) fn replace(directory: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
+pub fn replace(directory: &Path, name: &str, content: &[u8]) -> Result<(), ClientError> {
     let path = directory.join(name);
     let write = || -> std::io::Result<()> {
         let mut file = tempfile::NamedTempFile::new_in(directory)?;
@@ -225,9 +222,9 @@ pub(crate) fn replace(directory: &Path, name: &str, content: &[u8]) -> Result<()
 }
 
 /// Returns the error for a context file that cannot be written.
-pub(crate) fn unwritable(path: &Path, e: impl ToString) -> CliError {
+pub fn unwritable(path: &Path, e: impl ToString) -> ClientError {
     let subject = path.display().to_string();
-    CliError::new(Code::Unwritable, subject, e.to_string(), PERMISSIONS_HINT)
+    ClientError::new(Code::Unwritable, subject, e.to_string(), PERMISSIONS_HINT)
 }
 
 #[cfg(test)]
@@ -237,7 +234,7 @@ mod tests {
     #[test]
     fn cli_context_can_be_created_selected_and_removed() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let contexts = CliContextStore::under(&directory.path().join("bulkhead"));
+        let contexts = ContextStore::under(&directory.path().join("bulkhead"));
         assert_eq!(
             contexts.find(None).map(|_| ()).map_err(|e| e.code()),
             Err(Code::NoContext)
@@ -270,7 +267,7 @@ mod tests {
     #[test]
     fn directory_of_an_interrupted_login_is_reused_unless_it_has_a_key() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let contexts = CliContextStore::under(directory.path());
+        let contexts = ContextStore::under(directory.path());
         for name in ["empty", "complete"] {
             std::fs::create_dir_all(contexts.at(name).directory).expect("the directory is writable");
         }
@@ -283,7 +280,7 @@ mod tests {
     #[test]
     fn context_with_shared_managers_learns_their_later_addresses() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let contexts = CliContextStore::under(directory.path());
+        let contexts = ContextStore::under(directory.path());
         let [admin, provider] =
             ["admin", "provider"].map(|name| contexts.create(name).expect("a new context"));
         admin.save_managers(&["a".into(), "b".into()]).expect("writable");

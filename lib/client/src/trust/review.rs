@@ -21,7 +21,7 @@ const UNKNOWN_SETTINGS: &str =
 
 /// Whether the signing prompt lists only the differences, or also the unchanged entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SigningReviewScope {
+pub enum SigningReviewScope {
     /// List only the differences. A role whose keys change is listed completely, because the new keys sign
     /// all of its entries.
     Differences,
@@ -32,7 +32,7 @@ pub(crate) enum SigningReviewScope {
 
 /// The details that the signing prompt shows about TUF targets, in addition to their paths and digests.
 #[derive(Debug, Default)]
-pub(crate) struct TargetNotes {
+pub struct TargetNotes {
     /// A note on where the digest of each new target came from, by the target's path.
     pub(super) origins: BTreeMap<String, String>,
     /// Service definitions, by their paths. A path includes the digest, so a definition from an untrusted source
@@ -42,14 +42,14 @@ pub(crate) struct TargetNotes {
 
 impl TargetNotes {
     /// Makes the signing prompt list the settings of `definition`.
-    pub(crate) fn add_definition(&mut self, definition: ServiceDefinition, values: VariableValues) {
+    pub fn add_definition(&mut self, definition: ServiceDefinition, values: VariableValues) {
         self.definitions
             .entry(definition.path())
             .or_insert((definition, values));
     }
 
     /// Adds the encoded service definitions that came with another user's change, except malformed ones.
-    pub(crate) fn add_received_definitions(&mut self, encoded: &[Vec<u8>]) {
+    pub fn add_received_definitions(&mut self, encoded: &[Vec<u8>]) {
         for definition in encoded
             .iter()
             .filter_map(|bytes| ServiceDefinition::parse(bytes).ok())
@@ -102,7 +102,7 @@ struct TrustRoleDiff {
 }
 
 /// Returns the lines that describe a TUF metadata change in the signing prompt.
-pub(crate) fn describe(
+pub fn describe(
     change: &MetadataChange,
     requirements: &[SignatureRequirement],
     repository: &mut TrustedRepository,
@@ -211,7 +211,7 @@ fn signer_statements(role: &str, signers: &RoleSigners) -> Vec<String> {
 }
 
 /// Returns the version of a metadata file without verifying it, or 0 if the file is malformed.
-pub(crate) fn version_of(file: &[u8]) -> u64 {
+pub fn version_of(file: &[u8]) -> u64 {
     signed_field(file, "version").as_u64().unwrap_or(0)
 }
 

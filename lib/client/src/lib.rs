@@ -1,0 +1,29 @@
+//! The client library of Bulkhead. The `bulkhead` command is built on it.
+//!
+//! A [`Client`] selects a cluster as the command does. Its [`connection`] finds a responsive manager, renews the user's
+//! certificate, and retries requests when that is safe. [`trust`] signs changes without trusting a manager.
+//!
+//! The library never prints or prompts: it reports [`Event`]s to a [`Frontend`], which also answers its questions. Every
+//! error is a [`ClientError`] with a stable [`Code`]. The futures need a Tokio runtime, and are not all `Send`.
+
+#![recursion_limit = "256"] // for large `json!` objects
+
+mod client;
+pub mod connection;
+pub mod context;
+pub mod credential;
+pub mod environment;
+pub mod error;
+mod frontend;
+pub mod input;
+pub mod key;
+pub mod login;
+pub mod passphrase;
+pub mod policy_file;
+pub mod spec;
+pub mod text;
+pub mod trust;
+
+pub use client::{Client, ClientConfig};
+pub use error::{ClientError, Code, Exit};
+pub use frontend::{Event, Frontend, Unattended};
