@@ -15,7 +15,7 @@ needs nft nftables
 needs redis-cli redis-tools
 needs busybox busybox-static
 docker version >/dev/null 2>&1 || fail "docker is not responding: start it with: systemctl start docker"
-[ "$(id -u)" = 0 ] || fail "this test inspects the containers' processes and volumes, so it needs root: sudo make compose-test"
+[ "$(id -u)" = 0 ] || fail "this test inspects the containers' processes and volumes, so it needs root: sudo make test-full ONLY=compose"
 
 # shellcheck source=chaos/compose/lib.sh
 . "$here/lib.sh"

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Shared by the scripts in this directory. Each script deploys unmodified Debian software on its own local cluster, and must
-# run as root. `make test-applications` runs them.
+# run as root. `make test-full ONLY=applications` runs them.
 #
 # BULKHEAD_BIN is the directory of the binaries. BULKHEAD_DEV_SUBNET is the cluster's loopback network, and APPLICATION_CACHE
 # is the directory in which image layers are cached.

@@ -129,10 +129,7 @@ bulkhead image prune -y >/dev/null
 bulkhead service rollback shop_web >"$work/output" 2>&1
 expect_digest "$loaded" "the rollback did not return to the previous digest"
 
-if ! docker info >/dev/null 2>&1; then
-    step "SKIPPED: 'docker save' needs a running Docker daemon"
-    exit
-fi
+docker info >/dev/null 2>&1 || fail "'docker save' needs a running Docker daemon"
 step "docker save pipes several images into the cluster"
 names=("bulkhead-test-$$/one:1" "bulkhead-test-$$/two:1" "bulkhead-test-$$/two:latest")
 for name in "${names[@]:0:2}"; do

@@ -1,4 +1,4 @@
-"""Drives Chromium through the dashboard of a real cluster. Run it with `make test-dashboard`.
+"""Drives Chromium through the dashboard of a real cluster. Run it with `make test-full ONLY=dashboard`.
 
 The tests share one cluster, and each leaves it healthy. None may cause a console error that it does not expect.
 """

@@ -515,7 +515,7 @@ END
 phase_stop() { stop_guests; }
 
 [ $# -gt 0 ] || fail "usage: $0 PACKAGE-DIRECTORY [PHASE...]; the phases are: ${PHASES[*]} stop"
-[ "$(id -u)" = 0 ] || fail "the guests' network needs root; run: sudo make test-hosts"
+[ "$(id -u)" = 0 ] || fail "the guests' network needs root; run: sudo make test-full ONLY=hosts"
 deb=$(realpath "$1"/bulkhead_*.deb)
 tarball=$(realpath "$1"/bulkhead-*.tar.gz)
 shift

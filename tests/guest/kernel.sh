@@ -30,10 +30,7 @@ fail() { printf 'kernel.sh: %s\n' "$*" >&2; exit 1; }
 
 version=${1:?usage: kernel.sh 6.1|6.12 [--quick | \'SUITE [FILTER...]\'...]}
 shift
-if [ "$(id -u)" != 0 ] || [ "$(uname -m)" != x86_64 ]; then
-    echo "SKIPPED: the tests on Linux $version need root on an amd64 host" >&2
-    exit 0
-fi
+[ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ] || fail "the tests on Linux $version need root on an amd64 host"
 for tool in qemu-system-x86_64 cpio depmod xz strip "${HOST_TOOLS[@]}"; do
     command -v "$tool" >/dev/null || fail "$tool is not installed: run 'bash tools/scripts/setup.sh guest'"
 done
@@ -81,4 +78,4 @@ if ! grep -aq '^guest: all tests passed' "$log"; then
     cat "$log"
     fail "the tests failed on Linux $kernel_release; the log is $log"
 fi
-grep -aE '^(guest: |test )' "$log"
+grep -aE '^(guest: |running |test )' "$log"

@@ -81,22 +81,3 @@ fn try_lock_slot(number: usize) -> Option<UnixListener> {
     let address = SocketAddr::from_abstract_name(name).expect("a short name");
     UnixListener::bind_addr(&address).ok()
 }
-
-/// Returns whether cluster tests can run, which requires root. Prints a skip message if not.
-pub fn may_run() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("skipped: requires root");
-    }
-    root
-}
-
-/// Returns whether a required binary is in `PATH`. Prints a skip message if not.
-pub fn installed(binary: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).any(|directory| directory.join(binary).is_file());
-    if !found {
-        eprintln!("skipped: '{binary}' is not installed");
-    }
-    found
-}

@@ -1,5 +1,5 @@
 #!/bin/bash
-# python-tuf reads the export of a real cluster, and signs an image that the cluster then runs. `make test-tuf` runs this script.
+# python-tuf reads the export of a real cluster, and signs an image that the cluster then runs. `make test-full ONLY=tuf` runs this script.
 # PYTHON is an interpreter that has python-tuf.
 # shellcheck source=../applications/lib.sh
 . "$(dirname "$0")/../applications/lib.sh"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# fuzz.sh SECONDS: runs coverage-guided fuzzing on each parser of untrusted input for SECONDS. ONLY=token,csr selects targets.
+# fuzz.sh SECONDS: runs coverage-guided fuzzing on each parser of untrusted input for SECONDS. TARGETS=token,csr selects targets.
 # Findings are saved in target/fuzz/findings. The inputs with the best coverage are kept in target/fuzz/corpus for the next run.
 set -euo pipefail
 
@@ -7,7 +7,6 @@ seconds=$1
 cd "$(dirname "$0")/../.."
 directory=${CARGO_TARGET_DIR:-target}/fuzz
 host=$(rustc -vV | sed -n 's/^host: //p')
-command -v c++ >/dev/null || { echo "fuzz: needs a C++ compiler: apt-get install -y g++" >&2; exit 3; }
 # The flags that `cargo fuzz build --sanitizer none` sets; they work on stable Rust. Linking is dynamic, as libFuzzer's runtime is.
 passes="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters"
 passes="$passes -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares --cfg fuzzing"
@@ -16,7 +15,7 @@ RUSTFLAGS="$passes -L native=${LIBSECCOMP_LIB_PATH:-/usr/lib/$(gcc -print-multia
     cargo build --locked -p bulkhead-fuzz --features libfuzzer --target "$host" --target-dir "$directory"
 binary=$directory/$host/debug/bulkhead-fuzz
 mkdir -p "$directory/findings"
-names=${ONLY:-$("$binary" --names)}
+names=${TARGETS:-$("$binary" --names)}
 failed=()
 for name in ${names//,/ }; do
     corpus=$directory/corpus/$name

@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
 # Installs the build dependencies that a Rust toolchain does not include: libseccomp's static archive and a C compiler.
 # `networks` adds the test dependencies: `ip` and `nft`, which create and partition the networks of chaos runs, and `newuidmap`,
-# for rootless clusters, and `jq`, for the example provider.
+# for rootless clusters, `jq`, for the example provider, `openssl`, as an independent TLS client, and `busybox`, for an image.
 # `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
-# The arguments `package` and `hosts` add the tools for `make package` and `make test-hosts`. `lint` adds rustfmt and clippy.
-# `applications` adds the tools for `make test-applications`, and updates the package index from which its images are built.
-# `monitoring` adds Prometheus for `make test-monitoring`, without starting its service.
-# `dashboard` adds Chromium and Selenium for `make test-dashboard`.
+# `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
+# `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `tuf` and `fuzz` add the tools for those suites of `make test-full`,
+# without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad.
 set -eu
 
@@ -31,6 +30,8 @@ if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # these tests only run as
     command -v nft >/dev/null || missing+=(nftables)
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)
+    command -v openssl >/dev/null || missing+=(openssl)
+    command -v busybox >/dev/null || missing+=(busybox-static)
     command -v newuidmap >/dev/null || missing+=(uidmap)
 fi
 if [ "${1:-}" = guest ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then # other hosts skip the guest tests
@@ -42,8 +43,6 @@ if [ "${1:-}" = guest ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; the
 fi
 if [ "${1:-}" = demo ]; then
     command -v curl >/dev/null || missing+=(curl)
-    # busybox enables an optional part of the demo.
-    [ "$(id -u)" != 0 ] || command -v busybox >/dev/null || missing+=(busybox-static)
     [ "$(id -u)" = 0 ] || command -v newuidmap >/dev/null || missing+=(uidmap)
 fi
 if [ "${1:-}" = voting ]; then # the software in the image of examples/voting
@@ -67,7 +66,6 @@ if [ "${1:-}" = hosts ]; then
     [ -e /usr/share/OVMF/OVMF_CODE_4M.secboot.fd ] || missing+=(ovmf)
 fi
 if [ "${1:-}" = applications ]; then
-    [ "$(id -u)" = 0 ] || fail "these tests need root: sudo make test-applications"
     apt-get update -qq || fail "cannot update the package index"
     for tool in curl docker-registry jq skopeo; do
         command -v "$tool" >/dev/null || missing+=("$tool")
@@ -76,7 +74,6 @@ if [ "${1:-}" = applications ]; then
     command -v busybox >/dev/null || missing+=(busybox-static)
 fi
 if [ "${1:-}" = monitoring ]; then
-    [ "$(id -u)" = 0 ] || fail "these tests need root: sudo make test-monitoring"
     command -v strip >/dev/null || missing+=(binutils)
     if [ ! -x /usr/bin/prometheus ]; then
         missing+=(prometheus)
@@ -84,8 +81,20 @@ if [ "${1:-}" = monitoring ]; then
         [ ! -d /run/systemd/system ] || systemctl mask prometheus.service
     fi
 fi
+if [ "${1:-}" = interop ]; then
+    for entry in umoci:umoci skopeo:skopeo busybox:busybox-static docker-registry:docker-registry openssl:openssl buildah:buildah \
+        ip:iproute2; do
+        command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
+    done
+fi
+if [ "${1:-}" = tuf ]; then
+    command -v faketime >/dev/null || missing+=(faketime)
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+fi
+if [ "${1:-}" = fuzz ]; then # libFuzzer is written in C++
+    command -v c++ >/dev/null || missing+=(g++)
+fi
 if [ "${1:-}" = dashboard ]; then
-    [ "$(id -u)" = 0 ] || fail "this test needs root: sudo make test-dashboard"
     command -v chromium >/dev/null || missing+=(chromium)
     command -v chromedriver >/dev/null || missing+=(chromium-driver)
     /usr/bin/python3 -c 'import selenium' 2>/dev/null || missing+=(python3-selenium)

@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn packet_capture_stops_under_continuous_traffic() {
-        if !nix::unistd::geteuid().is_root() {
-            return; // capturing requires root
+        if !bulkhead_test_requirements::has_root() {
+            return;
         }
         let namespace = NetworkNamespace::new().expect("a namespace");
         namespace.tool("ip link set lo up", "").expect("ip");
@@ -200,8 +200,8 @@ mod tests {
 
     #[test]
     fn packet_capture_finds_only_the_exact_secret_value() {
-        if !nix::unistd::geteuid().is_root() {
-            return; // capturing requires root
+        if !bulkhead_test_requirements::has_root() {
+            return;
         }
         let namespace = NetworkNamespace::new().expect("a namespace");
         namespace.tool("ip link set lo up", "").expect("ip");

@@ -112,11 +112,14 @@ fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
 mod tests {
     use std::net::UdpSocket;
 
+    use bulkhead_test_requirements::{has, has_root};
+
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn packets_between_namespaces_arrive_after_the_delay() {
-        if !nix::unistd::geteuid().is_root() || !std::path::Path::new("/dev/net/tun").exists() {
+        let has_tun = std::path::Path::new("/dev/net/tun").exists();
+        if !has_root() || !has("/dev/net/tun", has_tun) {
             return;
         }
         let [(from, one, sender), (to, other, receiver)] = [1, 2].map(|host| {

@@ -54,7 +54,7 @@ pub(crate) fn assert_seeds_pass(
     }
 }
 
-/// Runs just enough seeds to cover every fault. `make chaos` runs more.
+/// Runs just enough seeds to cover every fault. `make test-full ONLY=chaos` runs more.
 #[test]
 fn raft_simulations_pass_and_cover_every_fault() {
     assert_seeds_pass(

@@ -327,8 +327,7 @@ mod tests {
     /// directory like `/tmp`.
     #[tokio::test]
     async fn client_rejects_socket_of_other_user() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: it needs root");
+        if !bulkhead_test_requirements::has_root() {
             return;
         }
         let directory = tempfile::tempdir().expect("a directory");

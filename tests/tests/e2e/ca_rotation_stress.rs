@@ -1,4 +1,4 @@
-//! Ten consecutive root rotations under load, with the leader killed during each: `make test-rotation`.
+//! Ten consecutive root rotations under load, with the leader killed during each: `make test-full ONLY=rotation`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
@@ -9,7 +9,7 @@ const ROTATIONS: usize = 10;
 const PORT: u16 = 8080;
 
 #[test]
-#[ignore = "takes minutes: make test-rotation"]
+#[ignore = "runs in `make test-full ONLY=rotation`"]
 fn ten_root_ca_rotations_under_load_cause_no_failed_request_or_task_restart() {
     assert!(may_run(), "this test requires root");
     let cluster = TestCluster::up(3, 2);

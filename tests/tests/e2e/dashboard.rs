@@ -1,4 +1,4 @@
-//! The dashboard, over plain HTTP. `make test-dashboard` tests it with a browser.
+//! The dashboard, over plain HTTP. `make test-full ONLY=dashboard` tests it with a browser.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;

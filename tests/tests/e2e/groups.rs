@@ -1,6 +1,6 @@
 //! Tests node groups with real machines: `cluster up`, self-healing, rolling updates and `cluster down`.
 //!
-//! `make test-groups` runs the ignored tests.
+//! `make test-full ONLY=groups` runs the ignored tests.
 
 mod fixture;
 
@@ -38,7 +38,7 @@ fn cluster_from_a_file_heals_and_replaces_every_machine_without_a_failed_request
 }
 
 #[test]
-#[ignore = "needs Docker; run by `make test-groups`"]
+#[ignore = "runs in `make test-full ONLY=groups`"]
 fn same_cluster_file_works_with_the_docker_provider() {
     if !may_run() || !installed("docker") {
         return;
@@ -51,7 +51,7 @@ fn same_cluster_file_works_with_the_docker_provider() {
 }
 
 #[test]
-#[ignore = "takes minutes; run by `make test-groups`"]
+#[ignore = "runs in `make test-full ONLY=groups`"]
 fn short_maximum_age_replaces_every_machine_twice_while_services_keep_working() {
     if !may_run() || !installed("jq") {
         return;
@@ -77,7 +77,7 @@ fn short_maximum_age_replaces_every_machine_twice_while_services_keep_working() 
 }
 
 #[test]
-#[ignore = "takes minutes; run by `make test-groups`"]
+#[ignore = "runs in `make test-full ONLY=groups`"]
 fn broken_image_stops_the_update_after_the_first_batch() {
     if !may_run() || !installed("jq") {
         return;
@@ -112,7 +112,7 @@ fn broken_image_stops_the_update_after_the_first_batch() {
 }
 
 #[test]
-#[ignore = "takes minutes; run by `make test-groups`"]
+#[ignore = "runs in `make test-full ONLY=groups`"]
 fn cluster_up_after_a_power_cut_starts_the_same_machines_and_the_provider() {
     if !may_run() || !installed("jq") {
         return;
@@ -134,7 +134,7 @@ fn cluster_up_after_a_power_cut_starts_the_same_machines_and_the_provider() {
 }
 
 #[test]
-#[ignore = "takes minutes; run by `make test-groups`"]
+#[ignore = "runs in `make test-full ONLY=groups`"]
 fn stopped_machine_with_a_revoked_image_does_not_start_even_without_managers() {
     if !may_run() || !installed("jq") {
         return;

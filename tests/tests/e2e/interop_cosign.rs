@@ -1,6 +1,6 @@
 //! Publisher rules with images that cosign and skopeo have signed in Debian's docker-registry.
 //!
-//! `make test-interop` runs this test in a network namespace with only a loopback interface, so that cosign cannot contact
+//! `make test-full ONLY=interop` runs this test in a network namespace with only a loopback interface, so that cosign cannot contact
 //! the public Sigstore services. Debian 12 builds skopeo without sigstore signatures, so another build, such as
 //! conda-forge's, must come first on the `PATH`.
 
@@ -54,7 +54,7 @@ fn start_registry(cluster: &TestCluster, address: &str) -> KillOnDrop {
 }
 
 #[test]
-#[ignore = "`make test-interop` runs it without a network"]
+#[ignore = "runs in `make test-full ONLY=interop`"]
 fn publisher_rule_admits_only_images_that_cosign_or_skopeo_signed_with_its_key() {
     if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
         return;

@@ -6,9 +6,10 @@ use std::process::Command;
 
 use bulkhead_tests::{CommandOutput, TestCluster, eventually, installed, may_run};
 
-const REQUIRED_TOOLS: [&str; 2] = ["umoci", "busybox"];
+const REQUIRED_TOOLS: [&str; 3] = ["umoci", "busybox", "skopeo"];
 
 #[test]
+#[ignore = "runs in `make test-full ONLY=interop`"]
 fn image_built_by_a_third_party_tool_runs() {
     if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
         return;
@@ -30,25 +31,23 @@ fn image_built_by_a_third_party_tool_runs() {
         log.contains("hello from sh as 65532").then_some(()).ok_or(log)
     });
 
-    if installed("skopeo") {
-        let tar = cluster.directory().join("copied.tar");
-        let copy = [
-            "copy",
-            "--insecure-policy",
-            &format!("oci:{}:busybox", layout.display()),
-        ];
-        let to = format!("oci-archive:{}:busybox:2", tar.display());
-        run(Command::new("skopeo")
-            .args(copy)
-            .arg(to)
-            .env("TMPDIR", cluster.directory()));
-        cluster.ok(&format!("image load {}", tar.display()));
-        cluster.ok("service update --image busybox:2 web");
-        assert_eq!(
-            cluster.get("worker-1", 8080, "/index.html").as_deref(),
-            Ok("made by another tool\n")
-        );
-    }
+    let tar = cluster.directory().join("copied.tar");
+    let copy = [
+        "copy",
+        "--insecure-policy",
+        &format!("oci:{}:busybox", layout.display()),
+    ];
+    let to = format!("oci-archive:{}:busybox:2", tar.display());
+    run(Command::new("skopeo")
+        .args(copy)
+        .arg(to)
+        .env("TMPDIR", cluster.directory()));
+    cluster.ok(&format!("image load {}", tar.display()));
+    cluster.ok("service update --image busybox:2 web");
+    assert_eq!(
+        cluster.get("worker-1", 8080, "/index.html").as_deref(),
+        Ok("made by another tool\n")
+    );
 }
 
 pub(crate) fn build(directory: &Path, layout: &Path) {

@@ -62,6 +62,7 @@ fn registry(directory: &Path, address: &str) -> KillOnDrop {
 }
 
 #[test]
+#[ignore = "runs in `make test-full ONLY=interop`"]
 fn image_is_pulled_from_private_registry() {
     if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
         return;

@@ -129,8 +129,7 @@ fn cluster_init_with_if_needed_flag_writes_the_join_token_files_that_are_missing
 
 #[test]
 fn container_health_check_works_as_root_without_cap_dac_override() {
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: requires root");
+    if !bulkhead_test_requirements::has_root() {
         return;
     }
     let manager = UninitializedManager::start(Some(77_082));

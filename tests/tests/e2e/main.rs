@@ -58,6 +58,7 @@ mod stack_build;
 mod stack_chaos;
 mod stacks;
 mod stats;
+mod test_results;
 mod timeouts;
 mod trust_keys;
 mod users;

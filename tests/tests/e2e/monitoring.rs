@@ -1,4 +1,4 @@
-//! The Prometheus exporter, the alert rules and the support bundle. `make test-monitoring` tests them with Prometheus.
+//! The Prometheus exporter, the alert rules and the support bundle. `make test-full ONLY=monitoring` tests them with Prometheus.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

@@ -20,14 +20,12 @@ use crate::openssl::{key_file, pem, x509};
 
 #[test]
 fn traffic_is_tls_1_3_and_rpcs_are_limited_by_role() {
-    if !may_run() {
+    if !may_run() || !installed("openssl") {
         return;
     }
     let cluster = TestCluster::up(1, 1);
     rpcs_are_limited_by_role(&cluster);
-    if installed("openssl") {
-        openssl_sees_tls_1_3_and_certificate_profile(&cluster);
-    }
+    openssl_sees_tls_1_3_and_certificate_profile(&cluster);
 }
 
 fn manager_address(cluster: &TestCluster) -> String {

@@ -24,6 +24,7 @@ services:
 "#;
 
 #[test]
+#[ignore = "runs in `make test-full ONLY=interop`"]
 fn stack_deploy_builds_the_image_and_restarts_tasks_only_if_the_image_changed() {
     if !may_run() || !installed("buildah") {
         return;

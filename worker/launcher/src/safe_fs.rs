@@ -180,8 +180,7 @@ mod tests {
 
     #[test]
     fn directory_created_for_another_user_is_accessible_only_to_that_user() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: it needs root");
+        if !bulkhead_test_requirements::has_root() {
             return;
         }
         let directory = tempfile::tempdir().expect("a temporary directory");

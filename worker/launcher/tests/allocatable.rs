@@ -6,8 +6,9 @@
 mod support;
 
 use bulkhead_launcher_protocol::message::{ExitCause, TaskId, TaskResourceLimits, TaskSpec, Tmpfs};
+use bulkhead_test_requirements::has_root;
 use std::fs;
-use support::{LayerArchiveBuilder, TestLauncher, is_root, launcher_groups, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, launcher_groups, rootless};
 
 const ALLOCATABLE_BYTES: u64 = 96 << 20;
 
@@ -45,7 +46,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
 
 #[test]
 fn shared_cgroup_limits_the_total_resources_of_all_tasks() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = small_node();
@@ -73,7 +74,7 @@ fn shared_cgroup_limits_the_total_resources_of_all_tasks() {
 
 #[test]
 fn memory_hog_is_killed_and_its_neighbor_survives() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = small_node();
@@ -92,7 +93,7 @@ fn memory_hog_is_killed_and_its_neighbor_survives() {
 /// The launcher must kill the task that fills the tmpfs instead.
 #[test]
 fn task_that_fills_a_tmpfs_is_killed_instead_of_a_larger_task_with_a_reservation() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = small_node();
@@ -114,7 +115,7 @@ fn task_that_fills_a_tmpfs_is_killed_instead_of_a_larger_task_with_a_reservation
 
 #[test]
 fn fork_bomb_gets_only_a_share_of_the_pids() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = small_node();
@@ -128,7 +129,7 @@ fn fork_bomb_gets_only_a_share_of_the_pids() {
 
 #[test]
 fn fork_bomb_is_killed_even_if_its_pids_limit_exceeds_the_node_capacity() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = small_node();
@@ -146,7 +147,7 @@ fn fork_bomb_is_killed_even_if_its_pids_limit_exceeds_the_node_capacity() {
 
 #[test]
 fn write_to_a_read_only_root_file_system_produces_a_hint_with_the_setting_to_change() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = small_node();

@@ -53,8 +53,7 @@ fn launcher_error(setting: &'static str) -> String {
 
 #[test]
 fn rootless_error_suggests_the_apparmor_sysctl_only_if_that_restriction_is_enabled() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: creating the non-root user needs root");
+    if !bulkhead_test_requirements::has_root() {
         return;
     }
     for (setting, has_hint) in [("1\n", true), ("0\n", false)] {

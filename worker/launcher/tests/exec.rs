@@ -9,6 +9,7 @@ use bulkhead_launcher_protocol::message::{
     ExecEvent, ExecSpec, ExitCause, LauncherError, LauncherErrorCode, Request, SandboxMode, TaskSpec,
     WindowSize,
 };
+use bulkhead_test_requirements::has_root;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::Value;
 use std::fs::File;
@@ -16,7 +17,7 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -97,7 +98,7 @@ fn start_idle_task(node: &mut TestLauncher, name: &str, sandbox: SandboxMode) ->
 
 #[test]
 fn exec_has_same_sandbox_as_main_process() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -147,7 +148,7 @@ fn exec_has_same_sandbox_as_main_process() {
 
 #[test]
 fn exec_joins_the_task_network_even_if_the_request_specifies_another() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -183,7 +184,7 @@ fn exec_joins_the_task_network_even_if_the_request_specifies_another() {
 
 #[test]
 fn exec_stops_on_disconnect_and_task_keeps_running() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -202,7 +203,7 @@ fn exec_stops_on_disconnect_and_task_keeps_running() {
 
 #[test]
 fn exec_terminal_has_size_and_forwards_input() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     // Start the launcher like a shell's background job, which ignores SIGINT.
@@ -225,7 +226,7 @@ fn exec_terminal_has_size_and_forwards_input() {
 
 #[test]
 fn invalid_exec_fails_with_error_code() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();

@@ -6,11 +6,12 @@ mod support;
 use bulkhead_os_protocol::container::{
     ArchiveCompression, CONFIG_FILE, ContainerConfig, ContainerLayer, ContainerMount,
 };
+use bulkhead_test_requirements::has_root;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Output, Stdio};
-use support::{LayerArchiveBuilder, diff_id, host_state_of, is_root};
+use support::{LayerArchiveBuilder, diff_id, host_state_of};
 use tempfile::TempDir;
 
 /// The directory of a container whose image is the probe, and the data directory of its launcher.
@@ -92,7 +93,7 @@ impl TestContainer {
 
 #[test]
 fn foreground_container_runs_in_the_restricted_sandbox() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let report = TestContainer::new().run("inspect").unwrap();
@@ -123,7 +124,7 @@ fn foreground_container_runs_in_the_restricted_sandbox() {
 
 #[test]
 fn foreground_launcher_fails_unless_its_container_exits_with_code_zero() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut container = TestContainer::new();
@@ -134,7 +135,7 @@ fn foreground_launcher_fails_unless_its_container_exits_with_code_zero() {
 
 #[test]
 fn foreground_container_writes_only_to_a_writable_bind_mount() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut container = TestContainer::new();
@@ -159,7 +160,7 @@ fn foreground_container_writes_only_to_a_writable_bind_mount() {
 
 #[test]
 fn foreground_container_with_a_changed_layer_does_not_start() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut container = TestContainer::new();
@@ -171,7 +172,7 @@ fn foreground_container_with_a_changed_layer_does_not_start() {
 
 #[test]
 fn foreground_container_is_removed_after_sigterm_and_after_its_launcher_was_killed() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut container = TestContainer::new();

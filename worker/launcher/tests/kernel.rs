@@ -4,8 +4,9 @@
 mod support;
 
 use bulkhead_launcher_protocol::message::{ExitCause, SandboxMode, TaskSpec};
+use bulkhead_test_requirements::{has, has_root};
 use std::fs;
-use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -19,7 +20,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
 
 #[test]
 fn main_process_of_a_task_can_create_threads() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -40,7 +41,7 @@ fn writable_spec(node: &mut TestLauncher, arguments: &[&str]) -> TaskSpec {
 
 #[test]
 fn writable_root_file_system_allows_replacing_a_directory_of_the_image() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     assert_replaces_directory(TestLauncher::start());
@@ -48,7 +49,7 @@ fn writable_root_file_system_allows_replacing_a_directory_of_the_image() {
 
 #[test]
 fn root_user_cannot_modify_system_directories_even_if_the_root_file_system_is_writable() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -80,7 +81,7 @@ fn root_user_cannot_modify_system_directories_even_if_the_root_file_system_is_wr
 
 #[test]
 fn writable_root_file_system_works_without_loop_devices() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     // The launcher uses no loop device if it cannot see the features of ext4.
@@ -109,13 +110,13 @@ fn assert_replaces_directory(mut node: TestLauncher) {
 
 #[test]
 fn writable_root_file_system_is_limited_to_half_of_the_memory_limit() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
     let host_info = node.host_info();
-    if !host_info.tmpfs_xattrs && !host_info.volume_sizes {
-        eprintln!("SKIPPED: this host cannot limit the size of a writable layer");
+    let has_size_limits = host_info.tmpfs_xattrs || host_info.volume_sizes;
+    if !has("Linux 6.6 or loop devices", has_size_limits) {
         return;
     }
     let mut spec = writable_spec(&mut node, &["fill", "/large"]);
@@ -128,7 +129,7 @@ fn writable_root_file_system_is_limited_to_half_of_the_memory_limit() {
 
 #[test]
 fn task_supervisor_sets_its_own_process_name() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -143,7 +144,7 @@ fn task_supervisor_sets_its_own_process_name() {
 
 #[test]
 fn startup_sandbox_check_passes_and_cleans_up_after_itself() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     // Dropping the node checks that no cgroup remains.
@@ -155,7 +156,7 @@ fn startup_sandbox_check_passes_and_cleans_up_after_itself() {
 
 #[test]
 fn startup_check_reports_a_data_directory_that_does_not_support_idmapped_mounts() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     // No kernel supports id-mapped mounts of ramfs. $3 is the value of --data.

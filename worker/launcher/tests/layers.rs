@@ -6,9 +6,10 @@ mod support;
 use bulkhead_launcher_protocol::message::{
     DiffId, LauncherErrorCode, LauncherReply, LayerCompression, Request,
 };
+use bulkhead_test_requirements::has_root;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
-use support::{LayerArchiveBuilder, TestLauncher, diff_id, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, diff_id, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -50,7 +51,7 @@ fn pax(records: &str) -> LayerArchiveBuilder {
 
 #[test]
 fn hostile_archives_are_rejected_and_cleaned_up() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -147,7 +148,7 @@ fn hostile_archives_are_rejected_and_cleaned_up() {
 
 #[test]
 fn unusual_but_valid_archives_are_unpacked() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -233,7 +234,7 @@ fn unusual_but_valid_archives_are_unpacked() {
 
 #[test]
 fn layer_archive_with_a_nonstandard_end_marker_is_accepted() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -260,7 +261,7 @@ fn layer_archive_with_a_nonstandard_end_marker_is_accepted() {
 
 #[test]
 fn decompression_bomb_is_rejected() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -281,7 +282,7 @@ fn decompression_bomb_is_rejected() {
 
 #[test]
 fn layer_digest_is_verified_for_every_compression() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -323,7 +324,7 @@ fn layer_digest_is_verified_for_every_compression() {
 
 #[test]
 fn tampered_layer_is_detected_and_not_used() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -348,7 +349,7 @@ fn tampered_layer_is_detected_and_not_used() {
 
 #[test]
 fn upper_image_layers_can_override_and_delete_files_of_lower_layers() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -383,7 +384,7 @@ fn upper_image_layers_can_override_and_delete_files_of_lower_layers() {
 
 #[test]
 fn blob_with_wrong_size_is_rejected() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     use bulkhead_launcher_protocol::message::UnpackLayerRequest;

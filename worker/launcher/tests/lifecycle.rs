@@ -4,13 +4,14 @@
 mod support;
 
 use bulkhead_launcher_protocol::message::{ExitCause, LauncherEvent, Request, TaskSignal, TaskStatus};
+use bulkhead_test_requirements::has_root;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
-use support::{LayerArchiveBuilder, TestLauncher, is_root};
+use support::{LayerArchiveBuilder, TestLauncher};
 
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -123,7 +124,7 @@ fn start_server(node: &mut TestLauncher, name: &str) -> TaskStatus {
 
 #[test]
 fn launcher_reports_readiness_after_the_first_request_of_the_worker() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
@@ -136,7 +137,7 @@ fn launcher_reports_readiness_after_the_first_request_of_the_worker() {
 
 #[test]
 fn task_and_supervisor_run_outside_the_cgroup_of_the_launcher() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut unit = SimulatedSystemdUnit::start();
@@ -152,7 +153,7 @@ fn task_and_supervisor_run_outside_the_cgroup_of_the_launcher() {
 
 #[test]
 fn sigterm_to_a_supervisor_stops_its_task_with_the_stop_signal() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -164,7 +165,7 @@ fn sigterm_to_a_supervisor_stops_its_task_with_the_stop_signal() {
 
 #[test]
 fn task_that_exits_during_host_shutdown_is_not_reported_as_failed() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -186,7 +187,7 @@ fn task_that_exits_during_host_shutdown_is_not_reported_as_failed() {
 
 #[test]
 fn task_stopped_on_request_is_not_reported_as_a_host_shutdown() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -197,7 +198,7 @@ fn task_stopped_on_request_is_not_reported_as_a_host_shutdown() {
 
 #[test]
 fn stopping_the_systemd_unit_for_tasks_waits_for_each_task_up_to_its_grace_period() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut unit = SimulatedSystemdUnit::start();
@@ -215,7 +216,7 @@ fn stopping_the_systemd_unit_for_tasks_waits_for_each_task_up_to_its_grace_perio
 
 #[test]
 fn host_shutdown_stops_tasks_while_the_worker_still_runs() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();

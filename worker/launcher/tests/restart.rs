@@ -4,8 +4,9 @@
 mod support;
 
 use bulkhead_launcher_protocol::message::{ExitCause, LauncherReply, Request, TaskSignal, TaskState};
+use bulkhead_test_requirements::has_root;
 use std::os::unix::fs::MetadataExt;
-use support::{LayerArchiveBuilder, TestLauncher, is_root, launcher_command, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, launcher_command, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -19,7 +20,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
 
 #[test]
 fn task_survives_launcher_crash_and_is_adopted() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -55,7 +56,7 @@ fn task_survives_launcher_crash_and_is_adopted() {
 
 #[test]
 fn task_exit_is_recorded_while_the_launcher_is_not_running() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -77,7 +78,7 @@ fn task_exit_is_recorded_while_the_launcher_is_not_running() {
 
 #[test]
 fn worker_is_unprivileged_and_finds_tasks_after_restart() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -128,7 +129,7 @@ fn worker_of(launcher: u32) -> u32 {
 
 #[test]
 fn second_launcher_on_same_data_directory_fails() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let node = TestLauncher::start();
@@ -140,7 +141,7 @@ fn second_launcher_on_same_data_directory_fails() {
 
 #[test]
 fn launcher_forget_flag_removes_the_tasks_left_by_a_crashed_launcher() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -187,7 +188,7 @@ fn launcher_forget_flag_removes_the_tasks_left_by_a_crashed_launcher() {
 
 #[test]
 fn running_tasks_have_distinct_host_uid_ranges() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();

@@ -7,12 +7,13 @@ use bulkhead_launcher_protocol::message::{
     ExitCause, FileOwner, LauncherErrorCode, LauncherReply, NetworkDestination, Request, SandboxMode,
     SecretFile, TaskNetworkConfig, TaskSpec, TaskVolumeMount, Tmpfs, WORKLOAD_API_PATH,
 };
+use bulkhead_test_requirements::has_root;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, rootless};
 
 /// Repeats the tests in this file with a rootless launcher, whose tasks must be isolated from the host's
 /// users in the same way.
@@ -38,7 +39,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
 
 #[test]
 fn task_starts_with_exactly_the_specified_environment() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -100,7 +101,7 @@ fn task_starts_with_exactly_the_specified_environment() {
 
 #[test]
 fn mounts_and_devices_leak_no_host_path() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -144,7 +145,7 @@ fn mounts_and_devices_leak_no_host_path() {
 
 #[test]
 fn only_declared_paths_are_writable() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -203,7 +204,7 @@ fn assert_isolated(report: &Value, writable: &[&str]) {
 
 #[test]
 fn root_user_in_a_baseline_sandbox_has_no_privileges_outside_its_container() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -232,7 +233,7 @@ fn root_user_in_a_baseline_sandbox_has_no_privileges_outside_its_container() {
 
 #[test]
 fn dangerous_system_calls_are_denied_in_every_sandbox() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -267,7 +268,7 @@ fn assert_system_calls_denied(node: &mut TestLauncher, spec: &TaskSpec) {
 
 #[test]
 fn secrets_are_read_only_files_owned_by_task_user() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -317,7 +318,7 @@ fn secrets_are_read_only_files_owned_by_task_user() {
 
 #[test]
 fn task_does_not_see_the_secrets_of_another_running_task() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -342,7 +343,7 @@ fn task_does_not_see_the_secrets_of_another_running_task() {
 
 #[test]
 fn configs_are_mounted_read_only_at_requested_paths() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -402,7 +403,7 @@ fn configs_are_mounted_read_only_at_requested_paths() {
 
 #[test]
 fn task_fails_to_start_if_the_launcher_receives_secret_data_of_the_wrong_length() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -428,7 +429,7 @@ fn task_fails_to_start_if_the_launcher_receives_secret_data_of_the_wrong_length(
 
 #[test]
 fn mount_replaces_an_image_symlink_at_its_mount_point_instead_of_following_it() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -450,7 +451,7 @@ fn mount_replaces_an_image_symlink_at_its_mount_point_instead_of_following_it() 
 
 #[test]
 fn user_or_working_directory_that_would_escape_the_sandbox_is_rejected() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -486,7 +487,7 @@ fn user_or_working_directory_that_would_escape_the_sandbox_is_rejected() {
 
 #[test]
 fn memory_and_pids_limits_are_enforced_and_the_exit_message_names_the_flag_to_raise() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -509,7 +510,7 @@ fn memory_and_pids_limits_are_enforced_and_the_exit_message_names_the_flag_to_ra
 
 #[test]
 fn task_can_reopen_its_standard_streams_and_its_log_stays_within_the_size_limit() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -538,7 +539,7 @@ fn task_can_reopen_its_standard_streams_and_its_log_stays_within_the_size_limit(
 
 #[test]
 fn inspect_reports_effective_sandbox_profile() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -588,7 +589,7 @@ fn inspect_reports_effective_sandbox_profile() {
 
 #[test]
 fn socket_created_by_the_launcher_for_a_task_is_in_the_tasks_network_namespace() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -621,7 +622,7 @@ fn socket_created_by_the_launcher_for_a_task_is_in_the_tasks_network_namespace()
 
 #[test]
 fn task_connects_only_to_allowed_destinations() {
-    if !is_root() || rootless::is_rootless() {
+    if !has_root() || rootless::is_rootless() {
         return;
     }
     let mut node = TestLauncher::start();

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use bulkhead_launcher_protocol::message::{
     ExitCause, LauncherErrorCode, LauncherReply, Request, TaskSignal, TaskState,
 };
-use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless, task};
+use bulkhead_test_requirements::has_root;
+use support::{LayerArchiveBuilder, TestLauncher, rootless, task};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -26,7 +27,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
 
 #[test]
 fn scratch_image_runs_and_output_is_logged() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -42,7 +43,7 @@ fn scratch_image_runs_and_output_is_logged() {
 
 #[test]
 fn exit_codes_and_signals_are_reported() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -58,7 +59,7 @@ fn exit_codes_and_signals_are_reported() {
 
 #[test]
 fn task_is_listed_stopped_and_removed() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -97,7 +98,7 @@ fn task_is_listed_stopped_and_removed() {
 
 #[test]
 fn task_whose_command_cannot_be_executed_gets_an_explanation_and_is_removed() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -145,7 +146,7 @@ fn task_whose_command_cannot_be_executed_gets_an_explanation_and_is_removed() {
 /// `exec`. The setup in `chaos/compose` grants two more capabilities for those features.
 #[test]
 fn launcher_runs_tasks_with_only_three_linux_capabilities() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     // As in a container: the launcher has its own cgroups below the root cgroup, whose directory is not

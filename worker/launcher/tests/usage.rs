@@ -7,8 +7,9 @@ use bulkhead_launcher_protocol::message::{
     LauncherError, LauncherErrorCode, LauncherReply, Request, ResourceCounters, TaskSignal, TaskVolumeMount,
     VolumeId, VolumeSpace,
 };
+use bulkhead_test_requirements::has_root;
 use std::time::Duration;
-use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, rootless};
 
 const MIB: u64 = 1 << 20;
 
@@ -52,7 +53,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
 
 #[test]
 fn task_counters_agree_with_its_load_or_name_the_missing_controller() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -90,7 +91,7 @@ fn task_counters_agree_with_its_load_or_name_the_missing_controller() {
 
 #[test]
 fn volume_is_measured_only_while_a_task_uses_it() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();

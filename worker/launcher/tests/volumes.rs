@@ -7,9 +7,10 @@ use bulkhead_launcher_protocol::message::{
     BindMount, ImageMount, LauncherErrorCode, LauncherReply, Request, SandboxMode, TaskSpec, TaskVolumeMount,
     Tmpfs, VolumeId,
 };
+use bulkhead_test_requirements::has_root;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
-use support::{LayerArchiveBuilder, TestLauncher, is_root, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, rootless};
 
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
@@ -55,7 +56,7 @@ fn append_and_list(
 
 #[test]
 fn new_volume_is_initialized_from_image_and_persists() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -104,7 +105,7 @@ fn new_volume_is_initialized_from_image_and_persists() {
 
 #[test]
 fn volume_can_be_mounted_over_a_file_symlink_or_directory_of_the_image() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -170,7 +171,7 @@ fn volume_can_be_mounted_over_a_file_symlink_or_directory_of_the_image() {
 
 #[test]
 fn task_mounts_can_be_nested_inside_each_other() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -227,7 +228,7 @@ fn task_mounts_can_be_nested_inside_each_other() {
 
 #[test]
 fn volume_is_removed_on_request_unless_in_use() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -264,7 +265,7 @@ fn volume_is_removed_on_request_unless_in_use() {
 
 #[test]
 fn image_symlink_cannot_redirect_volume_over_sandbox_mounts() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -289,7 +290,7 @@ fn image_symlink_cannot_redirect_volume_over_sandbox_mounts() {
 
 #[test]
 fn fixed_size_volume_is_limited_to_its_size_encrypted_and_persistent() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -374,7 +375,7 @@ fn fixed_size_volume_is_limited_to_its_size_encrypted_and_persistent() {
 
 #[test]
 fn bind_mount_requires_an_allowlisted_path_and_maps_file_ownership_into_the_task() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -459,7 +460,7 @@ fn bind_mount_requires_an_allowlisted_path_and_maps_file_ownership_into_the_task
 
 #[test]
 fn uploaded_directory_can_be_mounted_inside_another_mount_and_can_be_read_only() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -488,7 +489,7 @@ fn uploaded_directory_can_be_mounted_inside_another_mount_and_can_be_read_only()
 
 #[test]
 fn image_volume_inside_a_volume_is_created_if_missing() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -513,7 +514,7 @@ fn image_volume_inside_a_volume_is_created_if_missing() {
 
 #[test]
 fn chown_in_a_bind_mount_never_assigns_files_to_a_host_account() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -559,7 +560,7 @@ fn chown_in_a_bind_mount_never_assigns_files_to_a_host_account() {
 
 #[test]
 fn time_zone_of_the_host_is_read_only_and_needs_no_allowlist_entry() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     // The launcher gets its own /etc/timezone. The other files of /etc stay visible.
@@ -582,7 +583,7 @@ fn time_zone_of_the_host_is_read_only_and_needs_no_allowlist_entry() {
 
 #[test]
 fn mount_inside_bind_mount_does_not_propagate_to_host() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();
@@ -627,7 +628,7 @@ fn mount_inside_bind_mount_does_not_propagate_to_host() {
 
 #[test]
 fn task_gets_host_devices_and_host_network_only_if_requested_and_allowlisted() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut node = TestLauncher::start();

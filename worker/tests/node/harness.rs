@@ -5,14 +5,6 @@ use super::*;
 /// The worker's UID, which no other test uses.
 const WORKER_UID: u32 = 0x6fff_fd00;
 
-pub(crate) fn is_root() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        eprintln!("SKIPPED: the launcher needs root");
-    }
-    root
-}
-
 /// Returns the path of another workspace binary, which `make test` builds before the tests run.
 pub(crate) fn binary_path(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_BIN_EXE_bulkhead-worker")).with_file_name(name);

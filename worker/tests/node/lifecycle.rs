@@ -121,7 +121,7 @@ fn assert_nothing_is_left(node: &TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_joins_and_task_survives_restarts() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let cluster = TestClusterIdentity::new();
@@ -193,7 +193,7 @@ async fn node_joins_and_task_survives_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forced_cluster_leave_kills_all_tasks_before_the_command_returns() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;

@@ -18,6 +18,7 @@ use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::{CODE_KEY, Code, Digest, wire};
+use bulkhead_test_requirements::has_root;
 use harness::*;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;

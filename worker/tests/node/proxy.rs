@@ -69,7 +69,7 @@ impl ContinuousRequestClient {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_to_a_published_port_keep_succeeding_during_a_launcher_restart() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
@@ -111,7 +111,7 @@ async fn requests_to_a_published_port_keep_succeeding_during_a_launcher_restart(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proxy_upgrade_causes_no_failed_request_and_the_proxy_exits_once_it_is_unused() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
@@ -154,7 +154,7 @@ async fn proxy_upgrade_causes_no_failed_request_and_the_proxy_exits_once_it_is_u
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
@@ -173,7 +173,7 @@ async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proxy_runs_in_its_own_cgroup_and_is_told_its_memory_limit() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_reports_its_shutdown_to_the_manager_before_the_host_powers_off() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
@@ -21,7 +21,7 @@ async fn worker_reports_its_shutdown_to_the_manager_before_the_host_powers_off()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_shutdown_stops_the_proxy_and_reports_tasks_as_shut_down() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;

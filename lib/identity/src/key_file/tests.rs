@@ -166,12 +166,20 @@ fn key_file_directory_writable_by_others_is_rejected() {
         fs::set_permissions(&directory, fs::Permissions::from_mode(mode)).expect("chmod");
         assert_eq!(ensure_private_dir(&directory).is_ok(), ours, "{mode:o}");
     }
-    if rustix::process::geteuid().is_root() {
-        fs::set_permissions(&directory, fs::Permissions::from_mode(0o700)).expect("chmod");
-        std::os::unix::fs::chown(&directory, Some(77_300), None).expect("root may");
-        let message = ensure_private_dir(&directory).expect_err("another's").to_string();
-        assert!(message.contains("user 77300"), "{message}");
+}
+
+#[test]
+fn key_file_directory_of_another_user_is_rejected() {
+    if !bulkhead_test_requirements::has_root() {
+        return;
     }
+    let directory = tempfile::tempdir().expect("a directory");
+    fs::set_permissions(&directory, fs::Permissions::from_mode(0o700)).expect("chmod");
+    std::os::unix::fs::chown(&directory, Some(77_300), None).expect("root may");
+    let message = ensure_private_dir(directory.path())
+        .expect_err("another's")
+        .to_string();
+    assert!(message.contains("user 77300"), "{message}");
 }
 
 #[test]

@@ -30,8 +30,7 @@ struct TestMachine {
 impl TestMachine {
     /// Returns `None` unless the test runs as root.
     fn start(role: &str, enrollment: &str, script: &str) -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("SKIPPED: init needs root");
+        if !bulkhead_test_requirements::has_root() {
             return None;
         }
         let directory = tempfile::tempdir().expect("create a directory");

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use bulkhead_test_requirements::has_tool;
 use serde_json::json;
 
-use crate::support::{TestProvider, is_available, output};
+use crate::support::{TestProvider, output};
 
 /// A provider whose machines are files.
 const SCRIPT: &str = r#"#!/bin/bash
@@ -92,14 +93,14 @@ fn provider(script: &str) -> TestProvider {
 
 #[test]
 fn correct_script_passes() {
-    if is_available("jq", "--version") {
+    if has_tool("jq") {
         assert_eq!(provider(SCRIPT).broken_rule(), None);
     }
 }
 
 #[test]
 fn script_with_a_bug_fails_its_rule() {
-    if !is_available("jq", "--version") {
+    if !has_tool("jq") {
         return;
     }
     for (correct, wrong, rule) in BUGS {

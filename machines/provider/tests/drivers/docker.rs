@@ -3,13 +3,13 @@
 use std::process::Command;
 
 use bulkhead_os_protocol::image::ROOTFS_FILE;
+use bulkhead_test_requirements::has_tool;
 use serde_json::json;
 
-use crate::support::{TOKEN, TestProvider, is_available, output};
+use crate::support::{TOKEN, TestProvider, output};
 
 fn provider(subnet: &str) -> Option<TestProvider> {
-    is_available("docker", "version")
-        .then(|| TestProvider::new(|_| json!({"type": "docker", "subnet": subnet})))
+    has_tool("docker").then(|| TestProvider::new(|_| json!({"type": "docker", "subnet": subnet})))
 }
 
 fn docker(arguments: &[&str]) -> String {
@@ -35,6 +35,7 @@ fn assert_nothing_left(provider: &TestProvider) {
 }
 
 #[test]
+#[ignore = "runs in `make test-full ONLY=groups`"]
 fn driver_conforms_and_leaves_nothing() {
     let Some(provider) = provider("10.213.1.0/24") else {
         return;
@@ -44,6 +45,7 @@ fn driver_conforms_and_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "runs in `make test-full ONLY=groups`"]
 fn killed_machine_restarts_and_its_token_is_not_in_docker_inspect() {
     let Some(mut provider) = provider("10.213.2.0/24") else {
         return;
@@ -63,6 +65,7 @@ fn killed_machine_restarts_and_its_token_is_not_in_docker_inspect() {
 }
 
 #[test]
+#[ignore = "runs in `make test-full ONLY=groups`"]
 fn image_that_changed_after_its_verification_does_not_start() {
     let Some(provider) = provider("10.213.3.0/24") else {
         return;

@@ -6,11 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use bulkhead_os_protocol::image::ROOTFS_FILE;
+use bulkhead_test_requirements::has_tool;
 use serde_json::json;
 
-use crate::support::{
-    TOKEN, TestProvider, enter_network_namespace, find_file, is_available, kill, links, output,
-};
+use crate::support::{TOKEN, TestProvider, enter_network_namespace, find_file, kill, links, output};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/providers/netns");
 
@@ -22,7 +21,7 @@ fn provider(subnet: &str) -> TestProvider {
 
 /// Runs a test, and checks that it leaves no network interface, file or process.
 fn run_isolated(test: impl FnOnce(&TestProvider)) {
-    if !is_available("jq", "--version") || !enter_network_namespace() {
+    if !has_tool("jq") || !enter_network_namespace() {
         return;
     }
     let links_before = links();

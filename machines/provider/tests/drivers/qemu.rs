@@ -4,9 +4,10 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 
 use bulkhead_providers::{MachineState, ProviderError};
+use bulkhead_test_requirements::has_tool;
 use serde_json::json;
 
-use crate::support::{TOKEN, TestProvider, enter_network_namespace, is_available, kill, links, wait_until};
+use crate::support::{TOKEN, TestProvider, enter_network_namespace, kill, links, wait_until};
 
 /// The last bytes of the firmware, where the CPU starts.
 const RESET_VECTOR: [u8; 16] = [
@@ -47,7 +48,7 @@ fn write_stopped_machine(provider: &TestProvider) -> PathBuf {
 
 #[test]
 fn guest_restarts_after_a_kill_and_is_destroyed_although_it_ignores_the_power_button() {
-    if !is_available("qemu-system-x86_64", "-version") || !enter_network_namespace() {
+    if !has_tool("qemu-system-x86_64") || !enter_network_namespace() {
         return;
     }
     let (provider, links_before) = (provider(), links());

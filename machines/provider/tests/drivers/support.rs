@@ -235,25 +235,10 @@ pub(crate) fn output(command: &mut Command) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// Returns whether a command succeeds, and prints a notice if not.
-pub(crate) fn is_available(executable: &str, argument: &str) -> bool {
-    let is_available = Command::new(executable)
-        .arg(argument)
-        .output()
-        .is_ok_and(|output| output.status.success());
-    if !is_available {
-        eprintln!("SKIPPED: the test needs {executable}");
-    }
-    is_available
-}
-
-/// Moves this thread, and the threads and processes that it starts, into a new network namespace. Prints a notice if it cannot.
+/// Moves this thread, and the threads and processes that it starts, into a new network namespace. Skips the test if it cannot.
 pub(crate) fn enter_network_namespace() -> bool {
     let has_entered = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_ok();
-    if !has_entered {
-        eprintln!("SKIPPED: the test needs root");
-    }
-    has_entered
+    bulkhead_test_requirements::has("root", has_entered)
 }
 
 /// Returns the names of the network interfaces.

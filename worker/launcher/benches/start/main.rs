@@ -15,12 +15,13 @@ mod crun;
 mod support;
 
 use bulkhead_launcher_protocol::message::{NetworkDestination, TaskNetworkConfig, TaskSpec};
+use bulkhead_test_requirements::has_root;
 use crun::Crun;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
-use support::{LayerArchiveBuilder, TestLauncher, cargo_build, is_root, task};
+use support::{LayerArchiveBuilder, TestLauncher, cargo_build, task};
 
 /// The number of unmeasured rounds, which fill the page cache and crun's cache of seccomp filters, and verify the
 /// layer.
@@ -36,7 +37,7 @@ struct Round {
 }
 
 fn main() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let count = std::env::args().find_map(|n| n.parse().ok()).unwrap_or(100);

@@ -59,15 +59,6 @@ pub fn image_uid() -> u32 {
     }
 }
 
-/// Returns whether the test runs as root, and prints a notice if not.
-pub fn is_root() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        eprintln!("SKIPPED: the launcher needs root");
-    }
-    root
-}
-
 /// Returns the test workload `bulkhead-probe`, and builds it on first use.
 pub fn probe() -> Vec<u8> {
     static PROBE: OnceLock<Vec<u8>> = OnceLock::new();

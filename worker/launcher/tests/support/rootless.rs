@@ -23,7 +23,7 @@ pub fn is_rootless() -> bool {
 
 /// Runs the named tests of this binary again with rootless launchers.
 pub fn repeat(tests: &[&str]) {
-    if is_rootless() || !super::is_root() {
+    if is_rootless() || !bulkhead_test_requirements::has_root() {
         return;
     }
     let test_binary = std::env::current_exe().expect("a test has a path");

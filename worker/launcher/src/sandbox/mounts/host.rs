@@ -314,7 +314,7 @@ mod tests {
             let message = why(&source, read_only).expect(part);
             assert!(message.contains(part), "{message}");
         }
-        if rustix::process::geteuid().is_root() {
+        if bulkhead_test_requirements::has_root() {
             assert_eq!(
                 [why(&at("open/inner"), false), why(&at("fixed"), true)],
                 [None, None]

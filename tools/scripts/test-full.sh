@@ -1,0 +1,217 @@
+#!/usr/bin/env bash
+# Runs the suites of `make test-full`, and ends with a table of the latest result of each suite and the commit that it ran on.
+# ONLY=rotation,upgrade selects suites. CONTRIBUTING.md describes them and their variables. Logs are in target/test-full.
+#
+# A suite that lacks root or a tool is skipped, or fails if CI=true. The exit code is 1 if a suite of this run has failed.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+# The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
+SUITES=(test lint upgrade rotation chaos groups interop tuf applications monitoring dashboard kernels mutants fuzz compose hosts os soak)
+# The exit code of a suite that cannot run, as in Automake.
+SKIPPED=77
+
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+debug=$target/$(rustc -vV | sed -n 's/^host: //p')/debug
+release=$target/release
+directory=$target/test-full
+
+skip() { echo "skipped: needs $1"; exit "$SKIPPED"; }
+need_root() { [ "$(id -u)" = 0 ] || skip root; }
+need_amd64() { [ "$(uname -m)" = x86_64 ] || skip "an amd64 host"; }
+need_docker() { docker info >/dev/null 2>&1 || skip Docker; }
+setup() { for group in "$@"; do bash tools/scripts/setup.sh "$group"; done; }
+# The test target gives the dependencies the features that they have in `make test`, so that both share one build.
+build() { cargo build --locked --workspace --bins --test e2e; }
+
+# Runs tests that `make test` ignores. It fails if one lacks a tool, or if there is none: ignored_tests TARGET ARGUMENT...
+ignored_tests() {
+    local command=(cargo test --offline --locked --workspace --test "$1" -- --ignored "${@:2}")
+    "${command[@]}" --list | grep ': test$' >/dev/null || { echo "no test matches: $*"; return 1; }
+    CI=true "${command[@]}" --nocapture
+}
+
+suite_test() { make test; }
+suite_lint() { make lint; }
+
+suite_upgrade() {
+    need_root
+    setup networks
+    build
+    local from=${FROM:-$(awk '!/^#/ { commit = $2 } END { print commit }' tests/releases.txt)}
+    [ -d "$from" ] || from=$(bash tools/scripts/build-revision.sh "$from" "$target/upgrade")
+    bash tests/hosts/upgrade.sh "$from" "$debug"
+}
+
+suite_rotation() {
+    need_root
+    setup networks
+    build
+    "$debug/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/rotations
+    "$debug/bulkhead-chaos" run chaos/scenarios/rotation-with-manager-faults.yml --report chaos-report/manager-faults
+    ignored_tests e2e ca_rotation_stress::
+}
+
+suite_chaos() {
+    setup networks
+    build
+    "$debug/bulkhead-chaos" sim --seeds "${SEEDS:-1000}"
+    "$debug/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/wire
+    need_root
+    "$debug/bulkhead-chaos" live --minutes "${MINUTES:-3}" --report chaos-report/live
+    "$debug/bulkhead-chaos" live --plan tolerated --minutes 2 --report chaos-report/tolerated
+}
+
+suite_groups() {
+    need_root
+    need_docker
+    setup networks
+    build
+    ignored_tests drivers docker::
+    ignored_tests e2e --test-threads 1 groups::
+}
+
+suite_interop() {
+    need_root
+    setup interop
+    build
+    ignored_tests e2e interop_image:: interop_registry:: stack_build::
+    { command -v cosign && command -v crane; } >/dev/null ||
+        skip "cosign 3, crane and a skopeo that can sign, for example from conda-forge"
+    # Without a route, cosign cannot contact a transparency log.
+    export -f ignored_tests
+    unshare --net bash -euo pipefail -c 'ip link set lo up && ignored_tests e2e interop_cosign::'
+}
+
+suite_tuf() {
+    [ -n "${TUF_SUITE:-}" ] || skip "TUF_SUITE, a checkout of theupdateframework/tuf-conformance"
+    need_root
+    setup tuf
+    build
+    BULKHEAD_BIN=$debug bash tools/scripts/test-tuf.sh "$TUF_SUITE"
+}
+
+suite_applications() {
+    need_root
+    need_docker
+    setup applications
+    build
+    local names=${APPLICATIONS:-$(basename -s .sh tests/applications/*.sh | grep -vx lib)} name
+    for name in ${names//,/ }; do
+        BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash "tests/applications/$name.sh"
+    done
+}
+
+suite_monitoring() {
+    need_root
+    setup networks monitoring
+    promtool check rules examples/prometheus/alerts.yml
+    promtool test rules tests/monitoring/alerts.test.yml
+    build
+    BULKHEAD_BIN=$debug bash tests/monitoring/alerts.sh
+    BULKHEAD_BIN=$debug bash tests/monitoring/stack.sh
+}
+
+suite_dashboard() {
+    need_root
+    setup dashboard
+    build
+    BULKHEAD_BIN=$debug /usr/bin/python3 -B tests/dashboard/test_dashboard.py
+}
+
+suite_kernels() {
+    need_root
+    need_amd64
+    setup guest
+    bash tests/guest/kernel.sh 6.1
+    bash tests/guest/kernel.sh 6.12
+}
+
+suite_mutants() {
+    need_root
+    setup networks
+    cargo build --locked --workspace --bins --features bulkhead-chaos/mutants
+    "$debug/bulkhead-chaos" mutants
+}
+
+suite_fuzz() {
+    setup fuzz
+    bash tools/scripts/fuzz.sh "${EACH:-60}"
+}
+
+suite_compose() {
+    need_root
+    need_docker
+    setup networks voting
+    make all
+    BULKHEAD_BIN=$release bash chaos/compose/test.sh
+}
+
+suite_hosts() {
+    need_root
+    need_amd64
+    setup hosts
+    make package
+    lintian --fail-on error,warning "$target"/package/*.deb
+    # shellcheck disable=SC2086 # a list of phases
+    bash tests/guest/hosts.sh "$target/package" ${PHASES:-}
+}
+
+suite_os() {
+    need_root
+    need_amd64
+    setup hosts
+    make all
+    BULKHEAD_BIN=$release bash tests/guest/os.sh
+}
+
+suite_soak() {
+    need_root
+    setup networks
+    make all
+    BULKHEAD_BIN=$release bash tools/scripts/soak.sh "$release/bulkhead-chaos" "${HOURS:-1}"
+}
+
+# Runs a suite, and stores its row of the table. Sets `has_failed` if it fails.
+run() {
+    local suite=$1 log=$directory/$1.log started=$SECONDS commit status result seconds
+    commit=$(git describe --always --exclude '*' --abbrev=8 --dirty 2>/dev/null || echo unknown)
+    # An interrupted suite must not keep its earlier result.
+    printf '%s\t%s\t%s\t%s\n' "$suite" "$commit" interrupted - >"$directory/$suite.result"
+    printf '%s (%s): ' "$suite" "$log"
+    # Bash would ignore `set -e` inside a command whose status is tested with `if` or `||`.
+    set +e
+    (set -e; "suite_$suite") </dev/null >"$log" 2>&1
+    status=$?
+    set -e
+    if [ "$status" = 0 ]; then
+        result=passed
+    elif [ "$status" = "$SKIPPED" ] && [ "${CI:-}" != true ]; then
+        result=$(tail -n 1 "$log")
+    else
+        result=failed has_failed=1
+    fi
+    echo "$result"
+    [ "$result" != failed ] || tail -n 25 "$log" | cut -c 1-300 | sed 's/^/    /'
+    seconds=$((SECONDS - started))
+    printf '%s\t%s\t%s\t%dm%02ds\n' "$suite" "$commit" "${result%%:*}" $((seconds / 60)) $((seconds % 60)) >"$directory/$suite.result"
+}
+
+selected=${ONLY:-${SUITES[*]}}
+selected=${selected//,/ }
+for suite in $selected; do
+    [[ " ${SUITES[*]} " == *" $suite "* ]] || { echo "test-full: unknown suite '$suite'; the suites are: ${SUITES[*]}" >&2; exit 2; }
+done
+
+mkdir -p "$directory"
+has_failed=0
+for suite in $selected; do run "$suite"; done
+
+echo
+{
+    printf 'SUITE\tCOMMIT\tRESULT\tDURATION\n'
+    for suite in "${SUITES[@]}"; do
+        cat "$directory/$suite.result" 2>/dev/null || printf '%s\t-\tnot run\t-\n' "$suite"
+    done
+} | awk -F '\t' '{ printf "%-14s %-16s %-12s %s\n", $1, $2, $3, $4 }'
+exit "$has_failed"
