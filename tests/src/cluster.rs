@@ -54,12 +54,21 @@ pub struct TestCluster {
     slot: TestResourceReservation,
     /// Whether all commands run as a non-root user.
     rootless: bool,
+    /// Whether `dev up` selects the shortest timeouts.
+    has_fast_failover: bool,
 }
 
 impl TestCluster {
-    /// Creates a cluster and waits until its nodes are ready.
+    /// Creates a cluster with the timeouts that users get, and waits until its nodes are ready.
     pub fn up(managers: u8, workers: u8) -> Self {
         Self::empty().with(managers, workers)
+    }
+
+    /// Like [`TestCluster::up`], with the shortest election and node timeouts, for a test that waits for them to expire.
+    pub fn with_fast_failover(managers: u8, workers: u8) -> Self {
+        let mut cluster = Self::empty();
+        cluster.has_fast_failover = true;
+        cluster.with(managers, workers)
     }
 
     /// Starts a test cluster like [`TestCluster::up`], but runs it as a non-root user that has the usual
@@ -104,6 +113,7 @@ impl TestCluster {
         Self {
             slot: place,
             rootless: false,
+            has_fast_failover: false,
         }
     }
 
@@ -141,7 +151,7 @@ impl TestCluster {
             .env("HOME", self.directory())
             .env("XDG_CONFIG_HOME", self.directory().join("config"))
             .env("BULKHEAD_DEV_DIR", self.dev())
-            .env("BULKHEAD_DEV_FAST_FAILOVER", "1")
+            .env("BULKHEAD_DEV_FAST_FAILOVER", self.has_fast_failover.to_string())
             .env("BULKHEAD_DEV_SUBNET", self.network());
         command
     }

@@ -35,7 +35,7 @@ fn cluster_continues_after_one_manager_and_then_all_managers_change_their_addres
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 1);
+    let cluster = TestCluster::with_fast_failover(3, 1);
     let address = |host: u8| format!("{}.{host}:7443", cluster.network());
     let refused = format!(
         "--socket {} node update manager-1 --listen 192.0.2.1:7443",
@@ -102,7 +102,7 @@ fn rebooted_worker_rejoins_with_its_volume_after_the_cluster_is_restored_at_a_ne
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 1);
+    let cluster = TestCluster::with_fast_failover(1, 1);
     let worker = start_database(&cluster);
     on(
         &cluster,
@@ -148,7 +148,7 @@ fn reinstalled_worker_takes_over_its_old_node_with_a_join_token_for_that_name() 
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 1);
+    let cluster = TestCluster::with_fast_failover(1, 1);
     let old = start_database(&cluster);
     cluster.ok("node update worker-1 --label-add disk=ssd");
     let token = cluster.ok("cluster join-token create --role worker --for-node worker-1 -q");
@@ -184,7 +184,7 @@ fn leader_can_be_force_removed_by_a_request_to_the_leader_or_to_a_follower() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 0);
+    let cluster = TestCluster::with_fast_failover(3, 0);
     let mut managers = cluster.nodes();
     for through_itself in [true, false] {
         let leader = cluster.leader();

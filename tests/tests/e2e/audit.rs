@@ -63,7 +63,7 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 2);
+    let cluster = TestCluster::with_fast_failover(3, 2);
     let admin = text(&cluster.list("user ls")[0], "name");
     let joined: Vec<String> = records(&cluster, "audit", "join")
         .into_iter()

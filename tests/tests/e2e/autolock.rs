@@ -69,7 +69,7 @@ fn locked_managers_wait_for_the_unlock_key_and_then_catch_up_with_the_cluster() 
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 1);
+    let cluster = TestCluster::with_fast_failover(3, 1);
     cluster.pack("web:1");
     cluster.secret("db-password", CANARY);
     cluster.ok("service create -d --name web --secret db-password web:1");
@@ -155,7 +155,7 @@ fn autolocked_manager_leaves_no_plaintext_on_disk_whenever_it_crashes() {
         return;
     }
     let kills = std::env::var("BULKHEAD_TEST_KILLS").map_or(KILLS, |count| count.parse().expect("a count"));
-    let cluster = TestCluster::up(1, 0);
+    let cluster = TestCluster::with_fast_failover(1, 0);
     cluster.secret("canary", CANARY);
     let mut unlock_keys = vec![parse(&cluster.ok("cluster update --autolock on"))];
     // After this, whatever was on disk before autolock was enabled is useless.

@@ -179,7 +179,7 @@ fn scenario_runs_against_existing_test_cluster() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 1);
+    let cluster = TestCluster::with_fast_failover(1, 1);
     let at = |line: &str| {
         let mut command = cluster.binary("bulkhead-chaos");
         command.args(line.split_whitespace());
@@ -274,7 +274,7 @@ fn interrupted_chaos_run_reverts_its_faults() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 2);
+    let cluster = TestCluster::with_fast_failover(1, 2);
     let scenario = cluster.directory().join("scenario.yml");
     std::fs::write(
         &scenario,

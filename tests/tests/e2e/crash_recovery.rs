@@ -13,7 +13,7 @@ fn daemon_crashes_lose_no_acknowledged_write() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 2);
+    let cluster = TestCluster::with_fast_failover(3, 2);
     cluster.pack("web:1");
     cluster.secret("password", b"correct horse");
     cluster.ok("service create -d --name web --replicas 2 --secret password --publish 8080:80 web:1");

@@ -96,7 +96,7 @@ fn dashboard_follows_the_cluster_within_the_permissions_of_its_user() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 1);
+    let cluster = TestCluster::with_fast_failover(1, 1);
     cluster.pack("web:1");
     cluster.secret("password", PLANTED.as_bytes());
     cluster.ok(&format!(

@@ -18,7 +18,7 @@ fn corrupt_or_shared_data_directory_is_never_used() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 1);
+    let cluster = TestCluster::with_fast_failover(3, 1);
     cluster.secret("kept", b"value");
     second_process_is_rejected(&cluster);
     corrupt_log_causes_rejoin(&cluster);

@@ -12,7 +12,7 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 2);
+    let cluster = TestCluster::with_fast_failover(3, 2);
     cluster.pack("web:1");
     cluster.secret("password", b"correct horse");
     cluster.ok("service create -d --name web --replicas 2 --secret password --publish 8080:80 web:1");
@@ -83,7 +83,7 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 1);
+    let cluster = TestCluster::with_fast_failover(1, 1);
     cluster.pack("web:1");
     cluster.ok("service create -d --name db --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:1 keep /data precious");
     let until_logged = |service: &str| {
@@ -174,7 +174,7 @@ fn wiped_worker_rejoins_as_new_node() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 2);
+    let cluster = TestCluster::with_fast_failover(1, 2);
     cluster.pack("web:1");
     cluster.secret("password", b"correct horse");
     cluster.ok("service create -d --name web --replicas 2 --secret password web:1");
@@ -395,7 +395,7 @@ fn cluster_recovers_from_one_surviving_manager() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 1);
+    let cluster = TestCluster::with_fast_failover(3, 1);
     cluster.pack("web:1");
     cluster.secret("password", b"correct horse");
     cluster.ok("service create -d --name web --secret password --publish 8080:80 web:1");

@@ -78,10 +78,6 @@ fn run_block(cluster: &TestCluster, directory: &Path, name: &str, block: &str) {
             Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
         )
         .process_group(0);
-    // Simulated workers saturate the CPUs, which the shortest timeouts do not tolerate. Use the defaults, as a reader does.
-    if block.contains("--simulated-workers") {
-        command.env_remove("BULKHEAD_DEV_FAST_FAILOVER");
-    }
     let output = CommandOutput::run_with_cleanup(&mut command, b"", |group| {
         let group = Pid::from_raw(i32::try_from(group).expect("a process id"));
         // The group is empty if the block succeeded.

@@ -124,7 +124,7 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 1);
+    let cluster = TestCluster::with_fast_failover(3, 1);
     let ip = format!("{}.251", cluster.network());
     let address = format!("{ip}:8443");
     create_server_cert(&cluster, &ip);

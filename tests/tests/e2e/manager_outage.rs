@@ -22,7 +22,7 @@ fn worker_restarts_crashed_tasks_during_a_manager_outage_and_they_keep_running_a
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 2);
+    let cluster = TestCluster::with_fast_failover(1, 2);
     cluster.ok("cluster update --node-timeout 2m --task-cert-expiry 2h");
     cluster.pack("web:1");
     cluster.secret("password", b"hunter2");

@@ -82,7 +82,7 @@ fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(2, 1);
+    let cluster = TestCluster::with_fast_failover(2, 1);
     cluster.pack("web:1");
     cluster.secret("password", PLANTED.as_bytes());
     cluster

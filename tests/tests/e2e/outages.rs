@@ -18,7 +18,7 @@ fn unresponsive_worker_gets_no_new_tasks_and_keeps_its_running_tasks_when_it_ret
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 3);
+    let cluster = TestCluster::with_fast_failover(1, 3);
     cluster.ok("cluster update --node-timeout 10m");
     cluster.pack("web:1");
     // Clients connect to worker-3, which runs no task, because a proxy prefers its local replica.
@@ -83,7 +83,7 @@ fn power_cut_does_not_count_as_a_restart_attempt() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 1);
+    let cluster = TestCluster::with_fast_failover(1, 1);
     cluster.ok("cluster update --lost-after never");
     cluster.pack("web:1");
     cluster.ok("service create -d --name web --restart-max-attempts 1 --restart-delay 0s web:1");

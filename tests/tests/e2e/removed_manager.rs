@@ -20,7 +20,7 @@ fn restarted_manager_rejects_a_peer_that_was_removed_while_it_was_offline() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(4, 0);
+    let cluster = TestCluster::with_fast_failover(4, 0);
     let leader = cluster.leader();
     let others: Vec<String> = cluster
         .nodes()

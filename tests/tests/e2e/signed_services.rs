@@ -86,7 +86,7 @@ fn restored_cluster_fails_over_and_deploys_although_services_were_signed_after_t
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 2);
+    let cluster = TestCluster::with_fast_failover(1, 2);
     cluster.pack("web:1");
     sign(&cluster, "trust init -y");
     cluster.ok("node drain worker-2");

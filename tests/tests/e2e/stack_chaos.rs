@@ -14,16 +14,20 @@ fn chaos_run(cluster: &TestCluster, port: u16, length: &str, fault: &str) -> Com
     ))
 }
 
+/// Returns a port that is free on 127.0.0.1, where the run also listens and which all tests share.
+fn free_port() -> u16 {
+    let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+    free.expect("find a free port").port()
+}
+
 #[test]
 fn chaos_test_of_a_stack_measures_downtime_and_reverts_its_faults() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 1);
+    let cluster = TestCluster::with_fast_failover(1, 1);
     cluster.pack("web:1");
-    // The run also listens on 127.0.0.1, which all tests share.
-    let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-    let port = free.expect("find a free port").port();
+    let port = free_port();
     let stack = format!(
         "name: shop\nvolumes: {{data: {{}}}}\n\
          services: {{db: {{image: 'web:1', ports: ['{port}:80'], volumes: ['data:/data']}}}}\n"
@@ -74,4 +78,26 @@ fn chaos_test_of_a_stack_measures_downtime_and_reverts_its_faults() {
     });
     assert_eq!(status.code(), Some(3));
     cluster.until("worker-1", "ready");
+}
+
+#[test]
+fn replicated_stack_serves_every_request_while_the_leader_fails_over_with_the_default_timeouts() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(3, 2);
+    cluster.pack("web:1");
+    let port = free_port();
+    let stack = format!(
+        "name: shop\nservices: {{web: {{image: 'web:1', ports: ['{port}:80'], deploy: {{replicas: 2}}}}}}\n"
+    );
+    std::fs::write(cluster.directory().join("stack.yml"), stack).expect("write the stack file");
+    let term = || cluster.json("cluster status")["term"].as_u64().expect("a term");
+    let before = term();
+
+    let mut command = chaos_run(&cluster, port, "8s", "fault: kill, target: leader, for: 4s");
+    CommandOutput::run(command.args(["--min-success-rate", "100%"]), b"").success();
+
+    assert!(term() > before, "no leader was elected");
+    cluster.secret("after", b"the new leader commits");
 }

@@ -36,7 +36,7 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 2);
+    let cluster = TestCluster::with_fast_failover(3, 2);
     use_longest_timeouts(&cluster);
     let status = cluster.json("cluster status");
     cluster.pack("web:1");
@@ -67,7 +67,7 @@ fn killed_leader_is_replaced_without_waiting_for_the_election_timeout() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 0);
+    let cluster = TestCluster::with_fast_failover(3, 0);
     use_longest_timeouts(&cluster);
     let status = cluster.json("cluster status");
     let leader = status["leader"].as_str().expect("a leader");
@@ -88,7 +88,7 @@ fn worker_keeps_its_tasks_when_its_restart_takes_longer_than_the_node_timeout() 
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 1);
+    let cluster = TestCluster::with_fast_failover(1, 1);
     cluster.ok("cluster update --node-timeout 5s");
     cluster.pack("web:1");
     cluster.ok("service create --name web web:1");

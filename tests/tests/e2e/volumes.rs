@@ -19,7 +19,7 @@ fn volume_persists_until_removed() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 2);
+    let cluster = TestCluster::with_fast_failover(1, 2);
     cluster.pack("web:1");
     append_and_list(&cluster, "first", "shop_data:/data", "one");
     let created = &cluster.list("volume ls")[0];
@@ -191,7 +191,7 @@ fn volume_moves_to_another_node_with_its_data_and_is_unchanged_if_the_move_fails
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 3);
+    let cluster = TestCluster::with_fast_failover(1, 3);
     cluster.pack("web:1");
     cluster.ok("volume create data --node worker-1");
     append_and_list(&cluster, "first", "data:/data", "one");
