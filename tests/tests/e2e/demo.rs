@@ -1,9 +1,13 @@
-//! Runs `make demo` with the binaries of this build, and checks that it leaks nothing.
+//! Runs `make demo` with the binaries of this build, and checks that it leaks nothing. The demo forms a cluster, fails over and
+//! rotates the root CA under load, all with the default timeouts.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bulkhead_tests::{TestCluster, bin_dir, may_run};
+
+/// Two screens.
+const MAX_LINES: usize = 100;
 
 #[test]
 fn demo_succeeds_and_leaves_nothing_behind_on_the_host() {
@@ -24,7 +28,12 @@ fn demo_succeeds_and_leaves_nothing_behind_on_the_host() {
     let text = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}\n{errors}");
-    assert!(text.contains("The tour is over."), "{text}");
+    assert!(
+        text.contains("while the root CA rotated:          0 of "),
+        "{text}"
+    );
+    let lines = text.lines().count() + errors.lines().count();
+    assert!(lines <= MAX_LINES, "{lines} lines:\n{text}\n{errors}");
     let left = std::fs::read_dir(cluster.directory())
         .expect("list the directory")
         .flatten();

@@ -29,6 +29,7 @@ mod errors;
 mod examples;
 mod exec;
 mod external_signer;
+mod first_services;
 mod groups;
 mod host_access;
 mod hosts;

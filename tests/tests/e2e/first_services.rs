@@ -1,0 +1,80 @@
+//! What a new user meets with a first service: an image made for Docker, a service that does not fit, and an unsigned image.
+
+use std::path::Path;
+use std::process::Command;
+
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, installed, may_run};
+
+#[test]
+fn image_that_starts_as_root_switches_its_user_and_keeps_its_volume_across_a_reboot() {
+    if !may_run() || !installed("busybox") {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("conventional-image.sh");
+    let archive = cluster.directory().join("shop.tar");
+    CommandOutput::run(Command::new("bash").arg(script).arg(archive), b"").success();
+    cluster.ok("image load shop.tar");
+    cluster.ok("service create --name shop --volume goods:/data --publish 8080:8080 shop:1");
+
+    let mut write = cluster.command("exec -u shop shop -- sh -c");
+    write.arg("id -u; echo 'twelve apples' >/data/index.html");
+    assert_eq!(CommandOutput::run(&mut write, b"").success(), "1000");
+
+    cluster.ok("dev kill worker-1");
+    cluster.ok("dev start worker-1");
+    let page = eventually("the shop responds", || cluster.get("worker-1", 8080, "/"));
+    assert_eq!(page, "twelve apples\n");
+}
+
+#[test]
+fn service_that_fits_no_node_fails_with_the_reason() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    cluster
+        .run("service create --name big --reserve-memory 900g web:1")
+        .assert_error(7, "BH-E0102")
+        .assert_contains("memory");
+}
+
+#[test]
+fn image_of_a_deployer_runs_only_after_a_key_holder_has_deployed_it() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    let as_key_holder = |line: &str| {
+        let mut command = cluster.command(line);
+        CommandOutput::run(command.env("BULKHEAD_PASSPHRASE", "passphrase"), b"").success()
+    };
+    // Another configuration directory, so that the deployer has no signing keys.
+    let as_deployer = |line: &str| {
+        let mut command = cluster.command(line);
+        let directory = cluster.directory().join("deployer");
+        CommandOutput::run(command.env("XDG_CONFIG_HOME", directory), b"")
+    };
+    as_key_holder("trust init --yes --level images");
+    let token = cluster.ok("user create deployer --role deployer --stack reports");
+    as_deployer(&format!("login {token}")).success();
+    let probe = bin_dir().join("bulkhead-probe");
+    as_deployer(&format!(
+        "image pack {} --stack reports -t report:1 --entrypoint /bin/bulkhead-probe --entrypoint sleep",
+        probe.display()
+    ))
+    .success();
+    let stack = "services: {daily: {image: 'report:1'}}";
+    std::fs::write(cluster.directory().join("reports.yml"), stack).expect("write the stack file");
+
+    // Only the managers' denial names the digest, so the CLI has sent the request.
+    let denied = as_deployer("stack deploy -c reports.yml reports")
+        .assert_contains("image report:1 (sha256:")
+        .assert_contains("is not signed");
+    assert_ne!(denied.code, 0);
+    assert_eq!(cluster.ok("service ls -q"), "");
+
+    as_key_holder("stack deploy --yes -c reports.yml reports");
+    cluster.until_running("reports_daily", 1);
+}
