@@ -30,6 +30,7 @@ pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod stats;
+pub(crate) mod status;
 pub(crate) mod support_bundle;
 pub(crate) mod task;
 pub(crate) mod traffic;

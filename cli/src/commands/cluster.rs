@@ -1,7 +1,7 @@
 //! `cluster`: commands to create, join, leave and inspect the cluster.
 
 pub(crate) mod backup;
-mod ca;
+pub(crate) mod ca;
 mod down;
 mod join;
 pub(crate) mod join_token;
@@ -10,9 +10,7 @@ mod lock;
 mod recover;
 pub(crate) mod recovery_key;
 mod restart;
-mod status;
 mod up;
-mod versions;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,18 +22,17 @@ use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, HeartbeatTimeouts, NODE_TIMEOU
 use bulkhead_proto::wire::{EnrollResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase};
 use clap::{Args, Subcommand};
 
-pub(crate) use self::status::findings;
 use crate::app::CliInvocation;
 use crate::args::parsers::duration_in;
 use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon::{self, DaemonKind};
+use crate::commands::status;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::machines::cluster_file::ClusterFileArgs;
 use crate::output::text;
 
 pub(crate) use join::read_join_token;
 pub(crate) use join_token::JoinToken;
-pub(crate) use status::trust_warnings;
 
 /// Timeout for `cluster init`. The manager generates two keys, commits one Raft entry and opens a listener.
 /// Most of the time is spent on disk writes.

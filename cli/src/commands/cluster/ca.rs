@@ -352,7 +352,7 @@ fn format_text(status: &RotationStatus) -> String {
 }
 
 /// Formats the status of an external signer on one line.
-pub(super) fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
+pub(crate) fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
     let of = root(&signer.root);
     let signer_state = match (signer.failing_since, signer.last_success_at) {
         (0, 0) => "has not been used yet".to_owned(),
@@ -366,7 +366,7 @@ pub(super) fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
     format!("{} of root {of} {signer_state}", signer.url)
 }
 
-pub(super) fn signers_json(signers: &[SignerStatus]) -> Value {
+pub(crate) fn signers_json(signers: &[SignerStatus]) -> Value {
     let of = |signer: &SignerStatus| {
         json!({
             "root": root(&signer.root),

@@ -4,10 +4,10 @@
 use bulkhead_proto::wire::{ClusterStatus, RotateKeyRingRequest};
 use clap::Subcommand;
 
-use super::status::describe_reencryption;
 use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::client::wait::{self, WaitOptions};
+use crate::commands::status::describe_reencryption;
 use crate::error::CliError;
 use crate::output::text;
 

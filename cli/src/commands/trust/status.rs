@@ -5,7 +5,7 @@ use bulkhead_trust::{RepositoryEditor, RoleSigners, SignedContent, TrustLevel, r
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
-use crate::commands::cluster::trust_warnings;
+use crate::commands::status::trust_warnings;
 use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 use crate::resource;

@@ -1,5 +1,7 @@
 //! `cluster status`: shows the state of the cluster on one screen.
 
+mod versions;
+
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{ClusterStatus, Group, MemberStatus, Node, NodeStatus, TrustWarnings};
@@ -7,11 +9,11 @@ use bulkhead_web::Finding;
 use bulkhead_web::FindingKind::{Advice, InProgress, NoQuorum, NodeUnavailable, PendingTasks, Warning};
 use serde_json::{Value, json};
 
-use super::ca;
-use super::versions::ClusterVersions;
+use self::versions::ClusterVersions;
 use crate::app::CliInvocation;
 use crate::args::quantity::millis_or_never_text;
 use crate::client::credential::expiry_warning;
+use crate::commands::cluster::ca;
 use crate::commands::group;
 use crate::commands::node::{ClusterHost, clone_warning, degraded_warning};
 use crate::error::CliError;
@@ -24,7 +26,7 @@ const OVERDUE_CERTIFICATE_DIVISOR: u64 = 6;
 /// Maximum number of nodes or users that are listed by name under "Needs attention".
 const MAX_LISTED_NAMES: usize = 10;
 
-pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
     // A stale manager serves no other request, and a user with a role such as `metrics` may not list nodes.
@@ -333,7 +335,7 @@ fn key_ring(status: &ClusterStatus) -> String {
 }
 
 /// Describes which managers still have data on disk that has not been re-encrypted.
-pub(super) fn describe_reencryption(status: &ClusterStatus) -> String {
+pub(crate) fn describe_reencryption(status: &ClusterStatus) -> String {
     let lagging = status.members.iter().filter(|m| m.resealed < status.reseal);
     match Vec::from_iter(lagging.map(|m| &*m.name)).join(", ").as_str() {
         "" => "no old keys or entries remain on any manager's disk".to_owned(),
