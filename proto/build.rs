@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "object",
+    "health",
     "metrics",
     "trust",
     "group",

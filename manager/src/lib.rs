@@ -11,6 +11,7 @@ pub mod controllers;
 pub mod daemon;
 pub mod dispatcher;
 mod enrollment;
+mod health;
 pub mod images;
 mod keyed_semaphore;
 pub mod keys;

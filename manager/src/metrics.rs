@@ -13,14 +13,19 @@ use std::time::Duration;
 
 use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_platform::metrics::{Scrape, latency_histogram};
-use bulkhead_proto::{CallerClass, Method};
+use bulkhead_proto::permission::UserAccess;
+use bulkhead_proto::wire::{RoleBinding, UserRole};
+use bulkhead_proto::{CallerClass, Method, describe};
 use nix::sys::statvfs::statvfs;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 
+use crate::ca::external_signer::SignerClient;
 use crate::context::ManagerContext;
+use crate::health::Observation;
 use crate::replication::quorum::QuorumStatus;
+use crate::{ca, health};
 
 /// The values of the label `stage`, which are the lifecycle stages of the daemon.
 const STAGES: [&str; 5] = ["empty", "entering", "locked", "standby", "member"];
@@ -100,10 +105,10 @@ pub(crate) fn scrape_daemon(stage: &str, data: &Path) -> Scrape {
 }
 
 /// Returns the metrics of a running manager. It visits every node and task, so call it on a thread that may block.
-pub(crate) fn scrape_member(context: &ManagerContext) -> Scrape {
+pub(crate) fn scrape_member(context: &ManagerContext, signers: &SignerClient) -> Scrape {
     let mut scrape = scrape_daemon("member", &context.metrics.data);
     context.replica.collect_metrics(&mut scrape);
-    collect_member(&mut scrape, context);
+    collect_member(&mut scrape, context, Some(signers));
     scrape
 }
 
@@ -130,7 +135,7 @@ fn collect_daemon(scrape: &mut Scrape, stage: &str, data: &Path) {
     );
 }
 
-fn collect_member(scrape: &mut Scrape, context: &ManagerContext) {
+fn collect_member(scrape: &mut Scrape, context: &ManagerContext, signers: Option<&SignerClient>) {
     let state = context.replica.state();
     let quorum = QuorumStatus::read(context, &state);
     scrape.gauge(
@@ -154,9 +159,28 @@ fn collect_member(scrape: &mut Scrape, context: &ManagerContext) {
             .filter(|_| quorum.has_quorum)
             .filter_map(|(id, member)| Some(([&state.node(member.node)?.name], quorum.is_reachable(*id)))),
     );
+    let signers = state
+        .cluster()
+        .map(|cluster| ca::rotation::signers(cluster, signers));
+    collect_conditions(scrape, &Observation::read(context, signers.unwrap_or_default()));
     collect_requests(scrape, context);
     cluster::collect(scrape, &state);
     security::collect(scrape, &state, context.now_ms());
+}
+
+/// Adds the conditions that a user with the role `metrics` may see.
+pub(crate) fn collect_conditions(scrape: &mut Scrape, observed: &Observation) {
+    let scraper = UserAccess::new("", &[RoleBinding::new(UserRole::Metrics, "")]);
+    let conditions = health::evaluate(observed, &scraper).conditions;
+    scrape.gauges(
+        "bulkhead_condition",
+        "1 for each condition that `bulkhead status` shows. With an empty `name`, the number of objects that are not listed",
+        ["code", "severity", "kind", "name"],
+        conditions.iter().map(|condition| {
+            let severity = describe::severity(condition.severity());
+            ([&*condition.code, severity, condition.kind_name(), &condition.name], condition.objects())
+        }),
+    );
 }
 
 fn collect_requests(scrape: &mut Scrape, context: &ManagerContext) {

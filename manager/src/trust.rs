@@ -32,6 +32,8 @@ pub(crate) use self::keys::{ManagerSigningKeys, TrustKeyError, add_key, create_r
 
 /// Time before a TUF role's metadata expires at which the cluster status starts to warn about it.
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 86_400);
+/// The same for the roles `snapshot` and `timestamp`, which are valid for a short time, and which the leader renews.
+const RENEWAL_WARNING: Duration = Duration::from_secs(12 * 3_600);
 /// Maximum number of TUF roles, and of workers, that the warnings in the cluster status list.
 const MAX_WARNINGS: usize = 100;
 
@@ -174,41 +176,17 @@ pub(crate) fn trust_error_status(error: &TrustError) -> Status {
     }
 }
 
-/// Returns the warnings about the TUF repository that the cluster status shows to a user. Clients poll the
-/// status, so this verifies no signature.
+/// Returns the warnings about the TUF repository in the form that clients of release 0.1.0 expect in the cluster status.
 pub(crate) fn warnings(state: &State, access: &UserAccess, now_ms: i64) -> TrustWarnings {
-    let newest_root = root_version(state);
-    let is_expiring = |(name, expires_at): &(&str, i64)| {
-        let warns_from = match *name {
-            // They are valid for less than the warning period, and the leader renews them.
-            role::SNAPSHOT | role::TIMESTAMP => *expires_at,
-            _ => expires_at.saturating_sub(millis(EXPIRY_WARNING)),
-        };
-        now_ms >= warns_from && may_read_role(access, name)
-    };
-    let expiring = role_expiries(state)
-        .into_iter()
-        .filter(is_expiring)
-        .take(MAX_WARNINGS);
-    let expiring = expiring.map(|(role, expires_at)| ExpiringTrustRole {
-        role: role.to_owned(),
-        expires_at,
-    });
-    let expiring = expiring.collect();
+    let mut expiring = expiring_roles(state, access, now_ms);
+    expiring.truncate(MAX_WARNINGS);
     if !access.allows(Permission::Read, "") {
         return TrustWarnings {
             expiring,
             ..Default::default()
         };
     }
-    let is_behind = |node: &&Node| {
-        let version = node
-            .description
-            .as_ref()
-            .map_or(0, |description| description.trust_root_version);
-        (1..newest_root).contains(&version)
-    };
-    let behind = state.nodes().filter(is_behind).take(MAX_WARNINGS);
+    let behind = workers_behind(state).take(MAX_WARNINGS);
     TrustWarnings {
         expiring,
         manager_key_exposed: needs_manual_key_rotation(state),
@@ -216,9 +194,42 @@ pub(crate) fn warnings(state: &State, access: &UserAccess, now_ms: i64) -> Trust
     }
 }
 
+/// Returns the TUF roles that `access` may read, and that have expired or expire soon. Clients poll this, so it verifies no
+/// signature.
+pub(crate) fn expiring_roles(state: &State, access: &UserAccess, now_ms: i64) -> Vec<ExpiringTrustRole> {
+    let is_expiring = |(name, expires_at): &(&str, i64)| {
+        let warning = match *name {
+            role::SNAPSHOT | role::TIMESTAMP => RENEWAL_WARNING,
+            _ => EXPIRY_WARNING,
+        };
+        now_ms >= expires_at.saturating_sub(millis(warning)) && may_read_role(access, name)
+    };
+    let expiring = role_expiries(state).into_iter().filter(is_expiring);
+    let expiring = expiring.map(|(role, expires_at)| ExpiringTrustRole {
+        role: role.to_owned(),
+        expires_at,
+    });
+    expiring.collect()
+}
+
+/// Returns the time at which the newest TUF root was committed, or 0 if there is none.
+pub(crate) fn root_published_at(state: &State) -> i64 {
+    let meta = current_file(state, role::ROOT).and_then(|root| root.meta.as_ref());
+    meta.map_or(0, |meta| meta.created_at)
+}
+
+/// Returns the workers that report a TUF root other than the newest one.
+pub(crate) fn workers_behind(state: &State) -> impl Iterator<Item = &Node> {
+    let newest_root = root_version(state);
+    state.nodes().filter(move |node| {
+        let description = node.description.as_ref();
+        description.is_some_and(|about| (1..newest_root).contains(&about.trust_root_version))
+    })
+}
+
 /// Returns whether the TUF repository still lists a key that a removed manager knows, and that can be
 /// replaced only with offline keys.
-fn needs_manual_key_rotation(state: &State) -> bool {
+pub(crate) fn needs_manual_key_rotation(state: &State) -> bool {
     let level = || Some(stored_policy(state).ok()??.level);
     let has_old_key = state
         .cluster()

@@ -52,6 +52,10 @@ exits! {
     Conflict = 10, "conflict: the object was modified concurrently";
     /// `plan --exit-code` found changes.
     Changes = 11, "the plan found changes";
+    /// `status` found a warning, and no critical condition.
+    Warning = 12, "the status has a warning";
+    /// `status` found a critical condition.
+    Critical = 13, "the status has a critical condition";
     /// The user interrupted the command with Ctrl-C.
     Interrupted = 130, "interrupted; the operation continues in the cluster";
 }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use crate::ids::base32_lower;
 use crate::text::printable;
-use crate::wire::{Availability, DesiredState, Node, NodeStatus, Role, Task, TaskState, TaskStatus};
+use crate::wire::{
+    Availability, DesiredState, Node, NodeStatus, Role, Severity, Task, TaskState, TaskStatus,
+};
 
 /// Formats an object ID. An empty ID gives an empty string.
 pub fn id(bytes: &[u8]) -> String {
@@ -54,6 +56,17 @@ pub fn role(role: Role) -> &'static str {
         Role::Worker => "worker",
         Role::User => "user",
         Role::Standby => "standby",
+    }
+}
+
+/// Returns the name of a condition's severity.
+pub fn severity(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Unspecified => "unknown",
+        Severity::Advice => "advice",
+        Severity::Notice => "notice",
+        Severity::Warning => "warning",
+        Severity::Critical => "critical",
     }
 }
 

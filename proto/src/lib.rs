@@ -6,6 +6,7 @@ pub mod audit;
 pub mod code;
 #[cfg(test)]
 mod compatibility;
+mod condition;
 pub mod constraint;
 pub mod describe;
 pub mod dns;

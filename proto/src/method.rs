@@ -210,6 +210,7 @@ mod tests {
             let may_be_old = matches!(
                 method,
                 Method::ControlGetClusterStatus
+                    | Method::ControlGetHealth
                     | Method::ControlGetMetrics
                     | Method::ControlListMetricsTargets
                     | Method::ControlGetDaemonLogs

@@ -184,6 +184,15 @@ impl Service for ControlService {
         )))
     }
 
+    async fn get_health(
+        &self,
+        request: Request<wire::GetHealthRequest>,
+    ) -> ControlResult<wire::ClusterHealth> {
+        self.read_health(&Principal::of(&request)?)
+            .await
+            .map(Response::new)
+    }
+
     async fn update_cluster(
         &self,
         request: Request<wire::UpdateClusterRequest>,

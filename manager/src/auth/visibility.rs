@@ -22,11 +22,15 @@ pub(crate) fn view(state: State, access: &UserAccess) -> State {
 /// Returns the part of `state` for which a user may read metrics. This is the same as [`view`], except that a
 /// user with the `metrics` permission sees all stacks.
 pub(crate) fn metrics_view(state: State, access: &UserAccess) -> State {
+    view(state, &metrics_access(access))
+}
+
+/// Returns the permissions with which a user reads metrics. See [`metrics_view`].
+pub(crate) fn metrics_access(access: &UserAccess) -> UserAccess {
     if access.allows(Permission::Metrics, "") && !access.allows(Permission::Read, "") {
-        let viewer = [RoleBinding::new(UserRole::Viewer, "")];
-        view(state, &UserAccess::new(access.name(), &viewer))
+        UserAccess::new(access.name(), &[RoleBinding::new(UserRole::Viewer, "")])
     } else {
-        view(state, access)
+        access.clone()
     }
 }
 

@@ -16,7 +16,7 @@ mod image_retention;
 pub(crate) mod outage;
 pub(crate) mod removal;
 mod replicated;
-mod restart;
+pub(crate) mod restart;
 pub mod revision;
 mod secret_rotation;
 mod service_removal;

@@ -30,7 +30,7 @@ pub(super) async fn start(daemon: &Arc<ManagerDaemon>, address: SocketAddr) -> R
 
 fn scrape(daemon: &ManagerDaemon) -> String {
     let stage = match daemon.stage() {
-        DaemonStage::Member(member) => return scrape_member(&member.context).encode(),
+        DaemonStage::Member(member) => return scrape_member(&member.context, member.ca.signers()).encode(),
         DaemonStage::Empty(_) => "empty",
         DaemonStage::Entering(_) => "entering",
         DaemonStage::Locked(_) => "locked",

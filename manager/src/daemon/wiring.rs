@@ -35,7 +35,7 @@ pub(crate) struct ManagerComponents {
     pub(crate) context: Arc<ManagerContext>,
     pub(crate) peers: PeerManagers,
     pub(crate) listing: KeyRegistry,
-    ca: ClusterCa,
+    pub(crate) ca: ClusterCa,
     registry: ImageRegistry,
 }
 

@@ -159,7 +159,7 @@ async fn reference_page_lists_the_manager_metrics() {
     let manager = TestManager::start().await;
     let mut scrape = Scrape::default();
     collect_daemon(&mut scrape, "member", Path::new("/"));
-    collect_member(&mut scrape, &manager.context);
+    collect_member(&mut scrape, &manager.context, None);
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     scrape.check_reference(page, "manager").expect("a current page");
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_proto::wire::NodeStatus;
+use bulkhead_proto::wire::{MemberStatus, NodeStatus};
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
 use tokio_util::sync::CancellationToken;
@@ -49,6 +49,31 @@ impl QuorumStatus {
 
     pub(crate) fn is_reachable(&self, member: u64) -> bool {
         self.reachable.contains(&member)
+    }
+
+    /// Returns the status of each member, with the names and addresses in `state`.
+    pub(crate) fn member_statuses(&self, state: &State) -> Vec<MemberStatus> {
+        let raft = &self.members;
+        let members = raft.nodes.iter().map(|(id, at)| {
+            let node = state.node(at.node).cloned().unwrap_or_default();
+            MemberStatus {
+                member_id: *id,
+                node_id: at.node.to_wire(),
+                name: node.name,
+                address: if node.address.is_empty() {
+                    at.address.clone()
+                } else {
+                    node.address
+                },
+                voter: raft.voters.contains(id),
+                matched: raft.last_indexes.get(id).copied().unwrap_or(0),
+                leader: raft.leader == Some(*id),
+                unlock_key_generation: node.unlock_key_generation,
+                resealed: node.resealed,
+                reachable: self.is_reachable(*id),
+            }
+        });
+        members.collect()
     }
 
     /// Returns how many more voters can fail without losing quorum.

@@ -127,6 +127,11 @@ impl Method {
                 key_check: CallerKeyCheck::ListedMaybeStale,
                 ..users(RequiredPermission::None, B::READ)
             },
+            // The response contains only what the caller may see.
+            M::ControlGetHealth => RpcAuthorizationRule {
+                key_check: CallerKeyCheck::ListedMaybeStale,
+                ..users(RequiredPermission::None, B::SCAN)
+            },
             M::ControlGetCurrentUser => users(RequiredPermission::None, B::READ),
             M::ControlListObjects | M::ControlGetServiceProgress => users(READ, B::READ),
             // A provider verifies an OS image before it boots it.

@@ -13,7 +13,7 @@ const MIN_DELAY_MS: i64 = 100;
 
 /// The action to take after a task terminates.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum RestartDecision {
+pub(crate) enum RestartDecision {
     /// Replace the task immediately, without counting a restart.
     Refill,
     /// Replace the task after `delay_ms`. `restarts` is the slot's new restart count.
@@ -22,8 +22,8 @@ pub(super) enum RestartDecision {
     Nothing,
 }
 
-/// Decides whether to replace a task that [has terminated or was never assigned](super::task::is_over).
-pub(super) fn decide(terminated: &wire::Task, spec: &wire::ServiceSpec) -> RestartDecision {
+/// Decides whether to replace a task that has terminated or was never assigned.
+pub(crate) fn decide(terminated: &wire::Task, spec: &wire::ServiceSpec) -> RestartDecision {
     let state = terminated.state();
     let policy = spec.restart.unwrap_or_default();
     let by_cluster = state == TaskState::Shutdown && terminated.desired() >= DesiredState::Shutdown;

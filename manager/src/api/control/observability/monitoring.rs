@@ -1,4 +1,4 @@
-//! The metrics and the latest log lines of this manager and of the workers.
+//! The cluster's health, and the metrics and the latest log lines of this manager and of the workers.
 //!
 //! These methods also work without a quorum, because that is when they are needed most. The caller is then authorized
 //! from the last state that this manager knows.
@@ -6,11 +6,13 @@
 use std::time::Duration;
 
 use bulkhead_platform::logging;
+use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::text::printable_lines;
 use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::{
-    AuditAction, DaemonLog, DaemonLogsQuery, ListMetricsTargetsResponse, MetricsQuery, MetricsTarget, Node,
+    AuditAction, ClusterHealth, DaemonLog, DaemonLogsQuery, ListMetricsTargetsResponse, MetricsQuery,
+    MetricsTarget, Node,
 };
 use bulkhead_proto::{Code, Method, NodeId, limits};
 use bulkhead_raft::state::State;
@@ -21,8 +23,10 @@ use crate::api::control::object::{companion, find};
 use crate::api::control::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::auth::users;
+use crate::health::Observation;
 use crate::metrics::scrape_member;
 use crate::status_error::failed_precondition;
+use crate::{ca, health};
 
 /// Time for which a request for daemon logs waits for its audit record to be committed.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,13 +38,28 @@ const WORKER_DAEMONS: [&str; 2] = ["worker", "proxy"];
 const MAX_REASON_CHARS: usize = 200;
 
 impl ControlService {
+    /// Returns the conditions that the caller may see.
+    pub(crate) async fn read_health(&self, caller: &Principal) -> Result<ClusterHealth, Status> {
+        let signers = self
+            .state()
+            .cluster()
+            .map(|cluster| ca::rotation::signers(cluster, Some(self.ca.signers())));
+        let signers = signers.unwrap_or_default();
+        let scan = self.scans.acquire(&caller.access).await;
+        let access = self.authorize_again(caller, Method::ControlGetHealth)?;
+        let observed = Observation::read(&self.context, signers);
+        scan.run(move || Ok(health::evaluate(&observed, &access))).await
+    }
+
     /// Returns the metrics of the worker that `selector` names, or of this manager if it is empty.
     pub(crate) async fn read_metrics(&self, caller: &Principal, selector: &str) -> Result<String, Status> {
         self.authorize_again(caller, Method::ControlGetMetrics)?;
         if selector.is_empty() {
             let scan = self.scans.acquire(&caller.access).await;
-            let context = self.context.clone();
-            return scan.run(move || Ok(scrape_member(&context).encode())).await;
+            let (context, ca) = (self.context.clone(), self.ca.clone());
+            return scan
+                .run(move || Ok(scrape_member(&context, ca.signers()).encode()))
+                .await;
         }
         self.ask_worker(selector, Query::Metrics(MetricsQuery {}), validate_metrics)
             .await
@@ -93,9 +112,10 @@ impl ControlService {
 
     /// Checks the caller's credential and permission again, now that the request's body has arrived. The authorization
     /// layer does that only for the methods that need a quorum, and a client can withhold the body until it is revoked.
-    fn authorize_again(&self, caller: &Principal, method: Method) -> Result<(), Status> {
+    /// Returns the caller's current permissions.
+    fn authorize_again(&self, caller: &Principal, method: Method) -> Result<UserAccess, Status> {
         let Some(certificate) = &caller.certificate else {
-            return Ok(()); // the kernel has authenticated a caller on the local socket
+            return Ok(caller.access.clone()); // the kernel has authenticated a caller on the local socket
         };
         let state = self.state();
         let authenticated = users::authenticate(
@@ -105,7 +125,9 @@ impl ControlService {
             self.now(),
         );
         let (user, _) = authenticated.map_err(|error| error.status())?;
-        method.permission().check(&users::access(user))
+        let access = users::access(user);
+        method.permission().check(&access)?;
+        Ok(access)
     }
 
     /// Writes the audit record of a request for daemon logs. Without a quorum, the record waits in memory for one.

@@ -3,7 +3,7 @@
 
 use bulkhead_proto::KeyId;
 use bulkhead_proto::timeouts::as_millis;
-use bulkhead_proto::wire::{ClusterStatus, DesiredState, MemberStatus, Node, TaskState};
+use bulkhead_proto::wire::{ClusterStatus, DesiredState, Node, TaskState};
 use bulkhead_raft::state::State;
 
 use crate::ca::external_signer::SignerClient;
@@ -23,25 +23,6 @@ pub(crate) fn status(
     let raft = &quorum.members;
     let cluster = state.cluster().cloned().unwrap_or_default();
     let managers: Vec<&Node> = queries::managers(state).collect();
-    let members = raft.nodes.iter().map(|(id, at)| {
-        let node = state.node(at.node).cloned().unwrap_or_default();
-        MemberStatus {
-            member_id: *id,
-            node_id: at.node.to_wire(),
-            name: node.name,
-            address: if node.address.is_empty() {
-                at.address.clone()
-            } else {
-                node.address
-            },
-            voter: raft.voters.contains(id),
-            matched: raft.last_indexes.get(id).copied().unwrap_or(0),
-            leader: raft.leader == Some(*id),
-            unlock_key_generation: node.unlock_key_generation,
-            resealed: node.resealed,
-            reachable: quorum.is_reachable(*id),
-        }
-    });
     let own = raft.nodes.get(&context.replica.member());
     let certificates = queries::machines(state).filter_map(|node| Some(node.keys.last()?.not_after));
     let tasks = || {
@@ -55,7 +36,7 @@ pub(crate) fn status(
         term: raft.term,
         leader_member: raft.leader.unwrap_or(0),
         failure_tolerance: quorum.failure_tolerance(),
-        members: members.collect(),
+        members: quorum.member_statuses(state),
         allow_fault_injection: cluster.allow_fault_injection,
         autolock: autolock::generation(&cluster) != 0,
         unlock_generation: autolock::generation(&cluster),
@@ -81,6 +62,7 @@ pub(crate) fn status(
         election_timeout_ms: as_millis(queries::timeouts(state).election),
         node_timeout_ms: as_millis(queries::timeouts(state).node),
         lost_after_ms: cluster.settings.unwrap_or_default().lost_after_ms,
+        reports_health: true,
         epoch: cluster.epoch,
         recovery_key: cluster.recovery_key,
         reenroll_until: cluster.reenroll_until,

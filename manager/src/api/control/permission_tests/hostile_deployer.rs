@@ -225,7 +225,11 @@ impl HostileRequestGenerator {
             ),
             8 => requests::exec(self.selector(), self.optional_selector()),
             _ => TestRpcRequest::new(
-                self.pick(&[Method::ControlGetClusterStatus, Method::ControlGetCurrentUser]),
+                self.pick(&[
+                    Method::ControlGetClusterStatus,
+                    Method::ControlGetHealth,
+                    Method::ControlGetCurrentUser,
+                ]),
                 &(),
             ),
         }

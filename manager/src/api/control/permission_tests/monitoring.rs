@@ -62,7 +62,14 @@ async fn manager_without_a_quorum_serves_metrics_and_daemon_logs_only_to_permitt
 
     let metrics = call(&scraper, Method::ControlGetMetrics).await.text();
     assert!(metrics.contains("bulkhead_manager_has_quorum 0\n"), "{metrics}");
+    assert!(
+        metrics.contains(r#"bulkhead_condition{code="QuorumLost""#),
+        "{metrics}"
+    );
+    let health = call(&deployer, Method::ControlGetHealth).await.text();
+    assert!(health.contains("QuorumLost"), "{health}");
     for (channel, method, expected) in [
+        (&removed, Method::ControlGetHealth, Some(Code::NoQuorum)),
         (&scraper, Method::ControlListMetricsTargets, None),
         (&admin, Method::ControlGetDaemonLogs, None),
         (&scraper, Method::ControlGetDaemonLogs, Some(Code::Denied)),

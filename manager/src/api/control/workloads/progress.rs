@@ -9,8 +9,8 @@ use std::time::Duration;
 use bulkhead_proto::restart;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
-    DesiredState, FailingReplica, GetServiceProgressRequest, ListItem, ReplicaCount, ReplicaProgress,
-    RestartPolicy, Service, ServiceProgress, ServiceSpec, Task, TaskState,
+    FailingReplica, GetServiceProgressRequest, ListItem, ReplicaCount, ReplicaProgress, RestartPolicy,
+    Service, ServiceProgress, ServiceSpec, Task, TaskState,
 };
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
@@ -20,13 +20,12 @@ use tonic::Status;
 use crate::api::control::list::{redacted, to_list_item};
 use crate::api::control::object::find;
 use crate::controllers::orchestrator::revision;
+use crate::health::replica::{CrashLoop, Replica};
 
 /// Maximum time for which a request is held. The caller was authorized when the request arrived.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of replicas that a summary lists. It only counts those of a larger service.
 const MAX_LISTED_REPLICAS: usize = 50;
-/// Number of exits after which a replica is considered to be in a crash loop.
-const CRASH_LOOP_EXITS: usize = 3;
 
 /// Waits until the state is newer than the one that the client has seen, or the request's time has passed.
 pub(crate) async fn wait_for_commit(replica: &RaftReplica, request: &GetServiceProgressRequest) {
@@ -95,7 +94,7 @@ fn summarize_replicas(
                 .filter(|known| known.version() >= newest.version())
                 .or(Some(newest));
         }
-        match rules.outcome(attempts) {
+        match rules.outcome(Replica { attempts }) {
             StartOutcome::Undecided => {}
             StartOutcome::Done => progress.settled += 1,
             StartOutcome::Failing {
@@ -126,14 +125,11 @@ fn summarize_replicas(
 
 /// Returns each slot that should have a task, with its tasks. `tasks` must be ordered by slot and attempt.
 fn desired_replicas<'a>(spec: &ServiceSpec, tasks: &'a [&'a Task]) -> Vec<(u32, &'a [&'a Task])> {
-    let slots = tasks.chunk_by(|first, second| first.slot == second.slot);
-    let mut slots = slots.map(|attempts| (attempts[0].slot, attempts)).peekable();
+    let mut slots = Replica::all(spec, tasks)
+        .map(|replica| (replica.newest().slot, replica.attempts))
+        .peekable();
     if spec.global {
-        // The slots of a global service depend on its nodes.
-        let is_wanted = |newest: &&Task| newest.desired() <= DesiredState::Running;
-        return slots
-            .filter(|(_, attempts)| attempts.last().is_some_and(is_wanted))
-            .collect();
+        return slots.collect();
     }
     let with_tasks = |slot| slots.next_if(|(next, _)| *next == slot).unwrap_or((slot, &[]));
     (1..=spec.replicas).map(with_tasks).collect()
@@ -175,22 +171,20 @@ impl StartRules {
         self.current_versions.contains(&task.spec_version)
     }
 
-    /// Determines the outcome of one replica from its tasks, which are ordered oldest first. Only tasks with
-    /// the current task template count.
-    fn outcome<'a>(&self, attempts: &[&'a Task]) -> StartOutcome<'a> {
-        let exits = attempts
-            .iter()
-            .filter(|task| has_exited(task) && self.is_current(task));
-        let (Some(last), Some(newest)) = (exits.clone().next_back(), attempts.last()) else {
+    /// Determines the outcome of one replica. Only tasks with the current task template count.
+    fn outcome<'a>(&self, replica: Replica<'a>) -> StartOutcome<'a> {
+        let exits = replica.exits().filter(|task| self.is_current(task));
+        let Some(last) = exits.clone().next() else {
             return StartOutcome::Undecided;
         };
         let restarts = |status| restart::should_restart(status, last.restarts, &self.restart);
         let will_restart = last.status.as_ref().is_some_and(restarts);
-        let exit_count = exits.filter(|task| task.version() > self.exits_after).count();
-        let is_final = last.attempt == newest.attempt && !will_restart;
+        let exits = exits.filter(|task| task.version() > self.exits_after);
+        let exit_count = exits.clone().count();
+        let is_final = last.attempt == replica.newest().attempt && !will_restart;
         if is_final && last.state() == TaskState::Complete {
             StartOutcome::Done
-        } else if is_final || exit_count >= CRASH_LOOP_EXITS {
+        } else if is_final || CrashLoop::find(exits).is_some() {
             StartOutcome::Failing {
                 last,
                 exit_count,
@@ -200,14 +194,6 @@ impl StartRules {
             StartOutcome::Undecided
         }
     }
-}
-
-/// Returns whether a task exited on its own or was rejected.
-fn has_exited(task: &Task) -> bool {
-    matches!(
-        task.state(),
-        TaskState::Complete | TaskState::Failed | TaskState::Rejected
-    )
 }
 
 #[cfg(test)]

@@ -1,0 +1,125 @@
+//! The conditions of the quorum, and of the cluster as a whole.
+
+use bulkhead_proto::describe::relative_time;
+use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
+use bulkhead_proto::wire::{Availability, MemberStatus, Node};
+
+use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation};
+use crate::queries;
+
+/// Time for which a cluster may tolerate no failure, for example while a manager restarts or a third one joins.
+const NO_TOLERANCE_GRACE_MS: i64 = 10 * MINUTE_MS;
+
+pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
+    let mut conditions = quorum(observed);
+    let voters = observed.members.iter().filter(|member| member.voter).count();
+    conditions.extend(manager_count(voters));
+    conditions.extend(managers_run_tasks(observed));
+    let descriptions = queries::machines(&observed.state).filter_map(|node| node.description.as_ref());
+    conditions.extend(version_skew(descriptions.map(|about| &*about.binary_version)));
+    conditions.extend(reenrollment(observed));
+    conditions
+}
+
+fn quorum(observed: &Observation) -> Vec<Condition> {
+    if !observed.has_quorum {
+        let cause =
+            "start the other managers, or restore the network between them; running tasks are not affected";
+        return vec![
+            Condition::new(Code::QuorumLost, Critical, "the managers have no quorum").because(cause),
+        ];
+    }
+    let changed_at = |member: &MemberStatus| {
+        let node = observed.state.by_id::<Node>(&member.node_id);
+        node.map_or(0, |node| node.status_since.max(super::created_at(node)))
+    };
+    let unreachable = observed.members.iter().filter(|member| !member.reachable);
+    let mut conditions = Vec::from_iter(unreachable.map(|member| {
+        let summary = format!("manager {} ({}) is unreachable", member.name, member.address);
+        Condition::new(Code::ManagerUnreachable, Warning, summary)
+            .about(&member.name)
+            .since(changed_at(member))
+            .suggest(&format!("node inspect {}", member.name))
+    }));
+    let voters = || observed.members.iter().filter(|member| member.voter);
+    let since = voters().map(changed_at).max().unwrap_or(0);
+    // A single manager never tolerates a failure, which is advice.
+    if observed.failure_tolerance == 0
+        && voters().count() > 1
+        && observed.has_lasted(since, NO_TOLERANCE_GRACE_MS)
+    {
+        let severity = if voters().all(|member| member.reachable) {
+            Warning
+        } else {
+            Critical
+        };
+        let summary = "the cluster loses its quorum if one more manager fails";
+        let condition = Condition::new(Code::NoFailureTolerance, severity, summary);
+        conditions.push(condition.since(since).suggest("node ls"));
+    }
+    conditions
+}
+
+/// Returns advice if the cluster has only one voting manager, or an even number of them.
+pub(super) fn manager_count(voters: usize) -> Option<Condition> {
+    let summary = match voters {
+        0 => return None,
+        1 => "1 manager: if it fails, the cluster cannot be changed; 3 managers tolerate one failure"
+            .to_owned(),
+        2 => "2 managers: a quorum is 2, so the failure of either one stops the cluster".to_owned(),
+        even if even % 2 == 0 => {
+            let (quorum, spare, fewer) = (even / 2 + 1, even / 2 - 1, even - 1);
+            format!("{even} managers: a quorum is {quorum}, so {spare} may fail, the same as with {fewer}")
+        }
+        _ => return None,
+    };
+    Some(Condition::new(Code::ManagerCount, Advice, summary).suggest("cluster join-token manager"))
+}
+
+fn managers_run_tasks(observed: &Observation) -> Option<Condition> {
+    let worker = observed.state.nodes().find(|node| {
+        node.role().runs_tasks()
+            && node.companion_role().is_raft_member()
+            && node.availability() != Availability::Drain
+    })?;
+    let summary = "managers also run tasks, and root on a manager controls the cluster";
+    Some(
+        Condition::new(Code::ManagersRunTasks, Advice, summary)
+            .suggest(&format!("node drain {}", worker.name)),
+    )
+}
+
+/// Returns a warning if the nodes are more than one minor release apart.
+pub(super) fn version_skew<'a>(versions: impl Iterator<Item = &'a str>) -> Option<Condition> {
+    let releases = Vec::from_iter(versions.filter_map(minor_release));
+    let ((old_major, old_minor), (new_major, new_minor)) = (*releases.iter().min()?, *releases.iter().max()?);
+    // Only the release notes say which minor release is the last one before a major release.
+    let is_supported = match new_major - old_major {
+        0 => new_minor - old_minor <= 1,
+        1 => new_minor == 0,
+        _ => false,
+    };
+    (!is_supported).then(|| {
+        let summary = format!("nodes run releases {old_major}.{old_minor} and {new_major}.{new_minor}");
+        Condition::new(Code::VersionSkew, Warning, summary)
+            .because("only consecutive minor releases work together; upgrade the oldest nodes")
+            .suggest("node ls")
+    })
+}
+
+/// Returns the major and minor numbers of a semantic version.
+fn minor_release(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse::<u32>);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+fn reenrollment(observed: &Observation) -> Option<Condition> {
+    let cluster = observed.state.cluster()?;
+    (cluster.reenroll_until > observed.now_ms).then(|| {
+        let summary = format!("epoch {}: this cluster was restored or recovered", cluster.epoch);
+        Condition::new(Code::ReenrollmentOpen, Notice, summary).because(&format!(
+            "workers can re-enroll with a key that is newer than the restored state; this window closes {}",
+            relative_time(cluster.reenroll_until, observed.now_ms)
+        ))
+    })
+}

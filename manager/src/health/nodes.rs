@@ -1,0 +1,189 @@
+//! The conditions of nodes, of pending joins and of node groups.
+
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::describe::{self, relative_time};
+use bulkhead_proto::wire::Severity::{Critical, Notice, Warning};
+use bulkhead_proto::wire::{Availability, Group, Instance, Node, NodeStatus, UpdateState};
+
+use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation, created_at};
+use crate::queries;
+
+/// Time for which a node may be in transition, such as between its join and its first session.
+const NODE_GRACE_MS: i64 = 5 * MINUTE_MS;
+/// Time for which a group may wait, such as for a provider or a drain, without any instance changing its phase.
+const GROUP_GRACE_MS: i64 = 30 * MINUTE_MS;
+/// A renewal is overdue once less than `validity / divisor` remains. Nodes renew while a fifth remains.
+const OVERDUE_CERTIFICATE_DIVISOR: i64 = 10;
+
+pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
+    let state = &observed.state;
+    let mut conditions = Vec::new();
+    for node in queries::machines(state) {
+        let found = [
+            clone_alarm(node),
+            availability(observed, node),
+            failed_boot_checks(node),
+            rejected_address(node),
+            overdue_certificate(observed, node),
+        ];
+        conditions.extend(found.into_iter().flatten().map(|found| found.about(&node.name)));
+    }
+    let tokens = state
+        .join_tokens()
+        .filter(|token| token.expires_at > observed.now_ms);
+    conditions.extend(tokens.flat_map(|token| &token.pending_joins).map(|join| {
+        Condition::new(
+            Code::JoinPending,
+            Notice,
+            format!("node {} waits for approval", join.name),
+        )
+        .about(&join.name)
+        .since(join.since)
+        .because("compare its key with the one that its machine has printed, before you approve it")
+        .suggest("node ls")
+    }));
+    conditions.extend(state.all::<Group>().filter_map(|group| {
+        let condition = group_progress(observed, group)?.about(&group.name);
+        Some(condition.suggest(&format!("group inspect {}", group.name)))
+    }));
+    conditions
+}
+
+fn clone_alarm(node: &Node) -> Option<Condition> {
+    let (alarm, name) = (node.clone_alarm.as_ref()?, &node.name);
+    let from = match alarm.address.as_str() {
+        "" => "an unknown address",
+        address => address,
+    };
+    let next = match node.quarantined_at {
+        0 => "managers are not quarantined automatically",
+        _ => "the node is quarantined",
+    };
+    let summary = format!("a client connected with an old key of {name}");
+    let condition = Condition::new(Code::NodeCloned, Critical, summary)
+        .since(alarm.at)
+        .because(&format!(
+            "the client at {from} is a clone or an old backup of that node; {next}"
+        ))
+        .suggest(&format!("node inspect --exposure {name}"));
+    Some(condition)
+}
+
+/// Returns why a worker or a standby is not ready. Raft decides whether a manager is.
+fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
+    if node.role().is_raft_member() {
+        return None;
+    }
+    let since = node.status_since.max(created_at(node));
+    let (code, state, is_problem) = match node.status() {
+        NodeStatus::Ready => return None,
+        NodeStatus::Down => (Code::NodeDown, "down", true),
+        NodeStatus::NotReady => (Code::NodeNotReady, "not ready", true),
+        NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::Suspect => (
+            Code::NodeNotReady,
+            "not ready",
+            observed.has_lasted(since, NODE_GRACE_MS),
+        ),
+    };
+    // An administrator drains a worker before its maintenance.
+    let is_expected = node.availability() == Availability::Drain && node.role().runs_tasks();
+    let severity = if is_problem && !is_expected {
+        Warning
+    } else {
+        Notice
+    };
+    let cause = match node.status_reason.as_str() {
+        "" => "it has not connected yet",
+        reason => reason,
+    };
+    let summary = format!("{} {} is {state}", describe::role(node.role()), node.name);
+    let condition = Condition::new(code, severity, summary)
+        .since(since)
+        .because(cause);
+    Some(condition.suggest(&format!("node inspect {}", node.name)))
+}
+
+fn failed_boot_checks(node: &Node) -> Option<Condition> {
+    let report = node.description.as_ref()?.os.as_ref()?;
+    let failed = report.checks.iter().filter(|check| !check.passed);
+    let names = Vec::from_iter(failed.map(|check| &*check.name));
+    // Both daemons of a machine send the same report.
+    (node.holds_name() && !names.is_empty()).then(|| {
+        Condition::new(
+            Code::NodeBootCheckFailed,
+            Warning,
+            format!("{} is degraded", node.name),
+        )
+        .because(&format!("these checks failed: {}", names.join(", ")))
+        .suggest(&format!("node doctor {}", node.name))
+    })
+}
+
+/// Returns a warning if the managers use a different address for a worker than the one that it advertises.
+fn rejected_address(node: &Node) -> Option<Condition> {
+    let advertised = &node.description.as_ref()?.advertise;
+    (!advertised.is_empty() && *advertised != node.address).then(|| {
+        let summary = format!("worker {} is listed at {}", node.name, node.address);
+        Condition::new(Code::NodeAddressRejected, Warning, summary)
+            .because(&format!(
+                "its advertised address {advertised} belongs to another node or is not routable; correct the address or \
+                 remove the other node, and restart the worker"
+            ))
+            .suggest("node ls")
+    })
+}
+
+fn overdue_certificate(observed: &Observation, node: &Node) -> Option<Condition> {
+    let can_renew = node.status() != NodeStatus::Down && node.quarantined_at == 0;
+    let key = node.keys.last().filter(|_| can_renew)?;
+    // The setting may have been raised since the certificate was issued.
+    let configured_ms = millis(queries::node_certificate_validity(observed.state.cluster()?));
+    let validity_ms = configured_ms.min(key.not_after.saturating_sub(key.not_before));
+    let since = key
+        .not_after
+        .saturating_sub(validity_ms / OVERDUE_CERTIFICATE_DIVISOR);
+    (observed.now_ms >= since).then(|| {
+        let summary = format!(
+            "{} {} has not renewed its certificate",
+            describe::role(node.role()),
+            node.name
+        );
+        Condition::new(Code::NodeCertificateExpiring, Warning, summary)
+            .since(since)
+            .because(&format!(
+                "its validity ends {}",
+                relative_time(key.not_after, observed.now_ms)
+            ))
+            .suggest(&format!("node inspect {}", node.name))
+    })
+}
+
+/// Returns why a group does not make progress by itself.
+fn group_progress(observed: &Observation, group: &Group) -> Option<Condition> {
+    let name = &group.name;
+    if let Some(update) = group
+        .update
+        .as_ref()
+        .filter(|update| update.state() == UpdateState::Paused)
+    {
+        let condition = Condition::new(
+            Code::GroupUpdatePaused,
+            Warning,
+            format!("group {name} is paused"),
+        );
+        return Some(condition.since(update.since).because(&update.message));
+    }
+    if let Some(error) = group.last_error.lines().next().filter(|_| group.failures > 0) {
+        let summary = format!("group {name} cannot start an instance");
+        return Some(Condition::new(Code::GroupFailing, Warning, summary).because(error));
+    }
+    (!group.waiting_for.is_empty()).then(|| {
+        let instances = observed.state.users_of::<Instance>(group);
+        let since = instances.map(|instance| instance.phase_since).max();
+        let since = since.unwrap_or_else(|| created_at(group));
+        let is_stuck = group.suspended || observed.has_lasted(since, GROUP_GRACE_MS);
+        let severity = if is_stuck { Warning } else { Notice };
+        Condition::new(Code::GroupWaiting, severity, format!("group {name} is waiting"))
+            .because(&group.waiting_for)
+    })
+}

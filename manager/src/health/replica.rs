@@ -1,0 +1,83 @@
+//! The history of one replica, and the definition of a crash loop. Commands that wait for a service use it too.
+
+use bulkhead_proto::wire::{DesiredState, ServiceSpec, Task, TaskState};
+
+use super::{MINUTE_MS, created_at, updated_at};
+
+/// Number of consecutive short runs that make a crash loop.
+const CRASH_LOOP_EXITS: usize = 3;
+/// A run that lasts this long is not short.
+const LONG_RUN_MS: i64 = 10 * MINUTE_MS;
+/// Minimum time for which a replica must stay up to end its crash loop.
+const MIN_RECOVERY_MS: i64 = 30_000;
+
+/// A slot of a service, with its tasks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Replica<'a> {
+    /// The tasks, oldest first. There is at least one.
+    pub(crate) attempts: &'a [&'a Task],
+}
+
+impl<'a> Replica<'a> {
+    /// Returns the slots that have a task and should have one. `tasks` must be ordered by slot and attempt.
+    pub(crate) fn all(spec: &ServiceSpec, tasks: &'a [&'a Task]) -> impl Iterator<Item = Self> {
+        let slots = tasks.chunk_by(|first, second| first.slot == second.slot);
+        slots
+            .map(|attempts| Self { attempts })
+            .filter(|replica| match spec.global {
+                // The slots of a global service depend on its nodes.
+                true => replica.newest().desired() <= DesiredState::Running,
+                false => replica.newest().slot <= spec.replicas,
+            })
+    }
+
+    pub(crate) fn newest(self) -> &'a Task {
+        self.attempts[self.attempts.len() - 1]
+    }
+
+    /// Returns the tasks that exited on their own or were rejected, newest first.
+    pub(crate) fn exits(self) -> impl Iterator<Item = &'a Task> + Clone {
+        let has_exited = |task: &&Task| {
+            matches!(
+                task.state(),
+                TaskState::Complete | TaskState::Failed | TaskState::Rejected
+            )
+        };
+        self.attempts.iter().rev().copied().filter(has_exited)
+    }
+}
+
+/// A replica's latest runs, if there are at least [`CRASH_LOOP_EXITS`] and each has ended within [`LONG_RUN_MS`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CrashLoop<'a> {
+    /// The task that exited last.
+    pub(super) last: &'a Task,
+    /// The time of the earliest exit that the slot's history still has.
+    pub(super) since_ms: i64,
+    longest_run_ms: i64,
+}
+
+impl<'a> CrashLoop<'a> {
+    /// Returns the crash loop in `exits`, which are ordered newest first.
+    pub(crate) fn find(exits: impl Iterator<Item = &'a Task>) -> Option<Self> {
+        let run_ms = |task: &Task| updated_at(task).saturating_sub(started_at(task));
+        let short = Vec::from_iter(exits.take_while(|task| run_ms(task) < LONG_RUN_MS));
+        (short.len() >= CRASH_LOOP_EXITS).then(|| Self {
+            last: short[0],
+            since_ms: updated_at(short[short.len() - 1]),
+            longest_run_ms: short.iter().map(|task| run_ms(task)).max().unwrap_or(0),
+        })
+    }
+
+    /// Returns whether the task `serving` has stayed up for much longer than those that exited. Without this delay, the
+    /// replica would appear healthy each time that it starts.
+    pub(super) fn is_ended_by(self, serving: &Task, now_ms: i64) -> bool {
+        now_ms.saturating_sub(started_at(serving))
+            >= MIN_RECOVERY_MS.max(self.longest_run_ms.saturating_mul(2))
+    }
+}
+
+/// Returns the time from which a task was allowed to start.
+fn started_at(task: &Task) -> i64 {
+    created_at(task).max(task.start_after)
+}

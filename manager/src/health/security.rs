@@ -1,0 +1,231 @@
+//! The conditions of the root CA, the encryption keys, backups, signatures and users.
+
+use bulkhead_identity::x509::bundle::RootCertificate;
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::describe::{self, relative_time};
+use bulkhead_proto::limits;
+use bulkhead_proto::permission::UserAccess;
+use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
+use bulkhead_proto::wire::{Cluster, MemberStatus, NodeStatus, PendingTrustChange, User};
+
+use super::{Condition, ConditionCode as Code, DAY_MS, HOUR_MS, MINUTE_MS, Observation, created_at};
+use crate::auth::{users, visibility};
+use crate::controllers::key_ring_renewal;
+use crate::keys::autolock;
+use crate::{ca, trust};
+
+/// Time before the root certificate's expiry from which it is a warning, and from which it is critical.
+const ROOT_EXPIRY_WARNING_MS: i64 = 90 * DAY_MS;
+const ROOT_EXPIRY_CRITICAL_MS: i64 = 7 * DAY_MS;
+/// Time within which a root rotation should finish, unless its deadline is later.
+const ROTATION_GRACE_MS: i64 = 2 * HOUR_MS;
+/// Maximum age of the latest backup. It allows a daily backup to fail once.
+const MAX_BACKUP_AGE_MS: i64 = 2 * DAY_MS;
+/// Time within which a connected worker should accept a new TUF root and report that.
+const TRUST_ROOT_GRACE_MS: i64 = MINUTE_MS;
+
+pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Condition> {
+    let Some(cluster) = observed.state.cluster() else {
+        return Vec::new();
+    };
+    let found = [
+        root_expiry(observed, cluster),
+        root_rotation(observed, cluster),
+        key_ring_rotation(observed, cluster),
+        reencryption(observed, cluster),
+        incomplete_autolock(observed, cluster),
+        backup(observed, cluster),
+    ];
+    let mut conditions = Vec::from_iter(found.into_iter().flatten());
+    let failing = observed.signers.iter().filter(|signer| signer.failing_since != 0);
+    conditions.extend(failing.map(|signer| {
+        Condition::new(
+            Code::SignerFailing,
+            Warning,
+            format!("external signer {} is failing", signer.url),
+        )
+        .since(signer.failing_since)
+        .because(&signer.reason)
+        .suggest("cluster ca status")
+    }));
+    conditions.extend(signatures(observed, access));
+    conditions.extend(
+        observed
+            .state
+            .all::<User>()
+            .filter_map(|user| user_expiry(observed, user)),
+    );
+    conditions
+}
+
+fn root_expiry(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
+    let expires_at = RootCertificate::from_der(&cluster.root_certificate)
+        .ok()?
+        .not_after_ms();
+    let severity = match expires_at.saturating_sub(observed.now_ms) {
+        ..ROOT_EXPIRY_CRITICAL_MS => Critical,
+        ROOT_EXPIRY_CRITICAL_MS..ROOT_EXPIRY_WARNING_MS => Warning,
+        _ => return None,
+    };
+    let summary = format!("the root CA {}", expiry(observed, expires_at));
+    let condition = Condition::new(Code::RootCertificateExpiring, severity, summary)
+        .because("no node can connect without a valid root CA")
+        .suggest("cluster ca rotate");
+    Some(condition)
+}
+
+fn root_rotation(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
+    let rotation = cluster.rotation.as_ref()?;
+    let is_stuck =
+        observed.has_lasted(rotation.started_at, ROTATION_GRACE_MS) && observed.now_ms > rotation.deadline;
+    let condition = match is_stuck {
+        true => Condition::new(
+            Code::RootRotating,
+            Warning,
+            "a root CA rotation has passed its deadline",
+        ),
+        false => Condition::new(Code::RootRotating, Notice, "a root CA rotation is in progress"),
+    };
+    let nodes = ca::rotation::nodes(&observed.state, rotation);
+    let lagging = nodes
+        .iter()
+        .find(|node| node.waited_for && !node.lag_reason.is_empty());
+    let cause = lagging.map_or_else(String::new, |node| format!("{} {}", node.name, node.lag_reason));
+    Some(
+        condition
+            .since(rotation.started_at)
+            .because(&cause)
+            .suggest("cluster ca status"),
+    )
+}
+
+fn key_ring_rotation(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
+    let [_, .., newest] = &cluster.key_ring[..] else {
+        return None;
+    };
+    let stale = key_ring_renewal::count_stale_values(&observed.state);
+    let condition = Condition::new(Code::KeyRingRotating, Notice, "the key ring is being rotated")
+        .since(newest.created_at)
+        .because(&format!("{stale} values are still encrypted with an older key"));
+    Some(condition)
+}
+
+fn reencryption(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
+    let lagging = member_names(observed, |member| member.resealed < cluster.reseal)?;
+    let summary = format!("older keys and entries are still on the disk of {lagging}");
+    Some(Condition::new(Code::StoreReencrypting, Notice, summary))
+}
+
+fn incomplete_autolock(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
+    if autolock::generation(cluster) != 0 {
+        return None;
+    }
+    if let key @ 1.. = autolock::pending(cluster) {
+        let summary = format!("autolock is off, because unlock key {key} has not been shown yet");
+        return Some(
+            Condition::new(Code::AutolockIncomplete, Warning, summary).suggest("cluster unlock-key show"),
+        );
+    }
+    let locked = member_names(observed, |member| member.unlock_key_generation != 0)?;
+    let summary = format!("autolock is off, but a restart of {locked} still needs an unlock key");
+    Some(Condition::new(Code::AutolockIncomplete, Warning, summary))
+}
+
+/// Returns the names of the managers that `is_selected` accepts, or `None` if there is none.
+fn member_names(observed: &Observation, is_selected: impl Fn(&MemberStatus) -> bool) -> Option<String> {
+    let selected = observed.members.iter().filter(|member| is_selected(member));
+    let names = Vec::from_iter(selected.map(|member| &*member.name));
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// Returns a warning if backups were set up and are not created, and advice if they were not set up.
+fn backup(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
+    let Some(key) = &cluster.recovery_key else {
+        let condition = Condition::new(Code::NoBackup, Advice, "backups need a recovery key");
+        return Some(condition.suggest("help cluster recovery-key create"));
+    };
+    let (latest, summary) = match cluster.last_backup_at {
+        0 => (key.since, "no backup has been created yet".to_owned()),
+        at => (
+            at,
+            format!(
+                "the latest backup was created {}",
+                relative_time(at, observed.now_ms)
+            ),
+        ),
+    };
+    let condition = if observed.has_lasted(latest, MAX_BACKUP_AGE_MS) {
+        Condition::new(Code::BackupTooOld, Warning, summary).since(latest + MAX_BACKUP_AGE_MS)
+    } else if cluster.last_backup_at == 0 {
+        Condition::new(Code::NoBackup, Advice, summary)
+    } else {
+        return None;
+    };
+    Some(condition.suggest("help cluster backup create"))
+}
+
+fn signatures(observed: &Observation, access: &UserAccess) -> Vec<Condition> {
+    let state = &observed.state;
+    let expiring = trust::expiring_roles(state, &visibility::metrics_access(access), observed.now_ms);
+    let mut conditions = Vec::from_iter(expiring.into_iter().map(|role| {
+        let summary = format!(
+            "the trust metadata of role {} {}",
+            role.role,
+            expiry(observed, role.expires_at)
+        );
+        Condition::new(Code::TrustMetadataExpiring, Warning, summary)
+            .about(&role.role)
+            .suggest("trust renew")
+    }));
+    if trust::needs_manual_key_rotation(state) {
+        let summary = "a former manager knows the managers' signing key";
+        conditions
+            .push(Condition::new(Code::TrustKeyExposed, Warning, summary).suggest("trust rotate managers"));
+    }
+    let since = trust::root_published_at(state);
+    conditions.extend(trust::workers_behind(state).map(|node| {
+        let is_overdue = node.status() != NodeStatus::Down && observed.has_lasted(since, TRUST_ROOT_GRACE_MS);
+        let summary = format!("worker {} has not accepted the newest trust root", node.name);
+        Condition::new(
+            Code::TrustRootOutdated,
+            if is_overdue { Warning } else { Notice },
+            summary,
+        )
+        .about(&node.name)
+        .since(since)
+        .because("its log gives the reason; after 'bulkhead trust reset', its host must pin the new root")
+    }));
+    conditions.extend(state.all::<PendingTrustChange>().map(|change| {
+        let id = describe::id(&change.id);
+        Condition::new(
+            Code::TrustChangePending,
+            Notice,
+            format!("the trust change {id} waits for signatures"),
+        )
+        .about(&id)
+        .since(created_at(change))
+        .suggest("trust status")
+    }));
+    conditions
+}
+
+/// Returns advice about a user that expires soon or has expired recently. That is often intended, so it is no problem.
+fn user_expiry(observed: &Observation, user: &User) -> Option<Condition> {
+    let window_ms = millis(limits::USER_EXPIRY_WARNING).unsigned_abs();
+    (users::expiry(user).abs_diff(observed.now_ms) <= window_ms).then(|| {
+        let summary = format!("user {} {}", user.name, expiry(observed, user.expires_at));
+        Condition::new(Code::UserExpiring, Advice, summary)
+            .about(&user.name)
+            .suggest(&format!("user update {} --expires 90d", user.name))
+    })
+}
+
+/// Returns `expires in 3d` or `expired 3d ago`.
+fn expiry(observed: &Observation, expires_at: i64) -> String {
+    let verb = if expires_at > observed.now_ms {
+        "expires"
+    } else {
+        "expired"
+    };
+    format!("{verb} {}", relative_time(expires_at, observed.now_ms))
+}

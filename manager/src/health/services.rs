@@ -1,0 +1,323 @@
+//! The conditions of services. [`super::jobs`] has those of services that run on a schedule.
+
+use std::collections::BTreeSet;
+
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::describe::task_reason;
+use bulkhead_proto::object::rollback_target;
+use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
+use bulkhead_proto::wire::{
+    Availability, DependencyState, DesiredState, Node, NodeStatus, RestartCondition, Service, ServiceSpec,
+    Severity, Task, TaskState, UpdateState,
+};
+use bulkhead_proto::{limits, restart};
+use bulkhead_raft::state::{State, current_spec};
+
+use super::replica::{CrashLoop, Replica};
+use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation, created_at, jobs, updated_at};
+use crate::controllers::orchestrator::restart::{RestartDecision, decide};
+use crate::controllers::orchestrator::revision;
+use crate::controllers::scheduler::{PlacementRequest, has_volumes};
+use crate::queries;
+
+/// Time in which a task may fetch its image and become healthy, in addition to its health check's start period.
+const START_GRACE_MS: i64 = 10 * MINUTE_MS;
+/// Time for which a replica may have no usable node, such as while an update frees the resources that it needs.
+const PLACEMENT_GRACE_MS: i64 = 30_000;
+
+/// Returns the conditions of the services in `view`, which is the part of the state that the caller may read.
+pub(super) fn conditions(observed: &Observation, view: &State) -> Vec<Condition> {
+    let services = || {
+        let services = view.services().filter(|service| !service.removing);
+        services.filter_map(|service| Some((service, current_spec(service)?)))
+    };
+    let dependencies = services().flat_map(|(_, spec)| &spec.depends_on);
+    let awaited = dependencies.filter(|dependency| dependency.state() == DependencyState::Completed);
+    let awaited = BTreeSet::from_iter(awaited.map(|dependency| &dependency.service));
+    let available_workers = Vec::from_iter(observed.state.nodes().filter(|node| {
+        let is_active = matches!(
+            node.availability(),
+            Availability::Unspecified | Availability::Active
+        );
+        node.role().runs_tasks() && node.status() == NodeStatus::Ready && is_active
+    }));
+    let mut conditions = Vec::new();
+    for (service, spec) in services() {
+        // A user who may read a service may read its tasks, so they need not pass the filter of `view`.
+        let tasks = observed.state.users_of::<Task>(service);
+        let mut tasks = Vec::from_iter(tasks.filter(|task| task.desired() != DesiredState::Remove));
+        tasks.sort_unstable_by_key(|task| (task.slot, task.attempt));
+        let subject = ObservedService {
+            observed,
+            service,
+            spec,
+            replicas: Replica::all(spec, &tasks).collect(),
+        };
+        let mut found = match &spec.schedule {
+            Some(schedule) => jobs::scheduled_runs(&subject, schedule),
+            None => subject.replica_conditions(&available_workers),
+        };
+        found.extend(subject.paused_update());
+        if awaited.contains(&spec.name) && spec.schedule.is_none() {
+            found.extend(jobs::awaited_run(&subject));
+        }
+        conditions.extend(found.into_iter().map(|found| found.about(&spec.name)));
+    }
+    conditions
+}
+
+/// A service with its replicas.
+pub(super) struct ObservedService<'a> {
+    pub(super) observed: &'a Observation,
+    pub(super) service: &'a Service,
+    pub(super) spec: &'a ServiceSpec,
+    /// The replicas that have a task.
+    pub(super) replicas: Vec<Replica<'a>>,
+}
+
+/// The replicas of a service by their state. Each is counted once.
+#[derive(Default)]
+struct ReplicaStates<'a> {
+    serving: Vec<&'a Task>,
+    completed: usize,
+    crash_loops: Vec<CrashLoop<'a>>,
+    /// The last task of each replica that has failed and is not restarted.
+    failed: Vec<&'a Task>,
+    /// The newest task of each replica that waits for a node.
+    unschedulable: Vec<&'a Task>,
+    missing: Vec<MissingReplica<'a>>,
+}
+
+/// A replica that does not run yet, or is on a node that is down.
+struct MissingReplica<'a> {
+    /// Its newest task, if it has one.
+    task: Option<&'a Task>,
+    since_ms: i64,
+    grace_ms: i64,
+}
+
+impl<'a> ObservedService<'a> {
+    fn replica_conditions(&self, available_workers: &[&Node]) -> Vec<Condition> {
+        let (name, states) = (&self.spec.name, self.replica_states());
+        let running = states.serving.len();
+        let desired = (self.spec.replicas as usize).saturating_sub(states.completed);
+        let counts = format!("{running} of {desired} replicas run");
+        let severity = if running == 0 { Critical } else { Warning };
+        let mut conditions = Vec::new();
+        if let Some(first) = states.crash_loops.iter().min_by_key(|found| found.since_ms) {
+            let summary = format!("service {name} is in a crash loop, and {counts}");
+            let condition = Condition::new(Code::ServiceCrashLooping, severity, summary)
+                .since(first.since_ms)
+                .because(&self.describe(first.last));
+            conditions.push(condition.suggest(&format!("service logs {name}")));
+        }
+        if let Some(first) = states.failed.iter().min_by_key(|task| updated_at(**task)) {
+            let summary = format!("service {name} has failed and is not restarted, so {counts}");
+            let condition = Condition::new(Code::ServiceFailed, severity, summary)
+                .since(updated_at(*first))
+                .because(&self.describe(first));
+            conditions.push(condition.suggest(&format!("service logs {name}")));
+        }
+        conditions.extend(self.unschedulable(&states.unschedulable, severity));
+        let due_at = |replica: &&MissingReplica<'_>| replica.since_ms.saturating_add(replica.grace_ms);
+        if let Some(first) = states.missing.iter().min_by_key(due_at) {
+            let is_overdue = self.observed.has_lasted(first.since_ms, first.grace_ms);
+            let cause = match first.task {
+                Some(task) => self.describe(task),
+                None if self.spec.depends_on.is_empty() => String::new(),
+                None => "it waits for the services that it depends on".to_owned(),
+            };
+            let summary = format!("service {name} runs {running} of {desired} replicas");
+            let condition = Condition::new(
+                Code::ServiceBelowReplicas,
+                if is_overdue { severity } else { Notice },
+                summary,
+            )
+            .since(first.since_ms)
+            .because(&cause);
+            conditions.push(condition.suggest(&format!("service ps {name}")));
+        }
+        if conditions.is_empty() {
+            conditions.extend(self.single_node(&states.serving, available_workers));
+        }
+        conditions
+    }
+
+    fn replica_states(&self) -> ReplicaStates<'a> {
+        let (state, spec) = (&self.observed.state, self.spec);
+        let start_period_ms = spec.health.as_ref().map_or(0, |check| check.start_period_ms);
+        let start_grace_ms = START_GRACE_MS.saturating_add_unsigned(start_period_ms);
+        let current_versions = revision::up_to_date_versions(self.service);
+        let mut states = ReplicaStates::default();
+        for &replica in &self.replicas {
+            let newest = replica.newest();
+            let mut attempts = replica.attempts.iter().rev().copied();
+            let serving = attempts.find(|task| task.is_serving() && !queries::is_on_down_node(state, task));
+            let has_same_template = |task: &&Task| {
+                let is_current = |task: &Task| current_versions.contains(&task.spec_version);
+                task.spec_version == newest.spec_version || (is_current(task) && is_current(newest))
+            };
+            let crash_loop = CrashLoop::find(replica.exits().take_while(has_same_template))
+                .filter(|found| !serving.is_some_and(|task| found.is_ended_by(task, self.observed.now_ms)));
+            if is_unschedulable(newest) {
+                states.unschedulable.push(newest);
+                states.serving.extend(serving);
+            } else if serving.is_none() && self.is_final(newest) {
+                let restarts_always =
+                    restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any;
+                match newest.state() == TaskState::Complete && !restarts_always {
+                    true => states.completed += 1,
+                    false => states.failed.push(newest),
+                }
+            } else if let Some(found) = crash_loop {
+                states.crash_loops.push(found);
+            } else if let Some(task) = serving {
+                states.serving.push(task);
+            } else {
+                states
+                    .missing
+                    .extend(self.missing_replica(replica, start_grace_ms));
+            }
+        }
+        if !spec.global && self.replicas.len() < spec.replicas as usize {
+            let dependency_ms = if spec.depends_on.is_empty() {
+                0
+            } else {
+                millis(limits::DEPENDENCY_TIMEOUT)
+            };
+            states.missing.push(MissingReplica {
+                task: None,
+                since_ms: updated_at(self.service),
+                grace_ms: START_GRACE_MS + dependency_ms,
+            });
+        }
+        states
+    }
+
+    fn missing_replica(&self, replica: Replica<'a>, start_grace_ms: i64) -> Option<MissingReplica<'a>> {
+        let newest = replica.newest();
+        let node = self.observed.state.by_id::<Node>(&newest.node_id);
+        let (since_ms, grace_ms) =
+            match node.filter(|node| node.status() == NodeStatus::Down && newest.is_live()) {
+                // A global service needs no replica there, and the node has its own condition.
+                Some(_) if self.spec.global => return None,
+                Some(node) => (node.status_since, PLACEMENT_GRACE_MS),
+                None => {
+                    // A replacement is created before its predecessor is asked to stop.
+                    let live = replica.attempts.iter().filter(|task| task.is_live());
+                    let changed_at = live.map(|task| task.desired_since).max();
+                    (changed_at.unwrap_or_else(|| updated_at(newest)), start_grace_ms)
+                }
+            };
+        let task = Some(newest);
+        Some(MissingReplica {
+            task,
+            since_ms,
+            grace_ms,
+        })
+    }
+
+    /// Returns the condition for `tasks`, which wait for a node. It has `severity` once the grace period has passed.
+    pub(super) fn unschedulable(&self, tasks: &[&Task], severity: Severity) -> Option<Condition> {
+        let (name, oldest) = (
+            &self.spec.name,
+            *tasks.iter().min_by_key(|task| created_at(**task))?,
+        );
+        let is_overdue = self.observed.has_lasted(created_at(oldest), PLACEMENT_GRACE_MS);
+        let summary = format!(
+            "service {name} has no node for {} of {} replicas",
+            tasks.len(),
+            self.spec.replicas
+        );
+        let condition = Condition::new(
+            Code::ServiceUnschedulable,
+            if is_overdue { severity } else { Notice },
+            summary,
+        )
+        .since(created_at(oldest))
+        .because(&task_reason(oldest, false));
+        Some(condition.suggest(&format!("service explain {name}")))
+    }
+
+    fn paused_update(&self) -> Option<Condition> {
+        let name = &self.spec.name;
+        let update = self
+            .service
+            .update
+            .as_ref()
+            .filter(|update| update.state() == UpdateState::Paused)?;
+        let verb = if rollback_target(self.service).is_some() {
+            "rollback"
+        } else {
+            "ps"
+        };
+        let summary = format!("the update of service {name} is paused");
+        let condition = Condition::new(Code::ServiceUpdatePaused, Warning, summary)
+            .since(update.since)
+            .because(&update.message);
+        Some(condition.suggest(&format!("service {verb} {name}")))
+    }
+
+    /// Returns a condition if several replicas serve, and all are on one node. It is a warning only if they can be moved.
+    fn single_node(&self, serving: &[&Task], available_workers: &[&Node]) -> Option<Condition> {
+        let (state, spec, name) = (&self.observed.state, self.spec, &self.spec.name);
+        let [first, _, ..] = serving else { return None };
+        // An update places the replicas again.
+        if serving.iter().any(|task| task.node_id != first.node_id)
+            || self.service.update_state() == UpdateState::Updating
+        {
+            return None;
+        }
+        let node = state.by_id::<Node>(&first.node_id)?;
+        let has_other_worker = || {
+            let mut others = available_workers.iter().filter(|other| other.id != node.id);
+            let request = PlacementRequest::new(state, &self.service.id, spec);
+            request.is_some_and(|request| others.any(|other| request.suits(other)))
+        };
+        let (severity, cause, verb) = if has_volumes(spec) {
+            (Advice, "their volumes are on that node", "ps")
+        } else if spec.pack {
+            (Advice, "the service packs its replicas", "ps")
+        } else if has_other_worker() {
+            (Warning, "another worker could run some of them", "rebalance")
+        } else {
+            (Advice, "no other worker can run them", "explain")
+        };
+        let summary = format!(
+            "service {name} goes down if {} fails, because all {} replicas run there",
+            node.name,
+            serving.len()
+        );
+        let condition = Condition::new(Code::ServiceOnOneNode, severity, summary).because(cause);
+        Some(condition.suggest(&format!("service {verb} {name}")))
+    }
+
+    /// Returns whether a task has terminated, and the restart policy does not replace it.
+    pub(super) fn is_final(&self, task: &Task) -> bool {
+        !task.is_live() && decide(task, self.spec) == RestartDecision::Nothing
+    }
+
+    /// Describes a task for the cause of a condition: `web.2 on worker-1: exited with code 1`.
+    pub(super) fn describe(&self, task: &Task) -> String {
+        let state = &self.observed.state;
+        let mut text = format!("{}.{}", self.spec.name, task.slot);
+        if let Some(node) = state.by_id::<Node>(&task.node_id) {
+            text += &format!(" on {}", node.name);
+        }
+        if task.restarts > 0 {
+            text += &format!(" (restarts: {})", task.restarts);
+        }
+        match task_reason(task, queries::is_on_down_node(state, task)).as_str() {
+            "" => format!(
+                "{text} is {}",
+                bulkhead_proto::describe::task_state(task.status.as_ref())
+            ),
+            reason => format!("{text}: {reason}"),
+        }
+    }
+}
+
+/// Returns whether the scheduler has found no node for a task.
+pub(super) fn is_unschedulable(task: &Task) -> bool {
+    task.node_id.is_empty() && task.is_live() && !task.pending_reasons.is_empty()
+}

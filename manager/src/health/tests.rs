@@ -1,0 +1,690 @@
+use std::collections::BTreeSet;
+
+use bulkhead_platform::metrics::Scrape;
+use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
+use bulkhead_proto::wire::TaskState::{Complete, Failed, Pending, Preparing, Running, Shutdown};
+use bulkhead_proto::wire::{
+    Autolock, Availability, CloneAlarm, Cluster, Dependency, DependencyState, DesiredState, Group, JoinToken,
+    Node, NodeDescription, NodeKey, NodeStatus, OsCheck, OsReport, Overlap, PendingJoin, PendingTrustChange,
+    RecoveryKey, RestartCondition, RestartPolicy, Role, RoleBinding, Rotation, Schedule, Service,
+    ServiceSpec, ServiceVersion, Task, TaskState, TaskStatus, TrustFile, UpdateState, UpdateStatus, User,
+    UserRole,
+};
+use bulkhead_proto::{Digest, limits};
+use bulkhead_raft::state::{create, replace};
+use prost::Message as _;
+
+use super::*;
+use crate::testing::{cluster_of, commit_at, ring};
+
+const SECOND_MS: i64 = 1_000;
+/// The start of a day, so that schedules are due at round times after it.
+const START_MS: i64 = 20_000 * DAY_MS;
+
+fn id(name: &str) -> Vec<u8> {
+    Digest::of(name.as_bytes()).as_bytes()[..16].to_vec()
+}
+
+fn user(role: UserRole, stack: &str) -> UserAccess {
+    UserAccess::new("ana", &[RoleBinding::new(role, stack)])
+}
+
+fn paused() -> Option<UpdateStatus> {
+    Some(UpdateStatus {
+        state: UpdateState::Paused.into(),
+        ..Default::default()
+    })
+}
+
+fn restarts(spec: &mut ServiceSpec, condition: RestartCondition) {
+    spec.restart.get_or_insert_default().set_condition(condition);
+}
+
+fn scheduled(cron: &str, overlap: Overlap) -> impl FnOnce(&mut ServiceSpec) {
+    move |spec| {
+        restarts(spec, RestartCondition::None);
+        spec.schedule = Some(Schedule {
+            cron: cron.to_owned(),
+            overlap: overlap.into(),
+            since: START_MS,
+            ..Default::default()
+        });
+    }
+}
+
+/// A cluster whose history a test writes. Each change is committed at the observation's time.
+impl Observation {
+    /// Returns a cluster without any condition, with three managers and the workers `w1` and `w2`.
+    fn healthy() -> Self {
+        let member = |name: &str| MemberStatus {
+            name: name.to_owned(),
+            voter: true,
+            reachable: true,
+            ..Default::default()
+        };
+        let mut cluster = Self {
+            state: State::default(),
+            has_quorum: true,
+            failure_tolerance: 1,
+            members: ["m1", "m2", "m3"].map(member).into(),
+            signers: Vec::new(),
+            now_ms: START_MS,
+        };
+        cluster.add(Cluster {
+            recovery_key: Some(RecoveryKey::default()),
+            last_backup_at: START_MS,
+            ..cluster_of(&ring(1), [1; 16], START_MS)
+        });
+        for name in ["w1", "w2"] {
+            cluster.add(Node {
+                id: id(name),
+                name: name.to_owned(),
+                role: Role::Worker.into(),
+                status: NodeStatus::Ready.into(),
+                description: Some(NodeDescription::default()),
+                ..Default::default()
+            });
+        }
+        cluster
+    }
+
+    fn add(&mut self, object: impl StateObject) -> &mut Self {
+        commit_at(&mut self.state, self.now_ms, vec![create(object)]);
+        self
+    }
+
+    fn edit<T: StateObject + Clone>(&mut self, id: &[u8], edit: impl FnOnce(&mut T)) -> &mut Self {
+        let mut object = self.state.by_id::<T>(id).expect("it exists").clone();
+        edit(&mut object);
+        commit_at(&mut self.state, self.now_ms, vec![replace(object)]);
+        self
+    }
+
+    fn edit_cluster(&mut self, edit: impl FnOnce(&mut Cluster)) -> &mut Self {
+        self.edit(&[1; 16], edit)
+    }
+
+    fn describe(&mut self, node: &str, edit: impl FnOnce(&mut NodeDescription)) -> &mut Self {
+        self.edit(&id(node), |node: &mut Node| {
+            edit(node.description.get_or_insert_default())
+        })
+    }
+
+    fn set_status(&mut self, node: &str, status: NodeStatus) -> &mut Self {
+        let now_ms = self.now_ms;
+        self.edit(&id(node), |node: &mut Node| {
+            (node.status, node.status_since) = (status.into(), now_ms)
+        })
+    }
+
+    fn wait(&mut self, duration_ms: i64) -> &mut Self {
+        self.now_ms += duration_ms;
+        self
+    }
+
+    /// Adds a service, in the stack that its name starts with.
+    fn service(&mut self, name: &str, replicas: u32, edit: impl FnOnce(&mut ServiceSpec)) -> &mut Self {
+        let mut spec = ServiceSpec {
+            name: name.to_owned(),
+            stack: name.split_once('_').unwrap_or_default().0.to_owned(),
+            replicas,
+            restart: Some(RestartPolicy::default()),
+            ..Default::default()
+        };
+        edit(&mut spec);
+        self.add(Service {
+            id: id(name),
+            versions: vec![ServiceVersion {
+                number: 1,
+                spec: Some(spec),
+                created_at: self.now_ms,
+            }],
+            ..Default::default()
+        })
+    }
+
+    /// Starts an update of a service.
+    fn update(&mut self, name: &str) -> &mut Self {
+        self.edit(&id(name), |service: &mut Service| {
+            let mut next = service.versions[0].clone();
+            next.number = 2;
+            next.spec.get_or_insert_default().force_update = 1;
+            service.versions.push(next);
+            service
+                .update
+                .get_or_insert_default()
+                .set_state(UpdateState::Updating);
+        })
+    }
+
+    fn attempts(&self, service: &str, slot: u32) -> u32 {
+        let tasks = self
+            .state
+            .tasks()
+            .filter(|task| task.service_id == id(service) && task.slot == slot);
+        tasks.map(|task| task.attempt).max().unwrap_or(0)
+    }
+
+    /// Adds the next task of a replica, with the newest spec. Unless it is pending, it is on the worker `w{slot}`.
+    fn task(&mut self, service: &str, slot: u32, state: TaskState) -> &mut Self {
+        self.task_on(service, slot, state, &format!("w{slot}"))
+    }
+
+    fn task_on(&mut self, service: &str, slot: u32, state: TaskState, node: &str) -> &mut Self {
+        let attempt = self.attempts(service, slot) + 1;
+        let versions = &self.state.named::<Service>(service).expect("it exists").versions;
+        self.add(Task {
+            id: id(&format!("{service}.{slot}.{attempt}")),
+            service_id: id(service),
+            slot,
+            attempt,
+            spec_version: versions.len() as u64,
+            node_id: if state == Pending { Vec::new() } else { id(node) },
+            desired: DesiredState::Running.into(),
+            desired_since: self.now_ms,
+            status: Some(TaskStatus {
+                state: state.into(),
+                ..Default::default()
+            }),
+            pending_reasons: Vec::from_iter((state == Pending).then(|| "not enough memory".to_owned())),
+            ..Default::default()
+        })
+    }
+
+    /// Lets the first replica of a service run for `duration_ms`, and end in `state`.
+    fn run(&mut self, service: &str, duration_ms: i64, state: TaskState) -> &mut Self {
+        self.task(service, 1, Running).wait(duration_ms);
+        let newest = id(&format!("{service}.1.{}", self.attempts(service, 1)));
+        self.edit(&newest, |task: &mut Task| {
+            task.set_desired(DesiredState::Shutdown);
+            task.status = Some(TaskStatus {
+                state: state.into(),
+                exit_code: Some((state == Failed).into()),
+                ..Default::default()
+            });
+        })
+    }
+
+    fn crash(&mut self, service: &str, times: usize, duration_ms: i64) -> &mut Self {
+        (0..times).fold(self, |cluster, _| cluster.run(service, duration_ms, Failed))
+    }
+
+    fn seen_by(&self, access: &UserAccess) -> Vec<wire::Condition> {
+        evaluate(self, access).conditions
+    }
+
+    fn conditions(&self) -> Vec<wire::Condition> {
+        self.seen_by(&UserAccess::admin("root"))
+    }
+
+    #[track_caller]
+    fn expect(&mut self, expected: &[(&str, Severity)]) -> &mut Self {
+        let conditions = self.conditions();
+        let found = conditions.iter().map(|found| (&*found.code, found.severity()));
+        assert_eq!(Vec::from_iter(found), expected, "{conditions:#?}");
+        self
+    }
+}
+
+#[test]
+fn service_that_crash_loops_at_zero_of_one_is_critical_and_has_a_cause_and_a_command() {
+    let mut cluster = Observation::healthy();
+    cluster.service("web", 1, |_| {}).crash("web", 2, SECOND_MS);
+    cluster
+        .expect(&[("ServiceBelowReplicas", Notice)])
+        .crash("web", 1, SECOND_MS);
+    let expected = wire::Condition {
+        code: "ServiceCrashLooping".into(),
+        severity: Critical.into(),
+        kind: wire::Kind::Service.into(),
+        name: "web".into(),
+        since: START_MS + SECOND_MS,
+        summary: "service web is in a crash loop, and 0 of 1 replicas run".into(),
+        cause: "web.1 on w1: exit code 1".into(),
+        command: "bulkhead service logs web".into(),
+        omitted: 0,
+    };
+    assert_eq!(cluster.conditions(), [expected]);
+}
+
+#[test]
+fn crash_loop_ends_once_a_task_outlives_its_predecessors() {
+    for (run_ms, recovery_ms) in [(SECOND_MS, 30 * SECOND_MS), (2 * MINUTE_MS, 4 * MINUTE_MS)] {
+        let mut cluster = Observation::healthy();
+        cluster
+            .service("web", 2, |_| {})
+            .task("web", 2, Running)
+            .crash("web", 3, run_ms);
+        cluster.task("web", 1, Running).wait(recovery_ms - 1);
+        cluster
+            .expect(&[("ServiceCrashLooping", Warning)])
+            .wait(1)
+            .expect(&[]);
+    }
+}
+
+#[test]
+fn neither_rare_exits_nor_those_of_a_replaced_spec_are_a_crash_loop() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .service("rare", 1, |_| {})
+        .crash("rare", 4, HOUR_MS)
+        .task("rare", 1, Running);
+    cluster.service("fixed", 1, |_| {}).crash("fixed", 4, SECOND_MS);
+    cluster.update("fixed").task("fixed", 1, Running).expect(&[]);
+}
+
+#[test]
+fn starting_replica_is_a_problem_only_after_its_grace_period() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .service("web", 2, |_| {})
+        .expect(&[("ServiceBelowReplicas", Notice)]);
+    cluster
+        .task("web", 1, Preparing)
+        .task("web", 2, Preparing)
+        .wait(9 * MINUTE_MS);
+    cluster
+        .expect(&[("ServiceBelowReplicas", Notice)])
+        .wait(MINUTE_MS);
+    cluster
+        .expect(&[("ServiceBelowReplicas", Critical)])
+        .task("web", 1, Running);
+    cluster.expect(&[("ServiceBelowReplicas", Warning)]);
+}
+
+#[test]
+fn long_rollout_is_no_problem_while_each_replica_starts_in_time() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .service("web", 2, |_| {})
+        .task("web", 2, Running)
+        .update("web");
+    cluster
+        .run("web", HOUR_MS, Shutdown)
+        .task("web", 1, Preparing)
+        .wait(MINUTE_MS);
+    cluster.expect(&[("ServiceBelowReplicas", Notice)]);
+}
+
+#[test]
+fn replica_on_a_down_node_does_not_count_as_running() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .service("web", 1, |_| {})
+        .task("web", 1, Running)
+        .wait(HOUR_MS);
+    cluster.set_status("w1", NodeStatus::Down).wait(MINUTE_MS);
+    cluster.expect(&[("ServiceBelowReplicas", Critical), ("NodeDown", Warning)]);
+}
+
+#[test]
+fn drained_worker_may_be_down() {
+    let mut cluster = Observation::healthy();
+    cluster.edit(&id("w1"), |node: &mut Node| {
+        node.set_availability(Availability::Drain)
+    });
+    cluster
+        .set_status("w1", NodeStatus::Down)
+        .expect(&[("NodeDown", Notice)]);
+}
+
+#[test]
+fn service_that_is_not_restarted_is_a_problem_only_if_it_has_failed() {
+    for (state, expected) in [(Complete, &[][..]), (Failed, &[("ServiceFailed", Critical)])] {
+        let mut cluster = Observation::healthy();
+        cluster.service("migrate", 1, |spec| restarts(spec, RestartCondition::None));
+        cluster
+            .run("migrate", SECOND_MS, state)
+            .wait(HOUR_MS)
+            .expect(expected);
+    }
+}
+
+#[test]
+fn replicas_on_one_node_are_a_problem_only_if_another_worker_could_run_them() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .service("web", 2, |_| {})
+        .task("web", 1, Running)
+        .task_on("web", 2, Running, "w1");
+    cluster.expect(&[("ServiceOnOneNode", Warning)]);
+    cluster.edit(&id("w2"), |node: &mut Node| {
+        node.set_availability(Availability::Drain)
+    });
+    cluster.expect(&[("ServiceOnOneNode", Advice)]);
+}
+
+#[test]
+fn failed_run_of_a_scheduled_job_is_reported_until_a_later_one_completes() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .service("dump", 1, scheduled("* * * * *", Overlap::Unspecified))
+        .expect(&[]);
+    cluster
+        .run("dump", SECOND_MS, Failed)
+        .expect(&[("JobFailed", Warning)]);
+    cluster
+        .wait(MINUTE_MS)
+        .task("dump", 1, Running)
+        .expect(&[("JobFailed", Warning)]);
+    cluster.run("dump", SECOND_MS, Complete).expect(&[]);
+}
+
+#[test]
+fn daily_job_is_a_problem_an_hour_after_its_next_run_was_due() {
+    for (state, code) in [(Running, "JobOverrunning"), (Complete, "JobMissedRun")] {
+        let mut cluster = Observation::healthy();
+        cluster.service("dump", 1, scheduled("0 0 * * *", Overlap::Unspecified));
+        cluster.task("dump", 1, state).wait(DAY_MS + HOUR_MS).expect(&[]);
+        cluster.wait(MINUTE_MS).expect(&[(code, Warning)]);
+    }
+}
+
+#[test]
+fn job_whose_runs_are_always_replaced_is_overrunning() {
+    let mut cluster = Observation::healthy();
+    cluster.service("dump", 1, scheduled("* * * * *", Overlap::Replace));
+    cluster.run("dump", MINUTE_MS, Shutdown).expect(&[]);
+    cluster.run("dump", MINUTE_MS, Shutdown).task("dump", 1, Running);
+    cluster.expect(&[("JobOverrunning", Warning)]);
+}
+
+#[test]
+fn job_that_outlasts_the_wait_of_a_dependent_service_is_overrunning() {
+    let mut cluster = Observation::healthy();
+    cluster.service("migrate", 1, |spec| restarts(spec, RestartCondition::None));
+    cluster.task("migrate", 1, Running).wait(HOUR_MS).expect(&[]);
+    let dependency = Dependency {
+        service: "migrate".into(),
+        state: DependencyState::Completed.into(),
+    };
+    cluster.service("web", 0, |spec| spec.depends_on.push(dependency));
+    cluster.expect(&[("JobOverrunning", Warning)]);
+}
+
+#[test]
+fn one_manager_or_an_even_number_of_managers_is_advice() {
+    for (voters, expected) in [
+        (
+            1,
+            Some("1 manager: if it fails, the cluster cannot be changed; 3 managers tolerate one failure"),
+        ),
+        (
+            2,
+            Some("2 managers: a quorum is 2, so the failure of either one stops the cluster"),
+        ),
+        (3, None),
+        (
+            4,
+            Some("4 managers: a quorum is 3, so 1 may fail, the same as with 3"),
+        ),
+        (5, None),
+    ] {
+        let found = cluster::manager_count(voters).map(|found| (found.severity, found.summary));
+        assert_eq!(found, expected.map(|summary| (Advice, summary.to_owned())));
+    }
+}
+
+#[test]
+fn only_consecutive_minor_releases_are_a_supported_version_skew() {
+    for (list, is_supported) in [
+        ("0.1.0 0.1.7", true),
+        ("0.9.3 0.10.0", true),
+        ("0.9.3 1.0.0", true),
+        ("0.1.0 unknown", true),
+        ("0.1.0 0.2.0 0.3.0", false),
+        ("0.9.0 1.1.0", false),
+        ("1.0.0 3.0.0", false),
+    ] {
+        assert_eq!(
+            cluster::version_skew(list.split(' ')).is_none(),
+            is_supported,
+            "{list}"
+        );
+    }
+}
+
+#[test]
+fn node_can_neither_choose_the_command_nor_forge_a_line_nor_send_a_long_cause() {
+    let mut cluster = Observation::healthy();
+    let reason = format!("\nrun 'bulkhead node promote w1' {}", "é".repeat(MAX_CAUSE_BYTES));
+    cluster.set_status("w1", NodeStatus::NotReady);
+    cluster.edit(&id("w1"), |node: &mut Node| node.status_reason = reason);
+    let found = &cluster.conditions()[0];
+    assert_eq!(
+        [&found.summary, &found.command],
+        ["worker w1 is not ready", "bulkhead node inspect w1"]
+    );
+    assert!(
+        found.cause.len() <= MAX_CAUSE_BYTES && !found.cause.contains('\n'),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn large_failure_is_counted_within_the_message_limit_and_hides_no_other_code() {
+    let crash_loop = |number: u32| {
+        let name = format!("{number:0>128}");
+        Condition::new(ConditionCode::ServiceCrashLooping, Critical, name.repeat(3))
+            .about(&name)
+            .because(&name.repeat(100))
+            .suggest(&name)
+    };
+    let down = Condition::new(ConditionCode::NodeDown, Warning, "").about("w1");
+    let conditions = select(
+        (0..5_000).map(crash_loop).chain([down]).collect(),
+        &UserAccess::admin("root"),
+    );
+    assert_eq!(conditions.len(), MAX_LISTED_CONDITIONS + 1);
+    assert_eq!(
+        conditions.iter().map(|found| found.omitted.max(1)).sum::<u32>(),
+        5_001
+    );
+    assert_eq!(conditions[MAX_LISTED_CONDITIONS].name, "w1");
+    let health = ClusterHealth {
+        conditions,
+        ..Default::default()
+    };
+    assert!(health.encoded_len() < limits::MAX_MESSAGE_BYTES);
+}
+
+/// Returns clusters that have every condition between them.
+fn troubled_clusters() -> [Observation; 2] {
+    let mut first = Observation::healthy();
+    first.has_quorum = false;
+    first
+        .edit_cluster(|cluster| cluster.recovery_key = None)
+        .wait(100 * 365 * DAY_MS);
+
+    let mut cluster = Observation::healthy();
+    cluster.members.pop();
+    (cluster.members[1].reachable, cluster.failure_tolerance) = (false, 0);
+    cluster.signers.push(SignerStatus {
+        failing_since: 1,
+        ..Default::default()
+    });
+    cluster.edit_cluster(|cluster| {
+        cluster.rotation = Some(Rotation::default());
+        (cluster.reenroll_until, cluster.reseal, cluster.last_backup_at) = (i64::MAX, 1, 1);
+        cluster.key_ring.push(cluster.key_ring[0].clone());
+        cluster.trust_keys = vec![Default::default(); 2];
+        cluster.autolock = Some(Autolock {
+            on: true,
+            generation: 1,
+            ..Default::default()
+        });
+    });
+    add_troubled_nodes(&mut cluster);
+    add_troubled_services(&mut cluster);
+    for name in ["1.root", "2.root"] {
+        cluster.add(TrustFile {
+            id: id(name),
+            name: name.into(),
+            ..Default::default()
+        });
+    }
+    cluster.add(PendingTrustChange {
+        id: id("change"),
+        ..Default::default()
+    });
+    cluster.add(User {
+        id: id("bob"),
+        name: "bob".into(),
+        expires_at: START_MS + DAY_MS,
+        ..Default::default()
+    });
+    cluster.wait(HOUR_MS);
+    [first, cluster]
+}
+
+fn add_troubled_nodes(cluster: &mut Observation) {
+    let node = |name: &str, role: Role, status: NodeStatus| Node {
+        id: id(name),
+        name: name.to_owned(),
+        role: role.into(),
+        status: status.into(),
+        ..Default::default()
+    };
+    cluster.add(node("w3", Role::Worker, NodeStatus::Down));
+    cluster.add(node("w4", Role::Worker, NodeStatus::NotReady));
+    cluster.add(Node {
+        name: "w2".into(),
+        companion_id: id("w2"),
+        ..node("manager of w2", Role::Manager, NodeStatus::Ready)
+    });
+    cluster.edit(&id("w4"), |node: &mut Node| {
+        node.clone_alarm = Some(CloneAlarm::default());
+        node.keys.push(NodeKey {
+            key_id: id("key").repeat(2),
+            ..Default::default()
+        });
+    });
+    cluster.describe("w3", |about| about.binary_version = "0.1.0".into());
+    cluster.describe("w4", |about| {
+        (about.binary_version, about.advertise) = ("0.3.0".into(), "192.0.2.1".into());
+        about.trust_root_version = 1;
+        about.os = Some(OsReport {
+            checks: vec![OsCheck::default()],
+            ..Default::default()
+        });
+    });
+    cluster.add(JoinToken {
+        id: id("token"),
+        expires_at: i64::MAX,
+        pending_joins: vec![PendingJoin {
+            name: "newcomer".into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    });
+    let group = |name: &str| Group {
+        id: id(name),
+        name: name.to_owned(),
+        ..Default::default()
+    };
+    cluster.add(Group {
+        update: paused(),
+        ..group("paused")
+    });
+    cluster.add(Group {
+        failures: 1,
+        last_error: "no disk".into(),
+        ..group("failing")
+    });
+    cluster.add(Group {
+        waiting_for: "its provider".into(),
+        ..group("waiting")
+    });
+}
+
+fn add_troubled_services(cluster: &mut Observation) {
+    cluster
+        .service("shop_web", 1, |_| {})
+        .crash("shop_web", 3, SECOND_MS);
+    cluster
+        .service("bank_big", 1, |_| {})
+        .task("bank_big", 1, Pending);
+    cluster.service("bank_slow", 1, |_| {});
+    cluster.edit(&id("bank_slow"), |service: &mut Service| {
+        service.update = paused()
+    });
+    cluster.service("bank_once", 1, |spec| restarts(spec, RestartCondition::None));
+    cluster.run("bank_once", SECOND_MS, Failed);
+    cluster
+        .service("bank_pair", 2, |_| {})
+        .task("bank_pair", 1, Running);
+    cluster.task_on("bank_pair", 2, Running, "w1");
+    cluster.service("bank_dump", 1, scheduled("* * * * *", Overlap::Unspecified));
+    cluster.run("bank_dump", SECOND_MS, Failed);
+    cluster.service("bank_hung", 1, scheduled("* * * * *", Overlap::Unspecified));
+    cluster.task("bank_hung", 1, Running);
+}
+
+#[test]
+fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
+    let (mut raised, mut text) = (BTreeSet::new(), String::new());
+    for cluster in troubled_clusters() {
+        raised.extend(cluster.conditions().into_iter().map(|found| found.code));
+        let mut scrape = Scrape::default();
+        crate::metrics::collect_conditions(&mut scrape, &cluster);
+        text += &scrape.encode();
+    }
+    for name in ConditionCode::ALL.iter().map(|code| code.name()) {
+        assert!(
+            raised.contains(name),
+            "no cluster of this test has the condition {name}"
+        );
+        assert!(
+            text.contains(&format!("bulkhead_condition{{code=\"{name}\",")),
+            "{name}\n{text}"
+        );
+    }
+    for sample in [
+        r#"bulkhead_condition{code="ServiceCrashLooping",severity="critical",kind="service",name="shop_web"} 1"#,
+        r#"bulkhead_condition{code="UserExpiring",severity="advice",kind="user",name=""} 1"#,
+    ] {
+        assert!(text.lines().any(|line| line == sample), "{sample}\n{text}");
+    }
+}
+
+#[test]
+fn user_sees_only_the_conditions_of_objects_that_the_user_may_read() {
+    let [_, cluster] = troubled_clusters();
+    let public = [
+        "NoFailureTolerance ",
+        "ManagerUnreachable m2",
+        "TrustMetadataExpiring root",
+    ];
+    for (access, own) in [
+        (
+            user(UserRole::Deployer, "shop"),
+            Some("ServiceCrashLooping shop_web"),
+        ),
+        (user(UserRole::Backup, ""), None),
+    ] {
+        let health = evaluate(&cluster, &access);
+        let seen = health
+            .conditions
+            .iter()
+            .map(|found| format!("{} {}", found.code, found.name));
+        let private = Vec::from_iter(seen.filter(|seen| !public.contains(&&**seen)));
+        assert_eq!(private, Vec::from_iter(own));
+        assert!(health.partial);
+    }
+    let viewer = evaluate(&cluster, &user(UserRole::Viewer, ""));
+    let has = |code: &str| viewer.conditions.iter().any(|found| found.code == code);
+    assert!(has("NodeDown") && has("JobFailed") && !viewer.partial);
+    assert!(!has("UserExpiring") && !has("JoinPending"));
+}
+
+#[test]
+fn reference_page_has_a_section_for_each_condition() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/conditions.md");
+    let page = std::fs::read_to_string(path).expect("the page exists");
+    let sections = Vec::from_iter(page.lines().filter_map(|line| line.strip_prefix("### ")));
+    assert_eq!(
+        sections,
+        Vec::from_iter(ConditionCode::ALL.iter().map(|code| code.name()))
+    );
+}
