@@ -18,7 +18,7 @@ use crate::args::environment;
 use crate::commands::{
     audit, auth, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, group, health,
     host, image, login, metrics, network, node, object, os, policy, registry, secret, service, stack, stats,
-    support_bundle, task, traffic, trust, ui, user, volume,
+    status, support_bundle, task, traffic, trust, ui, user, volume,
 };
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 
@@ -65,6 +65,11 @@ enum RootCommand {
     Join(host::setup::HostJoinArgs),
     /// Check this server's kernel, cgroups, disks, ports, clock and connectivity to the managers
     Doctor(host::doctor::DoctorArgs),
+    /// Show the cluster's health, and what needs attention
+    ///
+    /// Exits with 0 if nothing needs attention, with 12 for a warning, and with 13 for a critical condition. Any other exit
+    /// code means that the health is unknown.
+    Status,
     /// Create, join, leave and inspect the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -210,6 +215,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Init(options) => Box::pin(host::setup::init(options, app)).await?,
         RootCommand::Join(options) => Box::pin(host::setup::join(options, app)).await?,
         RootCommand::Doctor(options) => host::doctor::run(options, app).await?,
+        RootCommand::Status => return Box::pin(status::run(app)).await,
         RootCommand::Cluster(subcommand) => cluster::run(subcommand, app).await?,
         RootCommand::Node(subcommand) => node::run(subcommand, app).await?,
         RootCommand::Group(subcommand) => return Box::pin(group::run(subcommand, app)).await,

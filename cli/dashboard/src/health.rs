@@ -1,6 +1,7 @@
-//! Judges the state of tasks, nodes, services and the cluster. The pages only render these results.
+//! Names the state of tasks, nodes and services. Whether something needs attention is the managers' decision, which
+//! arrives as conditions.
 
-mod attention;
+mod conditions;
 #[cfg(test)]
 pub(crate) mod fixtures;
 mod service;
@@ -8,8 +9,8 @@ mod service;
 use bulkhead_proto::describe;
 use bulkhead_proto::wire::{DesiredState, MemberStatus, Node, NodeStatus, Task, TaskState};
 
-pub(crate) use self::attention::{AttentionItem, ClusterHealth, service_problem};
-pub(crate) use self::service::{ServiceHealth, ServiceState};
+pub(crate) use self::conditions::{Conditions, tone_of};
+pub(crate) use self::service::ServiceHealth;
 use crate::model::Snapshot;
 use crate::ui::Tone;
 

@@ -7,7 +7,6 @@
 mod action;
 mod context;
 mod fetch;
-mod finding;
 mod health;
 mod mirror;
 mod model;
@@ -21,11 +20,10 @@ mod ui;
 
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_proto::wire::{AuditRecord, ClusterStatus, Grant, Group, Instance, ListItem, Node, ServiceSpec};
+use bulkhead_proto::wire::{AuditRecord, ClusterStatus, Grant, Group, Instance, ListItem, ServiceSpec};
 use tonic::transport::Channel;
 
 pub use action::Action;
-pub use finding::{Finding, FindingKind};
 pub use problem::Problem;
 pub use server::{Dashboard, LOGIN_LINK_LIFETIME};
 
@@ -47,8 +45,6 @@ pub trait Cluster {
 /// The functions with which the CLI describes objects, so that the dashboard and the commands use the same words.
 #[derive(Debug, Clone, Copy)]
 pub struct Descriptions {
-    /// Returns what needs attention, given the status, the nodes, the groups and the current time.
-    pub findings: fn(&ClusterStatus, &[Node], &[Group], i64) -> Vec<Finding>,
     /// Returns a line for each difference between an old and a new spec, without the values of environment variables.
     pub spec_diff: fn(&ServiceSpec, &ServiceSpec) -> Vec<String>,
     /// Returns the state of an object after a change.

@@ -14,14 +14,15 @@ use bulkhead_proto::object::KINDS;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
-    ClusterStatus, GetClusterStatusRequest, GetCurrentUserRequest, Kind, ListRequest, WatchRequest,
-    WatchResponse,
+    ClusterStatus, GetClusterStatusRequest, GetCurrentUserRequest, GetHealthRequest, Kind, ListRequest,
+    WatchRequest, WatchResponse,
 };
 use tokio::time::{Instant, sleep};
 use tonic::Streaming;
 
 use crate::fetch::pace::{self, TICK};
 use crate::fetch::with_deadline;
+use crate::health::Conditions;
 use crate::model::{Connection, Snapshot};
 use crate::problem::Problem;
 use crate::store::Store;
@@ -117,7 +118,9 @@ async fn follow(store: &Store, cluster: &impl Cluster, cursor: &mut Option<Curso
             })
         }
     };
+    let conditions = fetch_conditions(&mut control, &status).await?;
     store.change(|data| {
+        data.snapshot.conditions = conditions;
         data.snapshot.set_status(status);
         data.snapshot.access = access;
     });
@@ -159,7 +162,9 @@ fn continues(snapshot: &Snapshot, status: &ClusterStatus, access: &UserAccess) -
 async fn fetch_status(store: &Store, control: &mut Control) -> Result<(ClusterStatus, UserAccess), Problem> {
     let status = with_deadline(control.get_cluster_status(GetClusterStatusRequest {})).await?;
     if status.stale {
+        let conditions = fetch_conditions(control, &status).await?;
         store.change(|data| {
+            data.snapshot.conditions = conditions;
             // `continues` must still detect that the objects are from another cluster or epoch.
             let known = &mut data.snapshot.status;
             (known.stale, known.members, known.failure_tolerance) = (true, status.members, 0);
@@ -170,6 +175,15 @@ async fn fetch_status(store: &Store, control: &mut Control) -> Result<(ClusterSt
     }
     let user = with_deadline(control.get_current_user(GetCurrentUserRequest {})).await?;
     Ok((status, UserAccess::new(&user.name, &user.bindings)))
+}
+
+/// Returns the conditions that the manager reports. `status` must be from the same manager.
+async fn fetch_conditions(control: &mut Control, status: &ClusterStatus) -> Result<Conditions, Problem> {
+    let health = match status.reports_health {
+        true => Some(with_deadline(control.get_health(GetHealthRequest {})).await?),
+        false => None,
+    };
+    Ok(Conditions::new(health))
 }
 
 /// Passes every object of one kind to `each`, and returns the index at which the listing started.
@@ -224,11 +238,12 @@ async fn apply_changes(
     }
 }
 
-/// Refreshes what a watch does not report: the leader, the user's roles and the credential. Returns `Ok` when a new
+/// Refreshes what a watch does not report: the leader, the conditions, the user's roles and the credential. Returns `Ok` when a new
 /// connection is needed.
 async fn poll_status(store: &Store, cluster: &impl Cluster, mut control: Control) -> Result<(), Problem> {
     let connected_at = Instant::now();
-    let (mut polled_at, mut sharing_checked_at) = (connected_at, connected_at);
+    let (mut polled_at, mut evaluated_at, mut sharing_checked_at) =
+        (connected_at, connected_at, connected_at);
     loop {
         sleep(TICK).await;
         let (interval, is_viewed) = {
@@ -247,6 +262,14 @@ async fn poll_status(store: &Store, cluster: &impl Cluster, mut control: Control
             cluster.review_credential(&status) && connected_at.elapsed() > MIN_CONNECTION_AGE;
         if is_renewal_due || !continues(&store.data().snapshot, &status, &access) {
             return Ok(());
+        }
+        let scan_interval = pace::scan_interval(&store.data().snapshot);
+        if evaluated_at.elapsed() >= scan_interval {
+            let conditions = fetch_conditions(&mut control, &status).await?;
+            evaluated_at = Instant::now();
+            if store.data().snapshot.conditions != conditions {
+                store.change(|data| data.snapshot.conditions = conditions);
+            }
         }
         if store.data().snapshot.status != status {
             store.change(|data| data.snapshot.set_status(status));

@@ -12,6 +12,7 @@ use bulkhead_proto::wire::{
     ClusterStatus, Event, JoinToken, Kind, Node, NodeStatus, PendingJoin, Service, ServiceSpec, Task, event,
 };
 
+use crate::health::Conditions;
 use crate::problem::Problem;
 
 /// Maximum number of recent events that are kept.
@@ -22,6 +23,8 @@ const MAX_EVENTS: usize = 2_000;
 pub(crate) struct Snapshot {
     /// The latest status that a manager has reported.
     pub(crate) status: ClusterStatus,
+    /// The latest conditions that a manager has reported.
+    pub(crate) conditions: Conditions,
     /// The highest commit index that a manager has reported.
     pub(crate) index: u64,
     /// The user's name and roles.

@@ -23,6 +23,4 @@ pub(crate) use self::meter::{meter, progress};
 pub(crate) use self::state::{
     Tone, badge, empty, error, fetched, missing_sources, not_permitted, notice, status,
 };
-pub(crate) use self::text::{
-    advice, command, count, diff, log, number, sentence, split_final_command, tags, text, time,
-};
+pub(crate) use self::text::{advice, command, count, diff, log, number, sentence, tags, text, time};

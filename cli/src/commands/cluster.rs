@@ -59,7 +59,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Show a summary of the cluster
+    /// Same as 'bulkhead status', but the exit code does not depend on the cluster's health
+    #[command(hide = true)]
     Status,
     /// Update the cluster's settings
     Update(ca::ClusterUpdateArgs),
@@ -150,7 +151,7 @@ pub(crate) async fn run(command: ClusterCommand, app: &mut CliInvocation<'_>) ->
         ClusterCommand::Init(options) => init(options, app).await,
         ClusterCommand::Join(options) => join::run(options, app).await,
         ClusterCommand::Leave { force } => leave(force, app).await,
-        ClusterCommand::Status => status::run(app).await,
+        ClusterCommand::Status => status::show(app).await.map(drop),
         ClusterCommand::Update(options) => ca::update(options, app).await,
         ClusterCommand::KeyRing(command) => key_ring::run(command, app).await,
         ClusterCommand::Unlock(options) => lock::unlock(options, app).await,

@@ -17,8 +17,6 @@ use crate::machines::cluster_file::ClusterFileArgs;
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, SelectorArgs};
 
-pub(crate) use self::view::attention_item;
-
 /// Subcommands of `group`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {

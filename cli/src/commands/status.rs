@@ -1,35 +1,50 @@
-//! `cluster status`: shows the state of the cluster on one screen.
+//! `status`: shows the state of the cluster on one screen. The managers decide what is healthy.
 
+pub(crate) mod conditions;
 mod versions;
 
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{ClusterStatus, Group, MemberStatus, Node, NodeStatus, TrustWarnings};
-use bulkhead_web::Finding;
-use bulkhead_web::FindingKind::{Advice, InProgress, NoQuorum, NodeUnavailable, PendingTasks, Warning};
+use bulkhead_proto::wire::{ClusterHealth, ClusterStatus, GetHealthRequest, MemberStatus, Node};
 use serde_json::{Value, json};
 
+use self::conditions::{ConditionJson, UNKNOWN_HEALTH};
 use self::versions::ClusterVersions;
 use crate::app::CliInvocation;
 use crate::args::quantity::millis_or_never_text;
-use crate::client::credential::expiry_warning;
+use crate::client::connection::{ApiConnection, Control};
 use crate::commands::cluster::ca;
-use crate::commands::group;
-use crate::commands::node::{ClusterHost, clone_warning, degraded_warning};
-use crate::error::CliError;
+use crate::commands::node::ClusterHost;
+use crate::error::{CliError, Code, Exit};
 use crate::output::{lines, table, text};
-use crate::trust::os_image::readable_groups;
 
-/// The divisor that determines when a node certificate's renewal is overdue: less than `validity / divisor`
-/// remains. Nodes normally renew before four fifths of the validity period have passed.
-const OVERDUE_CERTIFICATE_DIVISOR: u64 = 6;
-/// Maximum number of nodes or users that are listed by name under "Needs attention".
-const MAX_LISTED_NAMES: usize = 10;
+/// Prints the status, and returns the exit code for the most urgent condition.
+pub(crate) async fn run(app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
+    let help =
+        "upgrade the managers; until then, 'bulkhead node ls' and 'bulkhead service ls' show what runs";
+    let health = show(app).await?;
+    let health = health.ok_or_else(|| CliError::new(Code::Unsupported, "status", UNKNOWN_HEALTH, help))?;
+    Ok(conditions::verdict(&health).1)
+}
 
-pub(crate) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+/// Returns the cluster's health, or `None` if the release of the manager that has sent `status` does not report it.
+pub(crate) async fn fetch_health(
+    connection: &mut ApiConnection,
+    status: &ClusterStatus,
+) -> Result<Option<ClusterHealth>, CliError> {
+    if !status.reports_health {
+        return Ok(None);
+    }
+    let health = connection.query("health", GetHealthRequest {}, Control::get_health);
+    health.await.map(Some)
+}
+
+/// Prints the status, and returns the cluster's health if it is known.
+pub(crate) async fn show(app: &mut CliInvocation<'_>) -> Result<Option<ClusterHealth>, CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
-    // A stale manager serves no other request, and a user with a role such as `metrics` may not list nodes.
+    let health = fetch_health(&mut connection, &status).await?;
+    // A stale manager lists no objects, and a user with a role such as `metrics` may not list nodes.
     let access = if status.stale {
         None
     } else {
@@ -46,18 +61,11 @@ pub(crate) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     } else {
         Vec::new()
     };
-    let groups = if lists_nodes {
-        readable_groups(&mut connection).await?
-    } else {
-        Vec::new()
-    };
     let machines = ClusterHost::group(&nodes);
-    let findings = findings(&status, &nodes, &groups, text::now_ms());
-    let items = Vec::from_iter(findings.into_iter().map(|finding| finding.message));
     app.show(
-        || format_text(&status, &machines, tasks, &items),
+        || format_text(&status, &machines, tasks, health.as_ref(), text::now_ms()),
         || {
-            let mut json = json(&status);
+            let mut json = json(&status, health.as_ref());
             json["nodes"] = json!(lists_nodes.then_some(machines.len()));
             json["nodes_ready"] = json!(lists_nodes.then_some(count_ready(&machines)));
             json["pending_tasks"] = json!(counts_tasks.then_some(status.pending_tasks));
@@ -65,10 +73,10 @@ pub(crate) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
             let versions = ClusterVersions::of(&machines);
             json["versions"] = versions.json();
             json["upgrade_in_progress"] = json!(lists_nodes.then_some(versions.is_upgrade_in_progress()));
-            json["attention"] = items.clone().into();
             json
         },
-    )
+    )?;
+    Ok(health)
 }
 
 fn format_tasks(status: &ClusterStatus) -> String {
@@ -82,7 +90,8 @@ fn format_text(
     status: &ClusterStatus,
     machines: &[ClusterHost],
     tasks: Option<String>,
-    items: &[String],
+    health: Option<&ClusterHealth>,
+    now: i64,
 ) -> String {
     let fault_injection_note = status
         .allow_fault_injection
@@ -92,6 +101,8 @@ fn format_text(
         "cluster    {id}{}",
         fault_injection_note.unwrap_or_default()
     )];
+    let headline = health.map_or_else(|| format!("unknown: {UNKNOWN_HEALTH}"), conditions::headline);
+    out.push(format!("health     {headline}"));
     if status.stale {
         out.push("managers   NO QUORUM: the responding manager has no contact with a majority; its data may be outdated".into());
     } else {
@@ -111,10 +122,7 @@ fn format_text(
     if status.unlock_generation != 0 {
         out.push(format!("autolock   {}", autolock(status)));
     }
-    if !items.is_empty() {
-        out.extend([String::new(), "Needs attention:".into()]);
-        out.extend(items.iter().map(|item| format!("  - {item}")));
-    }
+    out.extend(health.iter().flat_map(|health| conditions::sections(health, now)));
     let rows = status.members.iter().map(|member| row(member, status));
     lines(&out) + "\n" + &table(&["MANAGER", "ADDRESS", "STATE"], rows)
 }
@@ -135,220 +143,12 @@ fn count_ready(machines: &[ClusterHost]) -> usize {
         .count()
 }
 
-/// Returns what needs attention in the cluster and in its groups.
-pub(crate) fn findings(status: &ClusterStatus, nodes: &[Node], groups: &[Group], now: i64) -> Vec<Finding> {
-    let mut items = attention_items(status, &ClusterHost::group(nodes), now);
-    let clones = nodes.iter().filter_map(clone_warning).take(MAX_LISTED_NAMES);
-    let groups = groups
-        .iter()
-        .filter_map(group::attention_item)
-        .take(MAX_LISTED_NAMES);
-    items.extend(clones.chain(groups).map(|message| Warning.with(message)));
-    items
-}
-
-/// Returns one sentence for each condition that an administrator should know about or act on.
-fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> Vec<Finding> {
-    let mut items = Vec::new();
-    let warning = |message: String| Warning.with(message);
-    if status.stale {
-        items.push(NoQuorum.with(
-            "start the other managers, or restore the network between them; running tasks are not affected",
-        ));
-    }
-    for member in status
-        .members
-        .iter()
-        .filter(|member| !member.reachable && !status.stale)
-    {
-        items.push(NodeUnavailable(member.name.clone()).with(format!(
-            "manager {} ({}) is unreachable",
-            member.name, member.address
-        )));
-    }
-    let records = machines.iter().flat_map(ClusterHost::records);
-    let unready = records.filter(|node| !node.role().is_raft_member() && node.status() != NodeStatus::Ready);
-    let unready: Vec<&Node> = unready.collect();
-    for node in unready.iter().take(MAX_LISTED_NAMES) {
-        let reason = text::or(&node.status_reason, "it has not connected yet");
-        items.push(NodeUnavailable(node.name.clone()).with(format!(
-            "{} {} is not ready: {reason}",
-            text::role(node.role()),
-            node.name
-        )));
-    }
-    if let more @ 1.. = unready.len().saturating_sub(MAX_LISTED_NAMES) {
-        items.push(Warning.with(format!("{more} more nodes are not ready; see 'bulkhead node ls'")));
-    }
-    let degraded = machines
-        .iter()
-        .filter_map(|machine| degraded_warning(&machine.node));
-    items.extend(degraded.take(MAX_LISTED_NAMES).map(warning));
-    let rejected = machines
-        .iter()
-        .filter_map(|machine| rejected_address(&machine.node));
-    items.extend(rejected.take(MAX_LISTED_NAMES).map(warning));
-    items.extend(ClusterVersions::of(machines).skew_warning().map(warning));
-    let voters = status.members.iter().filter(|member| member.voter).count();
-    items.extend(quorum_advice(voters).map(|advice| Advice.with(advice)));
-    if status.pending_tasks > 0 {
-        items.push(
-            PendingTasks.with(
-                "some tasks are not scheduled on any node; 'bulkhead service explain SERVICE' shows why",
-            ),
-        );
-    }
-    let expires = status.oldest_certificate_not_after;
-    let overdue = status.node_certificate_validity_ms / OVERDUE_CERTIFICATE_DIVISOR;
-    if expires != 0 && expires < now.saturating_add_unsigned(overdue) {
-        items.push(Warning.with(format!(
-            "a node certificate is close to its expiry ({}); see 'bulkhead node ls'",
-            text::relative_time(expires, now)
-        )));
-    }
-    items.extend(
-        status
-            .trust
-            .iter()
-            .flat_map(|trust| trust_warnings(trust, now))
-            .map(warning),
-    );
-    // Only an administrator gets the list of all users that expire soon.
-    let users = match &status.expiring_users[..] {
-        [] => status.caller.as_slice(),
-        users => users,
-    };
-    items.extend(
-        users
-            .iter()
-            .filter_map(|user| expiry_warning(user, now))
-            .take(MAX_LISTED_NAMES)
-            .map(warning),
-    );
-    if let more @ 1.. = users.len().saturating_sub(MAX_LISTED_NAMES) {
-        items.push(Warning.with(format!(
-            "{more} more users expire soon or have expired; see 'bulkhead user ls'"
-        )));
-    }
-    if status.roots.len() > 1 {
-        items.push(InProgress.with("a root CA rotation is in progress; see 'bulkhead cluster ca status'"));
-    }
-    let failing = status.signers.iter().filter(|signer| signer.failing_since != 0);
-    items.extend(failing.map(|signer| {
-        warning(format!(
-            "external signer {}; see 'bulkhead cluster ca status'",
-            ca::format_signer_status(signer, now)
-        ))
-    }));
-    if status.key_ring_epochs > 1 {
-        items.push(InProgress.with(format!("the key ring is being rotated: {}", key_ring(status))));
-    }
-    if status
-        .members
-        .iter()
-        .any(|member| member.resealed < status.reseal)
-    {
-        items.push(InProgress.with(describe_reencryption(status)));
-    }
-    if status.unlock_generation == 0
-        && (status.unlock_pending != 0
-            || status
-                .members
-                .iter()
-                .any(|member| member.unlock_key_generation != 0))
-    {
-        items.push(Warning.with(format!("autolock is {}", autolock(status))));
-    }
-    if status.reenroll_until > now {
-        items.push(InProgress.with(format!("epoch {}", epoch(status, now))));
-    }
-    if status.recovery_key.is_none() {
-        items.push(
-            Advice.with("backups need a recovery key: see 'bulkhead help cluster recovery-key create'"),
-        );
-    }
-    if machines.iter().any(|machine| {
-        machine
-            .companion
-            .as_ref()
-            .is_some_and(|node| node.role().is_raft_member())
-    }) {
-        items.push(Advice.with("managers also run tasks, and root on a manager controls the cluster; 'bulkhead node drain' moves the tasks"));
-    }
-    items
-}
-
-/// Returns warnings about the cluster's signed TUF metadata, such as signatures that expire soon.
-pub(crate) fn trust_warnings(trust: &TrustWarnings, now: i64) -> Vec<String> {
-    let mut items = Vec::new();
-    for role in trust.expiring.iter().take(MAX_LISTED_NAMES) {
-        let verb = if role.expires_at > now {
-            "expires"
-        } else {
-            "expired"
-        };
-        let when = text::relative_time(role.expires_at, now);
-        items.push(format!(
-            "the trust metadata of role {} {verb} {when}; run 'bulkhead trust renew'",
-            role.role
-        ));
-    }
-    if trust.manager_key_exposed {
-        items.push(
-            "a former manager knows the managers' signing key; run 'bulkhead trust rotate managers'".into(),
-        );
-    }
-    for name in trust.workers_behind.iter().take(MAX_LISTED_NAMES) {
-        items.push(format!(
-            "worker {name} has not accepted the newest trust root; see its log"
-        ));
-    }
-    items
-}
-
-/// Returns a warning if the managers use a different address for a worker than the one that it advertises.
-fn rejected_address(node: &Node) -> Option<String> {
-    let advertised = &node.description.as_ref()?.advertise;
-    (!advertised.is_empty() && *advertised != node.address).then(|| {
-        format!(
-            "worker {} is listed at {}, because its advertised address {advertised} belongs to another node or is \
-             not routable; correct the address or remove the other node, and restart the worker",
-            node.name, node.address
-        )
-    })
-}
-
-fn epoch(status: &ClusterStatus, now: i64) -> String {
-    let epoch = format!("{}: this cluster was restored or recovered", status.epoch);
-    let end = text::relative_time(status.reenroll_until, now);
-    format!(
-        "{epoch}; workers can re-enroll with a key that is newer than the restored state; this window \
-         closes {end}"
-    )
-}
-
-fn key_ring(status: &ClusterStatus) -> String {
-    let ring = &status.key_ring;
-    let left = status.key_ring_stale_values;
-    let epochs = status.key_ring_epochs;
-    format!("{ring}; {epochs} epochs are retained, {left} values are still encrypted with an older one")
-}
-
-/// Describes which managers still have data on disk that has not been re-encrypted.
-pub(crate) fn describe_reencryption(status: &ClusterStatus) -> String {
-    let lagging = status.members.iter().filter(|m| m.resealed < status.reseal);
-    match Vec::from_iter(lagging.map(|m| &*m.name)).join(", ").as_str() {
-        "" => "no old keys or entries remain on any manager's disk".to_owned(),
-        lagging => format!("older keys and entries are still on the disk of {lagging}"),
-    }
-}
-
-/// Describes the autolock setting, and lists the managers that can only be unlocked with an older unlock key.
+/// Describes the unlock key in use, and lists the managers that can only be unlocked with an older unlock key.
 fn autolock(status: &ClusterStatus) -> String {
-    let mut text = match status.unlock_generation {
-        0 => "off: a restarted manager needs no unlock key".to_owned(),
-        key => format!("on: a restarted manager waits for unlock key {key}"),
-    };
+    let mut text = format!(
+        "on: a restarted manager waits for unlock key {}",
+        status.unlock_generation
+    );
     if let key @ 1.. = status.unlock_pending {
         text += &format!("; key {key} has not been shown yet: run 'bulkhead cluster unlock-key show'");
     }
@@ -362,29 +162,6 @@ fn autolock(status: &ClusterStatus) -> String {
     text
 }
 
-/// Returns a warning if the cluster has only one voting manager, or an even number of them.
-fn quorum_advice(voters: usize) -> Option<String> {
-    const ADD_MANAGER_HINT: &str =
-        "add a manager with 'bulkhead cluster join-token manager' or 'bulkhead node promote'";
-    match voters {
-        0 => None,
-        1 => Some(format!(
-            "1 manager: if it fails, the cluster cannot be changed; 3 managers tolerate one failure; {ADD_MANAGER_HINT}"
-        )),
-        even if even % 2 == 0 => {
-            let (quorum, spare) = (even / 2 + 1, even / 2 - 1);
-            let spare = match spare {
-                0 => "so the failure of either one stops the cluster".to_owned(),
-                spare => format!("so {spare} may fail, the same as with {}", even - 1),
-            };
-            Some(format!(
-                "{even} managers: a quorum is {quorum}, {spare}; {ADD_MANAGER_HINT}"
-            ))
-        }
-        _ => None,
-    }
-}
-
 fn row(member: &MemberStatus, status: &ClusterStatus) -> Vec<String> {
     let state = match member {
         MemberStatus { reachable: false, .. } if status.stale => "unknown",
@@ -396,8 +173,17 @@ fn row(member: &MemberStatus, status: &ClusterStatus) -> Vec<String> {
     vec![member.name.clone(), member.address.clone(), state.into()]
 }
 
-fn json(status: &ClusterStatus) -> Value {
+fn json(status: &ClusterStatus, health: Option<&ClusterHealth>) -> Value {
+    // Scripts for release 0.1.0 read this field.
+    let attention = match health {
+        Some(health) => health.conditions.iter().map(conditions::sentence).collect(),
+        None => vec![UNKNOWN_HEALTH.to_owned()],
+    };
     json!({
+        "health": health.map_or("unknown", |health| conditions::verdict(health).0),
+        "conditions": health.map(|health| Vec::from_iter(health.conditions.iter().map(ConditionJson::from))),
+        "partial": health.map(|health| health.partial),
+        "attention": attention,
         "cluster_id": text::id(&status.cluster_id),
         "index": status.index,
         "applied": status.applied,
@@ -438,40 +224,24 @@ fn json(status: &ClusterStatus) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::wire::{Condition, Severity};
+
     use super::*;
 
-    fn text_of(status: &ClusterStatus, tasks: Option<String>) -> String {
-        let items = findings(status, &[], &[], 0)
-            .into_iter()
-            .map(|finding| finding.message);
-        format_text(status, &[], tasks, &Vec::from_iter(items))
+    #[test]
+    fn health_is_unknown_if_the_manager_does_not_report_it() {
+        let status = ClusterStatus::default();
+        assert!(format_text(&status, &[], None, None, 0).contains("\nhealth     unknown: "));
+        let json = json(&status, None);
+        assert_eq!(
+            (&json["health"], &json["conditions"]),
+            (&json!("unknown"), &Value::Null)
+        );
+        assert_eq!(json["attention"], json!([UNKNOWN_HEALTH]));
     }
 
     #[test]
-    fn cluster_status_warns_about_a_single_manager_or_an_even_number_of_managers() {
-        for (voters, want) in [
-            (1, Some("1 manager: if it fails, the cluster cannot be changed")),
-            (2, Some("2 managers: a quorum is 2, so the failure of either")),
-            (
-                4,
-                Some("4 managers: a quorum is 3, so 1 may fail, the same as with 3"),
-            ),
-            (3, None),
-            (5, None),
-        ] {
-            let got = quorum_advice(voters);
-            match want {
-                None => assert_eq!(got, None, "{voters}"),
-                Some(want) => assert!(
-                    got.as_ref().is_some_and(|text| text.starts_with(want)),
-                    "{voters}: {got:?}"
-                ),
-            }
-        }
-    }
-
-    #[test]
-    fn cluster_status_names_unreachable_managers_and_omits_details_of_healthy_components() {
+    fn status_names_unreachable_managers_and_omits_details_of_healthy_components() {
         let member = |id: u64, leader| MemberStatus {
             member_id: id,
             node_id: vec![u8::try_from(id).expect("the number fits"); 16],
@@ -500,26 +270,31 @@ mod tests {
         };
         let want = "\
 cluster    aaaaaaaaaaaaaaaaaaaaaaaaaa
+health     warning: 1 problem
 managers   2 of 3 reachable; can lose none
 tasks      3 running, 0 pending
 
 Needs attention:
-  - manager manager-3 (127.77.0.3:7443) is unreachable
+  - warning: manager manager-3 is unreachable (ManagerUnreachable)
 
 MANAGER    ADDRESS          STATE
 manager-1  127.77.0.1:7443  leader
 manager-2  127.77.0.2:7443  reachable
 manager-3  127.77.0.3:7443  unreachable
 ";
-        assert_eq!(text_of(&status, Some(format_tasks(&status))), want);
-        let renewed = ClusterStatus {
-            reseal: 2,
-            key_ring_epochs: 2,
-            key_ring_stale_values: 7,
-            ..status.clone()
+        let health = ClusterHealth {
+            conditions: vec![Condition {
+                code: "ManagerUnreachable".into(),
+                severity: Severity::Warning.into(),
+                summary: "manager manager-3 is unreachable".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
         };
-        assert!(text_of(&renewed, None).contains("on the disk of manager-1, manager-2"));
-        assert!(text_of(&renewed, None).contains("7 values are still encrypted with an older one"));
+        assert_eq!(
+            format_text(&status, &[], Some(format_tasks(&status)), Some(&health), 0),
+            want
+        );
         let mut locked = ClusterStatus {
             autolock: true,
             unlock_generation: 3,
@@ -541,6 +316,6 @@ manager-3  127.77.0.3:7443  unreachable
             stale: true,
             ..ClusterStatus::default()
         };
-        assert!(text_of(&stale, None).contains("NO QUORUM"));
+        assert!(format_text(&stale, &[], None, None, 0).contains("NO QUORUM"));
     }
 }

@@ -15,7 +15,6 @@ use crate::error::{CliError, CliResultExt as _, Code, Exit};
 use crate::output::text;
 
 const DESCRIPTIONS: Descriptions = Descriptions {
-    findings: crate::commands::status::findings,
     spec_diff: service::difference::between,
     event_detail: events::detail,
     audit_actor: audit::format_actor,

@@ -176,7 +176,7 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     assert!(
         on_each_manager(&cluster, "cluster status")
             .concat()
-            .contains("is failing (first failure")
+            .contains("is failing (SignerFailing for ")
     );
     cluster.secret("meanwhile", b"value");
     kept_roots();

@@ -56,7 +56,7 @@ impl Pace {
 
 /// Returns the pace of `query` after it has returned `result`.
 pub(super) fn of(query: &Query, result: &Result<Answer, Problem>, cluster: &Snapshot) -> Pace {
-    let scan = times(INTERVAL_PER_TASK, cluster.count(Kind::Task));
+    let scan = scan_interval(cluster);
     let sampling = |workers| Pace::every(SAMPLE_INTERVAL.max(times(INTERVAL_PER_WORKER, workers) + scan));
     match (query, result) {
         (_, Err(problem)) if problem.is_denial() => Pace::every(IDLE_INTERVAL),
@@ -73,6 +73,11 @@ pub(super) fn of(query: &Query, result: &Result<Answer, Problem>, cluster: &Snap
     }
 }
 
+/// Returns the minimum interval of a request for which a manager reads every task.
+pub(crate) fn scan_interval(cluster: &Snapshot) -> Duration {
+    times(INTERVAL_PER_TASK, cluster.count(Kind::Task))
+}
+
 /// Returns the interval at which the cluster's status is requested.
 pub(crate) fn status_interval(cluster: &Snapshot, is_viewed: bool) -> Duration {
     // A root rotation changes the cluster object, and the credential must follow it even if no page is open.
@@ -82,7 +87,7 @@ pub(crate) fn status_interval(cluster: &Snapshot, is_viewed: bool) -> Duration {
     if has_cluster_changed || (is_viewed && cluster.index > cluster.status.index) {
         CHANGE_INTERVAL
     } else if is_viewed {
-        STATUS_INTERVAL + times(INTERVAL_PER_TASK, cluster.count(Kind::Task))
+        STATUS_INTERVAL + scan_interval(cluster)
     } else {
         IDLE_INTERVAL
     }

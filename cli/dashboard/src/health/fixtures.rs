@@ -4,9 +4,11 @@ use bulkhead_proto::Digest;
 use bulkhead_proto::object::StateObject;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::{
-    DesiredState, Node, NodeStatus, Role, Service, ServiceSpec, ServiceVersion, Task, TaskState, TaskStatus,
+    ClusterHealth, Condition, DesiredState, Kind, Node, NodeStatus, Role, Service, ServiceSpec,
+    ServiceVersion, Severity, Task, TaskState, TaskStatus,
 };
 
+use super::Conditions;
 use crate::model::Snapshot;
 
 /// The time at which the tests look at the cluster, and at which all tasks have reported their state.
@@ -68,6 +70,28 @@ pub(crate) fn task(service: &Service, slot: u32, attempt: u32, state: TaskState)
     }
 }
 
+/// Returns a condition of a service, with a code that no release has.
+pub(crate) fn condition(service: &str, severity: Severity) -> Condition {
+    Condition {
+        code: "FromALaterRelease".into(),
+        severity: severity.into(),
+        kind: Kind::Service.into(),
+        name: service.into(),
+        summary: format!("service {service} is haunted"),
+        cause: "it makes noises".into(),
+        command: format!("bulkhead service logs {service}"),
+        ..Default::default()
+    }
+}
+
+/// Returns a manager's report with these conditions.
+pub(crate) fn conditions(all: impl IntoIterator<Item = Condition>) -> Conditions {
+    Conditions::new(Some(ClusterHealth {
+        conditions: all.into_iter().collect(),
+        ..Default::default()
+    }))
+}
+
 /// Returns what an administrator sees of a cluster with these objects.
 pub(crate) fn snapshot(
     nodes: impl IntoIterator<Item = Node>,
@@ -76,6 +100,7 @@ pub(crate) fn snapshot(
 ) -> Snapshot {
     let mut cluster = Snapshot::default();
     cluster.access = UserAccess::admin("root");
+    cluster.conditions = conditions([]);
     let nodes = nodes.into_iter().map(StateObject::into_any);
     let services = services.into_iter().map(StateObject::into_any);
     for object in nodes

@@ -1,66 +1,19 @@
-//! Derives the health of a service from its tasks.
+//! Counts the replicas of a service by their state, and names the state of the service.
 
 use bulkhead_proto::object::{current_spec, task_template};
-use bulkhead_proto::restart;
-use bulkhead_proto::wire::{
-    DesiredState, RestartCondition, Service, ServiceSpec, Task, TaskState, UpdateState,
-};
+use bulkhead_proto::wire::{Condition, DesiredState, Service, ServiceSpec, Task, TaskState, UpdateState};
 
+use super::tone_of;
 use crate::model::Snapshot;
 use crate::ui::Tone;
 
-/// A replica with this many restarts still counts as failing for [`CRASH_LOOP_MILLIS`] after an exit. Otherwise a
-/// service in a crash loop would appear healthy each time that it starts.
-const CRASH_LOOP_RESTARTS: u32 = 2;
-const CRASH_LOOP_MILLIS: i64 = 30_000;
-
-/// The one word that describes a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ServiceState {
-    Healthy,
-    /// All replicas have run to completion.
-    Completed,
-    /// It runs on a schedule, and its latest run has not failed.
-    Scheduled,
-    /// It is scaled to zero.
-    Stopped,
-    Removing,
-    Starting,
-    Updating,
-    /// Some replicas are on nodes that are down.
-    Degraded,
-    /// Some replicas fit on no node.
-    Pending,
-    /// Some replicas keep exiting.
-    Failing,
-    /// An update has failed, and waits for a decision.
-    Paused,
-}
-
-impl ServiceState {
-    /// Returns the tone and the name of the state.
-    pub(crate) const fn label(self) -> (Tone, &'static str) {
-        match self {
-            Self::Healthy => (Tone::Good, "healthy"),
-            Self::Completed => (Tone::Neutral, "completed"),
-            Self::Scheduled => (Tone::Neutral, "scheduled"),
-            Self::Stopped => (Tone::Neutral, "stopped"),
-            Self::Removing => (Tone::Neutral, "removing"),
-            Self::Starting => (Tone::Active, "starting"),
-            Self::Updating => (Tone::Active, "updating"),
-            Self::Degraded => (Tone::Warning, "degraded"),
-            Self::Pending => (Tone::Warning, "pending"),
-            Self::Failing => (Tone::Bad, "failing"),
-            Self::Paused => (Tone::Bad, "update paused"),
-        }
-    }
-}
-
-/// A service with the number of its replicas in each condition. Each replica is counted at most once.
+/// A service with the number of its replicas in each state. Each replica is counted at most once.
 #[derive(Debug)]
 pub(crate) struct ServiceHealth<'a> {
     pub(crate) service: &'a Service,
     pub(crate) spec: &'a ServiceSpec,
+    /// The service's conditions that need action, the most urgent first. `None` if the manager reports no conditions.
+    problems: Option<Vec<&'a Condition>>,
     /// Replicas that run the current version.
     pub(crate) updated: u64,
     /// Replicas that run an earlier version.
@@ -68,33 +21,38 @@ pub(crate) struct ServiceHealth<'a> {
     pub(crate) completed: u64,
     pub(crate) starting: u64,
     pub(crate) on_down_nodes: u64,
-    /// The newest task of each replica that fits on no node.
-    pub(crate) pending: Vec<&'a Task>,
-    /// The latest task that exited, for each replica that keeps exiting.
-    pub(crate) failing: Vec<&'a Task>,
+    /// Replicas that wait for a node.
+    pub(crate) pending: u64,
+    /// Replicas whose newest task has failed.
+    pub(crate) failed: u64,
 }
 
 impl<'a> ServiceHealth<'a> {
     /// Returns the health of all services, ordered by name.
-    pub(crate) fn all(cluster: &'a Snapshot, now: i64) -> impl Iterator<Item = Self> {
+    pub(crate) fn all(cluster: &'a Snapshot) -> impl Iterator<Item = Self> {
         cluster
             .sorted::<Service>()
-            .filter_map(move |service| Self::of(cluster, service, now))
+            .filter_map(move |service| Self::of(cluster, service))
     }
 
     /// Returns the health of one service, or `None` if it has no spec.
-    pub(crate) fn of(cluster: &'a Snapshot, service: &'a Service, now: i64) -> Option<Self> {
+    pub(crate) fn of(cluster: &'a Snapshot, service: &'a Service) -> Option<Self> {
         let spec = current_spec(service)?;
+        let problems = cluster
+            .conditions
+            .of_service(&spec.name)
+            .filter(|condition| condition.is_problem());
         let mut health = Self {
             service,
             spec,
+            problems: cluster.conditions.are_known().then(|| problems.collect()),
             updated: 0,
             outdated: 0,
             completed: 0,
             starting: 0,
             on_down_nodes: 0,
-            pending: Vec::new(),
-            failing: Vec::new(),
+            pending: 0,
+            failed: 0,
         };
         let is_wanted = |task: &&Task| {
             task.desired() != DesiredState::Remove && (spec.global || task.slot <= spec.replicas)
@@ -103,54 +61,29 @@ impl<'a> ServiceHealth<'a> {
         tasks.sort_unstable_by_key(|task| (task.slot, std::cmp::Reverse(task.attempt)));
         let current_versions = current_versions(service, spec);
         for attempts in tasks.chunk_by(|one, other| one.slot == other.slot) {
-            health.count_replica(cluster, attempts, &current_versions, now);
+            health.count_replica(cluster, attempts, &current_versions);
         }
         Some(health)
     }
 
     /// Counts one replica. `attempts` are its tasks, the newest first.
-    fn count_replica(
-        &mut self,
-        cluster: &Snapshot,
-        attempts: &[&'a Task],
-        current_versions: &[u64],
-        now: i64,
-    ) {
-        let is_current = |task: &Task| current_versions.contains(&task.spec_version);
+    fn count_replica(&mut self, cluster: &Snapshot, attempts: &[&Task], current_versions: &[u64]) {
         let newest = attempts[0];
         let serving = attempts
             .iter()
             .find(|task| task.is_serving() && !cluster.is_on_down_node(task));
-        let last_ended = attempts.iter().find(|task| !task.is_live());
-        let failure = last_ended.filter(|task| is_current(task) && self.has_failed(task));
-        let is_crash_loop = |failed: &Task| {
-            let at = failed.status.as_ref().map_or(0, |status| status.at);
-            newest.restarts >= CRASH_LOOP_RESTARTS && now.saturating_sub(at) < CRASH_LOOP_MILLIS
-        };
-        let should_run = newest.desired() <= DesiredState::Running;
-        match (serving, failure) {
-            (Some(_), Some(failed)) if is_crash_loop(failed) => self.failing.push(failed),
-            _ if should_run && newest.state() == TaskState::Pending && !newest.pending_reasons.is_empty() => {
-                self.pending.push(newest);
-            }
-            (Some(task), _) if is_current(task) => self.updated += 1,
+        match (serving, newest.state()) {
+            (Some(task), _) if current_versions.contains(&task.spec_version) => self.updated += 1,
             (Some(_), _) => self.outdated += 1,
-            (None, _) if newest.is_live() && cluster.is_on_down_node(newest) => self.on_down_nodes += 1,
-            (None, Some(failed)) => self.failing.push(failed),
-            (None, None) if newest.state() == TaskState::Complete => self.completed += 1,
-            (None, None) if newest.state() == TaskState::Lost && !self.spec.global => self.on_down_nodes += 1,
-            (None, None) if newest.is_live() && should_run => self.starting += 1,
-            (None, None) => {}
+            (None, TaskState::Complete) => self.completed += 1,
+            (None, TaskState::Failed | TaskState::Rejected) => self.failed += 1,
+            (None, TaskState::Lost) => self.on_down_nodes += u64::from(!self.spec.global),
+            (None, TaskState::Shutdown) => {}
+            (None, _) if cluster.is_on_down_node(newest) => self.on_down_nodes += 1,
+            (None, _) if newest.desired() > DesiredState::Running => {}
+            (None, _) if newest.node_id.is_empty() => self.pending += 1,
+            (None, _) => self.starting += 1,
         }
-    }
-
-    /// Returns whether a task ended although it should have kept running, or ended with an error.
-    fn has_failed(&self, task: &Task) -> bool {
-        let restarts_always =
-            restart::condition(&self.spec.restart.unwrap_or_default()) == RestartCondition::Any;
-        let should_keep_running = restarts_always && self.spec.schedule.is_none();
-        matches!(task.state(), TaskState::Failed | TaskState::Rejected)
-            || (task.state() == TaskState::Complete && should_keep_running)
     }
 
     pub(crate) fn desired(&self) -> u64 {
@@ -161,38 +94,33 @@ impl<'a> ServiceHealth<'a> {
         self.updated + self.outdated
     }
 
-    /// Returns the most urgent state that applies.
-    pub(crate) fn state(&self) -> ServiceState {
-        match self.service.update_state() {
-            _ if self.service.removing => ServiceState::Removing,
-            UpdateState::Paused => ServiceState::Paused,
-            _ if !self.failing.is_empty() => ServiceState::Failing,
-            _ if !self.pending.is_empty() => ServiceState::Pending,
-            _ if self.on_down_nodes > 0 => ServiceState::Degraded,
-            UpdateState::Updating => ServiceState::Updating,
-            UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => {
-                self.steady_state()
-            }
-        }
-    }
-
-    fn steady_state(&self) -> ServiceState {
-        if self.spec.schedule.is_some() {
-            ServiceState::Scheduled
+    /// Returns the tone and the name of the service's state. The code of its most urgent problem takes precedence.
+    pub(crate) fn state(&self) -> (Tone, &'a str) {
+        let Some(problems) = &self.problems else {
+            return (Tone::Neutral, "unknown");
+        };
+        if self.service.removing {
+            (Tone::Neutral, "removing")
+        } else if let Some(problem) = problems.first().copied() {
+            (tone_of(problem), &problem.code)
+        } else if self.service.update_state() == UpdateState::Updating {
+            (Tone::Active, "updating")
+        } else if self.spec.schedule.is_some() {
+            (Tone::Neutral, "scheduled")
         } else if self.desired() == 0 {
-            ServiceState::Stopped
+            (Tone::Neutral, "stopped")
         } else if self.completed >= self.desired() {
-            ServiceState::Completed
+            (Tone::Neutral, "completed")
         } else if self.running() + self.completed >= self.desired() {
-            ServiceState::Healthy
+            (Tone::Good, "healthy")
         } else {
-            ServiceState::Starting
+            (Tone::Active, "starting")
         }
     }
 
-    /// Returns whether the service's state calls for an action.
+    /// Returns whether the managers report a problem for the service.
     pub(crate) fn needs_attention(&self) -> bool {
-        self.state().label().0 >= Tone::Warning
+        self.state().0 >= Tone::Warning
     }
 }
 
@@ -209,22 +137,12 @@ fn current_versions(service: &Service, spec: &ServiceSpec) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::TaskState::{Complete, Failed, Pending, Running, Shutdown, Starting};
-    use bulkhead_proto::wire::{NodeStatus, RestartPolicy, UpdateStatus};
+    use bulkhead_proto::wire::TaskState::{Complete, Failed, Running, Starting};
+    use bulkhead_proto::wire::{NodeStatus, Severity, UpdateStatus};
 
-    use super::super::fixtures::{NOW, node, service, snapshot, task};
+    use super::super::Conditions;
+    use super::super::fixtures::{condition, conditions, node, service, snapshot, task};
     use super::*;
-
-    /// Returns the state of a service whose first replica has tasks in these states, the oldest first.
-    fn state_of(service: &Service, status: NodeStatus, attempts: &[TaskState], now: i64) -> ServiceState {
-        let tasks = (1..)
-            .zip(attempts)
-            .map(|(attempt, state)| task(service, 1, attempt, *state));
-        let cluster = snapshot([node(status)], [service.clone()], tasks);
-        ServiceHealth::of(&cluster, service, now)
-            .expect("it has a spec")
-            .state()
-    }
 
     fn with_new_image(mut service: Service) -> Service {
         let mut next = service.versions[0].clone();
@@ -239,67 +157,51 @@ mod tests {
     }
 
     #[test]
-    fn state_follows_the_newest_tasks_of_each_replica() {
-        let cases: [(&[TaskState], _); 9] = [
-            (&[], ServiceState::Starting),
-            (&[Running], ServiceState::Healthy),
-            (&[Pending], ServiceState::Pending),
-            (&[Failed, Pending], ServiceState::Pending),
-            (&[Failed, Starting], ServiceState::Failing),
-            (&[Complete, Starting], ServiceState::Failing),
-            (&[Failed, Running], ServiceState::Healthy),
-            (&[Failed, Failed, Running], ServiceState::Failing),
-            (&[Failed, Shutdown, Starting], ServiceState::Starting),
-        ];
-        for (attempts, want) in cases {
+    fn service_has_a_problem_only_if_the_managers_report_one() {
+        let web = service("web", 1);
+        let reported = |name, severity| conditions([condition(name, severity)]);
+        for (attempts, conditions, expected) in [
+            (
+                &[Running][..],
+                reported("db", Severity::Critical),
+                (Tone::Good, "healthy"),
+            ),
+            (
+                &[Running],
+                reported("web", Severity::Advice),
+                (Tone::Good, "healthy"),
+            ),
+            (
+                &[Running],
+                reported("web", Severity::Critical),
+                (Tone::Bad, "FromALaterRelease"),
+            ),
+            (&[Running], Conditions::new(None), (Tone::Neutral, "unknown")),
+            (&[Failed, Starting], conditions([]), (Tone::Active, "starting")),
+            (&[Failed, Complete], conditions([]), (Tone::Neutral, "completed")),
+        ] {
+            let tasks = (1..)
+                .zip(attempts)
+                .map(|(attempt, state)| task(&web, 1, attempt, *state));
+            let mut cluster = snapshot([node(NodeStatus::Ready)], [web.clone()], tasks);
+            cluster.conditions = conditions;
             assert_eq!(
-                state_of(&service("web", 1), NodeStatus::Ready, attempts, NOW),
-                want,
-                "{attempts:?}"
+                ServiceHealth::of(&cluster, &web).expect("it has a spec").state(),
+                expected
             );
         }
     }
 
     #[test]
-    fn crash_loop_ends_once_a_task_stays_up() {
-        let state = state_of(
-            &service("web", 1),
-            NodeStatus::Ready,
-            &[Failed, Failed, Running],
-            NOW + CRASH_LOOP_MILLIS,
-        );
-        assert_eq!(state, ServiceState::Healthy);
-    }
-
-    #[test]
     fn replica_on_a_down_node_does_not_count_as_running() {
-        assert_eq!(
-            state_of(&service("web", 1), NodeStatus::Down, &[Running], NOW),
-            ServiceState::Degraded
+        let web = service("web", 1);
+        let cluster = snapshot(
+            [node(NodeStatus::Down)],
+            [web.clone()],
+            [task(&web, 1, 1, Running)],
         );
-    }
-
-    #[test]
-    fn job_that_exits_with_success_is_completed() {
-        let mut job = service("job", 1);
-        let restart = RestartPolicy {
-            condition: RestartCondition::OnFailure.into(),
-            ..Default::default()
-        };
-        job.versions[0].spec.as_mut().expect("it has a spec").restart = Some(restart);
-        assert_eq!(
-            state_of(&job, NodeStatus::Ready, &[Failed, Complete], NOW),
-            ServiceState::Completed
-        );
-    }
-
-    #[test]
-    fn failures_of_an_earlier_version_do_not_count_against_an_update() {
-        let web = with_new_image(service("web", 1));
-        assert_eq!(
-            state_of(&web, NodeStatus::Ready, &[Failed, Failed], NOW),
-            ServiceState::Updating
-        );
+        let health = ServiceHealth::of(&cluster, &web).expect("it has a spec");
+        assert_eq!((health.running(), health.on_down_nodes), (0, 1));
     }
 
     #[test]
@@ -316,7 +218,7 @@ mod tests {
             task(&web, 3, 1, Running),
         ];
         let cluster = snapshot([node(NodeStatus::Ready)], [web.clone()], tasks);
-        let health = ServiceHealth::of(&cluster, &web, NOW).expect("it has a spec");
+        let health = ServiceHealth::of(&cluster, &web).expect("it has a spec");
         assert_eq!((health.updated, health.outdated), (1, 1));
     }
 }

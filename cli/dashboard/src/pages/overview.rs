@@ -3,48 +3,49 @@
 use std::collections::BTreeSet;
 
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{GetUsageRequest, Group, Kind, Node, UpdateState};
+use bulkhead_proto::wire::{Condition, GetUsageRequest, Kind, Node, Severity, UpdateState};
 use maud::{Markup, html};
 
 use super::{Page, events, links, replicas, usage};
 use crate::context::PageContext;
-use crate::health::{AttentionItem, ClusterHealth, Host, ServiceHealth, member_state};
+use crate::health::{Host, ServiceHealth, member_state, tone_of};
 use crate::route::Route;
 use crate::ui::{self, Tone};
 
-/// The number of problems on one page, and the maximum number of rollouts and of events.
+/// The number of problems on one page, and the maximum number of entries in each other list.
 const MAX_ITEMS: usize = 8;
 /// Maximum number of workers for which the page charts the total usage, because each refresh queries all of them.
 const MAX_CHARTED_WORKERS: usize = 24;
 
 pub(super) fn render(cx: &PageContext<'_>) -> Page {
     let cluster = cx.cluster;
-    let services = Vec::from_iter(ServiceHealth::all(cluster, cx.now));
-    let nodes = Vec::from_iter(cluster.all::<Node>().cloned());
-    let groups = Vec::from_iter(cluster.sorted::<Group>().cloned());
-    let findings = (cx.describe.findings)(&cluster.status, &nodes, &groups, cx.now);
-    let health = ClusterHealth::of(cluster, &services, findings, cx.now);
-    let (problems, pagination) = ui::paginate(cx.link, &health.problems, MAX_ITEMS);
+    let services = Vec::from_iter(ServiceHealth::all(cluster));
+    let conditions = cluster.conditions.all();
+    let (tone, verdict) = cluster.conditions.verdict();
+    let of = |severity| Vec::from_iter(conditions.iter().filter(|found| found.urgency() == severity));
+    let advice = of(Severity::Advice);
+    let all_problems = Vec::from_iter(conditions.iter().filter(|found| found.is_problem()));
+    let (problems, pagination) = ui::paginate(cx.link, &all_problems, MAX_ITEMS);
     let body = html! {
         (ui::page_header(&[], "Overview", html! {}, "", html! {}))
-        section #health .card.health.(health.tone.class()) {
-            (health.tone.icon())
-            div { h2 { (health.sentence) } p.muted { (quorum_margin(cx)) } }
+        section #health .card.health.(tone.class()) {
+            (tone.icon())
+            div { h2 { (verdict) } p.muted { (quorum_margin(cx)) } }
         }
         (tiles(cx, &services))
         .columns.with-aside {
             .column {
                 @if !problems.is_empty() {
-                    (ui::card_with("Needs attention", html! { (ui::count(health.problems.len(), "item")) },
-                        html! { (ui::list(problems.iter().map(item))) (pagination) }))
+                    (ui::card_with("Needs attention", html! { (ui::count(all_problems.len(), "item")) },
+                        html! { (ui::list(problems.iter().map(|found| item(cx, found)))) (pagination) }))
                 }
-                (in_progress(cx, &services, &health.in_progress))
+                (in_progress(cx, &services, &of(Severity::Notice)))
                 @if services.is_empty() {
                     (ui::card("Services", ui::empty("No services yet", "Deploy a Compose file to start the first ones.",
                         Some("bulkhead stack deploy -c compose.yml NAME"))))
                 }
-                (total_usage(cx, &nodes))
-                @if !health.advice.is_empty() { (ui::card("Recommendations", ui::list(health.advice.iter().map(item)))) }
+                (total_usage(cx))
+                @if !advice.is_empty() { (ui::card("Recommendations", ui::list(first_items(cx, &advice)))) }
             }
             .column {
                 (managers(cx))
@@ -92,36 +93,78 @@ fn tiles(cx: &PageContext<'_>, services: &[ServiceHealth<'_>]) -> Markup {
     let unready = Host::all(cluster).filter(|host| !host.is_ready(cluster)).count();
     let unhealthy = services.iter().filter(|health| health.needs_attention()).count();
     let running: u64 = services.iter().map(ServiceHealth::running).sum();
-    let pending = services.iter().map(|health| health.pending.len()).sum();
+    let pending = services
+        .iter()
+        .map(|health| usize::try_from(health.pending).unwrap_or(usize::MAX))
+        .sum();
+    let service_tile = if cluster.conditions.are_known() {
+        ui::stat(
+            "Services",
+            share(services.len() - unhealthy, services.len(), "healthy"),
+            html! { a href=(Route::Services) { (shortfall(unhealthy, "unhealthy", "no problems")) } },
+        )
+    } else {
+        ui::stat(
+            "Services",
+            html! { (ui::number(services.len())) },
+            ui::status(Tone::Neutral, "health unknown"),
+        )
+    };
     html! {
         .stats {
             (ui::stat("Managers", managers, margin))
             (ui::stat("Nodes", share(hosts - unready, hosts, "ready"),
                 html! { a href=(Route::Topology) { (shortfall(unready, "not ready", "all ready")) } }))
-            (ui::stat("Services", share(services.len() - unhealthy, services.len(), "healthy"),
-                html! { a href=(Route::Services) { (shortfall(unhealthy, "unhealthy", "no problems")) } }))
+            (service_tile)
             (ui::stat("Tasks", html! { (ui::number(running)) small { " running" } },
                 html! { a href=(Route::Tasks) { (shortfall(pending, "pending", "none pending")) } }))
         }
     }
 }
 
-fn item(item: &AttentionItem) -> Markup {
+fn item(cx: &PageContext<'_>, condition: &Condition) -> Markup {
+    let page = match (condition.kind(), condition.name.as_str()) {
+        (_, "") => None,
+        (Kind::Service, name) => Some(Route::Service(name.to_owned())),
+        (Kind::Node, name) => cx
+            .cluster
+            .named::<Node>(name)
+            .map(|_| Route::Node(name.to_owned())),
+        (Kind::Group, _) => Some(Route::Machines),
+        _ => None,
+    };
+    let (tone, summary) = (tone_of(condition), ui::text(&condition.summary));
     html! {
-        .finding.(item.tone.class()) {
-            (item.tone.icon())
+        .finding.(tone.class()) {
+            (tone.icon())
             div {
-                strong {
-                    @if let Some(page) = &item.page { a href=(page) { (ui::text(&item.title)) } } @else { (ui::sentence(&item.title)) }
+                strong { @if let Some(page) = page { a href=(page) { (summary) } } @else { (summary) } }
+                @if !condition.cause.is_empty() { p.muted.clamped { (ui::text(&condition.cause)) } }
+                p.note {
+                    (ui::text(&condition.code))
+                    @if condition.since != 0 { ", began " (ui::time(condition.since, cx.now)) }
                 }
-                @if !item.cause.is_empty() { p.muted.clamped { (ui::sentence(&item.cause)) } }
-                @if let Some(command) = &item.command { (ui::command(command)) }
+                @if !condition.command.is_empty() { (ui::command(&condition.command)) }
             }
         }
     }
 }
 
-fn in_progress(cx: &PageContext<'_>, services: &[ServiceHealth<'_>], operations: &[AttentionItem]) -> Markup {
+/// Renders the first conditions, and the number of the others.
+fn first_items(cx: &PageContext<'_>, conditions: &[&Condition]) -> Vec<Markup> {
+    let mut items = Vec::from_iter(conditions.iter().take(MAX_ITEMS).map(|found| item(cx, found)));
+    if let more @ 1.. = conditions
+        .iter()
+        .skip(MAX_ITEMS)
+        .map(|found| found.objects())
+        .sum::<u32>()
+    {
+        items.push(html! { p.muted { "And " (ui::number(more)) " more. " code { "bulkhead status" } " shows them." } });
+    }
+    items
+}
+
+fn in_progress(cx: &PageContext<'_>, services: &[ServiceHealth<'_>], operations: &[&Condition]) -> Markup {
     let rollouts = Vec::from_iter(
         services
             .iter()
@@ -151,12 +194,16 @@ fn in_progress(cx: &PageContext<'_>, services: &[ServiceHealth<'_>], operations:
         .iter()
         .take(MAX_ITEMS)
         .map(rollout)
-        .chain(operations.iter().map(item));
+        .chain(first_items(cx, operations));
     ui::card_with("In progress", all, ui::list(items))
 }
 
-fn total_usage(cx: &PageContext<'_>, nodes: &[Node]) -> Markup {
-    let workers = nodes.iter().filter(|node| node.role().runs_tasks()).count();
+fn total_usage(cx: &PageContext<'_>) -> Markup {
+    let workers = cx
+        .cluster
+        .all::<Node>()
+        .filter(|node| node.role().runs_tasks())
+        .count();
     if !(1..=MAX_CHARTED_WORKERS).contains(&workers) || !cx.cluster.access.allows(Permission::Read, "") {
         return html! {};
     }

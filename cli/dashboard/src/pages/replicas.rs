@@ -11,7 +11,7 @@ use crate::ui::{self, Column, Tone};
 
 /// Renders the state of a service as a badge.
 pub(super) fn badge(health: &ServiceHealth<'_>) -> Markup {
-    let (tone, label) = health.state().label();
+    let (tone, label) = health.state();
     ui::badge(tone, label)
 }
 
@@ -26,8 +26,8 @@ pub(super) fn progress(health: &ServiceHealth<'_>) -> Markup {
         ),
         (Tone::Good, health.completed, "completed"),
         (Tone::Active, health.starting, "starting"),
-        (Tone::Bad, health.failing.len() as u64, "failing"),
-        (Tone::Warning, health.pending.len() as u64, "pending"),
+        (Tone::Bad, health.failed, "failed"),
+        (Tone::Warning, health.pending, "pending"),
         (Tone::Warning, health.on_down_nodes, "on down nodes"),
         (Tone::Neutral, health.outdated, "on an earlier version"),
     ];

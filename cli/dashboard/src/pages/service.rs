@@ -11,13 +11,13 @@ use maud::{Markup, html};
 
 use super::{Page, logs, placement, replicas, task_list, usage};
 use crate::context::PageContext;
-use crate::health::{ServiceHealth, service_problem};
+use crate::health::{ServiceHealth, tone_of};
 use crate::route::{ActionKind, Route};
 use crate::ui::{self, Tone};
 
 pub(super) fn render(cx: &PageContext<'_>, name: &str) -> Page {
     let service = cx.cluster.named::<Service>(name);
-    let Some(health) = service.and_then(|service| ServiceHealth::of(cx.cluster, service, cx.now)) else {
+    let Some(health) = service.and_then(|service| ServiceHealth::of(cx.cluster, service)) else {
         return Page::not_found("service", name);
     };
     let (stack, service) = (&health.spec.stack, name.to_owned());
@@ -98,10 +98,10 @@ fn summary(cx: &PageContext<'_>, health: &ServiceHealth<'_>) -> Markup {
         }
     };
     html! {
-        @if let Some(problem) = service_problem(cx.cluster, health) {
-            (ui::notice(problem.tone, &problem.title, html! {
-                p { (ui::text(&problem.cause)) }
-                @if let Some(command) = &problem.command { (ui::command(command)) }
+        @for condition in cx.cluster.conditions.of_service(&health.spec.name) {
+            (ui::notice(tone_of(condition), &condition.summary, html! {
+                @if !condition.cause.is_empty() { p { (ui::text(&condition.cause)) } }
+                @if !condition.command.is_empty() { (ui::command(&condition.command)) }
             }))
         }
         @if update.state() == UpdateState::RolledBack {

@@ -14,7 +14,7 @@ pub(super) fn render(cx: &PageContext<'_>) -> Page {
     let matches =
         |health: &ServiceHealth<'_>| ui::matches(cx.link, &[&health.spec.name, &health.spec.image_name]);
     let is_updating = |health: &ServiceHealth<'_>| health.service.update_state() == UpdateState::Updating;
-    let mut services = Vec::from_iter(ServiceHealth::all(cx.cluster, cx.now).filter(matches));
+    let mut services = Vec::from_iter(ServiceHealth::all(cx.cluster).filter(matches));
     let states = [
         ("", "All", Some(services.len())),
         (

@@ -20,7 +20,7 @@ pub(super) fn render(cx: &PageContext<'_>) -> Page {
         .sorted::<Stack>()
         .map(|stack| (stack.name.as_str(), Vec::new()));
     let mut stacks: BTreeMap<&str, Vec<ServiceHealth<'_>>> = limited.collect();
-    for health in ServiceHealth::all(cx.cluster, cx.now).filter(|health| !health.spec.stack.is_empty()) {
+    for health in ServiceHealth::all(cx.cluster).filter(|health| !health.spec.stack.is_empty()) {
         stacks.entry(&health.spec.stack).or_default().push(health);
     }
     let matching = Vec::from_iter(stacks.iter().filter(|(name, _)| ui::matches(cx.link, &[name])));
@@ -75,7 +75,7 @@ pub(super) fn render(cx: &PageContext<'_>) -> Page {
 
 /// Renders the state of a stack, which is the most urgent state of its services.
 pub(super) fn badge(services: &[ServiceHealth<'_>]) -> Markup {
-    let states = services.iter().map(|health| health.state().label());
+    let states = services.iter().map(|health| health.state());
     let (tone, label) = states
         .max_by_key(|(tone, _)| *tone)
         .unwrap_or((Tone::Neutral, "empty"));

@@ -5,14 +5,14 @@ use std::cell::RefCell;
 use bulkhead_proto::describe;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::{
-    GetTrafficStatsResponse, GetUsageResponse, Label, LogLine, Node, NodeStatus, RoleBinding, Service, Task,
-    TaskState, TrafficStats, Usage, UserRole,
+    Condition, GetTrafficStatsResponse, GetUsageResponse, Label, LogLine, Node, NodeStatus, RoleBinding,
+    Service, Severity, Task, TaskState, TrafficStats, Usage, UserRole,
 };
 
 use super::*;
 use crate::Descriptions;
 use crate::context::Answers;
-use crate::health::fixtures::{NOW, id, node, service, snapshot, task};
+use crate::health::fixtures::{NOW, condition, conditions, id, node, service, snapshot, task};
 use crate::model::Snapshot;
 use crate::query::{Answer, Logs, Query, Traffic, TrafficSample};
 use crate::route::Link;
@@ -23,7 +23,6 @@ const VARIABLE_VALUE: &str = "hunter2";
 const MAX_PAGE_BYTES: usize = 300_000;
 
 const DESCRIPTIONS: Descriptions = Descriptions {
-    findings: |_, _, _, _| Vec::new(),
     spec_diff: |_, _| Vec::new(),
     event_detail: |_| String::new(),
     audit_actor: |_| String::new(),
@@ -79,6 +78,16 @@ fn cluster(size: u32) -> Snapshot {
         .flat_map(|(number, service)| (1..=30).map(move |slot| replica(number, service, slot)));
     let mut cluster = snapshot(nodes, services.clone(), tasks);
     cluster.connection = Connection::Live;
+    let hostile = |severity, number| Condition {
+        code: HOSTILE.into(),
+        summary: HOSTILE.into(),
+        cause: HOSTILE.into(),
+        command: HOSTILE.into(),
+        ..condition(&format!("shop_{number}"), severity)
+    };
+    let severities = [Severity::Critical, Severity::Notice, Severity::Advice].into_iter();
+    cluster.conditions =
+        conditions(severities.flat_map(|severity| (0..size).map(move |number| hostile(severity, number))));
     cluster
 }
 
@@ -217,4 +226,21 @@ fn viewer_is_offered_neither_actions_nor_logs() {
     assert_eq!(shown(&cluster), [true; 3]);
     cluster.access = UserAccess::new("vera", &[RoleBinding::new(UserRole::Viewer, "")]);
     assert_eq!(shown(&cluster), [false; 3]);
+}
+
+#[test]
+fn condition_with_an_unknown_code_is_shown_in_the_overview_and_with_its_service() {
+    let mut cluster = cluster(2);
+    cluster.conditions = conditions([condition("shop_0", Severity::Warning)]);
+    for link in [Route::Overview.into(), service_page("")] {
+        let page = render_answered(&cluster, &link);
+        for text in [
+            "FromALaterRelease",
+            "service shop_0 is haunted",
+            "it makes noises",
+            "bulkhead service logs shop_0",
+        ] {
+            assert!(page.contains(text), "{link} lacks {text}");
+        }
+    }
 }

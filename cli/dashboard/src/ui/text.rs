@@ -46,16 +46,6 @@ fn split_advice(hint: &str) -> (&str, Option<&str>) {
     split_at_command(hint, last_quoted.or_else(unquoted))
 }
 
-/// Like [`split_advice`], but accepts only a command in single quotes at the very end. Untrusted text before the end of
-/// the message cannot change the command.
-pub(crate) fn split_final_command(message: &str) -> (&str, Option<&str>) {
-    let quoted = message.strip_suffix('\'').and_then(|rest| rest.rsplit_once('\''));
-    let command = quoted
-        .map(|(_, code)| code)
-        .filter(|code| code.starts_with("bulkhead "));
-    split_at_command(message, command)
-}
-
 fn split_at_command<'a>(hint: &'a str, command: Option<&'a str>) -> (&'a str, Option<&'a str>) {
     let Some(command) = command.filter(|line| is_alphanumeric_or(line, " -_.:=/@")) else {
         return (hint, None);

@@ -352,7 +352,7 @@ fn format_text(status: &RotationStatus) -> String {
 }
 
 /// Formats the status of an external signer on one line.
-pub(crate) fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
+fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
     let of = root(&signer.root);
     let signer_state = match (signer.failing_since, signer.last_success_at) {
         (0, 0) => "has not been used yet".to_owned(),

@@ -7,7 +7,6 @@ use clap::Subcommand;
 use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::client::wait::{self, WaitOptions};
-use crate::commands::status::describe_reencryption;
 use crate::error::CliError;
 use crate::output::text;
 
@@ -52,6 +51,15 @@ fn completion_message(status: &ClusterStatus) -> Option<String> {
     let done = !status.stale && status.key_ring_epochs == 1 && stores_done;
     let ring = &status.key_ring;
     done.then(|| format!("{ring}; the old key and its data are gone from every manager's disk"))
+}
+
+/// Describes which managers still have data on disk that has not been re-encrypted.
+fn describe_reencryption(status: &ClusterStatus) -> String {
+    let lagging = status.members.iter().filter(|m| m.resealed < status.reseal);
+    match Vec::from_iter(lagging.map(|m| &*m.name)).join(", ").as_str() {
+        "" => "no old keys or entries remain on any manager's disk".to_owned(),
+        lagging => format!("older keys and entries are still on the disk of {lagging}"),
+    }
 }
 
 fn progress_message(status: &ClusterStatus) -> String {

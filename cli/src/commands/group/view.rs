@@ -76,24 +76,6 @@ pub(crate) fn state(group: &Group, item: &ListItem) -> &'static str {
     }
 }
 
-/// Returns the sentence for `cluster status` about a group that does not make progress by itself.
-pub(crate) fn attention_item(group: &Group) -> Option<String> {
-    let paused = group
-        .update
-        .as_ref()
-        .filter(|update| update.state() == UpdateState::Paused);
-    let problem = match (paused, group.last_error.lines().next()) {
-        (Some(update), _) => format!("is paused: {}", update.message),
-        (None, Some(error)) if group.failures > 0 => format!("cannot start an instance: {error}"),
-        (None, _) if !group.waiting_for.is_empty() => format!("is waiting: {}", group.waiting_for),
-        (None, _) => return None,
-    };
-    Some(format!(
-        "group {name} {problem}; see 'bulkhead group inspect {name}'",
-        name = group.name
-    ))
-}
-
 /// Returns the JSON of a group with those of `instances` that belong to it.
 pub(super) fn inspect_json(item: &ListItem, instances: &[ListItem]) -> Option<Value> {
     let group: &Group = item.of()?;

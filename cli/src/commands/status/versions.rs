@@ -1,4 +1,4 @@
-//! Summarizes the versions that the nodes report, for `cluster status`.
+//! Summarizes the versions that the nodes report, for `status`.
 
 use std::collections::BTreeMap;
 
@@ -49,33 +49,9 @@ impl<'a> ClusterVersions<'a> {
         Some(format!("upgrade in progress: {}", parts.join(", ")))
     }
 
-    /// Returns a warning if the nodes are more than one minor release apart.
-    pub(super) fn skew_warning(&self) -> Option<String> {
-        let releases = || self.0.keys().copied().filter_map(minor_release);
-        let ((old_major, old_minor), (new_major, new_minor)) = (releases().min()?, releases().max()?);
-        // Only the release notes say which minor release is the last one before a major release.
-        let is_supported = match new_major - old_major {
-            0 => new_minor - old_minor <= 1,
-            1 => new_minor == 0,
-            _ => false,
-        };
-        (!is_supported).then(|| {
-            format!(
-                "nodes run releases {old_major}.{old_minor} and {new_major}.{new_minor}, but only consecutive minor \
-                 releases work together; upgrade the oldest nodes in 'bulkhead node ls'"
-            )
-        })
-    }
-
     pub(super) fn json(&self) -> Value {
         json!(self.0)
     }
-}
-
-/// Returns the major and minor numbers of a semantic version.
-fn minor_release(version: &str) -> Option<(u32, u32)> {
-    let mut numbers = version.split('.').map(str::parse::<u32>);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 #[cfg(test)]
@@ -94,20 +70,5 @@ mod tests {
             versions("0.2.0 0.1.0 0.1.0").summary().as_deref(),
             Some("upgrade in progress: 0.1.0 on 2 nodes, 0.2.0 on 1 node")
         );
-    }
-
-    #[test]
-    fn only_consecutive_minor_releases_are_a_supported_version_skew() {
-        for (list, is_supported) in [
-            ("0.1.0 0.1.7", true),
-            ("0.9.3 0.10.0", true),
-            ("0.9.3 1.0.0", true),
-            ("0.1.0 unknown", true),
-            ("0.1.0 0.2.0 0.3.0", false),
-            ("0.9.0 1.1.0", false),
-            ("1.0.0 3.0.0", false),
-        ] {
-            assert_eq!(versions(list).skew_warning().is_none(), is_supported, "{list}");
-        }
     }
 }

@@ -1,11 +1,11 @@
 //! `trust status`: shows what the cluster's signatures guarantee, and what needs attention.
 
-use bulkhead_proto::wire::PendingTrustChange;
+use bulkhead_proto::wire::{Condition, Kind, PendingTrustChange};
 use bulkhead_trust::{RepositoryEditor, RoleSigners, SignedContent, TrustLevel, role};
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
-use crate::commands::status::trust_warnings;
+use crate::commands::status::{conditions, fetch_health};
 use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 use crate::resource;
@@ -82,7 +82,21 @@ pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let pending = pending_changes(&mut session).await?;
     let os_images = os_images(&mut session).await?;
     let status = session.remote.connection.status().await?;
-    let attention = trust_warnings(&status.trust.unwrap_or_default(), text::now_ms());
+    let attention = match fetch_health(&mut session.remote.connection, &status).await? {
+        Some(health) => {
+            // Pending changes have their own lines.
+            let is_shown = |found: &&Condition| {
+                found.code.starts_with("Trust") && found.kind() != Kind::PendingTrustChange
+            };
+            health
+                .conditions
+                .iter()
+                .filter(is_shown)
+                .map(conditions::sentence)
+                .collect()
+        }
+        None => vec![conditions::UNKNOWN_HEALTH.to_owned()],
+    };
     let (policy, root_version) = (session.policy(), session.remote.repository().root_version());
     // The managers renew their own roles.
     let manual = roles

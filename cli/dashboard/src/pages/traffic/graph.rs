@@ -212,10 +212,10 @@ fn line(edge: &Edge<'_>, curves: &[(Point, Point)], is_reversed: bool) -> Markup
 
 fn vertex(cx: &PageContext<'_>, name: &str, (x, y): Point) -> Markup {
     let service = cx.cluster.named::<Service>(name);
-    let health = service.and_then(|service| ServiceHealth::of(cx.cluster, service, cx.now));
+    let health = service.and_then(|service| ServiceHealth::of(cx.cluster, service));
     let (tone, detail) = match &health {
         Some(health) => {
-            let (tone, state) = health.state().label();
+            let (tone, state) = health.state();
             (
                 tone,
                 format!("{state} · {} of {}", health.running(), health.desired()),
