@@ -22,9 +22,12 @@ services:
     command:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
+      - --web.user-assets=/etc/prometheus/assets
+      - --web.external-url=http://127.0.0.1:9090
     configs:
       - {source: prometheus, target: /etc/prometheus/prometheus.yml}
       - {source: alerts, target: /etc/prometheus/alerts.yml}
+      - {source: runbooks, target: /etc/prometheus/assets/runbooks.html}
     volumes: ["data:/prometheus"]
     secrets: [bearer-token]
     # Prometheus has no authentication, so only the workers' own hosts can reach it, for example through SSH.
@@ -34,6 +37,7 @@ services:
 configs:
   prometheus: {file: prometheus.yml}
   alerts: {file: alerts.yml}
+  runbooks: {environment: RUNBOOKS}
 
 secrets:
   login-token: {environment: LOGIN_TOKEN}

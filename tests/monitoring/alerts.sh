@@ -10,10 +10,10 @@ token=$work/metrics.token
 
 # Prints the value of a PromQL expression that has one result: value EXPRESSION
 value() { curl -fsS "http://$prometheus/api/v1/query" --data-urlencode "query=$1" | jq -er '.data.result[0].value[1]'; }
-# Prints the firing alerts, each as NAME or NAME/NODE.
+# Prints the firing alerts, each as NAME or NAME/OBJECT. The name of a condition is its code.
 firing() {
     curl -fsS "http://$prometheus/api/v1/alerts" |
-        jq -r '.data.alerts[] | select(.state == "firing").labels | [.alertname, .node // empty] | join("/")' | sort | xargs
+        jq -r '.data.alerts[] | select(.state == "firing").labels | [.code // .alertname, .node // .name // empty] | join("/")' | sort | xargs
 }
 fires() { local alerts && alerts=$(firing) && echo "$alerts" && [[ " $alerts " == *" $1 "* ]]; }
 # Waits until Prometheus has scraped this many daemons successfully, starting from now: expect_scrapes COUNT
@@ -50,7 +50,10 @@ eventually "the exporter lists the daemons" fetch /targets
     printf 'global: {evaluation_interval: 5s}\nrule_files: ["%s"]\n' "$rules"
 } >"$work/prometheus.yml"
 promtool check config "$work/prometheus.yml"
-prometheus --config.file "$work/prometheus.yml" --storage.tsdb.path "$work/tsdb" --web.listen-address "$prometheus" 2>"$work/prometheus.log" &
+mkdir "$work/assets"
+bulkhead metrics runbooks >"$work/assets/runbooks.html"
+prometheus --config.file "$work/prometheus.yml" --storage.tsdb.path "$work/tsdb" --web.listen-address "$prometheus" \
+    --web.external-url "http://$prometheus" --web.user-assets "$work/assets" 2>"$work/prometheus.log" &
 expect_scrapes 5
 prints 2 value 'max(bulkhead_service_replicas_running{service="web"})' || fail "Prometheus does not see the replicas"
 
@@ -82,7 +85,10 @@ step "$(value 'sum(count_over_time(up[1h]) - sum_over_time(up[1h]))') of $(value
 step "killing a manager and a worker"
 bulkhead cluster update --cert-expiry 1h >/dev/null
 bulkhead dev kill manager-1 worker-2 >/dev/null
-eventually "their alerts fire" prints "BulkheadManagerDown/manager-1 BulkheadWorkerDown/worker-2" firing
+eventually "their alerts fire" prints "ManagerUnreachable/manager-1 NodeDown/worker-2" firing
+for link in $(curl -fsS "http://$prometheus/api/v1/alerts" | jq -r '.data.alerts[].annotations.runbook_url'); do
+    curl -fsS "$link" | grep "id=\"${link#*#}\"" || fail "$link is not a runbook"
+done
 expect_scrapes 3
 
 step "killing a second manager"
@@ -93,4 +99,6 @@ prints 5 value 'count(up)' || fail "service discovery has lost targets"
 step "restarting the nodes"
 bulkhead dev start manager-1 manager-2 worker-2 >/dev/null
 expect_scrapes 5
+eventually "both replicas are reported on one node" fires ServiceOnOneNode/web
+bulkhead service rebalance web >/dev/null
 eventually "the alerts are resolved" prints "" firing

@@ -34,12 +34,14 @@ bulkhead image pack "$work/bulkhead" -t bulkhead:1 >/dev/null
 bulkhead grant create host-port 7443 --service monitoring_exporter >/dev/null
 LOGIN_TOKEN=$(bulkhead user create prometheus --role metrics)
 BEARER_TOKEN=$(head -c 24 /dev/urandom | base64)
-export LOGIN_TOKEN BEARER_TOKEN MANAGER_NETWORK=192.0.2.0/24 PROMETHEUS_IMAGE=prometheus:1
+RUNBOOKS=$(bulkhead metrics runbooks)
+export LOGIN_TOKEN BEARER_TOKEN RUNBOOKS MANAGER_NETWORK=192.0.2.0/24 PROMETHEUS_IMAGE=prometheus:1
 bulkhead stack deploy -c "$(dirname "$0")/../../examples/prometheus/docker-compose.yml" monitoring
 bulkhead stack logs --follow monitoring >"$work/b/stack.log" 2>&1 &
 
 eventually "Prometheus scrapes both nodes" prints "manager/manager-a worker/worker-b" scraped_since 0
 eventually "Prometheus evaluates the rules" prints ok api rules '[.data.groups[].rules[].health] | unique | join(" ")'
+on b curl -fsS http://127.0.0.1:9090/user/runbooks.html | grep 'id="bulkheadquorumlost"' || fail "Prometheus does not serve the runbooks"
 
 # The login token is used up, so the new task needs the credential in the volume.
 bulkhead service restart monitoring_exporter

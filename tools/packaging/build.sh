@@ -47,6 +47,7 @@ stage_prefix() {
     install -D -m 644 "$packaging/systemd/bulkhead.sysusers" "$prefix/lib/sysusers.d/bulkhead.conf"
     install -D -m 644 -t "$prefix/share/doc/bulkhead" "$repository/NOTICE" "$repository/docs/how-to/respond-to-alerts.md"
     install -D -m 644 -t "$prefix/share/bulkhead" "$repository/examples/prometheus/alerts.yml"
+    "$binaries/bulkhead" metrics runbooks >"$prefix/share/bulkhead/runbooks.html"
 
     write_man_pages "$prefix/share/man/man1"
     install -D -m 644 -t "$prefix/share/man/man8" "$packaging"/man/*.8

@@ -2,6 +2,7 @@
 
 mod bearer_token;
 mod exporter;
+mod runbooks;
 mod targets;
 
 use std::net::SocketAddr;
@@ -40,6 +41,8 @@ pub(crate) enum MetricsCommand {
         #[command(flatten)]
         token: BearerTokenArgs,
     },
+    /// Print the runbooks of the alerts as an HTML page, which Prometheus serves from --web.user-assets
+    Runbooks,
 }
 
 /// Flags of `metrics serve`.
@@ -75,6 +78,7 @@ impl BearerTokenArgs {
 pub(crate) async fn run(command: MetricsCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
         MetricsCommand::Serve(args) => Box::pin(serve(args, app)).await,
+        MetricsCommand::Runbooks => app.print(&runbooks::page()).map(|()| Exit::Done),
         MetricsCommand::Config { exporter, token } => {
             app.print(&scrape_configuration(&exporter, &token.path(app)?))?;
             Ok(Exit::Done)

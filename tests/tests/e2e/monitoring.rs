@@ -61,10 +61,11 @@ fn every_alert_has_a_runbook_and_a_unit_test() {
     assert_eq!(alerts.len(), RUNBOOKS.matches("\n### ").count());
     for alert in alerts {
         let name = alert.lines().next().expect("a name");
-        let link = format!(
-            "runbook_url: docs/how-to/respond-to-alerts.md#{}\n",
-            name.to_lowercase()
-        );
+        let section = match name {
+            "BulkheadCondition" => "{{ $labels.code | toLower }}".to_owned(),
+            name => name.to_lowercase(),
+        };
+        let link = format!("/user/runbooks.html#{section}\"\n");
         assert!(alert.contains(&link), "{name} has no link to its runbook");
         assert!(
             RUNBOOKS.contains(&format!("\n### {name}\n")),
