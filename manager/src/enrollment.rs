@@ -174,7 +174,8 @@ impl EnrollmentService {
                         .issue(cluster, node, role, join_request.key(), validity)
                         .await;
                     step = new.step(signed.map_err(not_signed)?, context.now_ms());
-                    // Ensures that no certificate is committed after its root was retired.
+                    // Ensures that no certificate is committed after its root was retired, and that no old node
+                    // joins after the feature version was raised.
                     step.unless_changed(cluster);
                     if let Some(index) = propose(&actor, step).await? {
                         tracing::info!(target: "audit", %node, %role, actor, index, "node admitted");

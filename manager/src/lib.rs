@@ -27,6 +27,7 @@ pub mod status_error;
 mod testing;
 mod ticker;
 mod trust;
+pub mod versions;
 pub mod workers;
 
 pub use context::ManagerContext;

@@ -146,7 +146,7 @@ codes! {
     NotMember = "BH-E0050", Failed, "not in a cluster";
     /// The daemon is already a member of a cluster.
     AlreadyMember = "BH-E0051", Failed, "already in a cluster";
-    /// The server's version does not have this method.
+    /// The server's release or the cluster's feature version does not allow this request.
     Unsupported = "BH-E0052", Failed, "not supported by the server";
     /// Too many requests are in progress; nothing was changed.
     Busy = "BH-E0053", NoQuorum, "too busy";

@@ -12,6 +12,7 @@ pub mod describe;
 pub mod dns;
 mod docker_syntax;
 pub mod egress;
+pub mod feature;
 pub mod grant;
 pub mod ids;
 pub mod label;

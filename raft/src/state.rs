@@ -27,8 +27,9 @@ use imbl::OrdSet;
 use imbl::ordmap::{DiffItem, OrdMap};
 use sha2::{Digest as _, Sha256};
 
-pub use apply::{ApplyResult, FEATURE_VERSION, FatalApplyError};
+pub use apply::{ApplyResult, FatalApplyError};
 pub use audit::AuditLog;
+pub use bulkhead_proto::feature::FEATURE_VERSION;
 use events::RecentlyChangedKeys;
 pub use events::{EventRingBuffer, EventsCompactedError, ObjectChange, ObjectEvent};
 pub use restriction::ObjectFilter;

@@ -224,8 +224,7 @@ fn description(name: &str) -> NodeDescription {
         architecture: std::env::consts::ARCH.to_owned(),
         cpu_millis: RESOURCES.0,
         memory_bytes: RESOURCES.1,
-        binary_version: env!("CARGO_PKG_VERSION").into(),
         simulated: true,
-        ..Default::default()
+        ..NodeDescription::of_this_release()
     }
 }

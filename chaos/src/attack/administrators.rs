@@ -36,7 +36,7 @@ pub(super) async fn bidi_override(fixture: &mut AttackFixture) -> AttackResult {
         hostname: text.clone(),
         kernel: text.clone(),
         binary_version: text,
-        ..NodeDescription::default()
+        ..NodeDescription::of_this_release()
     };
     let rogue = match RogueWorker::join(fixture, "", description).await? {
         Ok(rogue) => rogue,

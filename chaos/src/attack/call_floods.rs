@@ -17,7 +17,7 @@ use super::{AttackOutcome, AttackResult};
 
 /// Joins as a worker without tasks, and connects to a manager with its key.
 async fn connect_as_worker(fixture: &AttackFixture, name: &str) -> anyhow::Result<Channel> {
-    let joined = RogueWorker::join(fixture, name, NodeDescription::default()).await?;
+    let joined = RogueWorker::join(fixture, name, NodeDescription::of_this_release()).await?;
     let worker = joined.context("a worker with a valid join token was rejected")?;
     Ok(connect(fixture.address(), Some(&worker.identity)).await?)
 }

@@ -32,7 +32,7 @@ pub(super) async fn wrong_clock(fixture: &mut AttackFixture) -> AttackResult {
     if let success @ AttackOutcome::Succeeded(_) = seize_leadership(fixture, last_key).await? {
         return Ok(success); // succeeded even without clock skew
     }
-    let joined = RogueWorker::join(fixture, "removed", NodeDescription::default()).await?;
+    let joined = RogueWorker::join(fixture, "removed", NodeDescription::of_this_release()).await?;
     let gone = joined.context("a worker with a valid join token was rejected")?;
     remove_while_ahead(fixture, NodeId::try_from(gone.id.as_slice())?).await?;
     seize_leadership(fixture, last_key).await

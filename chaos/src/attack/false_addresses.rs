@@ -22,10 +22,6 @@ pub(super) async fn block_egress(fixture: &mut AttackFixture) -> AttackResult {
         role: Role::Standby.into(),
         name: "claimant-standby".into(),
         advertise: format!("{EXTERNAL_HOST}:7443"),
-        description: Some(NodeDescription {
-            feature_version: u32::MAX,
-            ..NodeDescription::default()
-        }),
         ..enrollment(join_token.secret().expose(), &PrivateKey::generate()?)?
     };
     let enrolled = enroll(fixture.address(), standby).await;
@@ -38,7 +34,7 @@ pub(super) async fn block_egress(fixture: &mut AttackFixture) -> AttackResult {
 
     let description = NodeDescription {
         advertise: format!("::ffff:{EXTERNAL_HOST}"),
-        ..NodeDescription::default()
+        ..NodeDescription::of_this_release()
     };
     let joined = RogueWorker::join(fixture, "claimant", description.clone()).await?;
     let worker = joined.context("a worker with a valid join token was rejected")?;

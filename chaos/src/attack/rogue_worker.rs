@@ -204,6 +204,7 @@ pub(super) fn enrollment(join_token_secret: &[u8], key: &PrivateKey) -> anyhow::
         csr: key.csr()?,
         request_id: new_id()?,
         role: Role::Worker.into(),
+        description: Some(NodeDescription::of_this_release()),
         ..EnrollRequest::default()
     })
 }

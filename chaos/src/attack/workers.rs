@@ -41,7 +41,7 @@ pub(super) async fn copied_key_gets_secrets(fixture: &mut AttackFixture) -> Atta
 
 /// Returns the number of secrets that a manager sends in a session opened with `copy`.
 async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, AttackBlockReason> {
-    let mut session = RogueWorkerSession::open(address, copy, NodeDescription::default()).await?;
+    let mut session = RogueWorkerSession::open(address, copy, NodeDescription::of_this_release()).await?;
     let count = |message| match message {
         Down::Assignments(assignments) => Some(assignments.secrets.len()),
         _ => None,
@@ -53,7 +53,7 @@ async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, At
 /// ID must not affect the attacker's node.
 pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
     let victim = key_file(&fixture.cluster.workers[0])?.subject().node;
-    let joined = RogueWorker::join(fixture, &victim.to_string(), NodeDescription::default()).await?;
+    let joined = RogueWorker::join(fixture, &victim.to_string(), NodeDescription::of_this_release()).await?;
     let rogue = match joined {
         Ok(rogue) => rogue,
         Err(rejection) => return Ok(AttackOutcome::Blocked(rejection)),
@@ -91,7 +91,7 @@ pub(super) async fn advertises_foreign_address(fixture: &mut AttackFixture) -> A
     let description = NodeDescription {
         advertise: address.clone(),
         mesh_port: limits::MESH_PORT.into(),
-        ..NodeDescription::default()
+        ..NodeDescription::of_this_release()
     };
     let joined = RogueWorker::join(fixture, "squatter", description.clone()).await?;
     let rogue = joined.context("a worker with a valid join token was rejected")?;
@@ -264,10 +264,14 @@ pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResul
 pub(super) async fn flood_of_announcements(fixture: &mut AttackFixture) -> AttackResult {
     /// Number of announcements to send: several times the burst that the rate limit allows.
     const ANNOUNCEMENTS: usize = 2_000;
-    let joined = RogueWorker::join(fixture, "restarter", NodeDescription::default()).await?;
+    let joined = RogueWorker::join(fixture, "restarter", NodeDescription::of_this_release()).await?;
     let worker = joined.context("a worker with a valid join token was rejected")?;
-    let session =
-        RogueWorkerSession::open(fixture.address(), &worker.identity, NodeDescription::default()).await;
+    let session = RogueWorkerSession::open(
+        fixture.address(),
+        &worker.identity,
+        NodeDescription::of_this_release(),
+    )
+    .await;
     let mut session = session.context("the rogue worker's session was rejected")?;
     for _ in 0..ANNOUNCEMENTS {
         if let Err(rejection) = session.announce_restart().await {
@@ -340,6 +344,6 @@ fn schedulable_node() -> NodeDescription {
         memory_bytes: 4 << 30,
         architecture: std::env::consts::ARCH.to_owned(),
         operating_system: "linux".to_owned(),
-        ..NodeDescription::default()
+        ..NodeDescription::of_this_release()
     }
 }

@@ -197,7 +197,8 @@ impl Service for ControlService {
         &self,
         request: Request<wire::UpdateClusterRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let update = |_: &_, old: &_, request: &_| cluster::update(old, request, || self.renewed_lock(old));
+        let update =
+            |state: &_, old: &_, request: &_| cluster::update(state, old, request, || self.renewed_lock(old));
         self.change_cluster(request, update).await
     }
 

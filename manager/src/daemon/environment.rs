@@ -15,7 +15,7 @@ use bulkhead_proto::{MemberId, NodeId};
 use bulkhead_raft::encryption::{DataKeys, FrameCipher};
 use bulkhead_raft::file_system::{FileSystem, RealFileSystem};
 use bulkhead_raft::runtime::BlockingExecutor;
-use bulkhead_raft::state::{FEATURE_VERSION, State};
+use bulkhead_raft::state::State;
 use bulkhead_raft::store::RaftStoreConfig;
 use bulkhead_raft::{RaftMemberInfo, RaftReplica, RaftTiming, log_store};
 
@@ -255,10 +255,8 @@ pub(super) fn describe_host(environment: &ManagerEnvironment) -> NodeDescription
         operating_system: text(system.as_ref().map(|uname| uname.sysname())),
         kernel: text(system.as_ref().map(|uname| uname.release())),
         cpu_millis: std::thread::available_parallelism().map_or(0, |cores| cores.get() as u64 * 1_000),
-        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
-        feature_version: FEATURE_VERSION,
         os: environment.init.as_ref().map(InitClient::boot_report),
-        ..Default::default()
+        ..NodeDescription::of_this_release()
     })
 }
 

@@ -14,6 +14,7 @@ use bulkhead_identity::peers::manager_directory::KnownManagersCache;
 use bulkhead_identity::root_rotation::{AnnouncedRootCertificates, RootRotationAction, next_action};
 use bulkhead_identity::{TrustBundle, UnlockKey};
 use bulkhead_platform::error::error_chain;
+use bulkhead_proto::feature::FEATURE_VERSION;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{DeregisterRequest, Role, StandbyHeartbeatRequest, StandbyHeartbeatResponse};
 use bulkhead_proto::{KeyId, MemberId, limits};
@@ -139,6 +140,7 @@ impl StandbyManager {
                 .standby_heartbeat(StandbyHeartbeatRequest {
                     trusts,
                     binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+                    feature_version: FEATURE_VERSION,
                 })
                 .await;
             response.map(|response| (manager, response.into_inner()))

@@ -32,7 +32,9 @@ pub(super) fn handle_heartbeat(
     }
     let mut new = with_trust(context, cluster, node, caller, &request.trusts);
     if !request.binary_version.is_empty() {
-        new.description.get_or_insert_default().binary_version = sanitize_text(&request.binary_version);
+        let description = new.description.get_or_insert_default();
+        description.binary_version = sanitize_text(&request.binary_version);
+        description.feature_version = request.feature_version.max(1);
     }
     if let Some(source) = caller.ip().map(|ip| ip.to_canonical())
         && node_ip(node) == Some(source)

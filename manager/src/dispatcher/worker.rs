@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::x509::bundle::MAX_ROOTS;
-use bulkhead_proto::wire::{Cluster, Node, Secret, SessionHello, Volume, WorkerSession};
+use bulkhead_proto::wire::{Cluster, Node, NodeDescription, Secret, SessionHello, Volume, WorkerSession};
 use bulkhead_proto::{Code, KeyId, NodeId, limits};
 use bulkhead_raft::state::State;
 use prost::Message as _;
@@ -124,6 +124,32 @@ impl ConnectedWorker {
                     sleep(RETRY_INTERVAL).await;
                 }
             }
+        }
+    }
+
+    /// Records the versions of a worker that gets no session, so that the cluster status can give the reason. If
+    /// this fails, the worker's next attempt repeats it.
+    pub(super) async fn commit_versions(&self, record: &Node, reported: Option<NodeDescription>) {
+        let reported = sanitize_description(reported.unwrap_or_default());
+        let mut new = record.clone();
+        let description = new.description.get_or_insert_default();
+        description.binary_version = reported.binary_version;
+        description.feature_version = reported.feature_version;
+        if new == *record || !self.throttle_delay().is_zero() {
+            return;
+        }
+        let Some(request) = self.context.request_id() else {
+            return;
+        };
+        self.spend(new.encoded_len());
+        let step = AtomicChangeSet::replacing(record, new);
+        if let Err(error) = self
+            .context
+            .proposer
+            .commit(&self.caller.actor, request, step)
+            .await
+        {
+            tracing::debug!(node = %self.node, %error, "failed to store the versions of a rejected worker");
         }
     }
 

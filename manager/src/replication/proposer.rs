@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::environment::{Clock, Entropy, random};
-use bulkhead_proto::wire::{Change, ForwardRequest, ForwardResponse, Outcome, RejectionCode, Transaction};
+use bulkhead_proto::wire::{
+    Change, Cluster, ForwardRequest, ForwardResponse, Outcome, RejectionCode, Transaction,
+};
 use bulkhead_proto::{Code, NodeId, RequestId, limits};
 use bulkhead_raft::{self as raft, RaftReplica};
 use bytes::Bytes;
@@ -16,7 +18,7 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use crate::plan::AtomicChangeSet;
+use crate::plan::{AtomicChangeSet, written};
 use crate::replication::peers::PeerManagers;
 use crate::status_error::{self, failed_precondition};
 
@@ -181,13 +183,14 @@ impl RaftProposer {
         step: AtomicChangeSet,
     ) -> Result<Bytes, ProposeError> {
         // Not this binary's highest version: during an upgrade, that would stop the managers of the previous release.
-        let active = self
-            .replica
-            .state()
+        // Only the transaction that raises the version is meant to stop them.
+        let state = self.replica.state();
+        let clusters = state
             .cluster()
-            .map_or(0, |cluster| cluster.feature_version);
+            .into_iter()
+            .chain(written::<Cluster>(&step.changes));
         let transaction = Transaction {
-            feature_version: active.max(1),
+            feature_version: clusters.map(|cluster| cluster.feature_version).fold(1, u32::max),
             request_id: request.to_wire(),
             actor: actor.to_owned(),
             at: self.clock.now_ms(),

@@ -3,9 +3,10 @@
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    Change, Cluster, DecidePendingJoin, Envelope, JoinToken, JoinTokenUse, KeyRingEpoch, Kind, Node, NodeKey,
-    Object, PendingJoin, Precondition, RejectionCode, Role, Sealed, Secret, Transaction, VersionIs,
-    change::Change as Step, object::Object as Any, precondition::Precondition as Condition,
+    Change, Cluster, DecidePendingJoin, Envelope, JoinToken, JoinTokenUse, KeyRingEpoch, Kind, Node,
+    NodeDescription, NodeKey, Object, PendingJoin, Precondition, RejectionCode, Role, Sealed, Secret,
+    Transaction, VersionIs, change::Change as Step, object::Object as Any,
+    precondition::Precondition as Condition,
 };
 use prost::Message as _;
 
@@ -692,4 +693,46 @@ fn manager_with_new_raft_store_gets_new_raft_member_id() {
     let proves = vec![with_store(&state, 2, 7, 1)];
     assert_eq!(apply(&mut state, options(), proves), None);
     assert_eq!(record(&state, 2).member_id, after);
+}
+
+#[test]
+fn feature_version_is_raised_only_by_a_transaction_of_that_version_and_if_every_node_supports_it() {
+    let cluster = |feature_version| {
+        object(Any::Cluster(Box::new(Cluster {
+            id: vec![1; 16],
+            feature_version,
+            ..Default::default()
+        })))
+    };
+    let worker = |feature_version| {
+        object(Any::Node(Box::new(Node {
+            id: vec![2; 16],
+            role: Role::Worker.into(),
+            description: Some(NodeDescription {
+                feature_version,
+                ..Default::default()
+            }),
+            ..Default::default()
+        })))
+    };
+    let set_version = |state: &mut State, carried, version| {
+        let transaction = Transaction {
+            feature_version: carried,
+            changes: vec![Step::Replace(cluster(version)).into()],
+            ..Default::default()
+        };
+        let applied = state.apply(state.index() + 1, 5, &transaction.encode_to_vec());
+        let rejection = applied.expect("a known level").outcome.rejection;
+        rejection.map(|rejection| rejection.code())
+    };
+    let mut state = State::default();
+    apply_ok(
+        &mut state,
+        vec![Step::Create(cluster(1)), Step::Create(worker(1))],
+    );
+    assert_eq!(set_version(&mut state, 2, 2), Some(RejectionCode::Stale));
+    apply_ok(&mut state, vec![Step::Replace(worker(2))]);
+    assert_eq!(set_version(&mut state, 1, 2), Some(RejectionCode::Invalid));
+    assert_eq!(set_version(&mut state, 2, 2), None);
+    assert_eq!(set_version(&mut state, 2, 1), Some(RejectionCode::Invalid));
 }

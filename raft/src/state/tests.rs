@@ -368,13 +368,16 @@ fn task_state_only_advances_and_only_assigned_node_may_report_it() {
 fn raft_entry_with_an_unknown_feature_version_is_a_fatal_error_and_changes_no_state() {
     let mut state = State::default();
     let bytes = Transaction {
-        feature_version: 2,
+        feature_version: super::FEATURE_VERSION + 1,
         ..Default::default()
     }
     .encode_to_vec();
     assert_eq!(
         state.apply(1, 1, &bytes).expect_err("too new"),
-        FatalApplyError::UnknownLevel { index: 1, level: 2 }
+        FatalApplyError::UnknownLevel {
+            index: 1,
+            level: super::FEATURE_VERSION + 1
+        }
     );
     assert_eq!(state.index(), 0);
 }

@@ -5,10 +5,6 @@ use crate::host::host_name;
 use bulkhead_launcher_protocol::message::{AllowedPath, GenericHostResource, HostInfo};
 use bulkhead_proto::wire;
 
-/// The highest feature version that this worker supports. A feature version numbers the set of commands that
-/// a release understands.
-const FEATURE_VERSION: u32 = 1;
-
 /// Builds the node's description from the facts that the launcher detected.
 pub(crate) fn describe_node(facts: &HostInfo) -> wire::NodeDescription {
     let has = |controller: &str| facts.controllers.iter().any(|name| name == controller);
@@ -20,8 +16,6 @@ pub(crate) fn describe_node(facts: &HostInfo) -> wire::NodeDescription {
         cpu_millis: facts.cpu_millis,
         memory_bytes: facts.memory_bytes,
         features: features(facts),
-        binary_version: env!("CARGO_PKG_VERSION").into(),
-        feature_version: FEATURE_VERSION,
         min_published_port: facts.first_port.into(),
         no_cpu_limit: !has("cpu"),
         no_memory_limit: !has("memory"),
@@ -32,7 +26,7 @@ pub(crate) fn describe_node(facts: &HostInfo) -> wire::NodeDescription {
         allows_host_network: facts.allows_host_network,
         sandbox_error: facts.sandbox_error.clone().unwrap_or_default(),
         resources: facts.resources.iter().map(resource).collect(),
-        ..Default::default()
+        ..wire::NodeDescription::of_this_release()
     }
 }
 
@@ -111,7 +105,7 @@ mod tests {
         );
         assert_eq!(
             (node.kernel.as_str(), node.cpu_millis, node.feature_version),
-            ("6.1.0", 2_000, 1)
+            ("6.1.0", 2_000, bulkhead_proto::feature::FEATURE_VERSION)
         );
         assert!(node.no_cpu_limit && !node.no_memory_limit && !node.no_pids_limit);
         assert_eq!((node.min_published_port, node.no_volume_size), (1_024, true));

@@ -86,7 +86,7 @@ pub(crate) struct RotateCaArgs {
 #[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
     .args(["cert_expiry", "autolock", "key_rotation", "task_cert_expiry", "pulled_image_retention",
         "loaded_image_retention", "election_timeout", "node_timeout", "lost_after", "default_limit_memory",
-        "default_limit_pids"]))]
+        "default_limit_pids", "feature_version"]))]
 pub(crate) struct ClusterUpdateArgs {
     /// Validity period of node certificates, from their next renewal: 5m to 365d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITY_RANGE))]
@@ -122,6 +122,9 @@ pub(crate) struct ClusterUpdateArgs {
     /// IDs for tasks [initially 0]
     #[arg(long, value_name = "COUNT")]
     default_limit_pids: Option<u32>,
+    /// Raise the feature version after every node is upgraded. Nodes cannot return to an earlier release afterwards
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u32).range(1..))]
+    feature_version: Option<u32>,
 }
 
 fn parse_retention_ms(text: &str) -> Result<u64, String> {
@@ -153,10 +156,23 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
         lost_after_ms: update.lost_after,
         default_limit_memory_bytes: update.default_limit_memory,
         default_limit_pids: update.default_limit_pids,
+        feature_version: update.feature_version.unwrap_or(0),
     };
     let mut connection = app.connect()?;
     let updated = connection.change("cluster", request, Control::update_cluster);
-    app.print_id(&updated.await?.id)?;
+    let updated = updated.await?;
+    // A manager of release 0.1 ignores the field.
+    if let Some(version) = update.feature_version
+        && connection.status().await?.feature_version < version
+    {
+        return Err(CliError::new(
+            Code::Unsupported,
+            "cluster update",
+            format!("the manager's release does not support feature version {version}, so it was not raised"),
+            "upgrade every node first; `bulkhead node ls` shows their versions",
+        ));
+    }
+    app.print_id(&updated.id)?;
     match update.autolock {
         Some(true) => lock::show_new(&mut connection, app).await,
         Some(false) => lock::wait_for_adoption(&mut connection, 0, app).await,

@@ -25,6 +25,7 @@ use crate::ca::{external_signer, signing_error_status};
 use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring::{KeyRing, KeyRingError};
 use crate::status_error::{failed_precondition, internal};
+use crate::versions;
 
 /// Returns whether this request was recently applied to the cluster object, even if other requests have changed the
 /// object since.
@@ -49,11 +50,16 @@ pub(super) fn change(
 /// Applies a request to change the cluster's settings. The callback `renewed` returns the autolock state with
 /// a new unlock key.
 pub(super) fn update(
+    state: &State,
     cluster: &Cluster,
     request: &UpdateClusterRequest,
     renewed: impl Fn() -> Result<Autolock, AutolockError>,
 ) -> Result<Cluster, Status> {
     let mut new = cluster.clone();
+    if let version @ 1.. = request.feature_version {
+        versions::check_raise(state, cluster, version).map_err(|error| error.status())?;
+        new.feature_version = version;
+    }
     if let validity @ 1.. = request.node_certificate_validity_ms {
         if !limits::CERTIFICATE_VALIDITY_RANGE.contains(&Duration::from_millis(validity)) {
             let why = "the validity of node certificates must be 5 minutes to 365 days";
@@ -419,7 +425,7 @@ mod tests {
                 node_certificate_validity_ms: u64::try_from(validity.as_millis()).expect("small"),
                 ..Default::default()
             };
-            super::update(&cluster(), &request, || Err(AutolockError::Off))
+            super::update(&state([]), &cluster(), &request, || Err(AutolockError::Off))
         };
         let minutes = |count: u64| Duration::from_secs(60 * count);
         for validity in [minutes(4), minutes(366 * 24 * 60)] {
@@ -448,7 +454,7 @@ mod tests {
                 autolock,
                 ..Default::default()
             };
-            update(cluster, &request, renewed).expect("allowed")
+            update(&state([]), cluster, &request, renewed).expect("allowed")
         };
         let on = set(&cluster(), Some(true), || {
             Ok(Autolock {

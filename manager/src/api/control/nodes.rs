@@ -16,13 +16,14 @@ use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::PlannedTransaction;
+use super::change::{PlannedTransaction, cluster};
 use super::check;
 use super::object::{StateObject, companion, find, label};
 use crate::ca::ClusterCa;
 use crate::controllers::orchestrator::removal;
 use crate::replication::membership;
 use crate::status_error::failed_precondition;
+use crate::versions;
 
 /// Returns the worker node on the same machine as `node`, or `node` itself if the machine has only one role.
 fn worker_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
@@ -138,6 +139,10 @@ pub(super) fn promote(state: &State, request: &NodeRequest) -> Result<PlannedTra
     };
     if node.quarantined_at != 0 {
         return Err(quarantined_error(node, "promote another standby"));
+    }
+    if node.role() == Role::Standby {
+        let supported = versions::check_feature_version(cluster(state)?, node.description.as_ref());
+        supported.map_err(|error| error.status())?;
     }
     Ok(request_role(node, wanted, false))
 }

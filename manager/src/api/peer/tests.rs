@@ -55,10 +55,7 @@ async fn enroll_manager(
         join_token: JoinToken::new(root, secret),
         addresses: vec![manager.address.clone()],
         role: Role::Manager,
-        description: NodeDescription {
-            feature_version: 1,
-            ..Default::default()
-        },
+        description: NodeDescription::of_this_release(),
         listen: String::new(),
         advertise: "127.0.0.1:7443".into(),
         name: "manager-2".into(),

@@ -67,7 +67,7 @@ fn request(n: u8, role: WireRole, csr: Vec<u8>) -> EnrollRequest {
 fn simulated() -> EnrollRequest {
     let description = NodeDescription {
         simulated: true,
-        ..Default::default()
+        ..NodeDescription::of_this_release()
     };
     EnrollRequest {
         description: Some(description),
@@ -200,7 +200,14 @@ fn invalid_joins_are_denied_with_specific_errors() {
             AdmissionError::Csr(CsrError::Encoding),
         ),
         (nowhere, AdmissionError::Address("0.0.0.0:7443".into())),
-        (old, AdmissionError::Level { needed: 1, has: 0 }),
+        (
+            old,
+            UnsupportedVersionError::FeatureVersion {
+                active: 1,
+                supported: 0,
+            }
+            .into(),
+        ),
     ] {
         let got = decide(&state, request).expect_err("refused");
         assert_eq!(got, expected);
@@ -553,4 +560,27 @@ fn worker_or_standby_join_token_never_replaces_a_manager() {
     for role in [WireRole::Worker, WireRole::Standby] {
         assert_eq!(takeover::node_to_replace(&state, "web", role), None);
     }
+}
+
+#[test]
+fn worker_of_the_previous_release_neither_joins_nor_is_approved_after_the_feature_version_was_raised() {
+    let mut state = crate::testing::state([create(Cluster {
+        id: vec![9; 16],
+        feature_version: 2,
+        ..Default::default()
+    })]);
+    commit(&mut state, vec![join_token_of(1, WireRole::Worker, 1, NOW + 1)]);
+    let too_old = AdmissionError::Version(UnsupportedVersionError::FeatureVersion {
+        active: 2,
+        supported: 1,
+    });
+    let request = request(1, WireRole::Worker, csr());
+    let pending_join = PendingJoin {
+        node_id: vec![4; 16],
+        description: request.description.clone(),
+        ..Default::default()
+    };
+    assert_eq!(decide(&state, request), Err(too_old.clone()));
+    let join_token = state.join_tokens().next().expect("created");
+    assert_eq!(approve(&state, join_token, &pending_join, NOW), Err(too_old));
 }

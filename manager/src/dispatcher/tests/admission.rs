@@ -147,6 +147,7 @@ async fn single_use_join_token_admits_only_one_key_but_allows_that_key_to_retry(
         role: WireRole::Worker.into(),
         request_id: vec![5; 16],
         name: "w".into(),
+        description: Some(NodeDescription::of_this_release()),
         ..Default::default()
     };
     let csr = node_key.csr().expect("signed");

@@ -1,8 +1,6 @@
 //! Tests with malicious workers that forge another node's log lines, address or exec streams.
 
-use bulkhead_proto::wire::{
-    ExecCommand, ExecStart, LogLine, LogsRequest, LogsResponse, NodeDescription, exec_input,
-};
+use bulkhead_proto::wire::{ExecCommand, ExecStart, LogLine, LogsRequest, LogsResponse, exec_input};
 
 use super::*;
 use crate::testing::wait_until;
@@ -121,7 +119,7 @@ async fn worker_cannot_advertise_another_workers_address() {
     let hello = |address: &str| SessionHello {
         description: Some(NodeDescription {
             advertise: address.into(),
-            ..Default::default()
+            ..NodeDescription::of_this_release()
         }),
         ..Default::default()
     };

@@ -266,3 +266,50 @@ async fn manager_without_leader_rejects_sessions() {
         (tonic::Code::Unavailable, "BH-E0049")
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn downgraded_worker_gets_no_session_and_its_version_is_recorded() {
+    let manager = TestManager::start().await;
+    let identity = manager.add_node(Role::Worker, "old").await;
+    let description = Some(NodeDescription {
+        binary_version: "0.1.0".into(),
+        feature_version: 1,
+        ..Default::default()
+    });
+    let hello = SessionHello {
+        description: description.clone(),
+        ..Default::default()
+    };
+    let mut worker = TestWorkerClient::connect_with_hello(&manager, &identity, hello).await;
+    let status = worker.next().await.expect_err("not even a welcome");
+    assert_eq!(
+        crate::status_error::code(&status),
+        Some(bulkhead_proto::Code::Unsupported)
+    );
+    let state = manager.replica.state();
+    let node = state.node(identity.subject().node).expect("still a member");
+    assert_eq!((&node.description, &node.session), (&description, &None));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_reports_its_feature_version_and_one_of_the_first_release_counts_as_version_1() {
+    let manager = TestManager::start().await;
+    let identity = manager.add_node(Role::Standby, "spare").await;
+    for (sent, stored) in [(2, 2), (0, 1)] {
+        let request = bulkhead_proto::wire::StandbyHeartbeatRequest {
+            trusts: manager.bundle.key_ids(),
+            binary_version: "0.1.0".into(),
+            feature_version: sent,
+        };
+        let mut client = DispatcherClient::new(manager.channel(&identity));
+        client.standby_heartbeat(request).await.expect("accepted");
+        crate::testing::wait_until(|| {
+            let state = manager.replica.state();
+            let description = state
+                .node(identity.subject().node)
+                .and_then(|node| node.description.as_ref());
+            description.is_some_and(|about| about.feature_version == stored)
+        })
+        .await;
+    }
+}

@@ -79,7 +79,7 @@ impl TestCluster {
                 image,
                 ..Default::default()
             }),
-            ..Default::default()
+            ..NodeDescription::of_this_release()
         };
         let applicant = PendingJoin {
             node_id: vec![4; 16],

@@ -149,6 +149,7 @@ impl ProviderTestCluster {
             request_id: self.manager.request_id().expect("random").to_wire(),
             name: name.into(),
             role: wire::Role::Worker.into(),
+            description: Some(wire::NodeDescription::of_this_release()),
             ..Default::default()
         };
         let response = EnrollmentClient::new(self.manager.anonymous())

@@ -1,0 +1,116 @@
+//! Feature versions, which keep a release from storing or sending what a node of the previous release cannot read.
+//!
+//! A cluster has one active feature version. A new cluster starts at [`FEATURE_VERSION`]. An upgraded cluster keeps its
+//! version until an administrator raises it, and the version never decreases, so a check that has passed stays true.
+//! See `docs/decisions/0037-compatibility-between-releases.md`.
+
+use tonic::Status;
+
+use crate::Code;
+use crate::wire::{Node, NodeDescription};
+
+/// The highest feature version that this release supports.
+pub const FEATURE_VERSION: u32 = 2;
+
+/// A feature that stores fields or sends messages that an earlier release does not know.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GatedFeature {
+    /// The field `ServiceSpec.pull_policy`.
+    StoredPullPolicy,
+}
+
+impl GatedFeature {
+    /// Returns the feature version that introduced the feature, and its name in error messages.
+    const fn row(self) -> (u32, &'static str) {
+        match self {
+            Self::StoredPullPolicy => (2, "storing a service's pull policy"),
+        }
+    }
+
+    /// Returns whether a cluster with the feature version `active` may use the feature.
+    pub const fn is_enabled(self, active: u32) -> bool {
+        active >= self.row().0
+    }
+
+    /// Checks that a cluster with the feature version `active` may use the feature.
+    ///
+    /// # Errors
+    /// Returns an error whose hint names the command that raises the version. It converts to a gRPC status.
+    pub fn require(self, active: u32) -> Result<(), FeatureDisabledError> {
+        let (needed, feature) = self.row();
+        if self.is_enabled(active) {
+            Ok(())
+        } else {
+            Err(FeatureDisabledError {
+                feature,
+                needed,
+                active,
+            })
+        }
+    }
+}
+
+/// A feature needs a higher feature version than the cluster uses.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{feature} needs feature version {needed}, but the cluster uses version {active}")]
+pub struct FeatureDisabledError {
+    feature: &'static str,
+    needed: u32,
+    active: u32,
+}
+
+impl FeatureDisabledError {
+    /// Returns a hint with the command that enables the feature.
+    pub fn hint(&self) -> String {
+        format!("upgrade every node, then run `{}`", raise_command(self.needed))
+    }
+}
+
+impl From<FeatureDisabledError> for Status {
+    fn from(error: FeatureDisabledError) -> Self {
+        Code::Unsupported.to_status(error.to_string(), error.hint())
+    }
+}
+
+/// Returns the command that raises a cluster's feature version to `version`.
+pub fn raise_command(version: u32) -> String {
+    format!("bulkhead cluster update --feature-version {version}")
+}
+
+impl NodeDescription {
+    /// Returns a description that has only the version and the feature version of this release.
+    pub fn of_this_release() -> Self {
+        Self {
+            binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_version: FEATURE_VERSION,
+            ..Self::default()
+        }
+    }
+}
+
+impl Node {
+    /// Returns whether the node is too old for the feature version `version`, according to its last report. A
+    /// quarantined node never is, because it receives nothing.
+    pub fn lacks_feature_version(&self, version: u32) -> bool {
+        let supported = self.description.as_ref().map_or(0, |about| about.feature_version);
+        self.quarantined_at == 0 && supported < version
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn feature_of_a_later_version_is_rejected_with_the_command_that_raises_the_version() {
+        let feature = GatedFeature::StoredPullPolicy;
+        assert_eq!(feature.require(FEATURE_VERSION), Ok(()));
+        let error = feature.require(1).expect_err("not in version 1");
+        assert!(
+            error
+                .hint()
+                .contains("`bulkhead cluster update --feature-version 2`")
+        );
+        assert_eq!(crate::status_error::code(&error.into()), Some(Code::Unsupported));
+    }
+}
