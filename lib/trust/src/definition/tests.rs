@@ -136,3 +136,36 @@ fn different_salt_changes_the_digest_of_a_service_definition() {
     assert_ne!(paths[0], paths[1]);
     assert!(paths[0].starts_with("stacks/shop/services/shop_web/@sha256:"));
 }
+
+/// Returns a spec in which every field of release 0.1.0 is set.
+fn spec_of_release_0_1() -> ServiceSpec {
+    const VARINT_FIELDS: [u32; 16] = [3, 19, 20, 21, 25, 26, 29, 36, 40, 41, 43, 45, 50, 52, 53, 241];
+    const MESSAGE_FIELDS: [u32; 25] = [
+        2, 11, 12, 13, 14, 15, 16, 17, 18, 22, 23, 27, 28, 32, 34, 35, 38, 42, 44, 46, 48, 49, 51, 60, 65,
+    ];
+    const TEXT_FIELDS: [u32; 22] = [
+        1, 4, 5, 6, 7, 8, 9, 10, 24, 30, 31, 33, 37, 39, 47, 70, 71, 73, 74, 75, 76, 85,
+    ];
+    let mut bytes = Vec::new();
+    for number in VARINT_FIELDS {
+        prost::encoding::uint32::encode(number, &1, &mut bytes);
+    }
+    for number in MESSAGE_FIELDS {
+        prost::encoding::message::encode(number, &(), &mut bytes);
+    }
+    for number in TEXT_FIELDS {
+        prost::encoding::string::encode(number, &format!("{number:032}"), &mut bytes);
+    }
+    let mut spec = ServiceSpec::decode(&bytes[..]).expect("the field numbers have these types");
+    spec.extra_hosts.push(wire::ExtraHost::default());
+    spec.definition = b"definition".to_vec();
+    assert_eq!(ServiceSpec::default().changed_fields(&spec).len(), 65);
+    spec
+}
+
+/// Existing signatures cover these bytes, so this digest must never change.
+#[test]
+fn signed_encoding_is_that_of_release_0_1() {
+    let definition = ServiceDefinition::new(&spec_of_release_0_1(), content(), [7; 16]);
+    assert_eq!(definition.target().digest.to_string(), "sha256:a612108bbfe7b60c6f022f8762e730f4fef3dc10e4f79374d9d12b4f5e676397");
+}
