@@ -17,6 +17,7 @@ use crate::client::context::{ContextStore, DEFAULT, name as context_name};
 use crate::client::credential::ClientCredential;
 use crate::client::daemon::DaemonKind;
 use crate::client::passphrase::{self, MAX_PASSPHRASE_BYTES, Passphrase};
+use crate::commands::explain::format_node_table;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{
     self, FilterArgs, OutputFormat, OutputStyleArgs, OutputTable, ProgressDisplay, ProgressKind,
@@ -295,9 +296,16 @@ impl Frontend for CliInvocation<'_> {
                 self.progress_lines = progress.suspend();
             }
             Event::Info { message } => self.progress().note(&message),
-            Event::Warning { message } => self.print_stderr(&message),
+            Event::Unplaceable { explanation } => {
+                self.progress().note(format_node_table(&explanation).trim_end())
+            }
+            Event::Warning { message } | Event::Problem { message, .. } => self.print_stderr(&message),
             Event::SigningReview { lines } => self.print_stderr(&lines.join("\n")),
         }
+    }
+
+    fn builder_output(&self) -> std::process::Stdio {
+        std::io::stderr().into() // stdout is reserved for the result
     }
 
     fn confirm(&mut self, question: &str) -> Result<(), CliError> {

@@ -15,9 +15,16 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The `--wait-timeout` flag.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitTimeout {
-    /// Stop waiting after this time; 0 waits indefinitely
+    /// Stop waiting after this time (for services: this time without progress); 0 waits indefinitely
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
     pub(crate) wait_timeout: Duration,
+}
+
+impl WaitTimeout {
+    /// Returns the timeout, or `None` to wait indefinitely.
+    pub(crate) fn limit(self) -> Option<Duration> {
+        Some(self.wait_timeout).filter(|timeout| !timeout.is_zero())
+    }
 }
 
 /// Flags that control whether and how long a command waits.
@@ -42,21 +49,27 @@ pub(crate) async fn with_timeout<T>(
     help: &str,
     done: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
-    let over = async {
-        if timeout.wait_timeout.is_zero() {
-            std::future::pending::<()>().await;
-        }
-        tokio::time::sleep(timeout.wait_timeout).await;
+    let done = until_interrupted(subject, help, done);
+    let Some(limit) = timeout.limit() else {
+        return done.await;
     };
+    tokio::time::timeout(limit, done).await.unwrap_or_else(|_| {
+        let reason = format!("timed out after {}", crate::output::text::rough_duration(limit));
+        Err(CliError::new(Code::NotConverged, subject, reason, help))
+    })
+}
+
+/// Waits for `done` until Ctrl-C. `help` tells the user how to follow the progress afterward.
+pub(crate) async fn until_interrupted<T>(
+    subject: &str,
+    help: &str,
+    done: impl Future<Output = Result<T, CliError>>,
+) -> Result<T, CliError> {
     tokio::select! {
         biased;
         end = done => end,
         _ = tokio::signal::ctrl_c() => {
             Err(CliError::new(Code::Interrupted, subject, "the operation continues in the cluster", help))
-        }
-        () = over => {
-            let reason = format!("timed out after {}", crate::output::text::rough_duration(timeout.wait_timeout));
-            Err(CliError::new(Code::NotConverged, subject, reason, help))
         }
     }
 }

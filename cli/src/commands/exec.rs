@@ -5,30 +5,21 @@ use std::io::{IsTerminal as _, Read as _};
 
 use bulkhead_proto::wire::exec_input::Message as Up;
 use bulkhead_proto::wire::exec_output::Message as Down;
-use bulkhead_proto::wire::{
-    EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecOutput, ExecStart, TerminalSize,
-};
+use bulkhead_proto::wire::{EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart, TerminalSize};
 use clap::Args;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
 use crate::app::CliInvocation;
 use crate::args::parsers::variable;
-use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
-use crate::error::{CliError, Code, Exit, from_status};
+use crate::error::{CliError, Code, Exit};
+pub(crate) use bulkhead_client::exec::{input_message, open, shell_exit_code, unwrap_output};
 
-/// Maximum number of input chunks queued for sending.
-const INPUT_QUEUE_LEN: usize = 4;
 /// Size of one input chunk.
 const INPUT_CHUNK_BYTES: usize = 32 << 10;
 /// Default terminal type, which nearly every image supports.
 const DEFAULT_TERM: &str = "TERM=xterm";
-/// Offset that a shell adds to a signal's number to report that the signal killed a process.
-const SIGNAL_EXIT_OFFSET: i32 = 128;
-
 /// Flags of `exec`.
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
@@ -137,63 +128,6 @@ pub(crate) async fn run(exec: ExecArgs, app: &mut CliInvocation<'_>) -> Result<E
     Ok(Exit::Done)
 }
 
-/// Unwraps a message from the command's output stream. Returns `None` at the end of the stream.
-pub(crate) fn unwrap_output(
-    output: Result<Option<ExecOutput>, Status>,
-    subject: &str,
-) -> Result<Option<Down>, CliError> {
-    let output = output.map_err(|status| from_status(&status, subject))?;
-    Ok(output.and_then(|output| output.message))
-}
-
-/// The output stream of a command.
-pub(crate) type ExecOutputStream = tonic::Streaming<ExecOutput>;
-
-/// Starts a command or a copy. Returns the sender for its input and the stream of its output.
-pub(crate) async fn open(
-    connection: &mut ApiConnection,
-    subject: &str,
-    start: ExecStart,
-) -> Result<(mpsc::Sender<ExecInput>, ExecOutputStream), CliError> {
-    let start = input_message(Up::Start(start));
-    let begin = async |mut control: Control| {
-        let (up, parts) = mpsc::channel(INPUT_QUEUE_LEN);
-        drop(up.try_send(start.clone())); // the new channel has capacity
-        let response = control.exec(ReceiverStream::new(parts)).await?;
-        Ok(response.map(|outputs| (up, outputs)))
-    };
-    connection
-        .call(
-            RequestSideEffect::Once,
-            RequestTimeouts::default(),
-            subject,
-            begin,
-        )
-        .await
-}
-
-/// Returns the exit code that a shell would report for the command.
-pub(crate) fn shell_exit_code(end: &ExecEnd, subject: &str) -> Result<u8, CliError> {
-    let signalled = end.signal.map(|signal| SIGNAL_EXIT_OFFSET + signal);
-    let code = end.exit_code.or(signalled);
-    if let Some(code) = code.and_then(|code| u8::try_from(code).ok()) {
-        return Ok(code);
-    }
-    // The worker reports a denial by the trust policy as `denied: RULE; HINT`.
-    if let Some(denial) = end.error.strip_prefix("denied: ") {
-        let (rule, help) = denial
-            .split_once("; ")
-            .unwrap_or((denial, "see 'bulkhead trust status'"));
-        return Err(CliError::new(Code::TrustDenied, subject, rule, help));
-    }
-    let help = "specify a command that exists in the task's image, by its path or on the image's PATH";
-    let (reason, help) = match end.error.as_str() {
-        "" => ("the connection closed before the command exited", "try again"),
-        reason => (reason, help),
-    };
-    Err(CliError::new(Code::NotExecuted, subject, reason, help))
-}
-
 /// Forwards stdin from a detached thread, because a blocking read cannot be canceled.
 fn forward_stdin(up: mpsc::Sender<ExecInput>) {
     std::thread::spawn(move || {
@@ -208,12 +142,6 @@ fn forward_stdin(up: mpsc::Sender<ExecInput>) {
         }
         drop(up.blocking_send(input_message(Up::EndOfInput(EndOfInput {})))); // the command may have exited
     });
-}
-
-pub(crate) fn input_message(message: Up) -> ExecInput {
-    ExecInput {
-        message: Some(message),
-    }
 }
 
 fn terminal_error(error: std::io::Error) -> CliError {
@@ -237,33 +165,5 @@ impl RawModeGuard {
 impl Drop for RawModeGuard {
     fn drop(&mut self) {
         let _ = tcsetattr(std::io::stdin(), SetArg::TCSADRAIN, &self.0); // the terminal is gone
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn exec_exits_with_the_exit_code_of_the_remote_command() {
-        let end = |exit_code, signal, error: &str| ExecEnd {
-            exit_code,
-            signal,
-            error: error.into(),
-        };
-        assert_eq!(shell_exit_code(&end(Some(0), None, ""), "x"), Ok(0));
-        assert_eq!(shell_exit_code(&end(Some(7), None, ""), "x"), Ok(7));
-        assert_eq!(shell_exit_code(&end(None, Some(15), ""), "x"), Ok(143));
-        let error = shell_exit_code(&end(None, None, "no such file"), "x").expect_err("it never ran");
-        assert_eq!(
-            (error.code(), error.reason()),
-            (Code::NotExecuted, "no such file")
-        );
-        assert!(shell_exit_code(&end(None, None, ""), "x").is_err());
-        let error = shell_exit_code(&end(None, None, "denied: rule; hint"), "x").expect_err("denied");
-        assert_eq!(
-            (error.code(), error.reason(), error.help()),
-            (Code::TrustDenied, "rule", "hint")
-        );
     }
 }

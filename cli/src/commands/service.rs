@@ -1,7 +1,5 @@
 //! `bulkhead service`: creates, changes, shows and removes services.
 
-mod convergence;
-mod crash_loop;
 pub(crate) mod difference;
 mod docker_flags;
 pub(crate) mod file_refs;
@@ -9,21 +7,17 @@ pub(crate) mod logs;
 mod names;
 mod rebalance;
 mod settings;
-pub(crate) mod signing;
 mod spec;
 pub(crate) mod value;
 
-use bulkhead_proto::object::{self, rollback_target, with_task_template};
-use bulkhead_proto::wire::{
-    ChangeResponse, CreateServiceRequest, Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion,
-    UpdateServiceRequest, UpdateState,
-};
+use bulkhead_proto::object::with_task_template;
+use bulkhead_proto::wire::{Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion, UpdateState};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use self::signing::{LocallyComputedDigests, ServiceDefinitionSigner};
 use crate::app::CliInvocation;
-use crate::client::connection::{ApiConnection, Control, removal};
+use crate::client::connection::{ApiConnection, removal};
 use crate::client::wait;
 use crate::commands::{explain, image, task};
 use crate::error::{CliError, Code, Exit};
@@ -33,10 +27,8 @@ use crate::view::differences;
 use crate::view::spec::spec_json;
 
 pub(crate) use crate::client::wait::WaitOptions;
-
-/// Maximum number of attempts to update a service. An attempt fails if a manager changes the service at the
-/// same time.
-const MAX_UPDATE_ATTEMPTS: usize = 5;
+pub(crate) use bulkhead_client::service::{apply, newest, rollback_spec, send_create, signing, spec_of};
+use bulkhead_client::service::{send_update, wait_until_removed};
 
 /// Subcommands of `service`.
 #[derive(Debug, Subcommand)]
@@ -192,7 +184,7 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     let owned = owner.qualify(app, &mut connection, &spec.name).await?;
     (spec.stack, spec.name) = (owned.prefix(), owned.name);
     image::resolve(app, &mut connection, &spec.stack, &spec.image_name, pull_policy).await?;
-    if let Some(mut signer) = ServiceDefinitionSigner::open(app).await? {
+    if let Some(mut signer) = ServiceDefinitionSigner::open(&app.client()?).await? {
         Box::pin(signer.prepare(&mut spec, None, &LocallyComputedDigests::default())).await?;
         signer.sign(app, &spec.stack).await?;
     }
@@ -225,7 +217,7 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         image::resolve(app, &mut connection, &stack, image, update.pull.policy()).await?;
     }
     let mut prepared = None;
-    if let Some(mut signer) = ServiceDefinitionSigner::open(app).await? {
+    if let Some(mut signer) = ServiceDefinitionSigner::open(&app.client()?).await? {
         let mut spec = Box::new(before.clone());
         update.changes.apply(&mut spec)?;
         Box::pin(signer.prepare_update(&mut spec, &before)).await?;
@@ -351,95 +343,10 @@ pub(crate) async fn wait_for(
         return Ok(Exit::Done);
     };
     let subject = format!("service {}", names.join(", "));
-    let help = format!(
-        "the cluster keeps converging: 'bulkhead service ps {first}' shows the progress, and 'explain' \
-         the reason for a delay"
-    );
-    let mut progress = app.progress();
-    let all = convergence::wait(connection, names, &mut progress);
-    wait::with_timeout(waiting.patience, &subject, &help, all).await
-}
-
-/// Creates a service.
-pub(crate) async fn send_create(
-    connection: &mut ApiConnection,
-    spec: &ServiceSpec,
-) -> Result<ChangeResponse, CliError> {
-    let request = CreateServiceRequest {
-        request_id: text::new_id().to_vec(),
-        service_id: text::new_id().to_vec(),
-        spec: Some(spec.clone()),
-    };
-    let subject = format!("service {}", spec.name);
-    connection
-        .change(&subject, request, Control::create_service)
-        .await
-}
-
-/// Changes the current spec of a service, and returns the changed spec. Managers also modify a service during
-/// a rolling update. If that causes a version conflict, the change is applied again.
-pub(crate) async fn apply(
-    connection: &mut ApiConnection,
-    selector: &str,
-    change: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
-) -> Result<ServiceSpec, CliError> {
-    Ok(send_update(connection, selector, change).await?.0)
-}
-
-/// Like [`apply`], and also returns the managers' response.
-async fn send_update(
-    connection: &mut ApiConnection,
-    selector: &str,
-    change: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
-) -> Result<(ServiceSpec, ChangeResponse), CliError> {
-    let subject = format!("service {selector}");
-    let mut tries = 1;
-    loop {
-        let service: Service = connection.get(selector).await?;
-        let mut spec = newest(&service);
-        change(&mut spec)?;
-        let request = UpdateServiceRequest {
-            request_id: text::new_id().to_vec(),
-            selector: text::id(&service.id),
-            spec: Some(spec.clone()),
-            version: service.meta.as_ref().map_or(0, |m| m.version),
-        };
-        match connection
-            .change(&subject, request, Control::update_service)
-            .await
-        {
-            Err(error) if error.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
-            response => return response.map(|response| (spec, response)),
-        }
-    }
-}
-
-/// Returns the spec to roll back to: the one with number `to`, or the previous one.
-pub(crate) fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, CliError> {
-    let subject = format!("service {}", newest(service).name);
-    let state = service.update.as_ref().map(|update| update.state());
-    if to.is_none() && state == Some(UpdateState::RolledBack) {
-        let why = "the service has already rolled back automatically, because its previous spec failed";
-        let help = "choose a spec from 'bulkhead service history' with --to NUMBER";
-        return Err(CliError::new(Code::BadField, subject, why, help));
-    }
-    let found = match to {
-        Some(to) => service
-            .versions
-            .iter()
-            .rev()
-            .skip(1)
-            .find(|version| version.number == to),
-        None => rollback_target(service),
-    };
-    found.and_then(|version| version.spec.clone()).ok_or_else(|| {
-        let reason = match to {
-            Some(number) => format!("the service has no older spec with the number {number}"),
-            None => "the service has no older spec".to_owned(),
-        };
-        let help = "'bulkhead service history' lists the retained specs";
-        CliError::new(Code::NotFound, subject, reason, help)
-    })
+    let help = format!("'bulkhead service ps {first}' shows the progress");
+    let all = bulkhead_client::service::wait(connection, names, waiting.patience.limit(), app);
+    wait::until_interrupted(&subject, &help, all).await?;
+    Ok(Exit::Done)
 }
 
 /// Lists the specs that the cluster keeps for a service, including the previous spec and any spec that a task
@@ -466,11 +373,6 @@ async fn history(app: &mut CliInvocation<'_>, selector: &str, filters: &FilterAr
         rows: service.versions.iter().rev().map(row).collect(),
     };
     app.list(listing, filters)
-}
-
-/// Returns a service's current spec.
-pub(crate) fn newest(service: &Service) -> ServiceSpec {
-    object::current_spec(service).cloned().unwrap_or_default()
 }
 
 /// Returns a request for all tasks of a service, including stopped ones. An empty name selects all services.
@@ -512,7 +414,7 @@ pub(crate) async fn rm(
     }
     let gone = async {
         for id in &ids {
-            convergence::wait_until_removed(&mut connection, id).await?;
+            wait_until_removed(&mut connection, id).await?;
         }
         Ok(Exit::Done)
     };
@@ -523,11 +425,6 @@ pub(crate) async fn rm(
 /// Lists all services.
 pub(crate) async fn all(app: &CliInvocation<'_>) -> Result<Vec<ListItem>, CliError> {
     app.connect()?.list(ListRequest::of(Kind::Service)).await
-}
-
-/// Returns the [`newest`] spec of a service in a list.
-pub(crate) fn spec_of(summary: &ListItem) -> ServiceSpec {
-    summary.of().map(newest).unwrap_or_default()
 }
 
 impl PrintableObject for Service {

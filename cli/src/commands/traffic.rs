@@ -8,18 +8,13 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
-use crate::client::connection::{ApiConnection, Control};
+use crate::client::connection::Control;
 use crate::error::{CliError, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::view::spec::format_service_port;
+pub(crate) use bulkhead_client::traffic::{destination_label, fetch_denial_hints, format_hints};
 
 /// Poll interval for `--live`.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Time limit for fetching the hints about denied traffic that other commands print in addition to their
-/// result.
-const HINTS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of hints about denied traffic that a command prints.
-const MAX_HINTS: usize = 10;
 /// The label that is shown as the source of traffic from external clients.
 const OUTSIDE: &str = "(outside)";
 
@@ -120,35 +115,6 @@ pub(crate) async fn fetch_stats(
         .await
 }
 
-/// Returns hints on how to allow the denied traffic from `service`. Returns no hints if the traffic
-/// statistics are unavailable.
-pub(crate) async fn fetch_denial_hints(connection: &mut ApiConnection, service: &str) -> Vec<String> {
-    let request = GetTrafficStatsRequest {
-        service: service.into(),
-    };
-    let response = connection.query("traffic", request, Control::get_traffic_stats);
-    let Ok(Ok(mut response)) = tokio::time::timeout(HINTS_TIMEOUT, response).await else {
-        return Vec::new();
-    };
-    response.stats.retain(|stats| stats.source == service);
-    format_hints(response.stats)
-}
-
-/// Formats the hints of the most recently denied traffic.
-fn format_hints(mut entries: Vec<TrafficStats>) -> Vec<String> {
-    entries.retain(|stats| !stats.hint.is_empty());
-    entries.sort_by_key(|stats| stats.last_ms_ago);
-    let format = |stats: &TrafficStats| {
-        format!(
-            "denied: {} -> {}: {}",
-            stats.source,
-            destination_label(stats),
-            stats.hint
-        )
-    };
-    entries.iter().take(MAX_HINTS).map(format).collect()
-}
-
 type StatsKey = (String, String, u32, String);
 
 fn stats_key(stats: &TrafficStats) -> StatsKey {
@@ -179,11 +145,6 @@ fn delta_since(before: &BTreeMap<StatsKey, [u64; 4]>, mut stats: TrafficStats) -
 
 fn source_label(stats: &TrafficStats) -> &str {
     text::or(&stats.source, OUTSIDE)
-}
-
-/// Formats the destination of traffic with its port. The port is omitted for a DNS query.
-fn destination_label(stats: &TrafficStats) -> String {
-    format_service_port(&stats.destination, stats.port)
 }
 
 fn row(stats: &TrafficStats) -> OutputTableRow {

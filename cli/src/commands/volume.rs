@@ -1,7 +1,6 @@
 //! `volume`: data that outlives the tasks that use it.
 
 mod replace;
-mod seed;
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use crate::app::CliInvocation;
 use crate::args::field;
 use crate::args::parsers::{duration_in, file_name};
 use crate::args::quantity::size_value;
-use crate::client::connection::{ApiConnection, Control};
+use crate::client::connection::ApiConnection;
 use crate::commands::copy::{self, CopyRequest};
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::error::{CliError, Code};
@@ -25,7 +24,7 @@ use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::new_file::binary_stdout;
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
-pub(crate) use seed::seed;
+pub(crate) use bulkhead_client::volume::*;
 
 /// Subcommands of `volume`.
 #[derive(Debug, Subcommand)]
@@ -125,25 +124,6 @@ impl PauseTasksArgs {
     }
 }
 
-/// Returns the request that extracts an archive into the volume that `selector` matches. `name` is used in
-/// error messages.
-fn import_request(name: &str, selector: String) -> CopyRequest {
-    let files = CopyFiles {
-        way: Some(Way::All(true)),
-        ..CopyFiles::default()
-    };
-    CopyRequest::for_volume(name, selector, files)
-}
-
-/// Returns the volume that `selector` matches.
-pub(crate) async fn find(connection: &mut ApiConnection, selector: &str) -> Result<Volume, CliError> {
-    let item = connection.one(Volume::ABOUT, selector).await?;
-    item.of::<Volume>().cloned().ok_or_else(|| {
-        let reason = "the manager returned another kind of object";
-        CliError::new(Code::Internal, format!("volume {selector}"), reason, "try again")
-    })
-}
-
 pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         VolumeCommand::Create {
@@ -193,24 +173,6 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
     }
 }
 
-fn create_request(name: String, node: Option<String>) -> CreateVolumeRequest {
-    CreateVolumeRequest {
-        request_id: text::new_id().to_vec(),
-        volume_id: text::new_id().to_vec(),
-        node: node.unwrap_or_default(),
-        name,
-        ..CreateVolumeRequest::default()
-    }
-}
-
-async fn create(connection: &mut ApiConnection, request: CreateVolumeRequest) -> Result<Vec<u8>, CliError> {
-    let subject = format!("volume {}", request.name);
-    let response = connection
-        .change(&subject, request, Control::create_volume)
-        .await?;
-    Ok(response.id)
-}
-
 async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseTasksArgs) -> Result<(), CliError> {
     let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
     let output = FreeSpaceCheckingWriter(binary_stdout(app.environment.stdout_terminal, help)?);
@@ -218,7 +180,7 @@ async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseTasksArg
     let write = move |archive| copy::copy_volume_archive(archive, output);
     copy::receive(&mut app.connect()?, request, write)
         .await?
-        .print(app);
+        .report(app);
     Ok(())
 }
 
@@ -252,11 +214,11 @@ async fn import(
             Some(node) => node,
             None => replace::current_node(&mut connection, &original).await?,
         };
-        replace::replace(&mut connection, &original, node, fill).await?
+        replace(&mut connection, &original, node, fill).await?
     } else {
         fill(&mut connection, import_request(&volume, volume.clone())).await?
     };
-    warnings.print(app);
+    warnings.report(app);
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Formats a task: its name, its state, the reason for that state, its table row and its JSON.
 
-pub(crate) use bulkhead_proto::describe::task_state as state;
-use bulkhead_proto::describe::{desired_state, task_reason};
+pub(crate) use bulkhead_client::task::{reason, state, title};
+use bulkhead_proto::describe::desired_state;
 use bulkhead_proto::wire::{ListItem, Task};
 use serde_json::{Value, json};
 
@@ -68,18 +68,6 @@ impl PrintableObject for Task {
     fn title(&self, list_item: &ListItem) -> Value {
         title(list_item).into()
     }
-}
-
-/// Returns a task's display name: its service and slot.
-pub(crate) fn title(listed: &ListItem) -> String {
-    let slot = listed.of::<Task>().map_or(0, |task| task.slot);
-    format!("{}.{slot}", listed.service_name)
-}
-
-/// Returns the reason for a task's state; see [`task_reason`].
-pub(crate) fn reason(listed: &ListItem) -> String {
-    let task = listed.of::<Task>();
-    task.map_or_else(String::new, |task| task_reason(task, listed.node_is_down))
 }
 
 #[cfg(test)]

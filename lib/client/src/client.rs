@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::connection::ApiConnection;
 use crate::context::ContextStore;
 use crate::credential::ClientCredential;
+use crate::stack::LoadOptions;
 use crate::{ClientError, Frontend, environment};
 
 /// Where a client finds its contexts, its pinned trust metadata and its signing keys.
@@ -23,6 +24,16 @@ impl ClientConfig {
         Self {
             directory: environment::config_directory(),
             signing_key_files: Vec::new(),
+        }
+    }
+
+    /// Returns the options with which the `bulkhead` command reads a stack: it may interpolate the environment variables
+    /// that hold no secret, and may never read the configuration directory.
+    pub fn load_options(&self) -> LoadOptions {
+        LoadOptions {
+            credentials_directory: Some(self.directory.clone()),
+            variables: environment::variables(),
+            ..LoadOptions::default()
         }
     }
 

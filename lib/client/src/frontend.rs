@@ -1,13 +1,17 @@
 //! How the library reaches its user. It never prints or prompts by itself.
 
-use serde::Serialize;
+use std::process::Stdio;
+
+use bulkhead_proto::wire::ExplainResponse;
+use serde::{Serialize, Serializer};
 
 use crate::error::{ClientError, Code};
+use crate::message::message_json;
 use crate::passphrase::{self, Passphrase};
 
 /// Something that happened during an operation. The texts may come from a manager or a worker, so escape control
 /// characters before you write them to a terminal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
     /// The current state of a replica, a service or a blob. It replaces the previous state of `subject`, and may repeat it.
@@ -18,20 +22,18 @@ pub enum Event {
     Warning { message: String },
     /// The change to the trust metadata that is about to be signed, one statement per line.
     SigningReview { lines: Vec<String> },
-}
-
-impl Event {
-    pub(crate) fn info(message: impl Into<String>) -> Self {
-        Self::Info {
-            message: message.into(),
-        }
-    }
-
-    pub(crate) fn warning(message: impl Into<String>) -> Self {
-        Self::Warning {
-            message: message.into(),
-        }
-    }
+    /// A reason why a stack cannot be deployed. All of them are reported before the operation fails.
+    Problem {
+        /// The error code, such as `BH-E0045`.
+        code: &'static str,
+        /// The description, with the fix on a line of its own.
+        message: String,
+    },
+    /// Why each node cannot run a service. It is reported before a wait fails for that reason.
+    Unplaceable {
+        #[serde(serialize_with = "serialize_explanation")]
+        explanation: ExplainResponse,
+    },
 }
 
 /// The program that uses this library. It receives events and answers questions. By default, every question is refused.
@@ -40,6 +42,11 @@ impl Event {
 pub trait Frontend {
     /// Receives an event.
     fn report(&mut self, event: Event);
+
+    /// Returns the destination for the output of `docker build` or `buildah build`. By default, it is discarded.
+    fn builder_output(&self) -> Stdio {
+        Stdio::null()
+    }
 
     /// Asks whether to go on, after an [`Event::SigningReview`]. An error ends the operation.
     fn confirm(&mut self, question: &str) -> Result<(), ClientError> {
@@ -71,4 +78,28 @@ pub struct Unattended;
 
 impl Frontend for Unattended {
     fn report(&mut self, _: Event) {}
+}
+
+impl dyn Frontend + '_ {
+    pub(crate) fn info(&mut self, message: &str) {
+        let message = message.to_owned();
+        self.report(Event::Info { message });
+    }
+
+    pub(crate) fn warn(&mut self, message: &str) {
+        let message = message.to_owned();
+        self.report(Event::Warning { message });
+    }
+
+    pub(crate) fn progress(&mut self, subject: &str, state: &str) {
+        let (subject, state) = (subject.to_owned(), state.to_owned());
+        self.report(Event::Progress { subject, state });
+    }
+}
+
+fn serialize_explanation<S: Serializer>(
+    response: &ExplainResponse,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    message_json("ExplainResponse", response, |_, text| text).serialize(serializer)
 }

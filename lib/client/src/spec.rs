@@ -1,5 +1,7 @@
 //! Converts a service spec to the JSON that users read and that signers review.
 
+pub mod difference;
+
 use bulkhead_compose::value::file::SECRETS_DIR;
 use bulkhead_compose::value::keyword::{FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER};
 use bulkhead_compose::value::quantity::{millis_or_never_text, nonzero};

@@ -6,6 +6,8 @@ use std::process::{Child, Command, Stdio};
 
 use bulkhead_tests::{TestCluster, eventually, get, installed, may_run, text};
 
+use crate::deployments::{assert_conflict, pack_version, plan_id, write_stack};
+
 use crate::interop_image::{build, run};
 
 const REQUIRED_TOOLS: [&str; 5] = ["umoci", "busybox", "skopeo", "docker-registry", "openssl"];
@@ -140,4 +142,54 @@ fn image_is_pulled_from_private_registry() {
         cluster.list("secret ls").is_empty(),
         "logout removes the password"
     );
+}
+
+#[test]
+#[ignore = "runs in `make test-full ONLY=interop`"]
+fn reviewed_deployment_fails_if_a_tag_has_moved_in_the_registry() {
+    if !may_run() || !installed("docker-registry") {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    let address = format!("{}.200:5000", cluster.network());
+    let config = serde_json::json!({
+        "version": "0.1",
+        "storage": { "filesystem": { "rootdirectory": cluster.directory().join("blobs") } },
+        "http": { "addr": address },
+    });
+    let config_file = cluster.directory().join("registry.yml");
+    fs::write(&config_file, config.to_string()).expect("write the registry config");
+    let mut command = Command::new("docker-registry");
+    command
+        .arg("serve")
+        .arg(config_file)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let _registry = KillOnDrop(command.spawn().expect("it starts"));
+    eventually("the registry listens", || {
+        std::net::TcpStream::connect(&address).map_err(|error| error.to_string())
+    });
+    cluster.ok(&format!("registry login {address} --plain-http"));
+    let publish = |version| {
+        pack_version(&cluster, version);
+        let reference = cluster.ok(&format!("image push web:1 {address}/web:1"));
+        reference.trim().rsplit('@').next().expect("a digest").to_owned()
+    };
+    write_stack(&cluster, &format!("image: '{address}/web:1'"));
+
+    // The cluster has no such image in the first round, and an older one in the second.
+    for version in [1, 3] {
+        publish(version);
+        let outdated = plan_id(&cluster);
+        let digest = publish(version + 1);
+        assert_conflict(&cluster, &outdated);
+        cluster.ok(&format!("stack deploy -d --if-index {} shop", plan_id(&cluster)));
+        assert_eq!(
+            text(
+                &cluster.json("service inspect shop_web")[0]["spec"],
+                "image_digest"
+            ),
+            digest
+        );
+    }
 }

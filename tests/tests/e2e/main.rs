@@ -22,6 +22,7 @@ mod crash_recovery;
 mod dashboard;
 mod data_corruption;
 mod demo;
+mod deployments;
 mod disaster_recovery;
 mod documentation;
 mod dual_role;

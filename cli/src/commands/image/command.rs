@@ -11,10 +11,9 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
-use super::exchange::{digest, find_stored, pull_from_registry, push_to_registry};
-use super::layout_error::to_cli_error;
-use super::load::{self, ImageDestination, store};
+use super::load;
 use super::pack::{PackOptions, pack};
+use super::registry::{pull_from_registry, push_to_registry};
 use crate::app::CliInvocation;
 use crate::args::input;
 use crate::args::parsers::image_name;
@@ -24,6 +23,7 @@ use crate::output::new_file::parent_directory;
 use crate::output::{FilterArgs, lines, text};
 use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
 use crate::view::spec::health_json;
+use bulkhead_client::image::{ImageDestination, digest, find_stored, layout_error, store};
 
 /// Maximum size of a binary to pack; it is held in memory.
 const MAX_BINARY_BYTES: usize = 512 << 20;
@@ -127,7 +127,7 @@ pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> R
         ImageCommand::Check { path, tag } => {
             let image = load::open(app, Some(&path))?
                 .verify(tag.as_deref())
-                .map_err(to_cli_error)?;
+                .map_err(layout_error)?;
             app.show(|| format_check_result(&image), || checked_json(&image))
         }
         ImageCommand::Ls(filters) => resource::ls::<Image>(app, &filters).await,
@@ -184,13 +184,14 @@ async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) ->
         write_new(path, &packed.archive)?;
         return app.print(&format!("{}\n", packed.manifest));
     }
-    let stack = options.owner.image_stack(&mut app.connect()?).await?;
+    let mut connection = app.connect()?;
+    let stack = options.owner.image_stack(&mut connection).await?;
     let destination = ImageDestination {
         stack: &stack,
         name: &options.tag,
         is_staged: false,
     };
-    let id = store(app, &packed, destination).await?;
+    let id = store(app, &mut connection, &packed, destination).await?;
     app.print_id(&id)
 }
 

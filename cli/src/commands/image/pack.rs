@@ -4,22 +4,18 @@
 //! compared across machines.
 
 use bulkhead_compose::value::file::owned_by_root;
-use bulkhead_oci::layout::SingleLayerImage;
 use bulkhead_oci::write_tar;
-use bulkhead_proto::Digest;
 use clap::Args;
 use serde_json::json;
 
 use super::elf;
 use crate::args::parsers::{numeric_user, variable};
 use crate::error::{CliError, CliResultExt as _, Code};
+use bulkhead_client::image::{PackedImage, archive_error, single_layer_image};
 
 /// The unprivileged user that a packed image runs as by default. Unlike the ID of `nobody`, this ID is not
 /// shared with other software.
 const DEFAULT_USER: &str = "65532:65532";
-/// The architecture of an image that contains only a service's files. Workers of every architecture use such an image,
-/// and its digest must not depend on the machine that deploys the stack.
-const FILES_ARCHITECTURE: &str = "any";
 /// The binary's directory in the image.
 const BINARY_DIR: &str = "bin";
 
@@ -41,15 +37,6 @@ pub(crate) struct PackOptions {
     /// uid[:gid] to run as [default: a non-root user]
     #[arg(short, long, value_parser = numeric_user)]
     pub(crate) user: Option<String>,
-}
-
-/// An image in memory: a tar of an OCI layout, and its manifest digest.
-#[derive(Debug)]
-pub(crate) struct PackedImage {
-    /// The layout as a tar.
-    pub(crate) archive: Vec<u8>,
-    /// Digest of the manifest.
-    pub(crate) manifest: Digest,
 }
 
 /// Packs `binary` into an image. Rejects a binary that is not self-contained.
@@ -80,35 +67,7 @@ pub(crate) fn pack(binary: &[u8], options: &PackOptions) -> Result<PackedImage, 
         "User": options.user.as_deref().unwrap_or(DEFAULT_USER),
         "WorkingDir": "/",
     });
-    layout(&layer, architecture, &run, options.reference.as_deref())
-}
-
-/// Packs one layer into an image that has no entry point.
-pub(crate) fn pack_layer(layer: &[u8]) -> Result<PackedImage, CliError> {
-    layout(layer, FILES_ARCHITECTURE, &json!({}), None)
-}
-
-/// Builds a single-layer image with the runtime configuration `run`.
-fn layout(
-    layer: &[u8],
-    architecture: &str,
-    run: &serde_json::Value,
-    reference: Option<&str>,
-) -> Result<PackedImage, CliError> {
-    let image = SingleLayerImage::new(layer, architecture, run);
-    let files = image.layout_files(reference);
-    let files = files
-        .iter()
-        .map(|(path, content)| (path.as_str(), Some(&**content), owned_by_root(0o644)));
-    Ok(PackedImage {
-        archive: write_tar(files).map_err(archive_error)?,
-        manifest: image.digest(),
-    })
-}
-
-fn archive_error(e: std::io::Error) -> CliError {
-    let help = "give the binary a shorter, simpler name";
-    CliError::new(Code::BadField, "archive", e.to_string(), help)
+    single_layer_image(&layer, architecture, &run, options.reference.as_deref())
 }
 
 #[cfg(test)]
@@ -149,5 +108,24 @@ mod tests {
         for name in ["", "..", "a/b"] {
             assert_eq!(code(&elf_binary(&[1]), name), Err(Code::BadField), "{name}");
         }
+    }
+
+    #[test]
+    fn arm64_binary_is_packed_into_a_readable_arm64_image() {
+        let mut binary = elf_binary(&[1]);
+        binary[18] = 183; // EM_AARCH64
+        let options = PackOptions {
+            binary_name: "web".into(),
+            ..Default::default()
+        };
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        std::fs::write(
+            file.path(),
+            pack(&binary, &options).expect("a static binary").archive,
+        )
+        .expect("it is writable");
+        let image =
+            bulkhead_oci::layout::ImageLayout::open(file.path()).and_then(|layout| layout.verify(None));
+        assert_eq!(image.expect("a valid image").platforms[0].architecture, "arm64");
     }
 }

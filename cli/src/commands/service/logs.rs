@@ -16,6 +16,7 @@ use crate::client::connection::{ApiConnection, Control, RequestSideEffect, Reque
 use crate::error::{CliError, Exit, from_status};
 use crate::output::{OutputFormat, json_line, text};
 use crate::view::task;
+use bulkhead_client::task::printable_line;
 
 /// Flags of `service logs`.
 #[derive(Debug, Args)]
@@ -200,12 +201,6 @@ fn render(line: &LogLine, title: &str, timestamps: bool, format: OutputFormat) -
         _ => String::new(),
     };
     format!("{at}{} | {}\n", printable(title), printable_line(line))
-}
-
-/// Returns a line's text without its newline, escaped so that a task cannot inject terminal control
-/// sequences.
-pub(super) fn printable_line(line: &LogLine) -> String {
-    printable(String::from_utf8_lossy(&line.text).trim_end_matches(['\r', '\n']))
 }
 
 #[cfg(test)]

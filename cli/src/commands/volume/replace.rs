@@ -5,18 +5,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bulkhead_proto::object::StateObject as _;
-use bulkhead_proto::wire::{CreateVolumeRequest, Kind, Node, ReplaceVolumeRequest, Volume};
+use bulkhead_proto::wire::{Node, Volume};
 use clap::Args;
 use tokio::sync::oneshot;
 
-use super::{PauseTasksArgs, create, create_request, find, import_request};
+use super::{PauseTasksArgs, find};
 use crate::app::CliInvocation;
-use crate::client::connection::{ApiConnection, Control, removal};
+use crate::client::connection::ApiConnection;
 use crate::commands::cluster::backup::parts::{BackedUpVolume, BackupFile};
 use crate::commands::cluster::recovery_key;
 use crate::commands::copy::{self, CopyRequest, CopyWarnings};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
+use bulkhead_client::volume::{find_or_create, replace};
 
 /// Flags of `volume restore`.
 #[derive(Debug, Args)]
@@ -54,7 +55,7 @@ pub(super) async fn move_volume(
         async |connection: &mut ApiConnection, import| relay(&mut source, export, connection, import).await;
     replace(&mut connection, &original, node.to_owned(), fill)
         .await?
-        .print(app);
+        .report(app);
     app.info(&format!("volume {} is now on {node}", original.name));
     Ok(())
 }
@@ -110,7 +111,7 @@ pub(super) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArg
             let decrypt = move |archive| stored.write_archive(&key, archive);
             copy::send(connection, import, decrypt).await
         };
-        replace(&mut connection, &original, node, fill).await?.print(app);
+        replace(&mut connection, &original, node, fill).await?.report(app);
         app.print(&format!("{}\n", original.name))?;
     }
     Ok(())
@@ -139,23 +140,6 @@ fn choose(
     ))
 }
 
-/// Returns the cluster's volume that has the name of `stored`. Creates it if it does not exist.
-pub(super) async fn find_or_create(
-    connection: &mut ApiConnection,
-    stored: &Volume,
-) -> Result<Volume, CliError> {
-    let request = CreateVolumeRequest {
-        size_bytes: stored.size_bytes,
-        labels: stored.labels.clone(),
-        stack: stored.stack.clone(),
-        ..create_request(stored.name.clone(), None)
-    };
-    match create(connection, request).await {
-        Err(error) if error.code() != Code::NameTaken => Err(error),
-        _ => find(connection, &stored.name).await,
-    }
-}
-
 /// Returns the name of the node that stores a volume.
 pub(super) async fn current_node(
     connection: &mut ApiConnection,
@@ -178,40 +162,4 @@ pub(super) async fn current_node(
         ));
     }
     Ok(node)
-}
-
-/// Replaces a volume with a new one on `node`. The callback `fill` receives an import request for the new
-/// volume, and must run it to copy the data.
-pub(super) async fn replace(
-    connection: &mut ApiConnection,
-    original: &Volume,
-    node: String,
-    fill: impl AsyncFnOnce(&mut ApiConnection, CopyRequest) -> Result<CopyWarnings, CliError>,
-) -> Result<CopyWarnings, CliError> {
-    let subject = format!("volume {}", original.name);
-    let id = text::new_id();
-    let request = CreateVolumeRequest {
-        volume_id: id.to_vec(),
-        size_bytes: original.size_bytes,
-        replaces: original.id.clone(),
-        ..create_request(format!("replacement-{}", text::id(&id)), Some(node))
-    };
-    connection
-        .change(&subject, request, Control::create_volume)
-        .await?;
-    let filled = Box::pin(fill(connection, import_request(&original.name, text::id(&id)))).await;
-    if filled.is_err() {
-        // If this fails too, the next attempt removes the incomplete replacement.
-        drop(connection.remove(&subject, removal(Kind::Volume, &id)).await);
-    }
-    let warnings = filled?;
-    // An error from here on must not remove the replacement, because it may already have become the volume.
-    let request = ReplaceVolumeRequest {
-        request_id: text::new_id().to_vec(),
-        replacement_id: id.to_vec(),
-    };
-    connection
-        .change(&subject, request, Control::replace_volume)
-        .await?;
-    Ok(warnings)
 }

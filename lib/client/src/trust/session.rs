@@ -401,7 +401,7 @@ impl SigningSession {
         });
         Box::pin(verified).await?;
         self.policy = self.remote.repository().policy()?;
-        frontend.report(Event::info("the change is signed and published"));
+        frontend.info("the change is signed and published");
         Ok(TrustChangeOutcome::Published)
     }
 }
@@ -413,9 +413,9 @@ fn show_review(frontend: &mut dyn Frontend, review: &[String]) {
 
 fn report_pending(frontend: &mut dyn Frontend, id: &[u8]) -> TrustChangeOutcome {
     let id = text::short(&text::id(id));
-    frontend.report(Event::warning(format!(
+    frontend.warn(&format!(
         "the change is pending, and has no effect until other key holders run 'bulkhead trust approve {id}'"
-    )));
+    ));
     TrustChangeOutcome::Pending(id)
 }
 

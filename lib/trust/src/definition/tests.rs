@@ -167,5 +167,8 @@ fn spec_of_release_0_1() -> ServiceSpec {
 #[test]
 fn signed_encoding_is_that_of_release_0_1() {
     let definition = ServiceDefinition::new(&spec_of_release_0_1(), content(), [7; 16]);
-    assert_eq!(definition.target().digest.to_string(), "sha256:a612108bbfe7b60c6f022f8762e730f4fef3dc10e4f79374d9d12b4f5e676397");
+    assert_eq!(
+        definition.target().digest.to_string(),
+        "sha256:a612108bbfe7b60c6f022f8762e730f4fef3dc10e4f79374d9d12b4f5e676397"
+    );
 }

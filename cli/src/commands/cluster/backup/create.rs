@@ -125,7 +125,9 @@ async fn write_backup(
             let fill = |content: &mut dyn std::io::Write| copy::copy_volume_archive(archive, content);
             parts::write_volume(&header, &volume, fill, FreeSpaceCheckingWriter(output))
         };
-        copy::receive(&mut connection, request, encrypt).await?.print(app);
+        copy::receive(&mut connection, request, encrypt)
+            .await?
+            .report(app);
     }
     Ok(header)
 }

@@ -17,29 +17,30 @@ use bulkhead_trust::{
 };
 
 use super::{apply, newest};
-use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
-use crate::commands::image;
-use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::text;
+use crate::connection::ApiConnection;
+use crate::error::{ClientError, Code, ResultExt as _};
+use crate::image;
+use crate::text;
 use crate::trust::settings::VariableValues;
 use crate::trust::{SigningSession, check_image_not_revoked, image_targets};
+use crate::{Client, Frontend};
 
 const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 
 /// The digests of a service's image, uploaded files and configs that the CLI knows without trusting a
 /// manager.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct LocallyComputedDigests {
-    pub(crate) image: Option<Digest>,
-    pub(crate) files: Option<Digest>,
+pub struct LocallyComputedDigests {
+    pub image: Option<Digest>,
+    pub files: Option<Digest>,
     /// The digests of config values, by the name of the config.
-    pub(crate) configs: BTreeMap<String, Digest>,
+    pub configs: BTreeMap<String, Digest>,
 }
 
 /// Collects the images and service definitions that a deployment needs to have signed, and signs them all in
 /// one TUF metadata change.
-pub(crate) struct ServiceDefinitionSigner {
+#[derive(Debug)]
+pub struct ServiceDefinitionSigner {
     session: SigningSession,
     targets: Vec<(String, Target, String)>,
     /// The IDs of the images that get their tag in this deployment.
@@ -48,8 +49,8 @@ pub(crate) struct ServiceDefinitionSigner {
 
 impl ServiceDefinitionSigner {
     /// Returns a signer, or `None` if the cluster's trust level does not require users to sign anything.
-    pub(crate) async fn open(app: &CliInvocation<'_>) -> Result<Option<Box<Self>>, CliError> {
-        let session = match Box::pin(SigningSession::open(&app.client()?)).await {
+    pub async fn open(client: &Client) -> Result<Option<Box<Self>>, ClientError> {
+        let session = match Box::pin(SigningSession::open(client)).await {
             Err(error) if error.code() == Code::NotReady => return Ok(None),
             session => session?,
         };
@@ -63,18 +64,18 @@ impl ServiceDefinitionSigner {
     }
 
     /// Returns whether the cluster needs a signed definition for each service.
-    pub(crate) fn signs_definitions(&self) -> bool {
+    pub fn signs_definitions(&self) -> bool {
         self.session.policy().level >= TrustLevel::Services
     }
 
     /// Pins `spec` to its image's digest. If the trust level requires signed specs, also attaches the service
     /// definition to sign. An unchanged service keeps the definition of its `current` spec.
-    pub(crate) async fn prepare(
+    pub async fn prepare(
         &mut self,
         spec: &mut ServiceSpec,
         current: Option<&ServiceSpec>,
         known: &LocallyComputedDigests,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), ClientError> {
         let connection = &mut self.session.remote.connection;
         let (mut image, is_known) = pin_image(connection, spec, known.image).await?;
         // The managers mark a staged image as superseded until the deployment gives it its tag.
@@ -132,11 +133,11 @@ impl ServiceDefinitionSigner {
     /// Like [`Self::prepare`], for an update of the spec `current`, which came from a manager. The new
     /// signature also covers the unchanged fields, so this fails unless `current` already has a valid
     /// signature.
-    pub(super) async fn prepare_update(
+    pub async fn prepare_update(
         &mut self,
         spec: &mut ServiceSpec,
         current: &ServiceSpec,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), ClientError> {
         let keeps_image = !spec.image_id.is_empty();
         if !self.signs_definitions() {
             return match keeps_image {
@@ -159,7 +160,7 @@ impl ServiceDefinitionSigner {
                 let reason = "its current spec has no valid signature, so the CLI cannot sign a change to it";
                 let help = "deploy or create the service again; or check it with 'bulkhead service inspect', and then run \
                     'bulkhead trust sign --running'";
-                return Err(CliError::new(
+                return Err(ClientError::new(
                     Code::NotSigned,
                     format!("service {}", current.name),
                     reason,
@@ -187,21 +188,21 @@ impl ServiceDefinitionSigner {
 
     /// Shows the images and service definitions that are not signed yet, asks for confirmation, and signs
     /// them.
-    pub(crate) async fn sign(&mut self, app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError> {
-        Box::pin(self.session.sign_targets(app, stack, &self.targets)).await
+    pub async fn sign(&mut self, frontend: &mut dyn Frontend, stack: &str) -> Result<(), ClientError> {
+        Box::pin(self.session.sign_targets(frontend, stack, &self.targets)).await
     }
 }
 
 /// Returns the newest spec of the service that a manager has returned for `selector`. Fails if it is another service,
 /// to which the CLI would otherwise apply the user's change, and then sign it.
-pub(super) fn selected_spec(selector: &str, service: &Service) -> Result<ServiceSpec, CliError> {
+pub fn selected_spec(selector: &str, service: &Service) -> Result<ServiceSpec, ClientError> {
     let spec = newest(service);
     if ObjectSelector::parse(selector).matches(&service.id, Some(&spec.name)) {
         return Ok(spec);
     }
     let reason = format!("a manager returned the service {}", spec.name);
     let help = "run the command again; if this error remains, that manager may be compromised";
-    Err(CliError::new(
+    Err(ClientError::new(
         Code::UnexpectedResponse,
         format!("service {selector}"),
         reason,
@@ -211,14 +212,14 @@ pub(super) fn selected_spec(selector: &str, service: &Service) -> Result<Service
 
 /// Fails if the service definition `base` is revoked. An updated copy would have a new digest, so signing it
 /// would allow the revoked settings again.
-fn check_not_revoked(policy: &TrustPolicy, base: &ServiceDefinition) -> Result<(), CliError> {
+fn check_not_revoked(policy: &TrustPolicy, base: &ServiceDefinition) -> Result<(), ClientError> {
     let digest = base.target().digest;
     if !policy.revoked.contains(&digest.to_string()) {
         return Ok(());
     }
     let reason = format!("its definition {digest} is revoked, so the CLI does not sign a change to it");
     let help = "deploy or create the service again, or roll it back to a version that is not revoked";
-    Err(CliError::new(
+    Err(ClientError::new(
         Code::TrustDenied,
         format!("service {}", base.spec().name),
         reason,
@@ -247,7 +248,7 @@ fn is_signed_by_publisher(policy: &TrustPolicy, name: &str, image: &Image) -> bo
 
 /// Copies the fields that [`ServiceDefinitionSigner::prepare`] has set from `prepared` to `spec`. `spec` is
 /// the result of applying the same update to a more recently fetched version of the service.
-pub(super) fn copy_prepared(spec: &mut ServiceSpec, prepared: &ServiceSpec) {
+pub fn copy_prepared(spec: &mut ServiceSpec, prepared: &ServiceSpec) {
     keep_secret_names(spec);
     spec.image_id.clone_from(&prepared.image_id);
     spec.image_digest.clone_from(&prepared.image_digest);
@@ -257,10 +258,10 @@ pub(super) fn copy_prepared(spec: &mut ServiceSpec, prepared: &ServiceSpec) {
 
 /// Attaches a service definition (the signed form of a spec) to each existing service, without replacing any
 /// task, and returns the definitions.
-pub(crate) async fn sign_running_services(
-    app: &mut CliInvocation<'_>,
+pub async fn sign_running_services(
+    frontend: &mut dyn Frontend,
     connection: &mut ApiConnection,
-) -> Result<Vec<ServiceDefinition>, CliError> {
+) -> Result<Vec<ServiceDefinition>, ClientError> {
     let mut definitions = Vec::new();
     for service in connection
         .all::<Service>()
@@ -280,7 +281,7 @@ pub(crate) async fn sign_running_services(
             Box::pin(apply(connection, &text::id(&service.id), attach)).await?;
         }
         if service.update_state() == UpdateState::Paused {
-            app.print_stderr(&format!(
+            frontend.warn(&format!(
                 "warning: the update of service {} is paused; only its newest spec is signed, so its older tasks cannot restart",
                 spec.name
             ));
@@ -296,7 +297,7 @@ async fn pin_image(
     connection: &mut ApiConnection,
     spec: &mut ServiceSpec,
     known: Option<Digest>,
-) -> Result<(Image, bool), CliError> {
+) -> Result<(Image, bool), ClientError> {
     let image: Image = match &spec.image_id[..] {
         [] => image::find(connection, &spec.stack, &spec.image_name).await?,
         id => connection.get(&text::id(id)).await?,
@@ -310,7 +311,7 @@ async fn pin_image(
     if let Some(digest) = known.filter(|digest| image.manifest_digest != digest.as_bytes()) {
         let reason = format!("a manager returned an image whose digest is not {digest}");
         let help = "run the command again; if this error remains, that manager may be compromised";
-        return Err(CliError::new(
+        return Err(ClientError::new(
             Code::UnexpectedResponse,
             format!("image {}", spec.image_name),
             reason,
@@ -339,13 +340,13 @@ async fn content_digests(
     connection: &mut ApiConnection,
     spec: &mut ServiceSpec,
     known: &LocallyComputedDigests,
-) -> Result<(ContentDigests, Vec<String>), CliError> {
+) -> Result<(ContentDigests, Vec<String>), ClientError> {
     let (mut content, mut unverified) = (ContentDigests::default(), Vec::new());
     content.files = known.files;
     if known.files.is_none() && !spec.files_id.is_empty() {
         let files: Image = connection.get(&text::id(&spec.files_id)).await?;
         let digest = <[u8; 32]>::try_from(&files.manifest_digest[..]);
-        let digest = digest.or_cli_error(
+        let digest = digest.or_error(
             Code::Invalid,
             format!("image {}", files.name),
             "deploy the stack again",

@@ -3,23 +3,30 @@
 use std::collections::BTreeMap;
 
 use bulkhead_proto::Digest;
-use bulkhead_proto::wire::{DeployStackResponse, ServiceSpec, StackProblem};
+use bulkhead_proto::wire::{Service, ServiceSpec, StackProblem};
 
 use super::LoadedStack;
-use crate::app::CliInvocation;
-use crate::commands::service;
-use crate::commands::service::signing::{LocallyComputedDigests, ServiceDefinitionSigner};
-use crate::error::{CliError, Code};
+use crate::Frontend;
+use crate::connection::ApiConnection;
+use crate::error::{ClientError, Code};
+use crate::service;
+use crate::service::signing::{LocallyComputedDigests, ServiceDefinitionSigner};
 
 impl LoadedStack {
     /// Pins each service of the stack to its image's digest, and signs the images and service definitions
     /// that are not signed yet.
     pub(super) async fn sign(
         &mut self,
-        app: &mut CliInvocation<'_>,
+        frontend: &mut dyn Frontend,
+        connection: &mut ApiConnection,
         mut signer: Box<ServiceDefinitionSigner>,
-    ) -> Result<(), CliError> {
-        let deployed: Vec<ServiceSpec> = service::all(app).await?.iter().map(service::spec_of).collect();
+    ) -> Result<(), ClientError> {
+        let deployed: Vec<ServiceSpec> = connection
+            .all::<Service>()
+            .await?
+            .iter()
+            .map(service::newest)
+            .collect();
         let configs = self.values.configs.iter();
         let configs: BTreeMap<String, Digest> = configs
             .map(|config| (config.name.clone(), Digest::of(&config.value)))
@@ -48,7 +55,7 @@ impl LoadedStack {
             let current = deployed.iter().find(|current| current.name == spec.name);
             Box::pin(signer.prepare(spec, current, &known)).await?;
         }
-        signer.sign(app, &self.name).await
+        signer.sign(frontend, &self.name).await
     }
 }
 
@@ -56,21 +63,4 @@ impl LoadedStack {
 /// will add.
 pub(super) fn is_missing_signature(problem: &StackProblem) -> bool {
     Code::parse(&problem.code) == Some(Code::NotSigned)
-}
-
-/// Returns the line of `stack plan` that says what a deployment would sign for the changed service `spec`.
-pub(super) fn describe(
-    spec: &ServiceSpec,
-    plan: &DeployStackResponse,
-    signs_definitions: bool,
-) -> Option<String> {
-    let mut problems = plan.problems.iter();
-    let signs_image = problems.any(|problem| problem.service == spec.name && is_missing_signature(problem));
-    let what = match (signs_image, signs_definitions && spec.definition.is_empty()) {
-        (true, true) => "its image and its definition",
-        (true, false) => "its image",
-        (false, true) => "its definition",
-        (false, false) => return None,
-    };
-    Some(format!("{what} would be signed, which needs a signing key"))
 }

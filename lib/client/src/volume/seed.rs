@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use bulkhead_compose::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileAccess, LocalFileError};
 use bulkhead_proto::wire::Volume;
 
-use super::replace::{find_or_create, replace};
-use crate::client::connection::ApiConnection;
-use crate::commands::copy::{self, CopyWarnings};
-use crate::error::{CliError, Code};
+use super::{find_or_create, replace};
+use crate::connection::ApiConnection;
+use crate::copy::{self, CopyWarnings};
+use crate::error::{ClientError, Code};
 
 /// The highest uid or gid that exists in a task.
 const MAX_TASK_ID: u32 = 65_534;
@@ -24,14 +24,14 @@ pub(crate) async fn seed(
     node: String,
     file_access: LocalFileAccess,
     directory: PathBuf,
-) -> Result<CopyWarnings, CliError> {
+) -> Result<CopyWarnings, ClientError> {
     let volume = find_or_create(connection, wanted).await?;
     if !volume.node_id.is_empty() {
         let (subject, reason) = (
             format!("volume {}", wanted.name),
             "another command has just created the volume",
         );
-        return Err(CliError::new(
+        return Err(ClientError::new(
             Code::Conflict,
             subject,
             reason,

@@ -13,12 +13,12 @@ use bulkhead_proto::wire::Image;
 use tokio::process::Command;
 
 use super::{LoadedStack, StagedImage};
-use crate::app::CliInvocation;
-use crate::args::environment::child_command;
-use crate::client::connection::ApiConnection;
-use crate::commands::image;
-use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::text;
+use crate::Frontend;
+use crate::connection::ApiConnection;
+use crate::environment::child_command;
+use crate::error::{ClientError, Code, ResultExt as _};
+use crate::image;
+use crate::text;
 
 const TEMPORARY_FILE_HINT: &str = "free disk space in $TMPDIR";
 
@@ -49,14 +49,9 @@ impl ImageBuilder {
         }
     }
 
-    /// Returns a command that runs the image builder with its output on stderr, because stdout is reserved
-    /// for the deployment's result.
     fn command(self) -> Command {
         let mut command = Command::from(child_command(self.binary()));
-        command
-            .stdin(Stdio::null())
-            .stdout(std::io::stderr())
-            .kill_on_drop(true);
+        command.stdin(Stdio::null()).kill_on_drop(true);
         command
     }
 
@@ -120,7 +115,7 @@ fn option(prefix: &str, value: impl AsRef<OsStr>) -> OsString {
 
 impl LoadedStack {
     /// Returns the images that a deployment builds, by name. Several services may share one.
-    fn builds(&self) -> Vec<(&str, &BuildDefinition)> {
+    pub(super) fn builds(&self) -> Vec<(&str, &BuildDefinition)> {
         let mut builds: Vec<(&str, &BuildDefinition)> = Vec::new();
         for service in &self.application.services {
             let name = &*service.spec.image_name;
@@ -139,21 +134,6 @@ impl LoadedStack {
             .any(|(name, _)| name.trim_end_matches(":latest") == image)
     }
 
-    /// Returns one line for the deployment plan for each image that the deployment builds.
-    pub(super) fn describe_builds(&self) -> Vec<String> {
-        let describe = |(name, build): (&str, &BuildDefinition)| {
-            let mut line = format!(
-                "* image {name}: built on this machine from {}",
-                build.context.display()
-            );
-            for secret in &build.secrets {
-                line += &format!("\n    the build may read the secret {}", secret.source);
-            }
-            line
-        };
-        self.builds().into_iter().map(describe).collect()
-    }
-
     /// Builds the stack's images in the order of the stack file, and uploads them to the cluster if all
     /// builds succeed. Returns the uploaded images.
     ///
@@ -161,10 +141,10 @@ impl LoadedStack {
     /// will be signed must come from the builder, not from a manager.
     pub(super) async fn build_images(
         &self,
-        app: &mut CliInvocation<'_>,
+        frontend: &mut dyn Frontend,
         connection: &mut ApiConnection,
         is_signed: bool,
-    ) -> Result<Vec<(String, StagedImage)>, CliError> {
+    ) -> Result<Vec<(String, StagedImage)>, ClientError> {
         let builds = self.builds();
         if builds.is_empty() {
             return Ok(Vec::new());
@@ -174,25 +154,26 @@ impl LoadedStack {
                 "the stack has images to build, but neither 'docker version' nor 'buildah version' succeeds";
             let help =
                 "start Docker or install Buildah; or load the images yourself, and deploy with --no-build";
-            CliError::new(Code::BuildFailed, &self.file, reason, help)
+            ClientError::new(Code::BuildFailed, &self.file, reason, help)
         })?;
         let mut ids = BTreeMap::new();
         for (name, build) in builds {
-            app.info(&format!("building image {name} with {}", builder.binary()));
-            ids.insert(name, self.build_image(builder, name, build).await?);
+            frontend.info(&format!("building image {name} with {}", builder.binary()));
+            ids.insert(name, self.build_image(frontend, builder, name, build).await?);
         }
         let mut staged = Vec::new();
         for (name, id) in ids {
             // An image's id is the digest of its configuration, which covers the layers.
-            let stored: Result<Image, CliError> = image::find(connection, &self.name, name).await;
+            let stored: Result<Image, ClientError> = image::find(connection, &self.name, name).await;
             if !is_signed && stored.is_ok_and(|image| text::hex(&image.config_digest) == id) {
-                app.info(&format!("image {name} is unchanged"));
+                frontend.info(&format!("image {name} is unchanged"));
                 continue;
             }
             let directory = temporary_directory()?;
             let archive = directory.path().join("image.tar");
-            run(builder.save_command(&id, &archive), name).await?;
-            let (id, digest) = image::load_as(app, &archive, self.staged_image(name)).await?;
+            run(builder.save_command(&id, &archive), name, frontend).await?;
+            let (id, digest) =
+                image::load_as(frontend, connection, &archive, self.staged_image(name)).await?;
             let local_digest = Some(digest);
             staged.push((name.to_owned(), StagedImage { id, local_digest }));
         }
@@ -202,16 +183,17 @@ impl LoadedStack {
     /// Builds an image, and returns its id in hexadecimal.
     async fn build_image(
         &self,
+        frontend: &dyn Frontend,
         builder: ImageBuilder,
         name: &str,
         build: &BuildDefinition,
-    ) -> Result<String, CliError> {
+    ) -> Result<String, ClientError> {
         let directory = temporary_directory()?;
         let write = |file_name: &str, content: &[u8]| {
             let path = directory.path().join(file_name);
             let written = std::fs::write(&path, content);
-            written.or_cli_error(Code::Unwritable, path.display(), TEMPORARY_FILE_HINT)?;
-            Ok::<_, CliError>(path)
+            written.or_error(Code::Unwritable, path.display(), TEMPORARY_FILE_HINT)?;
+            Ok::<_, ClientError>(path)
         };
         let mut build = build.clone();
         if let Some(text) = &build.dockerfile_inline {
@@ -229,9 +211,9 @@ impl LoadedStack {
                 .push(format!("--secret=id={},src={}", secret.id, path.display()));
         }
         let id_file = directory.path().join("id");
-        run(builder.build_command(name, &build, &id_file), name).await?;
+        run(builder.build_command(name, &build, &id_file), name, frontend).await?;
         let help = "check that the builder stores its images locally";
-        let id = std::fs::read_to_string(&id_file).or_cli_error(
+        let id = std::fs::read_to_string(&id_file).or_error(
             Code::BuildFailed,
             format!("id of image {name}"),
             help,
@@ -241,15 +223,18 @@ impl LoadedStack {
 }
 
 /// Creates a directory that only this user can read, and that is removed when it is dropped.
-fn temporary_directory() -> Result<tempfile::TempDir, CliError> {
+fn temporary_directory() -> Result<tempfile::TempDir, ClientError> {
     use std::os::unix::fs::PermissionsExt as _;
     let private = std::fs::Permissions::from_mode(0o700);
     let created = tempfile::Builder::new().permissions(private).tempdir();
-    created.or_cli_error(Code::Unwritable, "temporary directory", TEMPORARY_FILE_HINT)
+    created.or_error(Code::Unwritable, "temporary directory", TEMPORARY_FILE_HINT)
 }
 
 /// Runs a builder's command for the image `name`, and fails unless it succeeds.
-async fn run(mut command: Command, name: &str) -> Result<(), CliError> {
+async fn run(mut command: Command, name: &str, frontend: &dyn Frontend) -> Result<(), ClientError> {
+    command
+        .stdout(frontend.builder_output())
+        .stderr(frontend.builder_output());
     let binary = command.as_std().get_program().to_string_lossy().into_owned();
     let reason = match command.status().await {
         Ok(status) if status.success() => return Ok(()),
@@ -257,7 +242,7 @@ async fn run(mut command: Command, name: &str) -> Result<(), CliError> {
         Err(error) => format!("cannot run {binary}: {error}"),
     };
     let help = "see the builder's output above; nothing was changed";
-    Err(CliError::new(
+    Err(ClientError::new(
         Code::BuildFailed,
         format!("image {name}"),
         reason,

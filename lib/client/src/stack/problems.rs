@@ -1,6 +1,6 @@
 //! Finds everything that would stop a deployment, in the files and in the cluster, and reports it together.
 //!
-//! `plan` and `deploy` run the same checks before they change or build anything.
+//! A plan runs these checks, so nothing has been changed or built yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,16 +8,18 @@ use bulkhead_compose::value::mount::SLOT;
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::{ResourceDefinition, StackFileFinding, render_warnings};
 use bulkhead_proto::object::StateObject;
-use bulkhead_proto::stack_name;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{Config, Secret, ServiceSpec, StackChange, StackProblem, Volume};
+use bulkhead_proto::wire::{
+    Config, DeployStackResponse, Secret, ServiceSpec, StackChange, StackProblem, Volume,
+};
+use bulkhead_proto::{selector, stack_name};
 
 use super::signing::is_missing_signature;
-use super::{DeployOptions, LoadedStack, count, format_placement};
-use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
-use crate::commands::image;
-use crate::error::{CliError, Code};
+use super::{LoadedStack, Placement, PlanOptions, count};
+use crate::connection::ApiConnection;
+use crate::error::{ClientError, Code};
+use crate::image;
+use crate::{Event, Frontend};
 
 /// A reason why a stack cannot be deployed.
 #[derive(Debug)]
@@ -33,95 +35,131 @@ impl DeploymentProblem {
         let text = format!("{subject}: {reason}\n    {help}");
         Self { code, text }
     }
+
+    fn report(&self, frontend: &mut dyn Frontend) {
+        let (code, message) = (self.code.as_str(), self.text.clone());
+        frontend.report(Event::Problem { code, message });
+    }
 }
 
-impl From<&CliError> for DeploymentProblem {
-    fn from(error: &CliError) -> Self {
+impl From<&ClientError> for DeploymentProblem {
+    fn from(error: &ClientError) -> Self {
         Self::new(error.code(), error.subject(), error.reason(), error.help())
     }
 }
 
 impl LoadedStack {
-    /// Runs the checks of a stack that need no cluster, and prints every warning and problem.
-    pub(super) fn validate(&self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    /// Returns the errors and the denied settings in the stack's files, and their warnings if there is no error.
+    pub fn findings(&self) -> Vec<&StackFileFinding> {
         let application = &self.application;
         let mut findings = vec![&application.errors, &application.denied];
         findings.extend(application.errors.is_empty().then_some(&application.warned));
-        for finding in findings.into_iter().flatten() {
-            app.print(&format!("{}\n", finding.render(&self.file)))?;
-        }
+        findings.into_iter().flatten().collect()
+    }
+
+    /// Runs the checks that need no cluster. Reports an [`Event::Problem`] for each problem that [`Self::findings`] does
+    /// not list, and fails if there is any problem.
+    pub fn validate(&self, frontend: &mut dyn Frontend) -> Result<(), ClientError> {
+        let application = &self.application;
         let mut problems = self.service_problems();
-        problems
-            .iter()
-            .for_each(|problem| app.print_stderr(&problem.text));
+        problems.iter().for_each(|problem| problem.report(frontend));
         problems.extend(self.finding_problems());
-        self.conclude(app, &problems)?;
+        self.conclude(frontend, &problems)?;
         if application.denied.iter().any(|finding| finding.is_grantable) {
-            app.info("the stack needs grants for the bind mounts, devices or host networks that it uses");
+            frontend
+                .info("the stack needs grants for the bind mounts, devices or host networks that it uses");
         }
         Ok(())
     }
 
-    /// Runs all checks of a stack, and prints the warnings and the problems. Returns a connection to the
-    /// cluster if there is no problem.
+    /// Reports the problems that need no cluster, for a caller that cannot connect because of `cause`. Returns the error
+    /// that summarizes them, or `cause` if there is none.
+    pub fn check_without_cluster(&self, cause: ClientError, frontend: &mut dyn Frontend) -> ClientError {
+        let problems = self.local_problems(frontend);
+        self.report_problems(&problems, Some(&cause), frontend)
+            .err()
+            .unwrap_or(cause)
+    }
+
+    /// Runs all checks of a stack, and reports the warnings and the problems. Returns the managers' dry run if there is no
+    /// problem.
     pub(super) async fn check(
         &mut self,
-        app: &mut CliInvocation<'_>,
-        wanted: &DeployOptions,
-    ) -> Result<ApiConnection, CliError> {
+        frontend: &mut dyn Frontend,
+        connection: &mut ApiConnection,
+        wanted: &PlanOptions,
+    ) -> Result<DeployStackResponse, ClientError> {
+        let mut problems = self.local_problems(frontend);
+        if !self.has_valid_name() || self.specs.services.is_empty() {
+            self.report_problems(&problems, None, frontend)?;
+            return self.send_deploy(connection, wanted, true).await;
+        }
+        let response = self.add_cluster_problems(connection, wanted, &mut problems).await;
+        self.report_problems(&problems, response.as_ref().err(), frontend)?;
+        response
+    }
+
+    fn has_valid_name(&self) -> bool {
+        selector::validate_new_name(&self.name).is_ok()
+    }
+
+    /// Reports the warnings of the stack's files, and returns the problems that do not depend on a cluster.
+    fn local_problems(&self, frontend: &mut dyn Frontend) -> Vec<DeploymentProblem> {
         if self.application.errors.is_empty() {
             for line in render_warnings(&self.application.warned, &self.file) {
-                app.info(&line);
+                frontend.info(&line);
             }
         }
         let mut problems = self.finding_problems();
         problems.extend(self.service_problems());
         problems.extend(self.values.errors.iter().map(DeploymentProblem::from));
-        let has_valid_name = crate::args::parsers::name(&self.name).is_ok();
-        if !has_valid_name && !self.application.files.is_empty() {
+        if !self.has_valid_name() && !self.application.files.is_empty() {
             let reason = format!("'{}' is not a valid stack name", self.name);
             let help = "give the name after the flags, like: bulkhead stack deploy shop";
             problems.push(DeploymentProblem::new(Code::BadField, "STACK", &reason, help));
         }
-        let mut connection = app.connect();
-        if has_valid_name
-            && !self.specs.services.is_empty()
-            && let Ok(open) = &mut connection
-            && let Err(error) = self.add_cluster_problems(open, wanted, &mut problems).await
-        {
-            connection = Err(error);
-        }
         problems
-            .iter()
-            .for_each(|problem| app.print_stderr(&problem.text));
+    }
+
+    /// Reports `problems`, and fails if there are any. `unchecked` is the reason why no cluster has checked the stack.
+    fn report_problems(
+        &self,
+        problems: &[DeploymentProblem],
+        unchecked: Option<&ClientError>,
+        frontend: &mut dyn Frontend,
+    ) -> Result<(), ClientError> {
+        problems.iter().for_each(|problem| problem.report(frontend));
         let denied = self.application.denied.iter();
         let grantable: Vec<_> = denied.filter(|finding| finding.is_grantable).collect();
-        if let Some(error) = connection.as_ref().err().filter(|_| !problems.is_empty()) {
+        if let Some(error) = unchecked.filter(|_| !problems.is_empty()) {
             grantable
                 .iter()
-                .for_each(|finding| app.print_stderr(&finding.render(&self.file)));
-            app.info(&format!(
+                .for_each(|finding| frontend.warn(&finding.render(&self.file)));
+            frontend.info(&format!(
                 "the stack was not checked against a cluster: {}",
                 error.reason()
             ));
         } else if !grantable.is_empty() && !problems.is_empty() {
-            app.info(
+            frontend.info(
                 "besides its grant, a host resource needs an entry in /etc/bulkhead/allowlist on the host",
             );
         }
-        self.conclude(app, &problems)?;
-        connection
+        self.conclude(frontend, problems)
     }
 
-    /// Fails if validation found problems in the stack. Otherwise prints how the deployed services will
+    /// Fails if validation found problems in the stack. Otherwise reports how the deployed services will
     /// behave differently from what the stack file specifies.
-    fn conclude(&self, app: &mut CliInvocation<'_>, problems: &[DeploymentProblem]) -> Result<(), CliError> {
+    fn conclude(
+        &self,
+        frontend: &mut dyn Frontend,
+        problems: &[DeploymentProblem],
+    ) -> Result<(), ClientError> {
         if let Some(code) = summary_code(problems) {
             let reason = format!("the stack has {}", count(problems.len(), "problem"));
             let help = "fix each problem as shown above; nothing was changed";
-            return Err(CliError::new(code, &self.file, reason, help));
+            return Err(ClientError::new(code, &self.file, reason, help));
         }
-        self.specs.notes.iter().for_each(|note| app.info(note));
+        self.specs.notes.iter().for_each(|note| frontend.info(note));
         let files = self
             .application
             .files
@@ -129,7 +167,7 @@ impl LoadedStack {
             .map(|path| path.display().to_string());
         let files = files.collect::<Vec<_>>().join(" + ");
         let services = count(self.specs.services.len(), "service");
-        app.info(&format!("{files}: {services} can be deployed"));
+        frontend.info(&format!("{files}: {services} can be deployed"));
         Ok(())
     }
 
@@ -160,18 +198,18 @@ impl LoadedStack {
         // An unreadable, denied or undefined file already has a finding.
         if self.finding_problems().is_empty() {
             let errors = self.layers.iter().filter_map(|layer| layer.as_ref().err());
-            problems.extend(errors.map(|error| DeploymentProblem::from(&CliError::from(error.clone()))));
+            problems.extend(errors.map(|error| DeploymentProblem::from(&ClientError::from(error.clone()))));
         }
         problems
     }
 
-    /// Adds the problems that depend on the cluster's state, or on the managers' validation.
+    /// Adds the problems that depend on the cluster's state, or on the managers' validation. Returns their dry run.
     async fn add_cluster_problems(
         &mut self,
         connection: &mut ApiConnection,
-        wanted: &DeployOptions,
+        wanted: &PlanOptions,
         problems: &mut Vec<DeploymentProblem>,
-    ) -> Result<(), CliError> {
+    ) -> Result<DeployStackResponse, ClientError> {
         self.find_uploads(connection).await?;
         let response = self.send_deploy(connection, wanted, true).await?;
         let problem = |found: &StackProblem| {
@@ -220,7 +258,7 @@ impl LoadedStack {
                     .filter_map(unplaceable),
             );
         }
-        Ok(())
+        Ok(response)
     }
 }
 
@@ -231,7 +269,7 @@ async fn missing_external<T: StateObject + Default>(
     stack: &str,
     used: impl Iterator<Item = &String>,
     defined: &BTreeMap<String, ResourceDefinition>,
-) -> Result<Vec<DeploymentProblem>, CliError> {
+) -> Result<Vec<DeploymentProblem>, ClientError> {
     let external = used
         .filter_map(|key| defined.get(key))
         .filter(|resource| resource.external);
@@ -275,7 +313,7 @@ fn unplaceable(change: &StackChange) -> Option<DeploymentProblem> {
         text: format!(
             "{}: {}",
             change.after.as_ref()?.name,
-            format_placement(placement).join("\n  ")
+            Placement::of(placement).describe().join("\n  ")
         ),
     })
 }

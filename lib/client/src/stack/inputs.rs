@@ -1,8 +1,7 @@
-//! Reads the secrets and configs that a stack file provides, and describes everything that the stack has read.
+//! Reads the secrets and configs that a stack file provides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
 
 use bulkhead_compose::value::service::labels;
 use bulkhead_compose::{
@@ -10,12 +9,10 @@ use bulkhead_compose::{
     resource_content,
 };
 use bulkhead_proto::limits;
-use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::StackValue;
 use zeroize::{Zeroize as _, Zeroizing};
 
-use super::LoadedStack;
-use crate::error::{CliError, Code};
+use crate::error::{ClientError, Code};
 
 /// The values of the secrets and configs in a stack file. Each value is read once, so that the deployment
 /// stores exactly the bytes that were validated.
@@ -27,7 +24,7 @@ pub(super) struct SecretAndConfigValues {
     /// The secrets that builds use, by their key in the stack file.
     pub(super) build_secrets: BTreeMap<String, Zeroizing<Vec<u8>>>,
     /// An error for each secret or config whose value could not be read.
-    pub(super) errors: Vec<CliError>,
+    pub(super) errors: Vec<ClientError>,
 }
 
 impl SecretAndConfigValues {
@@ -103,7 +100,7 @@ impl Drop for SecretAndConfigValues {
     }
 }
 
-fn value_error(subject: String, resource: &ResourceDefinition, error: &LocalFileError) -> CliError {
+fn value_error(subject: String, resource: &ResourceDefinition, error: &LocalFileError) -> ClientError {
     let (code, help) = match error {
         LocalFileError::Io(_) if resource.file.is_none() => (
             Code::BadField,
@@ -115,30 +112,5 @@ fn value_error(subject: String, resource: &ResourceDefinition, error: &LocalFile
         LocalFileError::Io(_) => (Code::Unreadable, error.hint()),
         _ => (Code::Denied, error.hint()),
     };
-    CliError::new(code, subject, error.to_string(), help)
-}
-
-impl LoadedStack {
-    /// Returns a line for each local file that the stack reads, and one for the user's environment variables.
-    pub(super) fn describe_inputs(&self) -> Vec<String> {
-        let directory = self.directory.canonicalize().unwrap_or_default();
-        let describe = |path: PathBuf| {
-            let shown = match path.strip_prefix(&directory) {
-                Ok(relative) => Path::new(".").join(relative),
-                Err(_) => path.clone(),
-            };
-            let what = if path.is_dir() { "directory" } else { "file" };
-            format!("reads the {what} {}", printable(&shown.to_string_lossy()))
-        };
-        let paths = self.application.file_access.paths_read();
-        let mut lines: Vec<String> = paths.into_iter().map(describe).collect();
-        let names = Vec::from_iter(self.variables.names_read());
-        if !names.is_empty() {
-            lines.push(format!(
-                "reads the environment variables {}",
-                printable(&names.join(", "))
-            ));
-        }
-        lines
-    }
+    ClientError::new(code, subject, error.to_string(), help)
 }

@@ -11,16 +11,15 @@ use bulkhead_proto::wire::{
     ExplainRequest, ExplainResponse, FailingReplica, GetServiceProgressRequest, ReplicaCount,
     ReplicaProgress, Service, ServiceProgress, ServiceSpec, Task, TaskState, TaskStatus, UpdateState,
 };
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::crash_loop;
-use crate::client::connection::{ApiConnection, Control};
-use crate::commands::explain;
-use crate::error::{CliError, Code, Exit};
-use crate::output::{ProgressDisplay, text};
-use crate::view::task;
+use crate::connection::{ApiConnection, Control};
+use crate::error::{ClientError, Code};
+use crate::task;
+use crate::{Event, Frontend, text};
 
-/// Interval at which the CLI asks the cluster why a pending service replica has not been scheduled.
+/// Interval at which the client asks the cluster why a pending service replica has not been scheduled.
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for which a manager holds a request while nothing changes.
 const MAX_WAIT: Duration = Duration::from_secs(1);
@@ -65,6 +64,8 @@ struct ServiceWatcher {
     index: u64,
     /// The number of replicas in the latest summary.
     replicas: u32,
+    /// The number of the newest spec, and the most replicas that have served with it at one time. It never decreases.
+    most_settled: (u64, u32),
     /// For each running task, the time at which it will have run long enough to count as stable.
     stable_at: BTreeMap<Vec<u8>, Instant>,
     /// The time at which the latest summary was evaluated.
@@ -73,11 +74,11 @@ struct ServiceWatcher {
     updating: bool,
     /// The oldest unscheduled replica, and the time since which no node could run it.
     pending_since: Option<(u64, Instant)>,
-    /// When the CLI last asked a manager why a replica is not scheduled.
+    /// When the client last asked a manager why a replica is not scheduled.
     explained_at: Option<Instant>,
 }
 
-/// Evaluates a service's summary. Durations use the CLI's own clock, because the nodes' clocks may differ from
+/// Evaluates a service's summary. Durations use the client's own clock, because the nodes' clocks may differ from
 /// it. The exception is the uptime of a task that is already running in the first summary, which comes from
 /// the task's status.
 fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: Instant) -> Evaluation<'a> {
@@ -106,6 +107,8 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
     seen.first_index.get_or_insert(summary.index);
     seen.evaluated_at = Some(now);
     seen.index = summary.index;
+    let spec_number = service.versions.last().map_or(0, |version| version.number);
+    seen.most_settled = seen.most_settled.max((spec_number, summary.settled));
     seen.replicas = summary
         .counts
         .iter()
@@ -171,43 +174,79 @@ fn describe(replica: &ReplicaProgress, spec: &ServiceSpec, is_monitored: bool) -
     }
 }
 
-/// Waits until the services have converged. Fails as soon as one cannot converge without intervention.
-pub(super) async fn wait(
+/// Waits until the services with these names have converged. Dropping the future ends only the wait.
+///
+/// `patience` limits the time without progress, so a rolling update of any size fits in it. A service makes progress when
+/// more of its replicas are up to date than ever before in this wait. Replicas that restart are therefore no progress.
+///
+/// # Errors
+/// [`Code::NotConverged`] after `patience`. Fails earlier if a service cannot converge without intervention, with
+/// [`Code::CrashLoop`], [`Code::Unplaceable`], [`Code::UpdatePaused`] or [`Code::RolledBack`].
+pub async fn wait(
     connection: &mut ApiConnection,
     names: &[String],
-    progress: &mut ProgressDisplay<'_>,
-) -> Result<Exit, CliError> {
+    patience: Option<Duration>,
+    frontend: &mut dyn Frontend,
+) -> Result<(), ClientError> {
     let mut watched: Vec<_> = names
         .iter()
         .map(|name| (name, ServiceWatcher::starting_at(text::now_ms())))
         .collect();
-    loop {
-        let round_start = Instant::now();
-        let waits = watched.iter().map(|(_, seen)| seen.max_wait(round_start));
-        let mut max_wait = waits.fold(MAX_WAIT, Duration::min);
-        let mut left = Vec::new();
-        for (name, mut seen) in watched {
-            // Any commit ends the wait, so only the first request of a round has to wait.
-            if !seen
-                .poll(name, std::mem::take(&mut max_wait), connection, progress)
-                .await?
-            {
-                left.push((name, seen));
-            }
+    let mut progressed_at = Instant::now();
+    while let Some(&(first, _)) = watched.first() {
+        let deadline = patience.and_then(|patience| progressed_at.checked_add(patience));
+        let round = Box::pin(poll_all(&mut watched, connection, frontend));
+        let has_progressed = match deadline {
+            None => round.await?,
+            Some(deadline) => timeout_at(deadline, round).await.map_err(|_| {
+                let subject = format!("service {}", names.join(", "));
+                let reason = format!("timed out after {} without progress", text::rough_duration(deadline - progressed_at));
+                let help = format!(
+                    "the cluster keeps converging: 'bulkhead service ps {first}' shows the progress, and 'explain' \
+                     the reason for a delay"
+                );
+                ClientError::new(Code::NotConverged, subject, reason, help)
+            })??,
+        };
+        if has_progressed {
+            progressed_at = Instant::now();
         }
-        if left.is_empty() {
-            return Ok(Exit::Done);
+    }
+    Ok(())
+}
+
+/// Polls each service once, and removes those that have converged. Returns whether any has made progress.
+async fn poll_all(
+    watched: &mut Vec<(&String, ServiceWatcher)>,
+    connection: &mut ApiConnection,
+    frontend: &mut dyn Frontend,
+) -> Result<bool, ClientError> {
+    let round_start = Instant::now();
+    let waits = watched.iter().map(|(_, seen)| seen.max_wait(round_start));
+    let mut max_wait = waits.fold(MAX_WAIT, Duration::min);
+    let mut has_progressed = false;
+    for (name, mut seen) in std::mem::take(watched) {
+        let before = seen.most_settled;
+        // Any commit ends the wait, so only the first request of a round has to wait.
+        let has_converged = seen
+            .poll(name, std::mem::take(&mut max_wait), connection, frontend)
+            .await?;
+        has_progressed |= has_converged || seen.most_settled > before;
+        if !has_converged {
+            watched.push((name, seen));
         }
-        watched = left;
+    }
+    if !watched.is_empty() {
         let intervals = watched
             .iter()
             .map(|(_, seen)| INTERVAL_PER_SERVICE + INTERVAL_PER_REPLICA * seen.replicas);
         sleep_until(round_start + MIN_INTERVAL.max(intervals.sum())).await;
     }
+    Ok(has_progressed)
 }
 
 /// Waits until a service that is being removed is gone. Fails only if the manager cannot report progress.
-pub(super) async fn wait_until_removed(connection: &mut ApiConnection, id: &str) -> Result<(), CliError> {
+pub async fn wait_until_removed(connection: &mut ApiConnection, id: &str) -> Result<(), ClientError> {
     let mut seen = ServiceWatcher::default();
     loop {
         match seen.fetch(id, MAX_WAIT, connection).await {
@@ -253,7 +292,7 @@ impl ServiceWatcher {
         service: &str,
         max_wait: Duration,
         connection: &mut ApiConnection,
-    ) -> Result<Box<ServiceProgress>, CliError> {
+    ) -> Result<Box<ServiceProgress>, ClientError> {
         let request = GetServiceProgressRequest {
             service: service.to_owned(),
             after: self.index,
@@ -271,33 +310,33 @@ impl ServiceWatcher {
         name: &str,
         max_wait: Duration,
         connection: &mut ApiConnection,
-        progress: &mut ProgressDisplay<'_>,
-    ) -> Result<bool, CliError> {
+        frontend: &mut dyn Frontend,
+    ) -> Result<bool, ClientError> {
         let subject = format!("service {name}");
         let summary = self.fetch(name, max_wait, connection).await?;
         let now = Instant::now();
         let current = evaluate(&summary, self, now);
         for (slot, line) in &current.lines {
-            progress.set(&format!("{name}.{slot}"), line);
+            frontend.progress(&format!("{name}.{slot}"), line);
         }
         if current.lines.is_empty() && !summary.counts.is_empty() {
-            progress.set(name, &describe_counts(&summary.counts, summary.settled));
+            frontend.progress(name, &describe_counts(&summary.counts, summary.settled));
         }
         match current.verdict {
             ConvergenceState::Converged => return Ok(true),
             ConvergenceState::Paused(reason) => {
                 let help =
                     format!("inspect the service with 'bulkhead service ps {name}', then update again");
-                return Err(CliError::new(Code::UpdatePaused, subject, reason, help));
+                return Err(ClientError::new(Code::UpdatePaused, subject, reason, help));
             }
             ConvergenceState::RolledBack(reason) => {
                 let help = format!(
                     "the service runs its previous spec; inspect it with 'bulkhead service ps {name}'"
                 );
-                return Err(CliError::new(Code::RolledBack, subject, reason, help));
+                return Err(ClientError::new(Code::RolledBack, subject, reason, help));
             }
             ConvergenceState::Failing(failing) => {
-                return Err(crash_loop::report(failing, connection, name, progress).await);
+                return Err(crash_loop::report(failing, connection, name, frontend).await);
             }
             ConvergenceState::Waiting { pending } => {
                 if let Some(stalled) = self.explain_after(pending, now) {
@@ -309,8 +348,11 @@ impl ServiceWatcher {
                     if response.schedulable_when_empty {
                         self.pending_since = None;
                     } else if stalled >= limits::UNPLACEABLE_TIMEOUT {
-                        progress.note(explain::format_node_table(&response).trim_end());
-                        return Err(unplaceable(name, &response));
+                        let error = unplaceable(name, &response);
+                        frontend.report(Event::Unplaceable {
+                            explanation: response,
+                        });
+                        return Err(error);
                     }
                 }
             }
@@ -357,7 +399,7 @@ fn describe_counts(counts: &[ReplicaCount], settled: u32) -> String {
     format!("{settled} of {total} up to date ({states})")
 }
 
-fn unplaceable(name: &str, response: &ExplainResponse) -> CliError {
+fn unplaceable(name: &str, response: &ExplainResponse) -> ClientError {
     let nodes = response.nodes.len();
     let reason = format!("no current node can ever run it ({nodes} nodes checked)");
     let fix = match response.nearest_fix.as_str() {
@@ -368,7 +410,7 @@ fn unplaceable(name: &str, response: &ExplainResponse) -> CliError {
         "{fix}the service remains and starts when a suitable node is available; 'bulkhead service rm \
          {name}' removes it"
     );
-    CliError::new(Code::Unplaceable, format!("service {name}"), reason, help)
+    ClientError::new(Code::Unplaceable, format!("service {name}"), reason, help)
 }
 
 #[cfg(test)]

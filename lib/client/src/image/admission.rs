@@ -1,15 +1,15 @@
-//! After a service has changed, prints which signatures allow its images to run.
+//! After a service has changed, reports which signatures allow its images to run.
 
 use bulkhead_proto::wire::{AdmissionReason, AdmittedImage};
 
 use super::exchange::digest;
-use crate::app::CliInvocation;
+use crate::Frontend;
 
-/// Prints one line for each image that the managers have allowed to run, with its digest and the key that
+/// Reports one line for each image that the managers have allowed to run, with its digest and the key that
 /// signed it.
-pub(crate) fn report_admitted(app: &mut CliInvocation<'_>, images: &[AdmittedImage]) {
+pub fn report_admitted(frontend: &mut dyn Frontend, images: &[AdmittedImage]) {
     for image in images {
-        app.info(&describe(image));
+        frontend.info(&describe(image));
     }
 }
 

@@ -7,14 +7,14 @@ use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value as Field};
 use serde_json::{Map, Value, json};
 
-use crate::output::text;
+use crate::text;
 
 /// A function that may replace the value of a string or bytes field.
-type TextFilter = fn(&FieldDescriptor, String) -> String;
+pub type TextFilter = fn(&FieldDescriptor, String) -> String;
 
 /// Converts a message of the type `name`, such as `Object`, to JSON with the field names of its `.proto` file. Unset
 /// fields are omitted.
-pub(crate) fn message_json(name: &str, message: &impl Message, filter: TextFilter) -> Value {
+pub fn message_json(name: &str, message: &impl Message, filter: TextFilter) -> Value {
     static ALL: LazyLock<DescriptorPool> = LazyLock::new(|| {
         DescriptorPool::decode(wire::DESCRIPTORS).expect("the embedded descriptors are valid")
     });

@@ -5,36 +5,12 @@ use bulkhead_proto::permission::Permission;
 use bulkhead_proto::stack_name;
 use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::{Image, Kind, PullImageRequest, ServiceSpec};
-use clap::Args;
 
 use super::exchange::{ImageTransferResult, describe_move, digest, find_stored, pull};
-use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
-use crate::error::{CliError, Code};
-use crate::output::{ProgressDisplay, ProgressKind, text};
-
-/// Flags that decide whether images are pulled.
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct PullPolicyArgs {
-    /// When to pull an image: always, missing or never [default: check whether the tag of a pulled image has moved, and
-    /// warn if its registry fails]
-    #[arg(long, value_name = "POLICY", value_parser = parse_policy)]
-    pull: Option<PullPolicy>,
-    /// The same as --pull missing
-    #[arg(long, conflicts_with = "pull")]
-    no_resolve_image: bool,
-}
-
-impl PullPolicyArgs {
-    /// Returns the image pull policy that the flags specify.
-    pub(crate) fn policy(self) -> Option<PullPolicy> {
-        self.pull.or(self.no_resolve_image.then_some(PullPolicy::Missing))
-    }
-}
-
-fn parse_policy(text: &str) -> Result<PullPolicy, String> {
-    PullPolicy::parse(text).ok_or_else(|| format!("expected {}", PullPolicy::EXPECTED))
-}
+use crate::Frontend;
+use crate::connection::ApiConnection;
+use crate::error::{ClientError, Code, Exit};
+use crate::{Unattended, text};
 
 /// The decision whether to pull an image that the cluster already has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,91 +44,88 @@ fn decide(selector: &str, stored: &Image, policy: Option<PullPolicy>, now_ms: i6
     }
 }
 
-/// The status of an image tag after the pull policy has been applied.
-enum ImageTagPullStatus {
-    /// The cluster's image was used without contacting the registry.
-    Current,
-    /// The tag was looked up in the registry. `moved` is a message for the user if the tag now refers to a
-    /// different digest.
-    Pulled {
-        image: ImageTransferResult,
-        moved: Option<String>,
-    },
-    /// The registry failed, so the stored image may be out of date.
-    Unchecked(CliError),
+/// The image that a name refers to after the pull policy has been applied.
+#[derive(Debug, Default)]
+pub(crate) struct ResolvedImage {
+    /// The image that had the name before.
+    pub(crate) stored: Option<Box<Image>>,
+    /// The registry's response, if the registry was asked.
+    pub(crate) pulled: Option<ImageTransferResult>,
+    /// Why the registry could not be asked, if that is not fatal.
+    failure: Option<ClientError>,
+}
+
+impl ResolvedImage {
+    /// Returns the ID and the digest of the image, or `None` if neither the cluster nor a registry has provided it.
+    pub(crate) fn identity(&self) -> Option<(&[u8], &[u8])> {
+        let stored = self
+            .stored
+            .as_ref()
+            .map(|image| (&*image.id, &*image.manifest_digest));
+        self.pulled
+            .as_ref()
+            .map(|image| (&*image.id, &*image.digest))
+            .or(stored)
+    }
 }
 
 /// Pulls an image if the pull policy requires it. Tells the user if the tag now refers to a new digest or
 /// could not be checked.
-pub(crate) async fn resolve(
-    app: &mut CliInvocation<'_>,
+pub async fn resolve(
+    frontend: &mut dyn Frontend,
     connection: &mut ApiConnection,
     stack: &str,
     name: &str,
     policy: Option<PullPolicy>,
-) -> Result<(), CliError> {
-    pull_and_report(app, connection, pull_request(stack, name), policy).await?;
+) -> Result<(), ClientError> {
+    pull_and_report(frontend, connection, pull_request(stack, name), policy).await?;
     Ok(())
 }
 
-/// Like [`resolve`], but stores a pulled image without its name, and returns its ID. A later deployment
-/// assigns the name in its transaction.
+/// Like [`resolve`], but stores a pulled image without its name. A later deployment assigns the name in its transaction.
 pub(crate) async fn stage(
-    app: &mut CliInvocation<'_>,
+    frontend: &mut dyn Frontend,
     connection: &mut ApiConnection,
     stack: &str,
     name: &str,
     policy: Option<PullPolicy>,
-) -> Result<Option<Vec<u8>>, CliError> {
+) -> Result<ResolvedImage, ClientError> {
     let request = PullImageRequest {
         stage: true,
         ..pull_request(stack, name)
     };
-    let status = pull_and_report(app, connection, request, policy).await?;
-    Ok(match status {
-        ImageTagPullStatus::Pulled { image, .. } => Some(image.id),
-        ImageTagPullStatus::Current | ImageTagPullStatus::Unchecked(_) => None,
-    })
+    pull_and_report(frontend, connection, request, policy).await
 }
 
-/// Like [`resolve`], but stores nothing. Returns the new digest if the tag has moved.
+/// Like [`resolve`], but stores nothing. A missing image whose registry fails is only a warning.
 pub(crate) async fn preview(
-    app: &mut CliInvocation<'_>,
+    frontend: &mut dyn Frontend,
     connection: &mut ApiConnection,
     stack: &str,
     name: &str,
     policy: Option<PullPolicy>,
-) -> Result<Option<Vec<u8>>, CliError> {
+) -> Result<ResolvedImage, ClientError> {
     let request = PullImageRequest {
         dry_run: true,
         ..pull_request(stack, name)
     };
-    let status = pull_and_report(app, connection, request, policy).await?;
-    Ok(match status {
-        ImageTagPullStatus::Pulled { image, moved } => moved.map(|_| image.digest),
-        ImageTagPullStatus::Current | ImageTagPullStatus::Unchecked(_) => None,
-    })
+    pull_and_report(frontend, connection, request, policy).await
 }
 
-/// Like [`resolve`], but prints nothing. Fails if the registry could not be asked for the tag's current
-/// digest.
-pub(crate) async fn resolve_quietly(
+/// Like [`resolve`], but reports nothing. Fails if the registry could not be asked for the tag's current digest.
+pub async fn resolve_quietly(
     connection: &mut ApiConnection,
     stack: &str,
     name: &str,
     policy: Option<PullPolicy>,
-) -> Result<(), CliError> {
-    let mut discarded = std::io::sink();
-    let mut progress = ProgressDisplay::new(ProgressKind::None, false, &mut discarded);
-    match apply_policy(&mut progress, connection, pull_request(stack, name), policy).await? {
-        ImageTagPullStatus::Current | ImageTagPullStatus::Pulled { .. } => Ok(()),
-        ImageTagPullStatus::Unchecked(error) => Err(error),
-    }
+) -> Result<(), ClientError> {
+    let image = apply_policy(&mut Unattended, connection, pull_request(stack, name), policy).await?;
+    image.failure.map_or(Ok(()), Err)
 }
 
 /// Returns a message with the old and the new digest if a service keeps its image name, but the name now
 /// refers to a different image.
-pub(crate) fn describe_digest_change(old: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
+pub fn describe_digest_change(old: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
     let (from, to) = (digest(&old.image_digest), digest(&new.image_digest));
     (old.image_name == new.image_name && from != to).then(|| {
         format!(
@@ -170,36 +143,35 @@ fn pull_request(stack: &str, name: &str) -> PullImageRequest {
     }
 }
 
-/// Pulls an image if the pull policy requires it. Prints a message if the image's tag has moved or could not
-/// be checked.
+/// Pulls an image if the pull policy requires it. Reports if the image's tag has moved or could not be checked.
 async fn pull_and_report(
-    app: &mut CliInvocation<'_>,
+    frontend: &mut dyn Frontend,
     connection: &mut ApiConnection,
     request: PullImageRequest,
     policy: Option<PullPolicy>,
-) -> Result<ImageTagPullStatus, CliError> {
+) -> Result<ResolvedImage, ClientError> {
     let name = request.reference.clone();
-    let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
-    match &status {
-        ImageTagPullStatus::Current | ImageTagPullStatus::Pulled { moved: None, .. } => {}
-        ImageTagPullStatus::Pulled {
-            moved: Some(message), ..
-        } => app.info(message),
-        ImageTagPullStatus::Unchecked(error) => app.print_stderr(&format!(
+    let image = apply_policy(frontend, connection, request, policy).await?;
+    let versions = image.stored.as_ref().zip(image.pulled.as_ref());
+    if let Some(message) = versions.and_then(|(stored, pulled)| describe_move(stored, &pulled.digest)) {
+        frontend.info(&message);
+    }
+    if let Some(error) = &image.failure {
+        frontend.warn(&format!(
             "warning: image {name}: {}\n    {}",
             error.reason(),
             error.help()
-        )),
+        ));
     }
-    Ok(status)
+    Ok(image)
 }
 
 async fn apply_policy(
-    progress: &mut ProgressDisplay<'_>,
+    frontend: &mut dyn Frontend,
     connection: &mut ApiConnection,
     mut request: PullImageRequest,
     policy: Option<PullPolicy>,
-) -> Result<ImageTagPullStatus, CliError> {
+) -> Result<ResolvedImage, ClientError> {
     let name = request.reference.clone();
     let stored = find_stored(connection, &request.stack, &name).await?;
     // A user who may deploy to every stack pulls for the whole cluster, unless the stack has its own image of this name.
@@ -210,45 +182,53 @@ async fn apply_policy(
         request.stack.clear();
     }
     let Some(stored) = stored else {
-        return pull_missing(progress, connection, request, policy).await;
+        return pull_missing(frontend, connection, request, policy).await;
     };
     let decision = decide(&name, &stored, policy, text::now_ms());
+    let stored_digest = digest(&stored.manifest_digest);
+    let kept = ResolvedImage {
+        stored: Some(Box::new(stored)),
+        ..ResolvedImage::default()
+    };
     if decision == ImagePullDecision::Keep {
-        return Ok(ImageTagPullStatus::Current);
+        return Ok(kept);
     }
-    let error = match pull(progress, connection, request).await {
+    let error = match pull(frontend, connection, request).await {
         Ok(image) => {
-            let moved = describe_move(&stored, &image.digest);
-            return Ok(ImageTagPullStatus::Pulled { image, moved });
+            return Ok(ResolvedImage {
+                pulled: Some(image),
+                ..kept
+            });
         }
         Err(error) if matches!(error.code(), Code::RegistryFailed | Code::RegistryLogin) => error,
         Err(error) => return Err(error),
     };
     let reason = format!("cannot check whether the tag has moved: {}", error.reason());
-    let with_help = |help: String| CliError::new(error.code(), format!("image {name}"), reason, help);
-    let stored_digest = digest(&stored.manifest_digest);
+    let with_help = |help: String| ClientError::new(error.code(), format!("image {name}"), reason, help);
     if decision == ImagePullDecision::Pull {
         return Err(with_help(format!(
             "{}; '--pull missing' uses the stored image {stored_digest}",
             error.help()
         )));
     }
-    Ok(ImageTagPullStatus::Unchecked(with_help(format!(
+    let failure = Some(with_help(format!(
         "the stored image {stored_digest} is used; '--pull always' makes this an error"
-    ))))
+    )));
+    Ok(ResolvedImage { failure, ..kept })
 }
 
-/// Pulls an image that the cluster does not have. A dry run only checks that the pull policy allows the pull.
+/// Pulls an image that the cluster does not have. A dry run does not fail with the pull, because the image may still
+/// be loaded before the deployment.
 async fn pull_missing(
-    progress: &mut ProgressDisplay<'_>,
+    frontend: &mut dyn Frontend,
     connection: &mut ApiConnection,
     request: PullImageRequest,
     policy: Option<PullPolicy>,
-) -> Result<ImageTagPullStatus, CliError> {
+) -> Result<ResolvedImage, ClientError> {
     let subject = format!("image {}", request.reference);
     let missing = |reason: &str, help: &str| {
         let reason = format!("the image is not in the cluster, and {reason}");
-        CliError::new(Code::UnknownReference, &subject, reason, help)
+        ClientError::new(Code::UnknownReference, &subject, reason, help)
     };
     let (owner, _) = stack_name::split_image_name(&request.reference);
     if bulkhead_proto::selector::validate_name(owner).is_ok() {
@@ -264,16 +244,24 @@ async fn pull_missing(
         let help = "correct the image name, or load the image from an archive with 'bulkhead image load'";
         return Err(missing("its pull policy does not allow a pull", help));
     }
-    if request.dry_run {
-        return Ok(ImageTagPullStatus::Current);
+    let is_dry_run = request.dry_run;
+    if !is_dry_run {
+        frontend.info(&format!(
+            "{subject} not found in the cluster; pulling it from its registry"
+        ));
     }
-    progress.note(&format!(
-        "{subject} not found in the cluster; pulling it from its registry"
-    ));
-    match pull(progress, connection, request).await {
-        Err(error) if error.code() == Code::RegistryFailed => Err(missing(error.reason(), error.help())),
-        pulled => pulled.map(|image| ImageTagPullStatus::Pulled { image, moved: None }),
+    let mut image = ResolvedImage::default();
+    match pull(frontend, connection, request).await {
+        Ok(pulled) => image.pulled = Some(pulled),
+        Err(error) if is_dry_run && error.exit() != Exit::NoQuorum => {
+            image.failure = Some(missing(error.reason(), error.help()))
+        }
+        Err(error) if error.code() == Code::RegistryFailed => {
+            return Err(missing(error.reason(), error.help()));
+        }
+        Err(error) => return Err(error),
     }
+    Ok(image)
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bulkhead_proto::wire::{FailingReplica, ListItem, LogsRequest, Task, TaskState};
 use tokio::time::timeout;
 
-use crate::client::connection::{ApiConnection, Control};
-use crate::commands::traffic::fetch_denial_hints;
-use crate::error::{CliError, Code};
-use crate::output::{ProgressDisplay, text};
-use crate::view::task;
+use crate::connection::{ApiConnection, Control};
+use crate::error::{ClientError, Code};
+use crate::task;
+use crate::traffic::fetch_denial_hints;
+use crate::{Frontend, text};
 
 /// Number of log lines shown for a failed task.
 const LOG_TAIL_LINES: u64 = 5;
@@ -24,26 +24,26 @@ pub(super) fn on_node(task: &ListItem) -> String {
     }
 }
 
-/// Prints the last log lines of a failing replica, and returns the error with which the command fails.
+/// Reports the last log lines of a failing replica, and returns the error with which the command fails.
 pub(super) async fn report(
     failing: &FailingReplica,
     connection: &mut ApiConnection,
     service: &str,
-    progress: &mut ProgressDisplay<'_>,
-) -> CliError {
+    frontend: &mut dyn Frontend,
+) -> ClientError {
     let last = Box::new(failing.task.clone().unwrap_or_default());
     let id = last.of::<Task>().map_or(&[][..], |task| &task.id);
     let mut lines = Vec::new();
     let _late = timeout(LOG_TAIL_TIMEOUT, last_lines(connection, id, &mut lines)).await;
     if !lines.is_empty() {
         let title = task::title(&last);
-        progress.note(&format!("last log lines of {title}:\n  {}", lines.join("\n  ")));
+        frontend.info(&format!("last log lines of {title}:\n  {}", lines.join("\n  ")));
     }
     for hint in fetch_denial_hints(connection, service).await {
-        progress.note(&hint);
+        frontend.info(&hint);
     }
     let (reason, help) = (reason(failing, &last), help(failing, &last, service));
-    CliError::new(Code::CrashLoop, format!("service {service}"), reason, help)
+    ClientError::new(Code::CrashLoop, format!("service {service}"), reason, help)
 }
 
 fn reason(failing: &FailingReplica, last: &ListItem) -> String {
@@ -83,6 +83,6 @@ async fn last_lines(connection: &mut ApiConnection, task: &[u8], lines: &mut Vec
         return;
     };
     while let Ok(Some(response)) = stream.message().await {
-        lines.extend(response.lines.iter().map(super::logs::printable_line));
+        lines.extend(response.lines.iter().map(task::printable_line));
     }
 }

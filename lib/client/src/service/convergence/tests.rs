@@ -177,3 +177,24 @@ fn explanation_is_requested_only_while_the_same_replica_stays_unscheduled() {
         assert_eq!(stalled, stalled_ms.map(Duration::from_millis), "{at_ms}");
     }
 }
+
+#[test]
+fn only_a_new_maximum_of_settled_replicas_is_progress() {
+    let (mut summary, mut seen) = (running(3, UpdateState::Updating), ServiceWatcher::default());
+    // The second replica exits twice before it stays up.
+    let steps = [
+        (1, true),
+        (2, true),
+        (1, false),
+        (2, false),
+        (1, false),
+        (2, false),
+        (3, true),
+    ];
+    for (step, (settled, is_progress)) in steps.into_iter().enumerate() {
+        let before = seen.most_settled;
+        summary.settled = settled;
+        evaluate(&summary, &mut seen, Instant::now());
+        assert_eq!(seen.most_settled > before, is_progress, "step {step}");
+    }
+}

@@ -2,10 +2,10 @@
 
 use bulkhead_oci::layout::{ImageLayoutError, ImageLayoutErrorKind};
 
-use crate::error::{CHECK_PATH_HINT, CliError, Code};
+use crate::error::{CHECK_PATH_HINT, ClientError, Code};
 
-/// Converts a layout error to the error that the CLI prints.
-pub(super) fn to_cli_error(error: ImageLayoutError) -> CliError {
+/// Converts a layout error to an error with a code and a hint.
+pub fn layout_error(error: ImageLayoutError) -> ClientError {
     use ImageLayoutErrorKind as Kind;
     let name_list;
     let (code, hint) = match &error.kind {
@@ -58,7 +58,7 @@ pub(super) fn to_cli_error(error: ImageLayoutError) -> CliError {
         Kind::TooManyLayers(_) => (Code::UnsupportedImage, "squash the image"),
         Kind::LayerTooLarge { .. } => (Code::UnsupportedImage, "make the layer smaller"),
     };
-    CliError::new(code, error.location, error.kind.to_string(), hint)
+    ClientError::new(code, error.location, error.kind.to_string(), hint)
 }
 
 #[cfg(test)]
@@ -66,17 +66,14 @@ mod tests {
     use bulkhead_oci::layout::{ImageInLayout, ImageLayout};
 
     use super::*;
-    use crate::commands::image::elf::tests::elf_binary;
-    use crate::commands::image::pack::{PackOptions, pack};
+    use crate::image::single_layer_image;
 
     fn packed() -> Vec<u8> {
-        let options = PackOptions {
-            binary_name: "web".into(),
-            reference: Some("web:1".into()),
-            ..Default::default()
-        };
-        pack(&elf_binary(&[1]), &options)
-            .expect("a static binary")
+        let mode = bulkhead_compose::value::file::owned_by_root(0o755);
+        let layer = bulkhead_oci::write_tar([("web", Some(&b"binary"[..]), mode)]).expect("a layer");
+        let run = serde_json::json!({ "Entrypoint": ["/web"] });
+        single_layer_image(&layer, "amd64", &run, Some("web:1"))
+            .expect("an image")
             .archive
     }
 
@@ -86,7 +83,7 @@ mod tests {
         std::fs::write(&path, archive).expect("the directory is writable");
         ImageLayout::open(&path)
             .and_then(|layout| layout.verify(wanted))
-            .map_err(|error| to_cli_error(error).code())
+            .map_err(|error| layout_error(error).code())
     }
 
     #[test]
@@ -99,7 +96,7 @@ mod tests {
             .unpack(directory.path())
             .expect("the packed archive is valid");
         let again = ImageLayout::open(directory.path()).and_then(|layout| layout.verify(Some("web:1")));
-        assert_eq!(again.map_err(to_cli_error), Ok(image));
+        assert_eq!(again.map_err(layout_error), Ok(image));
     }
 
     #[test]
@@ -167,20 +164,8 @@ mod tests {
         std::os::unix::fs::symlink(&real, &index).expect("same directory");
         let read = ImageLayout::open(directory.path()).and_then(|layout| layout.verify(None));
         assert_eq!(
-            read.map_err(|error| to_cli_error(error).code()),
+            read.map_err(|error| layout_error(error).code()),
             Err(Code::NotOciLayout)
         );
-    }
-
-    #[test]
-    fn arm64_binary_is_packed_into_a_readable_arm64_image() {
-        let mut binary = elf_binary(&[1]);
-        binary[18] = 183; // EM_AARCH64
-        let options = PackOptions {
-            binary_name: "web".into(),
-            ..Default::default()
-        };
-        let image = read(&pack(&binary, &options).expect("a static binary").archive, None);
-        assert_eq!(image.expect("a valid image").platforms[0].architecture, "arm64");
     }
 }

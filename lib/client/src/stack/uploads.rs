@@ -4,23 +4,23 @@ use bulkhead_proto::stack_name::stored_image_name;
 use bulkhead_proto::wire::Image;
 
 use super::{LoadedStack, StagedImage};
-use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
-use crate::commands::image::{self, PackedImage};
-use crate::error::{CliError, Code};
+use crate::Frontend;
+use crate::connection::ApiConnection;
+use crate::error::{ClientError, Code};
+use crate::image::{self, PackedImage};
 
 /// The local files of a service, which the cluster does not have yet.
 pub(super) struct PendingFileUpload {
     /// The service's index in the stack's list of services.
-    service: usize,
-    name: String,
-    image: PackedImage,
+    pub(super) service: usize,
+    pub(super) name: String,
+    pub(super) image: PackedImage,
 }
 
 impl LoadedStack {
     /// Looks up the image that holds each service's local files, and adds it to the service's spec. If the
     /// cluster does not have that image yet, records it as a pending upload.
-    pub(super) async fn find_uploads(&mut self, connection: &mut ApiConnection) -> Result<(), CliError> {
+    pub(super) async fn find_uploads(&mut self, connection: &mut ApiConnection) -> Result<(), ClientError> {
         for (service, layer) in std::mem::take(&mut self.layers).into_iter().enumerate() {
             // A layer that cannot be built is a problem of the stack, which is reported with the others.
             let Ok(Some(layer)) = layer else { continue };
@@ -43,23 +43,21 @@ impl LoadedStack {
         Ok(())
     }
 
-    /// Returns a line of `stack plan` for each service whose local files must be uploaded.
-    pub(super) fn describe_uploads(&self) -> Vec<String> {
-        let describe = |upload: &PendingFileUpload| {
-            let service = &self.specs.services[upload.service].name;
-            format!(
-                "+ image {}: the local files of {service}",
-                stored_image_name(&self.name, &upload.name)
-            )
-        };
-        self.missing_uploads.iter().map(describe).collect()
-    }
-
     /// Uploads the local files that the cluster does not have yet as unnamed images, and adds each image to
     /// its service's spec.
-    pub(super) async fn stage_uploads(&mut self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    pub(super) async fn stage_uploads(
+        &mut self,
+        frontend: &mut dyn Frontend,
+        connection: &mut ApiConnection,
+    ) -> Result<(), ClientError> {
         for upload in std::mem::take(&mut self.missing_uploads) {
-            let id = image::store(app, &upload.image, self.staged_image(&upload.name)).await?;
+            let id = image::store(
+                frontend,
+                connection,
+                &upload.image,
+                self.staged_image(&upload.name),
+            )
+            .await?;
             self.specs.services[upload.service].files_id.clone_from(&id);
             let local_digest = Some(upload.image.manifest);
             self.staged_images

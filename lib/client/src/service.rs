@@ -1,0 +1,111 @@
+//! Creates, changes and signs services, and waits for them.
+
+mod convergence;
+mod crash_loop;
+pub mod signing;
+
+use bulkhead_proto::object::{self, rollback_target};
+use bulkhead_proto::wire::{
+    ChangeResponse, CreateServiceRequest, ListItem, Service, ServiceSpec, UpdateServiceRequest, UpdateState,
+};
+
+use crate::connection::{ApiConnection, Control};
+use crate::error::{ClientError, Code};
+use crate::text;
+pub use convergence::{wait, wait_until_removed};
+
+/// Maximum number of attempts to update a service. An attempt fails if a manager changes the service at the
+/// same time.
+const MAX_UPDATE_ATTEMPTS: usize = 5;
+
+/// Returns a service's current spec.
+pub fn newest(service: &Service) -> ServiceSpec {
+    object::current_spec(service).cloned().unwrap_or_default()
+}
+
+/// Returns the [`newest`] spec of a service in a list.
+pub fn spec_of(summary: &ListItem) -> ServiceSpec {
+    summary.of().map(newest).unwrap_or_default()
+}
+
+/// Creates a service.
+pub async fn send_create(
+    connection: &mut ApiConnection,
+    spec: &ServiceSpec,
+) -> Result<ChangeResponse, ClientError> {
+    let request = CreateServiceRequest {
+        request_id: text::new_id().to_vec(),
+        service_id: text::new_id().to_vec(),
+        spec: Some(spec.clone()),
+    };
+    let subject = format!("service {}", spec.name);
+    connection
+        .change(&subject, request, Control::create_service)
+        .await
+}
+
+/// Changes the current spec of a service, and returns the changed spec. Managers also modify a service during
+/// a rolling update. If that causes a version conflict, the change is applied again.
+pub async fn apply(
+    connection: &mut ApiConnection,
+    selector: &str,
+    change: impl Fn(&mut ServiceSpec) -> Result<(), ClientError>,
+) -> Result<ServiceSpec, ClientError> {
+    Ok(send_update(connection, selector, change).await?.0)
+}
+
+/// Like [`apply`], and also returns the managers' response.
+pub async fn send_update(
+    connection: &mut ApiConnection,
+    selector: &str,
+    change: impl Fn(&mut ServiceSpec) -> Result<(), ClientError>,
+) -> Result<(ServiceSpec, ChangeResponse), ClientError> {
+    let subject = format!("service {selector}");
+    let mut tries = 1;
+    loop {
+        let service: Service = connection.get(selector).await?;
+        let mut spec = newest(&service);
+        change(&mut spec)?;
+        let request = UpdateServiceRequest {
+            request_id: text::new_id().to_vec(),
+            selector: text::id(&service.id),
+            spec: Some(spec.clone()),
+            version: service.meta.as_ref().map_or(0, |m| m.version),
+        };
+        match connection
+            .change(&subject, request, Control::update_service)
+            .await
+        {
+            Err(error) if error.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
+            response => return response.map(|response| (spec, response)),
+        }
+    }
+}
+
+/// Returns the spec to roll back to: the one with number `to`, or the previous one.
+pub fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, ClientError> {
+    let subject = format!("service {}", newest(service).name);
+    let state = service.update.as_ref().map(|update| update.state());
+    if to.is_none() && state == Some(UpdateState::RolledBack) {
+        let why = "the service has already rolled back automatically, because its previous spec failed";
+        let help = "choose a spec from 'bulkhead service history' with --to NUMBER";
+        return Err(ClientError::new(Code::BadField, subject, why, help));
+    }
+    let found = match to {
+        Some(to) => service
+            .versions
+            .iter()
+            .rev()
+            .skip(1)
+            .find(|version| version.number == to),
+        None => rollback_target(service),
+    };
+    found.and_then(|version| version.spec.clone()).ok_or_else(|| {
+        let reason = match to {
+            Some(number) => format!("the service has no older spec with the number {number}"),
+            None => "the service has no older spec".to_owned(),
+        };
+        let help = "'bulkhead service history' lists the retained specs";
+        ClientError::new(Code::NotFound, subject, reason, help)
+    })
+}

@@ -1,0 +1,159 @@
+//! Applies a plan. Images and volumes are prepared first, and one transaction then changes the stack.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::plan::{PlanSteps, PlannedPull, image_conflict};
+use super::{LoadedStack, LocalVolume, ObjectChange, Plan, ServiceChange, StagedImage, storage};
+use crate::connection::ApiConnection;
+use crate::{Client, ClientError, Code, Frontend, image, service};
+
+/// A committed deployment. Its tasks may not be running yet.
+#[derive(Debug, Clone, Serialize)]
+pub struct Deployment {
+    /// The stack's name.
+    pub stack: String,
+    /// The Raft log index at which the stack matched its files.
+    pub index: u64,
+    /// The names of all services in the stack file, including those that have not changed.
+    pub service_names: Vec<String>,
+    /// The volumes that store the data of local directories, as the plan found them.
+    pub volumes: Vec<LocalVolume>,
+    /// The changes to objects other than services.
+    pub objects: Vec<ObjectChange>,
+    /// The changes to services.
+    pub services: Vec<ServiceChange>,
+}
+
+impl Client {
+    /// Applies a plan that this client has made: builds, pulls, uploads and signs what the stack needs, and then changes
+    /// all of its objects in one transaction.
+    ///
+    /// # Errors
+    /// [`Code::Conflict`] if the stack has changed or a tag has moved since an exact plan. After any error before the
+    /// transaction the stack is unchanged; after [`Code::OutcomeUnknown`] it may have changed.
+    pub async fn deploy(
+        &mut self,
+        plan: Plan,
+        frontend: &mut dyn Frontend,
+    ) -> Result<Deployment, ClientError> {
+        let mut steps = plan.steps;
+        let PlanSteps {
+            stack,
+            options,
+            volumes,
+            pulls,
+            signer,
+        } = &mut *steps;
+        let connection = &mut self.connection;
+        for (name, image) in Box::pin(stack.build_images(frontend, connection, signer.is_some())).await? {
+            stack.add_staged_image(&name, image);
+        }
+        Box::pin(stack.pull_images(frontend, connection, pulls)).await?;
+        Box::pin(stack.stage_uploads(frontend, connection)).await?;
+        if let Some(signer) = signer.take() {
+            Box::pin(stack.sign(frontend, connection, signer)).await?;
+        }
+        let mut created_volumes = Vec::new();
+        let seeded = storage::seed_volumes(
+            frontend,
+            connection,
+            stack,
+            options,
+            volumes,
+            &mut created_volumes,
+        );
+        let response = match Box::pin(seeded).await {
+            Ok(()) => stack.send_deploy(connection, options, false).await,
+            Err(error) => Err(error),
+        };
+        if response
+            .as_ref()
+            .is_err_and(|error| error.code() != Code::OutcomeUnknown)
+        {
+            storage::remove_volumes(frontend, connection, &created_volumes).await;
+        }
+        let response = response?;
+        image::report_admitted(frontend, &response.admitted_images);
+        Ok(Deployment {
+            services: Box::pin(ServiceChange::all(connection, &response, false)).await?,
+            stack: stack.name.clone(),
+            index: response.index,
+            service_names: stack
+                .specs
+                .services
+                .iter()
+                .map(|spec| spec.name.clone())
+                .collect(),
+            volumes: std::mem::take(volumes),
+            objects: response.object_changes.iter().map(ObjectChange::of).collect(),
+        })
+    }
+
+    /// Waits until all services of a deployment run their current spec. See [`service::wait`] for `patience` and the errors.
+    pub async fn wait(
+        &mut self,
+        deployment: &Deployment,
+        patience: Option<Duration>,
+        frontend: &mut dyn Frontend,
+    ) -> Result<(), ClientError> {
+        service::wait(
+            &mut self.connection,
+            &deployment.service_names,
+            patience,
+            frontend,
+        )
+        .await
+    }
+}
+
+impl LoadedStack {
+    fn add_staged_image(&mut self, name: &str, image: StagedImage) {
+        self.staged_images
+            .insert(name.trim_end_matches(":latest").to_owned(), image);
+    }
+
+    /// Applies the pull policies. Fails if an image is not the planned one, and otherwise pins its services to it, so that
+    /// the tag cannot move before the transaction.
+    async fn pull_images(
+        &mut self,
+        frontend: &mut dyn Frontend,
+        connection: &mut ApiConnection,
+        pulls: &[PlannedPull],
+    ) -> Result<(), ClientError> {
+        let mut pinned = BTreeMap::new();
+        for PlannedPull {
+            name,
+            policy,
+            planned,
+        } in pulls
+        {
+            let found = image::stage(frontend, connection, &self.name, name, *policy).await?;
+            if let Some((planned, (id, digest))) = planned.as_ref().zip(found.identity()) {
+                if planned.identity().is_none_or(|(_, planned)| planned != digest) {
+                    let reason = format!(
+                        "it is now {}, which the plan does not have",
+                        image::digest(digest)
+                    );
+                    return Err(image_conflict(format!("image {name}"), &reason));
+                }
+                // Services may use one name with different policies. A pulled image gets the name for all of them.
+                if found.pulled.is_some() || !pinned.contains_key(name) {
+                    pinned.insert(name, id.to_vec());
+                }
+            }
+            if let Some(pulled) = found.pulled {
+                let (id, local_digest) = (pulled.id, None);
+                self.add_staged_image(name, StagedImage { id, local_digest });
+            }
+        }
+        for spec in &mut self.specs.services {
+            if let Some(id) = pinned.get(&spec.image_name) {
+                spec.image_id.clone_from(id);
+            }
+        }
+        Ok(())
+    }
+}

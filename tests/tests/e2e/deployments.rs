@@ -1,0 +1,109 @@
+//! Plans that are applied later, and the wait for a deployment.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use bulkhead_tests::{TestCluster, bin_dir, may_run, text};
+
+/// Writes a stack file with the service `web`.
+pub(crate) fn write_stack(cluster: &TestCluster, service: &str) {
+    let content = format!("services: {{web: {{{service}}}}}");
+    fs::write(cluster.directory().join("compose.yaml"), content).expect("write the stack file");
+}
+
+/// Stores a new version of the image `web:1`.
+pub(crate) fn pack_version(cluster: &TestCluster, version: u32) {
+    let probe = bin_dir().join("bulkhead-probe");
+    cluster.ok(&format!(
+        "image pack {} -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve --env VERSION={version}",
+        probe.display()
+    ));
+}
+
+/// Plans the stack `shop`, and returns the value for `--if-index` that the command suggests.
+pub(crate) fn plan_id(cluster: &TestCluster) -> String {
+    let plan = cluster.run("stack plan shop");
+    let mut words = plan
+        .err
+        .split_whitespace()
+        .skip_while(|word| *word != "--if-index");
+    let id = words.nth(1).unwrap_or_else(|| panic!("{}", plan.describe()));
+    id.trim_end_matches('\'').to_owned()
+}
+
+pub(crate) fn assert_conflict(cluster: &TestCluster, id: &str) {
+    let conflict = bulkhead_proto::Code::Conflict;
+    let deployment = cluster.run(&format!("stack deploy -d --if-index {id} shop"));
+    deployment.assert_error(conflict.exit() as i32, conflict.as_str());
+}
+
+#[test]
+fn plan_and_deployment_are_printed_as_json() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    write_stack(&cluster, "image: 'web:1', environment: [TOKEN=sesame]");
+    let output = cluster.run("--format json stack plan shop");
+    assert_eq!(output.code, 11, "{}", output.describe());
+    assert!(!output.out.contains("sesame"), "{}", output.out);
+    let plan: serde_json::Value = serde_json::from_str(&output.out).expect("one JSON document");
+    assert_eq!(plan["services"][0]["name"], "shop_web");
+    assert_eq!(plan["services"][0]["action"], "create");
+
+    let deployment = cluster.json(&format!("stack deploy -d --if-index {} shop", text(&plan, "id")));
+    assert_eq!(
+        text(&deployment["services"][0], "image_digest"),
+        text(&plan["images"][0], "digest")
+    );
+    assert_eq!(cluster.json("stack plan shop")["has_changes"], false);
+}
+
+#[test]
+fn reviewed_deployment_fails_if_a_tag_has_moved_in_the_cluster() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    write_stack(&cluster, "image: 'web:1'");
+    pack_version(&cluster, 1);
+    let id = plan_id(&cluster);
+    pack_version(&cluster, 2);
+    let index = |id: &str| id.split('-').next().expect("an index").to_owned();
+    assert_conflict(&cluster, &id);
+    assert_conflict(&cluster, &index(&id));
+    assert!(cluster.list("service ls").is_empty());
+    cluster.ok(&format!(
+        "stack deploy -d --if-index {} shop",
+        index(&plan_id(&cluster))
+    ));
+}
+
+#[test]
+fn wait_times_out_only_without_progress() {
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    let deploy = |version: u32, delay: &str| {
+        let policy = format!("replicas: 6, update_config: {{monitor: 100ms, delay: {delay}}}");
+        write_stack(
+            &cluster,
+            &format!("image: 'web:1', environment: [V={version}], deploy: {{{policy}}}"),
+        );
+        cluster.run(&format!(
+            "stack deploy --wait-timeout {}s shop",
+            TIMEOUT.as_secs()
+        ))
+    };
+    deploy(1, "0s").success();
+    let started = Instant::now();
+    deploy(2, "2500ms").success();
+    assert!(started.elapsed() > TIMEOUT, "the update must outlast the timeout");
+
+    let stalled = bulkhead_proto::Code::NotConverged;
+    deploy(3, "10m").assert_error(stalled.exit() as i32, stalled.as_str());
+}
