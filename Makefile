@@ -12,7 +12,7 @@ DEMO_BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhe
 BINARIES := $(DEMO_BINARIES) bulkhead-simulated-worker bulkhead-provider bulkhead-init
 # Listed explicitly: in a build with the simulator, Cargo would also enable its features for them, such as the pausable clock.
 DEMO_PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher
-PACKAGES := $(DEMO_PACKAGES) -p bulkhead-simulated-worker -p bulkhead-init
+PACKAGES := $(DEMO_PACKAGES) -p bulkhead-simulated-worker -p bulkhead-providers -p bulkhead-init
 
 .PHONY: all setup test test-full bench golden demo compose-image compose-up compose-down package lint clean
 

@@ -12,12 +12,10 @@ pub mod args;
 mod client;
 mod commands;
 mod error;
-mod machines;
 mod output;
-mod provider;
 mod resource;
 mod trust;
 mod view;
 
+use bulkhead_providers::{daemon as provider, host as machines};
 pub use error::{CliError, Code, Exit};
-pub use provider::run_provider;

@@ -1,6 +1,4 @@
-//! Signs changes to the cluster's TUF repository with the client library, and checks OS images.
-
-pub(crate) mod os_image;
-pub(crate) mod provider;
+//! The libraries that sign changes to the cluster's TUF repository, and that check OS images.
 
 pub(crate) use bulkhead_client::trust::*;
+pub(crate) use bulkhead_providers::trust::{os_image, provider};

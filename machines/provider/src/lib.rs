@@ -2,19 +2,25 @@
 //!
 //! A [`ProviderConfig`] comes from the provider's host and is trusted. Everything in a [`CreateRequest`] comes from the
 //! managers and is not. The drivers hold no state in memory, so several processes can serve the same machines.
+//!
+//! [`daemon`] is `bulkhead-provider`, which executes the managers' orders with a driver. [`host`] has the files that it shares
+//! with the CLI.
 
 mod address;
 mod command;
 mod config;
 mod conformance;
+pub mod daemon;
 mod docker;
 mod error;
 mod exec;
+pub mod host;
 mod image;
 mod machine;
 mod qemu;
 mod scope;
 mod settings;
+pub mod trust;
 
 use std::fmt;
 use std::path::Path;

@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::ProviderConfig;
 use bulkhead_compose::value::quantity;
 use bulkhead_compose::{YamlDocument, YamlField};
 use bulkhead_os_builder::OsImageDirectory;
@@ -17,15 +18,13 @@ use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, NODE_TIMEOUTS};
 use bulkhead_proto::wire::{
     FailureAction, GroupSpec, GroupUpdatePolicy, InstanceTemplate, Label, OsImage, Role,
 };
-use bulkhead_providers::ProviderConfig;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-use crate::app::CliInvocation;
-use crate::args::parsers::duration_in;
-use crate::client::context;
-use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::new_file::parent_directory;
+use bulkhead_client::context;
+use bulkhead_client::error::{ClientError, Code, ResultExt as _};
+use bulkhead_client::input::parent_directory;
+use bulkhead_client::{Event, Frontend, text};
 
 const TOP_LEVEL_KEYS: &[&str] = &["name", "providers", "groups", "election_timeout", "node_timeout"];
 const GROUP_KEYS: &[&str] = &[
@@ -44,7 +43,7 @@ const UPDATE_KEYS: &[&str] = &["batch_size", "order", "monitor", "failure_action
 
 /// The flag that names the cluster file.
 #[derive(Debug, Args)]
-pub(crate) struct ClusterFileArgs {
+pub struct ClusterFileArgs {
     /// Cluster file
     #[arg(short, long, value_name = "FILE", default_value = "cluster.yml")]
     file: PathBuf,
@@ -52,7 +51,7 @@ pub(crate) struct ClusterFileArgs {
 
 /// The parts of a cluster file that a command needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClusterFileScope {
+pub enum ClusterFileScope {
     /// The groups are not read, so their images need not exist on this host.
     Providers,
     Everything,
@@ -60,63 +59,65 @@ pub(crate) enum ClusterFileScope {
 
 /// A valid cluster file.
 #[derive(Debug, Default)]
-pub(crate) struct ClusterFile {
+pub struct ClusterFile {
     /// The absolute path of the file.
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// The name of the context and of the state directory.
-    pub(crate) name: String,
-    pub(crate) providers: BTreeMap<String, ProviderSection>,
-    pub(crate) groups: Vec<GroupSection>,
+    pub name: String,
+    pub providers: BTreeMap<String, ProviderSection>,
+    pub groups: Vec<GroupSection>,
     /// The timeouts of a new cluster; 0 selects the default.
-    pub(crate) election_timeout_ms: u64,
-    pub(crate) node_timeout_ms: u64,
+    pub election_timeout_ms: u64,
+    pub node_timeout_ms: u64,
 }
 
 /// One entry of `providers`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ProviderSection {
-    pub(crate) config: ProviderConfig,
+pub struct ProviderSection {
+    pub config: ProviderConfig,
     /// Whether an administrator runs the provider, instead of `cluster up`.
-    pub(crate) is_remote: bool,
+    pub is_remote: bool,
     /// A directory whose subdirectories are OS images.
-    pub(crate) images: Option<PathBuf>,
+    pub images: Option<PathBuf>,
     /// A file with the output of `bulkhead trust pin`.
-    pub(crate) trust_file: Option<PathBuf>,
+    pub trust_file: Option<PathBuf>,
 }
 
 /// One entry of `groups`.
 #[derive(Debug)]
-pub(crate) struct GroupSection {
-    pub(crate) name: String,
-    pub(crate) spec: GroupSpec,
-    pub(crate) image: Option<OsImageDirectory>,
+pub struct GroupSection {
+    pub name: String,
+    pub spec: GroupSpec,
+    pub image: Option<OsImageDirectory>,
 }
 
 impl GroupSection {
-    pub(crate) fn template(&self) -> &InstanceTemplate {
+    pub fn template(&self) -> &InstanceTemplate {
         self.spec.template.as_ref().expect("the reader sets the template")
     }
 }
 
 impl ClusterFileArgs {
-    /// Reads the cluster file. Prints its errors, if it has any, and then fails.
-    pub(crate) fn read(
+    /// Reads the cluster file. Reports its errors, if it has any, and then fails.
+    pub fn read(
         &self,
         scope: ClusterFileScope,
-        app: &mut CliInvocation<'_>,
-    ) -> Result<ClusterFile, CliError> {
+        frontend: &mut dyn Frontend,
+    ) -> Result<ClusterFile, ClientError> {
         let subject = self.file.display();
         let document = YamlDocument::read(&self.file);
-        let document = document.or_cli_error(Code::ClusterFile, &subject, "name the cluster file with -f")?;
+        let document = document.or_error(Code::ClusterFile, &subject, "name the cluster file with -f")?;
         let path = std::path::absolute(&self.file).or_unreadable(&self.file)?;
         parse(&document, path, scope).map_err(|errors| {
-            errors.iter().for_each(|error| app.print_stderr(error));
+            for message in errors.iter().cloned() {
+                frontend.report(Event::Warning { message });
+            }
             let reason = match errors.len() {
                 1 => "the file has 1 error".to_owned(),
                 count => format!("the file has {count} errors"),
             };
             let help = "correct the lines above; docs/reference/cluster-file.md describes every key";
-            CliError::new(Code::ClusterFile, subject.to_string(), reason, help)
+            ClientError::new(Code::ClusterFile, subject.to_string(), reason, help)
         })
     }
 }
@@ -179,11 +180,16 @@ fn named_entries<'a>(root: YamlField<'a>, key: &str) -> Vec<(&'a str, YamlField<
 
 fn read_timeout(field: Option<YamlField<'_>>, allowed: RangeInclusive<Duration>) -> u64 {
     let read = |field: YamlField<'_>| {
-        field.quantity(quantity::duration)?;
-        let timeout = duration_in(allowed)(field.text()?);
-        timeout
-            .map_err(|reason| field.report(reason, "correct or remove the key"))
-            .ok()
+        let timeout = field.quantity(quantity::duration)?;
+        if !allowed.contains(&timeout) {
+            let [least, most] = [*allowed.start(), *allowed.end()].map(text::rough_duration);
+            field.report(
+                format!("must be between {least} and {most}"),
+                "correct or remove the key",
+            );
+            return None;
+        }
+        Some(timeout)
     };
     field.and_then(read).map_or(0, quantity::in_millis)
 }

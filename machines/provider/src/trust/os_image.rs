@@ -13,21 +13,21 @@ use bulkhead_trust::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::SigningSession;
-use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
-use crate::error::{CliError, Code};
+use bulkhead_client::Frontend;
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::error::{ClientError, Code};
+use bulkhead_client::trust::SigningSession;
 
 /// The name and the digests of an OS image. They select its TUF targets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct OsImageIdentity {
+pub struct OsImageIdentity {
     name: String,
     digest: [u8; 32],
     disk_digest: Option<[u8; 32]>,
 }
 
 impl OsImageIdentity {
-    pub(crate) fn of(image: &OsImageDirectory) -> Self {
+    pub fn of(image: &OsImageDirectory) -> Self {
         Self {
             name: image.name().to_owned(),
             digest: *image.digest().as_bytes(),
@@ -66,17 +66,17 @@ pub(super) fn check_identity(
 }
 
 /// Opens the OS image in `directory`, and verifies its files against its descriptor.
-pub(crate) fn open(directory: &Path) -> Result<OsImageDirectory, CliError> {
+pub fn open(directory: &Path) -> Result<OsImageDirectory, ClientError> {
     OsImageDirectory::open(directory)
-        .map_err(|error| CliError::new(error.code(), "OS image", error_chain(&error), error.hint()))
+        .map_err(|error| ClientError::new(error.code(), "OS image", error_chain(&error), error.hint()))
 }
 
 /// Signs the OS images that are not signed yet. Does nothing at the trust level `pinned`, where the managers sign them.
-pub(crate) async fn sign_os_images(
-    app: &mut CliInvocation<'_>,
+pub async fn sign_os_images(
+    frontend: &mut dyn Frontend,
     session: &mut SigningSession,
     images: &[&OsImageDirectory],
-) -> Result<(), CliError> {
+) -> Result<(), ClientError> {
     if session.policy().level == TrustLevel::Pinned {
         return Ok(());
     }
@@ -90,11 +90,11 @@ pub(crate) async fn sign_os_images(
             targets.push(os_target(content, "verified on this machine"));
         }
     }
-    session.sign_targets(app, "", &targets).await
+    session.sign_targets(frontend, "", &targets).await
 }
 
 /// Returns the groups, or none if the user may not read them.
-pub(crate) async fn readable_groups(connection: &mut ApiConnection) -> Result<Vec<Group>, CliError> {
+pub async fn readable_groups(connection: &mut ApiConnection) -> Result<Vec<Group>, ClientError> {
     match connection.all().await {
         Err(error) if error.code() == Code::Denied => Ok(Vec::new()),
         groups => groups,
@@ -102,15 +102,15 @@ pub(crate) async fn readable_groups(connection: &mut ApiConnection) -> Result<Ve
 }
 
 /// Returns the image of a group's current template.
-pub(crate) fn image_of(group: &Group) -> Option<&OsImage> {
+pub fn image_of(group: &Group) -> Option<&OsImage> {
     group.spec.as_ref()?.template.as_ref()?.image.as_ref()
 }
 
 /// Returns the TUF targets of the images from which the groups create machines. `origin` is the note for the signing prompt.
-pub(crate) async fn group_targets(
+pub async fn group_targets(
     connection: &mut ApiConnection,
     origin: &str,
-) -> Result<Vec<(String, Target, String)>, CliError> {
+) -> Result<Vec<(String, Target, String)>, ClientError> {
     let (mut targets, mut paths) = (Vec::new(), BTreeSet::new());
     for image in readable_groups(connection).await?.iter().filter_map(image_of) {
         let content = SignedContent::of_os_image(image).map_err(denial_error)?;
@@ -125,6 +125,6 @@ fn os_target(content: SignedContent, origin: &str) -> (String, Target, String) {
     (content.path, Target::of_digest(content.digest), origin.to_owned())
 }
 
-pub(super) fn denial_error(denial: AdmissionDenial) -> CliError {
-    CliError::new(Code::OsImageDenied, "OS image", denial.to_string(), denial.hint())
+pub(super) fn denial_error(denial: AdmissionDenial) -> ClientError {
+    ClientError::new(Code::OsImageDenied, "OS image", denial.to_string(), denial.hint())
 }

@@ -9,27 +9,27 @@ use bulkhead_proto::Digest;
 
 use super::image_error;
 use super::state::{create_private, list_directory};
-use crate::client::context::unwritable;
-use crate::error::CliError;
-use crate::output::text;
+use bulkhead_client::context::unwritable;
+use bulkhead_client::error::ClientError;
+use bulkhead_client::text;
 
 /// Maximum size of an image's descriptor. A directory with a larger one is not an image.
 const MAX_DESCRIPTOR_BYTES: usize = 64 << 10;
 
 /// A directory whose subdirectories are OS images. Their names do not matter.
 #[derive(Debug, Clone)]
-pub(crate) struct OsImageStore {
+pub struct OsImageStore {
     path: PathBuf,
 }
 
 impl OsImageStore {
-    pub(crate) fn at(path: PathBuf) -> Self {
+    pub fn at(path: PathBuf) -> Self {
         Self { path }
     }
 
     /// Copies an image into the store, so that a later `os build` into the same directory does not affect a rollback.
     /// Replaces a copy that no longer verifies. Returns the copy.
-    pub(crate) fn add(&self, image: &OsImageDirectory) -> Result<OsImageDirectory, CliError> {
+    pub fn add(&self, image: &OsImageDirectory) -> Result<OsImageDirectory, ClientError> {
         let target = self.path.join(image.digest().hex());
         if let Some(stored) = OsImageDirectory::open(&target)
             .ok()
@@ -45,7 +45,7 @@ impl OsImageStore {
     }
 
     /// Returns the image with this digest after verifying its files, or `None` if the store does not have it.
-    pub(crate) fn find(&self, digest: &[u8]) -> Result<Option<OsImageDirectory>, CliError> {
+    pub fn find(&self, digest: &[u8]) -> Result<Option<OsImageDirectory>, ClientError> {
         for path in list_directory(&self.path)? {
             let descriptor = read_limited(&path.join(DESCRIPTOR_FILE), MAX_DESCRIPTOR_BYTES);
             if descriptor.is_ok_and(|descriptor| Digest::of(&descriptor).as_bytes() == digest) {
@@ -58,7 +58,7 @@ impl OsImageStore {
     }
 
     /// Removes everything from the store except the images that [`Self::add`] has stored with these digests.
-    pub(crate) fn retain(&self, digests: &[&[u8]]) -> Result<(), CliError> {
+    pub fn retain(&self, digests: &[&[u8]]) -> Result<(), ClientError> {
         for path in list_directory(&self.path)? {
             if !digests.iter().any(|digest| path.ends_with(text::hex(digest))) {
                 std::fs::remove_dir_all(&path).map_err(|error| unwritable(&path, error))?;

@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
+use crate::Machine;
 use bulkhead_proto::wire::{SyncMachinesRequest, SyncMachinesResponse};
-use bulkhead_providers::Machine;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::signal::unix::{SignalKind, signal};
@@ -14,19 +14,19 @@ use tracing::{info, warn};
 
 use super::executor::OrderExecutor;
 use super::ledger::{OperationLedger, OrderOutcome};
-use crate::client::connection::{ApiConnection, Control};
-use crate::client::wait::follow_managers;
-use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::text;
+use bulkhead_client::connection::follow_managers;
+use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::error::{ClientError, Code, ResultExt as _};
+use bulkhead_client::text;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the provider pins the current trust metadata.
 const PIN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Serves until SIGTERM or SIGINT. The machines keep running.
-pub(super) async fn serve(executor: &OrderExecutor) -> Result<(), CliError> {
+pub(super) async fn serve(executor: &OrderExecutor) -> Result<(), ClientError> {
     let terminate = signal(SignalKind::terminate());
-    let mut terminate = terminate.or_cli_error(Code::Internal, "SIGTERM", "check the limit on open files")?;
+    let mut terminate = terminate.or_error(Code::Internal, "SIGTERM", "check the limit on open files")?;
     let connection = ApiConnection::with_credential(executor.credential.clone())?;
     info!(cluster = %executor.credential.cluster_id(), "the provider has started");
     tokio::select! {
@@ -85,7 +85,7 @@ async fn synchronize(
     connection: &mut ApiConnection,
     ledger: &OperationLedger,
     seen_index: u64,
-) -> Result<(Vec<Machine>, SyncMachinesResponse), CliError> {
+) -> Result<(Vec<Machine>, SyncMachinesResponse), ClientError> {
     let machines = executor.list().await?;
     let request = SyncMachinesRequest {
         request_id: text::new_id().to_vec(),

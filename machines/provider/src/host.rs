@@ -1,19 +1,19 @@
 //! The files that describe a cluster's machines on this host: the cluster file, the state directory and the image store.
 
-pub(crate) mod cluster_file;
-pub(crate) mod image_records;
-pub(crate) mod image_store;
-pub(crate) mod state;
+pub mod cluster_file;
+pub mod image_records;
+pub mod image_store;
+pub mod state;
 
+use crate::{GroupSettings, ProviderError};
 use bulkhead_os_builder::OsImageError;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::InstanceTemplate;
-use bulkhead_providers::{GroupSettings, ProviderError};
 
-use crate::error::{CliError, Code};
+use bulkhead_client::error::{ClientError, Code};
 
 /// Returns the settings of a template in the form that drivers take.
-pub(crate) fn settings_of(template: &InstanceTemplate) -> GroupSettings {
+pub fn settings_of(template: &InstanceTemplate) -> GroupSettings {
     let settings = template.settings.iter();
     settings
         .map(|label| (label.key.clone(), label.value.clone()))
@@ -21,9 +21,9 @@ pub(crate) fn settings_of(template: &InstanceTemplate) -> GroupSettings {
 }
 
 /// Converts the error of the provider with this name.
-pub(crate) fn provider_error(name: &str, error: &ProviderError) -> CliError {
+pub fn provider_error(name: &str, error: &ProviderError) -> ClientError {
     let help = "check the provider's section of the cluster file; 'bulkhead-provider check' tests it";
-    CliError::new(
+    ClientError::new(
         Code::ProviderFailed,
         format!("provider {name}"),
         error_chain(error),
@@ -32,8 +32,8 @@ pub(crate) fn provider_error(name: &str, error: &ProviderError) -> CliError {
 }
 
 /// Converts the error of an OS image directory.
-pub(crate) fn image_error(error: OsImageError) -> CliError {
-    CliError::new(
+pub fn image_error(error: OsImageError) -> ClientError {
+    ClientError::new(
         error.code(),
         error.path().display().to_string(),
         error_chain(&error),

@@ -15,19 +15,19 @@ use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, Pid, Signal, fcntl_getlk, kill_process};
 use tokio::time::{Instant, sleep};
 
-use crate::args::environment::child_command;
-use crate::client::context::unwritable;
-use crate::client::wait::POLL_INTERVAL;
-use crate::error::{CliError, CliResultExt as _, Code};
-use crate::machines::state::{ProviderDirectory, create_private};
+use crate::host::state::{ProviderDirectory, create_private};
+use bulkhead_client::context::unwritable;
+use bulkhead_client::environment::child_command;
+use bulkhead_client::error::{ClientError, Code, ResultExt as _};
 
 const BINARY: &str = "bulkhead-provider";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOCK_FILE: &str = "lock";
 /// Timeout for a provider to start or to stop. It stops only after its driver's running calls have ended.
 const TIMEOUT: Duration = Duration::from_secs(330);
 
 /// Makes this process the only one that serves the provider, until the returned file is dropped.
-pub(super) fn lock(provider: &ProviderDirectory) -> Result<File, CliError> {
+pub fn lock(provider: &ProviderDirectory) -> Result<File, ClientError> {
     create_private(&provider.path)?;
     let path = provider.path.join(LOCK_FILE);
     let file = File::create(&path).map_err(|error| unwritable(&path, error))?;
@@ -38,7 +38,7 @@ pub(super) fn lock(provider: &ProviderDirectory) -> Result<File, CliError> {
                 format!("provider {}", provider.name),
                 "the provider is already running",
             );
-            Err(CliError::new(
+            Err(ClientError::new(
                 Code::Conflict,
                 subject,
                 reason,
@@ -50,18 +50,18 @@ pub(super) fn lock(provider: &ProviderDirectory) -> Result<File, CliError> {
 }
 
 /// Returns the path of the log of a provider that [`start`] has started.
-pub(crate) fn log_path(provider: &ProviderDirectory) -> PathBuf {
+pub fn log_path(provider: &ProviderDirectory) -> PathBuf {
     provider.path.join("log")
 }
 
 /// Starts the provider in the background, unless it is running. Returns whether it was started.
-pub(crate) async fn start(provider: &ProviderDirectory, cluster_file: &Path) -> Result<bool, CliError> {
+pub async fn start(provider: &ProviderDirectory, cluster_file: &Path) -> Result<bool, ClientError> {
     if find(provider)?.is_some() {
         return Ok(false);
     }
     let help = "keep bulkhead-provider in the same directory as bulkhead; 'make' builds both";
     let binary = std::env::current_exe()
-        .or_cli_error(Code::Unreadable, BINARY, help)?
+        .or_error(Code::Unreadable, BINARY, help)?
         .with_file_name(BINARY);
     let path = log_path(provider);
     let log = File::options().append(true).create(true).open(&path);
@@ -75,7 +75,7 @@ pub(crate) async fn start(provider: &ProviderDirectory, cluster_file: &Path) -> 
     command.stderr(log.map_err(|error| unwritable(&path, error))?);
     let mut child = command
         .spawn()
-        .or_cli_error(Code::ProviderFailed, binary.display(), help)?;
+        .or_error(Code::ProviderFailed, binary.display(), help)?;
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let has_exited = !matches!(child.try_wait(), Ok(None));
@@ -90,7 +90,7 @@ pub(crate) async fn start(provider: &ProviderDirectory, cluster_file: &Path) -> 
 }
 
 /// Stops the provider if it is running, and waits until it has exited. Its machines keep running.
-pub(crate) async fn stop(provider: &ProviderDirectory) -> Result<(), CliError> {
+pub async fn stop(provider: &ProviderDirectory) -> Result<(), ClientError> {
     let deadline = Instant::now() + TIMEOUT;
     while let Some(pid) = find(provider)? {
         if !matches!(kill_process(pid, Signal::TERM), Ok(()) | Err(Errno::SRCH)) || Instant::now() >= deadline
@@ -106,7 +106,7 @@ pub(crate) async fn stop(provider: &ProviderDirectory) -> Result<(), CliError> {
 }
 
 /// Returns the process that serves the provider.
-fn find(provider: &ProviderDirectory) -> Result<Option<Pid>, CliError> {
+fn find(provider: &ProviderDirectory) -> Result<Option<Pid>, ClientError> {
     let path = provider.path.join(LOCK_FILE);
     let file = match File::open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -117,9 +117,9 @@ fn find(provider: &ProviderDirectory) -> Result<Option<Pid>, CliError> {
     holder.map(|holder| holder.pid.ok_or_else(hidden)).transpose()
 }
 
-fn process_error(provider: &ProviderDirectory, reason: &str) -> CliError {
+fn process_error(provider: &ProviderDirectory, reason: &str) -> ClientError {
     let help = format!("see {}", log_path(provider).display());
-    CliError::new(
+    ClientError::new(
         Code::ProviderFailed,
         format!("provider {}", provider.name),
         reason,

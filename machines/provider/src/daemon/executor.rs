@@ -2,28 +2,28 @@
 
 use std::sync::Arc;
 
+use crate::{CreateRequest, Machine, MachineName, Provider, ProviderError};
 use bulkhead_os_builder::OsImageDirectory;
 use bulkhead_os_protocol::instance::{Enrollment, InstanceConfig, MachineRole};
 use bulkhead_platform::environment::blocking;
 use bulkhead_proto::wire::{ClaimInstanceRequest, Instance, MachineAction, MachineOrder, OsImage, Role};
-use bulkhead_providers::{CreateRequest, Machine, MachineName, Provider, ProviderError};
 use bulkhead_trust::{MetadataFiles, MetadataFreshness};
 use tokio::sync::Mutex;
 use tracing::{info, warn};
 use zeroize::Zeroizing;
 
 use super::ledger::OrderOutcome;
-use crate::client::connection::{ApiConnection, Control};
-use crate::client::context::Context;
-use crate::client::credential::ClientCredential;
-use crate::error::{CliError, CliResultExt as _, Code};
-use crate::machines::cluster_file::ProviderSection;
-use crate::machines::image_store::OsImageStore;
-use crate::machines::state::{ClusterStateDirectory, ProviderDirectory};
-use crate::machines::{provider_error, settings_of};
-use crate::output::text;
+use crate::host::cluster_file::ProviderSection;
+use crate::host::image_store::OsImageStore;
+use crate::host::state::{ClusterStateDirectory, ProviderDirectory};
+use crate::host::{provider_error, settings_of};
 use crate::trust::os_image::OsImageIdentity;
 use crate::trust::provider::ProviderTrustStore;
+use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::context::Context;
+use bulkhead_client::credential::ClientCredential;
+use bulkhead_client::error::{ClientError, Code, ResultExt as _};
+use bulkhead_client::text;
 
 /// A provider's driver, credential and images.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl OrderExecutor {
         directory: ProviderDirectory,
         section: &ProviderSection,
         context: Context,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self, ClientError> {
         let credential = Arc::new(ClientCredential::from_context(
             context,
             &bulkhead_client::Unattended,
@@ -58,12 +58,12 @@ impl OrderExecutor {
     }
 
     /// Returns all machines of this provider.
-    pub(super) async fn list(&self) -> Result<Vec<Machine>, CliError> {
+    pub(super) async fn list(&self) -> Result<Vec<Machine>, ClientError> {
         self.call(|driver| driver.list()).await
     }
 
     /// Updates the stored trust metadata, so that the provider learns a new root or a revocation even if it gets no order.
-    pub(super) async fn update_pin(&self) -> Result<(), CliError> {
+    pub(super) async fn update_pin(&self) -> Result<(), ClientError> {
         let trust = self.trust.lock().await;
         self.update(&trust, None).await.map(drop)
     }
@@ -90,7 +90,7 @@ impl OrderExecutor {
         order: MachineOrder,
         epoch: u64,
         console: &mut String,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), ClientError> {
         let name: MachineName = order
             .name
             .parse()
@@ -114,7 +114,7 @@ impl OrderExecutor {
     }
 
     /// Creates a machine after verifying the image that the order names.
-    async fn create(&self, name: MachineName, epoch: u64, instance: &Instance) -> Result<(), CliError> {
+    async fn create(&self, name: MachineName, epoch: u64, instance: &Instance) -> Result<(), ClientError> {
         let template = instance.template.clone().unwrap_or_default();
         let image = match template.image.clone() {
             Some(wanted) => Some(self.find_image(wanted).await?),
@@ -135,13 +135,13 @@ impl OrderExecutor {
     }
 
     /// Starts a stopped machine after verifying the image that it was created with. The order may name another one.
-    async fn start(&self, name: MachineName, epoch: u64) -> Result<(), CliError> {
+    async fn start(&self, name: MachineName, epoch: u64) -> Result<(), ClientError> {
         Box::pin(self.verify(self.directory.image_records().image_of(&name)?)).await?;
         let request = CreateRequest::start(name, epoch);
         self.call(move |driver| driver.create(&request)).await.map(drop)
     }
 
-    async fn verify(&self, image: Option<OsImageIdentity>) -> Result<(), CliError> {
+    async fn verify(&self, image: Option<OsImageIdentity>) -> Result<(), ClientError> {
         let trust = self.trust.lock().await;
         let files = self.update(&trust, image.clone()).await?;
         trust.check(
@@ -156,25 +156,25 @@ impl OrderExecutor {
         &self,
         trust: &ProviderTrustStore,
         further_image: Option<OsImageIdentity>,
-    ) -> Result<MetadataFiles, CliError> {
+    ) -> Result<MetadataFiles, ClientError> {
         let mut images = self.directory.image_records().images()?;
         images.extend(further_image);
         let connection = ApiConnection::with_credential(self.credential.clone())?;
         Box::pin(trust.update(connection, &images)).await
     }
 
-    async fn find_image(&self, wanted: OsImage) -> Result<OsImageDirectory, CliError> {
+    async fn find_image(&self, wanted: OsImage) -> Result<OsImageDirectory, ClientError> {
         let (stores, digest) = (self.stores.clone(), wanted.digest.clone());
         let find = move || stores.iter().find_map(|store| store.find(&digest).transpose());
         in_thread(find).await?.unwrap_or_else(|| {
             let reason = format!("the provider's host does not have the image {} sha256:{}", wanted.name, text::hex(&wanted.digest));
             let help = "run 'bulkhead group commit' on that host, or copy the image into the provider's 'images' directory";
-            Err(CliError::new(Code::OsImageCorrupt, "OS image", reason, help))
+            Err(ClientError::new(Code::OsImageCorrupt, "OS image", reason, help))
         })
     }
 
     /// Gets the instance's join token, and returns the configuration of its machine.
-    async fn claim(&self, name: &MachineName, instance: &Instance) -> Result<InstanceConfig, CliError> {
+    async fn claim(&self, name: &MachineName, instance: &Instance) -> Result<InstanceConfig, ClientError> {
         let role = match instance.role() {
             Role::Manager => MachineRole::Manager,
             Role::Worker => MachineRole::Worker,
@@ -200,22 +200,22 @@ impl OrderExecutor {
     async fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn Provider) -> Result<T, ProviderError> + Send + 'static,
-    ) -> Result<T, CliError> {
+    ) -> Result<T, ClientError> {
         let driver = self.driver.clone();
         let result = in_thread(move || call(&*driver)).await?;
         result.map_err(|error| provider_error(&self.directory.name, &error))
     }
 }
 
-async fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, CliError> {
+async fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ClientError> {
     blocking(work)
         .await
-        .or_cli_error(Code::Internal, "provider", "see the provider's log")
+        .or_error(Code::Internal, "provider", "see the provider's log")
 }
 
-fn unknown_order() -> CliError {
+fn unknown_order() -> ClientError {
     let help = "upgrade bulkhead-provider to the version of the managers";
-    CliError::new(
+    ClientError::new(
         Code::Unsupported,
         "order",
         "the provider does not understand the order",

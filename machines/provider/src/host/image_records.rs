@@ -8,18 +8,18 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
+use crate::{CreateRequest, GroupSettings, Machine, MachineName, Provider, ProviderError};
 use bulkhead_os_builder::OsImageDirectory;
-use bulkhead_providers::{CreateRequest, GroupSettings, Machine, MachineName, Provider, ProviderError};
 use serde::{Deserialize, Serialize};
 
 use super::state::{create_private, list_directory, load, save};
-use crate::client::context::unwritable;
-use crate::error::{CliError, Code};
 use crate::trust::os_image::OsImageIdentity;
+use bulkhead_client::context::unwritable;
+use bulkhead_client::error::{ClientError, Code};
 
 /// A directory with one file for each machine of a provider.
 #[derive(Debug, Clone)]
-pub(crate) struct MachineImageRecords {
+pub struct MachineImageRecords {
     path: PathBuf,
 }
 
@@ -35,16 +35,16 @@ impl MachineImageRecords {
     }
 
     /// Returns the image that a machine was created with, or `None` if its template had none. Fails for an unknown machine.
-    pub(crate) fn image_of(&self, name: &MachineName) -> Result<Option<OsImageIdentity>, CliError> {
+    pub fn image_of(&self, name: &MachineName) -> Result<Option<OsImageIdentity>, ClientError> {
         self.read(name)?.map(|record| record.image).ok_or_else(|| {
             let reason = format!("{} has no record of the machine's image", self.path.display());
             let help = "restore the provider's state directory, or start the machine yourself";
-            CliError::new(Code::OsImageDenied, format!("machine {name}"), reason, help)
+            ClientError::new(Code::OsImageDenied, format!("machine {name}"), reason, help)
         })
     }
 
     /// Returns the images of all machines. Skips an unreadable record, which [`Self::image_of`] reports.
-    pub(crate) fn images(&self) -> Result<BTreeSet<OsImageIdentity>, CliError> {
+    pub fn images(&self) -> Result<BTreeSet<OsImageIdentity>, ClientError> {
         let paths = list_directory(&self.path)?;
         let records = paths.iter().filter_map(|path| load(path).ok()?);
         Ok(records
@@ -52,16 +52,16 @@ impl MachineImageRecords {
             .collect())
     }
 
-    fn read(&self, name: &MachineName) -> Result<Option<MachineImageRecord>, CliError> {
+    fn read(&self, name: &MachineName) -> Result<Option<MachineImageRecord>, ClientError> {
         load(&self.path.join(name.as_str()))
     }
 
-    fn write(&self, name: &MachineName, record: &MachineImageRecord) -> Result<(), CliError> {
+    fn write(&self, name: &MachineName, record: &MachineImageRecord) -> Result<(), ClientError> {
         create_private(&self.path)?;
         save(&self.path, name.as_str(), record)
     }
 
-    fn remove(&self, name: &MachineName) -> Result<(), CliError> {
+    fn remove(&self, name: &MachineName) -> Result<(), ClientError> {
         let path = self.path.join(name.as_str());
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(unwritable(&path, error)),
@@ -119,7 +119,7 @@ impl Provider for ImageRecordingDriver {
     }
 }
 
-fn record_error(error: CliError) -> ProviderError {
+fn record_error(error: ClientError) -> ProviderError {
     ProviderError::Io {
         action: format!("update {}", error.subject()),
         source: io::Error::other(error.reason().to_owned()),
@@ -128,10 +128,10 @@ fn record_error(error: CliError) -> ProviderError {
 
 #[cfg(test)]
 mod tests {
+    use crate::MachineState;
     use bulkhead_os_protocol::image::{DESCRIPTOR_FILE, MANIFEST_FILE, ROOTFS_FILE};
     use bulkhead_os_protocol::instance::{Enrollment, InstanceConfig, MachineRole};
     use bulkhead_proto::Digest;
-    use bulkhead_providers::MachineState;
     use serde_json::json;
 
     use super::*;

@@ -9,8 +9,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::Provider;
 use bulkhead_proto::ClusterId;
-use bulkhead_providers::Provider;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -19,10 +19,10 @@ use super::cluster_file::ProviderSection;
 use super::image_records::{ImageRecordingDriver, MachineImageRecords};
 use super::image_store::OsImageStore;
 use super::provider_error;
-use crate::args::{environment, input};
-use crate::client::context::{Context, ContextStore, replace, unwritable};
-use crate::error::{CliError, CliResultExt as _, Code};
 use crate::trust::provider::ProviderTrustStore;
+use bulkhead_client::context::{Context, ContextStore, replace, unwritable};
+use bulkhead_client::error::{ClientError, Code, ResultExt as _};
+use bulkhead_client::{environment, input};
 
 const RECORD_FILE: &str = "cluster.json";
 const SECTION_FILE: &str = "provider.json";
@@ -31,26 +31,28 @@ const MAX_RECORD_BYTES: usize = 4 << 20;
 
 /// The state directory of one cluster. It need not exist.
 #[derive(Debug)]
-pub(crate) struct ClusterStateDirectory {
+pub struct ClusterStateDirectory {
     path: PathBuf,
 }
 
 /// The choices that `cluster up` makes before it creates the first machine.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ClusterRecord {
+pub struct ClusterRecord {
     cluster_id: [u8; 16],
     /// The name of the first manager's machine.
-    pub(crate) first_manager: String,
+    pub first_manager: String,
     /// The secret of the first login. Once it is gone, no first manager is ever created again.
-    pub(crate) bootstrap_secret: Option<Zeroizing<String>>,
+    pub bootstrap_secret: Option<Zeroizing<String>>,
+}
+
+impl std::fmt::Debug for ClusterRecord {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ClusterRecord({})", self.cluster_id())
+    }
 }
 
 impl ClusterRecord {
-    pub(crate) fn new(
-        cluster: ClusterId,
-        first_manager: String,
-        bootstrap_secret: Zeroizing<String>,
-    ) -> Self {
+    pub fn new(cluster: ClusterId, first_manager: String, bootstrap_secret: Zeroizing<String>) -> Self {
         Self {
             cluster_id: *cluster.as_bytes(),
             first_manager,
@@ -58,26 +60,26 @@ impl ClusterRecord {
         }
     }
 
-    pub(crate) fn cluster_id(&self) -> ClusterId {
+    pub fn cluster_id(&self) -> ClusterId {
         ClusterId::from_bytes(self.cluster_id)
     }
 }
 
 impl ClusterStateDirectory {
     /// Returns the state directory of the cluster with this name.
-    pub(crate) fn named(name: &str) -> Self {
+    pub fn named(name: &str) -> Self {
         let path = environment::state_directory()
             .join("bulkhead/clusters")
             .join(name);
         Self { path }
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Creates the directory, and keeps other commands from changing it until the returned file is dropped.
-    pub(crate) fn lock(&self) -> Result<File, CliError> {
+    pub fn lock(&self) -> Result<File, ClientError> {
         create_private(&self.path)?;
         let lock = File::open(&self.path).or_unreadable(&self.path)?;
         match lock.try_lock() {
@@ -87,7 +89,7 @@ impl ClusterStateDirectory {
                 let reason =
                     "another 'cluster up', 'cluster down' or 'group commit' is using the state directory";
                 let subject = self.path.display().to_string();
-                Err(CliError::new(
+                Err(ClientError::new(
                     Code::Conflict,
                     subject,
                     reason,
@@ -98,19 +100,19 @@ impl ClusterStateDirectory {
     }
 
     /// Returns the record, or `None` if `cluster up` has not created this cluster.
-    pub(crate) fn record(&self) -> Result<Option<ClusterRecord>, CliError> {
+    pub fn record(&self) -> Result<Option<ClusterRecord>, ClientError> {
         load(&self.path.join(RECORD_FILE))
     }
 
-    pub(crate) fn save_record(&self, record: &ClusterRecord) -> Result<(), CliError> {
+    pub fn save_record(&self, record: &ClusterRecord) -> Result<(), ClientError> {
         save(&self.path, RECORD_FILE, record)
     }
 
-    pub(crate) fn images(&self) -> OsImageStore {
+    pub fn images(&self) -> OsImageStore {
         OsImageStore::at(self.path.join("images"))
     }
 
-    pub(crate) fn provider(&self, name: &str) -> ProviderDirectory {
+    pub fn provider(&self, name: &str) -> ProviderDirectory {
         ProviderDirectory {
             name: name.to_owned(),
             path: self.path.join("providers").join(name),
@@ -118,14 +120,14 @@ impl ClusterStateDirectory {
     }
 
     /// Returns the providers that have run on this host, including those that the cluster file no longer has.
-    pub(crate) fn providers(&self) -> Result<Vec<ProviderDirectory>, CliError> {
+    pub fn providers(&self) -> Result<Vec<ProviderDirectory>, ClientError> {
         let paths = list_directory(&self.path.join("providers"))?;
         let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
         Ok(names.map(|name| self.provider(name)).collect())
     }
 
     /// Removes the directory with everything in it.
-    pub(crate) fn remove(&self) -> Result<(), CliError> {
+    pub fn remove(&self) -> Result<(), ClientError> {
         fs::remove_dir_all(&self.path).map_err(|error| unwritable(&self.path, error))?;
         for parent in self.path.ancestors().skip(1).take(2) {
             let _ = fs::remove_dir(parent); // it stays if it holds another cluster
@@ -136,35 +138,35 @@ impl ClusterStateDirectory {
 
 /// The directory of one provider: its credential, its pinned trust metadata, its log and its driver's files.
 #[derive(Debug, Clone)]
-pub(crate) struct ProviderDirectory {
-    pub(crate) name: String,
-    pub(crate) path: PathBuf,
+pub struct ProviderDirectory {
+    pub name: String,
+    pub path: PathBuf,
 }
 
 impl ProviderDirectory {
     /// Returns the store of the provider's only context, which has the provider's name.
-    pub(crate) fn contexts(&self) -> ContextStore {
+    pub fn contexts(&self) -> ContextStore {
         ContextStore::under(&self.path)
     }
 
     /// Returns the provider's context, which need not exist.
-    pub(crate) fn context(&self) -> Context {
+    pub fn context(&self) -> Context {
         self.contexts().at(&self.name)
     }
 
     /// Returns the section with which the provider's machines were created.
-    pub(crate) fn section(&self) -> Result<Option<ProviderSection>, CliError> {
+    pub fn section(&self) -> Result<Option<ProviderSection>, ClientError> {
         load(&self.path.join(SECTION_FILE))
     }
 
     /// Stores the provider's section, so that `cluster down` finds the machines whatever happens to the cluster file.
-    pub(crate) fn save_section(&self, section: &ProviderSection) -> Result<(), CliError> {
+    pub fn save_section(&self, section: &ProviderSection) -> Result<(), ClientError> {
         create_private(&self.path)?;
         save(&self.path, SECTION_FILE, section)
     }
 
     /// Stores the provider's section, unless one is stored. Only `cluster up` replaces it, after checking the change.
-    pub(crate) fn save_section_if_missing(&self, section: &ProviderSection) -> Result<(), CliError> {
+    pub fn save_section_if_missing(&self, section: &ProviderSection) -> Result<(), ClientError> {
         match self.section()? {
             Some(_) => Ok(()),
             None => self.save_section(section),
@@ -172,40 +174,40 @@ impl ProviderDirectory {
     }
 
     /// Opens the provider's driver.
-    pub(crate) fn driver(
+    pub fn driver(
         &self,
         section: &ProviderSection,
         cluster: ClusterId,
-    ) -> Result<Arc<dyn Provider>, CliError> {
-        let driver = bulkhead_providers::open(&section.config, cluster, &self.name, &self.path);
+    ) -> Result<Arc<dyn Provider>, ClientError> {
+        let driver = crate::open(&section.config, cluster, &self.name, &self.path);
         Ok(Arc::new(ImageRecordingDriver {
             driver: driver.map_err(|error| provider_error(&self.name, &error))?,
             records: self.image_records(),
         }))
     }
 
-    pub(crate) fn image_records(&self) -> MachineImageRecords {
+    pub fn image_records(&self) -> MachineImageRecords {
         MachineImageRecords::at(self.path.join("machine-images"))
     }
 
     /// Opens the provider's trust state.
-    pub(crate) fn trust(
+    pub fn trust(
         &self,
         section: &ProviderSection,
         cluster: ClusterId,
-    ) -> Result<ProviderTrustStore, CliError> {
+    ) -> Result<ProviderTrustStore, ClientError> {
         ProviderTrustStore::open(&self.path, cluster, section.trust_file.as_deref())
     }
 }
 
 /// Creates a directory and its parents with mode 0700.
-pub(crate) fn create_private(path: &Path) -> Result<(), CliError> {
+pub fn create_private(path: &Path) -> Result<(), ClientError> {
     let created = DirBuilder::new().mode(0o700).recursive(true).create(path);
     created.map_err(|error| unwritable(path, error))
 }
 
 /// Returns the paths in a directory, or none if it does not exist.
-pub(super) fn list_directory(path: &Path) -> Result<Vec<PathBuf>, CliError> {
+pub(super) fn list_directory(path: &Path) -> Result<Vec<PathBuf>, ClientError> {
     let entries = match fs::read_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.or_unreadable(path)?,
@@ -216,18 +218,18 @@ pub(super) fn list_directory(path: &Path) -> Result<Vec<PathBuf>, CliError> {
 }
 
 /// Reads a JSON file, or returns `None` if it does not exist.
-pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, CliError> {
+pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ClientError> {
     if !path.try_exists().or_unreadable(path)? {
         return Ok(None);
     }
     let content = Zeroizing::new(input::read_required(path, MAX_RECORD_BYTES)?);
     // The parser's message may quote a secret.
     let record = serde_json::from_slice(&content).map_err(|_| "the file is corrupt");
-    record.or_cli_error(Code::Unreadable, path.display(), "restore the file from a backup")
+    record.or_error(Code::Unreadable, path.display(), "restore the file from a backup")
 }
 
 /// Replaces a JSON file atomically, and syncs it.
-pub(crate) fn save(directory: &Path, name: &str, record: &impl Serialize) -> Result<(), CliError> {
+pub fn save(directory: &Path, name: &str, record: &impl Serialize) -> Result<(), ClientError> {
     let content = serde_json::to_vec_pretty(record).map_err(|error| unwritable(directory, error))?;
     replace(directory, name, &Zeroizing::new(content))?;
     let synced = File::open(directory).and_then(|directory| directory.sync_all());

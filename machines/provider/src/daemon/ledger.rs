@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::{self as providers, Machine};
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::wire::{MachineAction, MachineOrder, MachineReport, MachineState, MachineStatus};
-use bulkhead_providers::{self as providers, Machine};
 
 /// Maximum number of operations that run at the same time.
 const MAX_RUNNING_OPERATIONS: usize = 8;

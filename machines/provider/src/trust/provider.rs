@@ -15,12 +15,12 @@ use bulkhead_trust::{
 use bytes::Bytes;
 
 use super::os_image::{OsImageIdentity, check_identity, denial_error};
-use super::pin::PinnedTrustMetadata;
-use super::remote::RemoteTufRepository;
-use crate::args::input;
-use crate::client::connection::ApiConnection;
-use crate::error::{CliError, CliResultExt as _, Code};
-use crate::machines::state::{create_private, load, save};
+use crate::host::state::{create_private, load, save};
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::error::{ClientError, Code, ResultExt as _};
+use bulkhead_client::input;
+use bulkhead_client::trust::pin::PinnedTrustMetadata;
+use bulkhead_client::trust::remote::RemoteTufRepository;
 
 /// The last verified metadata. One file holds all roles, so that a power cut never leaves a mix of versions.
 const METADATA_FILE: &str = "last-verified.json";
@@ -31,7 +31,7 @@ const MAX_TRUST_FILE_BYTES: usize = 2 * limits::MAX_TRUST_METADATA_BYTES;
 
 /// The trust state in a provider's directory.
 #[derive(Debug)]
-pub(crate) struct ProviderTrustStore {
+pub struct ProviderTrustStore {
     directory: PathBuf,
     cluster: ClusterId,
     host: HostTrustPin,
@@ -39,11 +39,11 @@ pub(crate) struct ProviderTrustStore {
 
 impl ProviderTrustStore {
     /// Opens the trust state in `directory`. If `trust_file` has another root than before, that root replaces the pinned one.
-    pub(crate) fn open(
+    pub fn open(
         directory: &Path,
         cluster: ClusterId,
         trust_file: Option<&Path>,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self, ClientError> {
         let store = Self {
             directory: directory.to_owned(),
             cluster,
@@ -60,7 +60,7 @@ impl ProviderTrustStore {
     }
 
     /// Pins the root that the user with the configuration directory `config` has pinned, unless the provider has a root.
-    pub(crate) fn inherit_root(&self, config: &Path) -> Result<(), CliError> {
+    pub fn inherit_root(&self, config: &Path) -> Result<(), ClientError> {
         let user = PinnedTrustMetadata::load(config, &self.cluster.to_string())?;
         let mut pin = self.pin()?;
         match (pin.root(), user.root()) {
@@ -70,11 +70,11 @@ impl ProviderTrustStore {
     }
 
     /// Fetches, verifies and stores the current metadata, with all roles that decide on `images`.
-    pub(crate) async fn update(
+    pub async fn update(
         &self,
         connection: ApiConnection,
         images: &BTreeSet<OsImageIdentity>,
-    ) -> Result<MetadataFiles, CliError> {
+    ) -> Result<MetadataFiles, ClientError> {
         let mut remote = Box::pin(self.read(connection, self.pin()?, images)).await?;
         remote.store_verified_files()?;
         let files = remote.verified_files();
@@ -83,17 +83,17 @@ impl ProviderTrustStore {
     }
 
     /// Like [`Self::update`], but stores nothing, because the provider's own process may be doing so.
-    pub(crate) async fn fetch(
+    pub async fn fetch(
         &self,
         connection: ApiConnection,
         images: &BTreeSet<OsImageIdentity>,
-    ) -> Result<MetadataFiles, CliError> {
+    ) -> Result<MetadataFiles, ClientError> {
         let remote = Box::pin(self.read(connection, self.pin()?.read_only(), images)).await?;
         Ok(remote.verified_files())
     }
 
     /// Returns the metadata that [`Self::update`] has last stored. It is empty if the provider has never verified any.
-    pub(crate) fn last_verified(&self) -> Result<MetadataFiles, CliError> {
+    pub fn last_verified(&self) -> Result<MetadataFiles, ClientError> {
         let stored: Option<BTreeMap<String, String>> = load(&self.directory.join(METADATA_FILE))?;
         let files = stored.into_iter().flatten();
         Ok(MetadataFiles(
@@ -102,12 +102,12 @@ impl ProviderTrustStore {
     }
 
     /// Checks that `files` allow a machine to boot `image`. `None` stands for a template without an image.
-    pub(crate) fn check(
+    pub fn check(
         &self,
         files: &MetadataFiles,
         image: Option<&OsImageIdentity>,
         freshness: MetadataFreshness,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), ClientError> {
         let pin = self.pin()?;
         let root = match (pin.root().or(files.0.get(role::ROOT)), self.host.minimum_level) {
             (Some(root), _) if !files.0.is_empty() => root,
@@ -116,7 +116,7 @@ impl ProviderTrustStore {
             (Some(_), _) | (None, Some(_)) => {
                 let reason = "the provider has not verified any trust metadata yet";
                 let help = "start the provider while the managers are running";
-                return Err(CliError::new(Code::OsImageDenied, "OS image", reason, help));
+                return Err(ClientError::new(Code::OsImageDenied, "OS image", reason, help));
             }
         };
         let mut repository = TrustedRepository::from_root(root.clone(), RollbackCheck::EveryRole)?;
@@ -126,7 +126,7 @@ impl ProviderTrustStore {
             let reason =
                 format!("the trust level is '{level}', but the provider's trust file requires '{minimum}'");
             let help = format!("run 'bulkhead trust level {minimum}'");
-            return Err(CliError::new(Code::OsImageDenied, "OS image", reason, help));
+            return Err(ClientError::new(Code::OsImageDenied, "OS image", reason, help));
         }
         check_identity(&mut repository, files, image, freshness).map_err(denial_error)
     }
@@ -136,7 +136,7 @@ impl ProviderTrustStore {
         connection: ApiConnection,
         pin: PinnedTrustMetadata,
         images: &BTreeSet<OsImageIdentity>,
-    ) -> Result<RemoteTufRepository, CliError> {
+    ) -> Result<RemoteTufRepository, ClientError> {
         let remote = Box::pin(RemoteTufRepository::open_with(connection, pin)).await;
         let mut remote = remote.map_err(|error| self.with_provider_hint(error))?;
         let load_roles = |repository: &mut TrustedRepository, files: &MetadataFiles| {
@@ -153,7 +153,7 @@ impl ProviderTrustStore {
         Ok(remote)
     }
 
-    fn store(&self, files: &MetadataFiles) -> Result<(), CliError> {
+    fn store(&self, files: &MetadataFiles) -> Result<(), ClientError> {
         if self.last_verified().is_ok_and(|stored| stored.0 == files.0) {
             return Ok(());
         }
@@ -164,7 +164,7 @@ impl ProviderTrustStore {
     }
 
     /// Returns the pinned metadata. If none is stored, it starts from the root of the trust file.
-    fn pin(&self) -> Result<PinnedTrustMetadata, CliError> {
+    fn pin(&self) -> Result<PinnedTrustMetadata, ClientError> {
         let mut pin = PinnedTrustMetadata::load(&self.directory, &self.cluster.to_string())?;
         if let (None, Some(root)) = (pin.root(), self.host_root()) {
             pin.store(role::ROOT, &root)?;
@@ -177,7 +177,7 @@ impl ProviderTrustStore {
     }
 
     /// Replaces the hint of a verification error, which names the pin of a user.
-    fn with_provider_hint(&self, error: CliError) -> CliError {
+    fn with_provider_hint(&self, error: ClientError) -> ClientError {
         if error.code() != Code::UnverifiedMetadata {
             return error;
         }
@@ -187,18 +187,18 @@ impl ProviderTrustStore {
              may be compromised",
             self.directory.join("trust").display()
         );
-        CliError::new(error.code(), error.subject(), error.reason(), help)
+        ClientError::new(error.code(), error.subject(), error.reason(), help)
     }
 }
 
-fn read_trust_file(path: &Path) -> Result<HostTrustPin, CliError> {
+fn read_trust_file(path: &Path) -> Result<HostTrustPin, ClientError> {
     let content = input::read_required(path, MAX_TRUST_FILE_BYTES)?;
     let help = "check the provider's trust_file in the cluster file";
     let pin = HostTrustPin::parse(&String::from_utf8_lossy(&content));
-    let pin = pin.or_cli_error(Code::Unreadable, path.display(), help)?;
+    let pin = pin.or_error(Code::Unreadable, path.display(), help)?;
     if let Some(root) = pin.root.clone() {
         let verified = TrustedRepository::from_root(root.into(), RollbackCheck::EveryRole);
-        verified.or_cli_error(Code::Unreadable, path.display(), help)?;
+        verified.or_error(Code::Unreadable, path.display(), help)?;
     }
     Ok(pin)
 }
@@ -220,7 +220,10 @@ mod tests {
         files
     }
 
-    fn open_with_file(directory: &Path, content: &serde_json::Value) -> Result<ProviderTrustStore, CliError> {
+    fn open_with_file(
+        directory: &Path,
+        content: &serde_json::Value,
+    ) -> Result<ProviderTrustStore, ClientError> {
         let path = directory.join("trust-file");
         std::fs::write(&path, content.to_string()).expect("write");
         ProviderTrustStore::open(directory, CLUSTER, Some(&path))

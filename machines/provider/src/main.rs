@@ -1,0 +1,151 @@
+//! `bulkhead-provider`: creates and destroys the machines of node groups.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::{ClientError, Code, Event, text};
+use bulkhead_platform::logging;
+use bulkhead_proto::ClusterId;
+use bulkhead_proto::text::printable_lines;
+use bulkhead_providers::ConformanceCheck;
+use bulkhead_providers::daemon::{self, process};
+use bulkhead_providers::host::cluster_file::{
+    ClusterFile, ClusterFileArgs, ClusterFileScope, ProviderSection,
+};
+use bulkhead_providers::host::state::ClusterStateDirectory;
+use bulkhead_providers::host::{provider_error, settings_of};
+use clap::{Args, Parser};
+use tracing_subscriber::EnvFilter;
+
+/// Zeroizes memory when it is freed, because join tokens pass through buffers that we do not own.
+#[global_allocator]
+static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
+    zeroizing_alloc::ZeroAlloc(std::alloc::System);
+
+/// The `bulkhead-provider` command line.
+#[derive(Debug, Parser)]
+#[command(
+    name = "bulkhead-provider",
+    version,
+    about = "Create and destroy the machines of Bulkhead's node groups"
+)]
+enum ProviderCommand {
+    /// Serve the groups that name this provider, until SIGTERM. The machines keep running afterward
+    Run {
+        #[command(flatten)]
+        provider: ProviderArgs,
+        /// File with a login token of the provider's user. It is read only if the provider has no credential yet
+        #[arg(long, value_name = "FILE")]
+        token_file: Option<PathBuf>,
+    },
+    /// Check that the provider follows the rules of the protocol, by creating and destroying two machines
+    Check(ProviderArgs),
+}
+
+/// Arguments that select a provider.
+#[derive(Debug, Args)]
+struct ProviderArgs {
+    #[command(flatten)]
+    file: ClusterFileArgs,
+    /// Name of the provider [default: the only provider in the file]
+    name: Option<String>,
+}
+
+fn main() -> ExitCode {
+    run_command().map_or_else(
+        |error| {
+            eprintln!("{error}");
+            error.exit().into()
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}
+
+fn run_command() -> Result<(), ClientError> {
+    let command = ProviderCommand::parse();
+    match command {
+        ProviderCommand::Run { provider, token_file } => run(&provider, token_file),
+        ProviderCommand::Check(provider) => check(&provider),
+    }
+}
+
+fn run(args: &ProviderArgs, token_file: Option<PathBuf>) -> Result<(), ClientError> {
+    let file = args.file.read(ClusterFileScope::Providers, &mut print_warning)?;
+    let (name, section) = args.select(&file)?;
+    let suppressed =
+        logging::start(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info")));
+    let state = ClusterStateDirectory::named(&file.name);
+    // The lock outlives the runtime, which waits for the driver's running calls when it is dropped.
+    let _lock = process::lock(&state.provider(name))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.or_error(Code::Internal, "runtime", "check the limit on open files")?;
+    runtime.spawn(suppressed.report_suppressed());
+    runtime.block_on(Box::pin(daemon::run(
+        &state,
+        name,
+        section,
+        token_file.as_deref(),
+    )))
+}
+
+/// Runs the conformance check with the settings and the image of the provider's first group.
+fn check(args: &ProviderArgs) -> Result<(), ClientError> {
+    let file = args.file.read(ClusterFileScope::Everything, &mut print_warning)?;
+    let (name, section) = args.select(&file)?;
+    let group = file.groups.iter().find(|group| group.template().provider == name);
+    let scratch = tempfile::tempdir().or_error(Code::Unwritable, "temporary directory", "check TMPDIR")?;
+    let check = ConformanceCheck {
+        config: &section.config,
+        cluster: ClusterId::from_bytes(text::new_id()),
+        state_directory: scratch.path(),
+        settings: &group
+            .map(|group| settings_of(group.template()))
+            .unwrap_or_default(),
+        image: group.and_then(|group| group.image.as_ref()),
+    };
+    let results = check.run().map_err(|error| provider_error(name, &error))?;
+    for result in &results {
+        match &result.failure {
+            None => println!("ok      {}", result.rule),
+            Some(failure) => println!("FAILED  {}: {}", result.rule, printable_lines(failure)),
+        }
+    }
+    let Some(failed) = results.iter().find(|result| result.failure.is_some()) else {
+        return Ok(());
+    };
+    let reason = format!("the provider breaks the rule '{}'", failed.rule);
+    let help = "docs/reference/providers.md describes the protocol";
+    Err(ClientError::new(
+        Code::ProviderFailed,
+        format!("provider {name}"),
+        reason,
+        help,
+    ))
+}
+
+impl ProviderArgs {
+    fn select<'a>(&self, file: &'a ClusterFile) -> Result<(&'a str, &'a ProviderSection), ClientError> {
+        let found = match &self.name {
+            Some(name) => file.providers.get_key_value(name),
+            None => file
+                .providers
+                .first_key_value()
+                .filter(|_| file.providers.len() == 1),
+        };
+        found
+            .map(|(name, section)| (name.as_str(), section))
+            .ok_or_else(|| {
+                let names = Vec::from_iter(file.providers.keys().map(String::as_str)).join(", ");
+                let reason = format!("the file has these providers: {names}");
+                ClientError::new(Code::NotFound, "provider", reason, "pass one of these names")
+            })
+    }
+}
+
+/// Prints an error in the cluster file.
+fn print_warning(event: Event) {
+    if let Event::Warning { message } = event {
+        eprintln!("{}", printable_lines(&message));
+    }
+}

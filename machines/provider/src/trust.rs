@@ -1,0 +1,4 @@
+//! Signs OS images, and decides which of them a provider may boot.
+
+pub mod os_image;
+pub mod provider;
