@@ -1,12 +1,12 @@
 //! `events`: streams changes to the cluster.
 
+use bulkhead_client::watch::Watch;
 use bulkhead_proto::object::{KINDS, ObjectKindInfo, kind_info};
 use bulkhead_proto::wire::{Event, Kind, WatchRequest, event, object::Object as Any};
 use clap::Args;
 use serde_json::json;
 
 use crate::app::CliInvocation;
-use crate::client::connection::Control;
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 use crate::output::{OutputFormat, json_line, lines, text};
 use crate::view::task;
@@ -34,39 +34,32 @@ pub(crate) fn kind(text: &str) -> Result<ObjectKindInfo, String> {
 pub(crate) async fn run(events: EventsArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let kinds: Vec<i32> = events.kind.iter().map(|about| about.kind.into()).collect();
-    let mut after = events.after;
     // The stream starts with an empty response and never ends, so --no-follow stops at the current index.
     let end = if events.no_follow {
         connection.status().await?.index
     } else {
         u64::MAX
     };
+    let request = WatchRequest {
+        after: events.after,
+        kinds,
+        oldest: events.no_follow && events.after == 0,
+    };
+    let mut watch = Watch::new(connection, request);
     loop {
-        let request = WatchRequest {
-            after,
-            kinds: kinds.clone(),
-            oldest: events.no_follow && after == 0,
+        let response = tokio::select! {
+            biased;
+            _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
+            response = watch.next() => response?,
         };
-        let mut stream = connection.query("events", request, Control::watch).await?;
-        loop {
-            let response = tokio::select! {
-                biased;
-                _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
-                response = stream.message() => response,
-            };
-            // A manager that stops or falls behind closes its streams. The next one resumes from `after`.
-            let Ok(Some(response)) = response else { break };
-            after = after.max(response.index);
-            for event in &response.events {
-                let line = render(event, app.global.format.unwrap_or(OutputFormat::Table));
-                let line = line.ok_or("received an event of an unknown kind");
-                app.print(&line.or_cli_error(Code::Unsupported, "events", "upgrade the bulkhead CLI")?)?;
-            }
-            if response.index >= end {
-                return Ok(Exit::Done);
-            }
+        for event in &response.events {
+            let line = render(event, app.global.format.unwrap_or(OutputFormat::Table));
+            let line = line.ok_or("received an event of an unknown kind");
+            app.print(&line.or_cli_error(Code::Unsupported, "events", "upgrade the bulkhead CLI")?)?;
         }
-        tokio::time::sleep(crate::client::wait::POLL_INTERVAL).await;
+        if response.index >= end {
+            return Ok(Exit::Done);
+        }
     }
 }
 

@@ -33,6 +33,7 @@ pub mod text;
 pub mod traffic;
 pub mod trust;
 pub mod volume;
+pub mod watch;
 
 pub use client::{Client, ClientConfig};
 pub use error::{ClientError, Code, Exit};
