@@ -3,6 +3,9 @@
 //! Every change carries client-generated IDs, which make it idempotent, so it can be retried across a broken
 //! connection or an election. If there is still no response, the outcome is reported as unknown, never as
 //! failed.
+//!
+//! A change that gets no response although the cluster is healthy is sent again with more time. The managers recognize its
+//! request ID, and respond with the outcome of the attempt that they have applied.
 
 mod daemon_query;
 mod renewal;
@@ -48,6 +51,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request, including all retries. It is much longer than a Raft election, but short enough for
 /// an interactive user.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeouts of the attempts that follow an unanswered change, if an up-to-date manager is reachable. They are not limited
+/// by the total timeout. The last one is enough for the largest secret at 4 KiB/s.
+const RESEND_TIMEOUTS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(130)];
 const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(50),
     max: Duration::from_millis(800),
@@ -61,6 +67,8 @@ const DENIAL_RETRY_TIME: Duration = Duration::from_millis(500);
 /// Timeout for renewing a certificate, so that an unresponsive manager does not use up the timeout of the
 /// whole request.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+const ADDRESS_HINT: &str = "correct the context's list of managers, or log in again";
 
 /// The client of one manager's control service.
 pub type Control = ControlClient<Channel>;
@@ -132,6 +140,8 @@ pub struct ApiConnection {
     endpoints: Vec<ManagerEndpoint>,
     /// Index of the manager endpoint that requests are sent to, or `None` if none has been selected yet.
     chosen: Option<usize>,
+    /// Whether the chosen manager was up to date when it was selected, so that the cluster had a quorum.
+    is_chosen_current: bool,
     /// Index of the endpoint to try first the next time that a manager must be selected.
     next: usize,
     /// The user's credential. `None` if the CLI is connected to a local Unix socket instead.
@@ -144,6 +154,7 @@ impl ApiConnection {
         Ok(Self {
             endpoints: endpoints(&credential, credential.managers()?)?,
             chosen: None,
+            is_chosen_current: false,
             next: 0,
             credential: Some(credential),
         })
@@ -158,6 +169,7 @@ impl ApiConnection {
         Self {
             endpoints: vec![endpoint],
             chosen: Some(0),
+            is_chosen_current: false,
             next: 0,
             credential: None,
         }
@@ -282,25 +294,50 @@ impl ApiConnection {
         let deadline = started + timeouts.total;
         let mut backoff = RETRY_BACKOFF.start();
         let mut sent = false;
+        let mut resend_timeouts = RESEND_TIMEOUTS.into_iter();
+        let mut resend_timeout: Option<Duration> = None;
         loop {
             let failure = match self.choose().await {
                 Err(error) => error,
                 Ok(at) => {
-                    let until = deadline.min(Instant::now() + timeouts.attempt);
-                    let (next, error) = match timeout_at(until, call(self.client(at))).await {
+                    let (control, until) = match resend_timeout.take().filter(|_| self.is_chosen_current) {
+                        Some(limit) => (
+                            self.patient_client(at, limit)?,
+                            Instant::now() + limit.max(timeouts.attempt),
+                        ),
+                        None => (self.client(at), deadline.min(Instant::now() + timeouts.attempt)),
+                    };
+                    let (next, is_unanswered, error) = match timeout_at(until, call(control)).await {
                         Ok(Ok(response)) => return Ok(response.into_inner()),
-                        Ok(Err(status)) => (retry_decision(&status), from_status(&status, subject)),
+                        Ok(Err(status)) => (
+                            retry_decision(&status),
+                            status.source().is_some(),
+                            from_status(&status, subject),
+                        ),
                         Err(_) => (
                             RetryDecision::Retry { sent: true },
+                            true,
                             self.timeout_error(at, subject),
                         ),
                     };
                     if next == RetryDecision::Fail {
                         return Err(error);
                     }
-                    sent |= next == RetryDecision::Retry { sent: true };
+                    let was_sent = next == RetryDecision::Retry { sent: true };
+                    sent |= was_sent;
                     self.reset_endpoint();
                     self.next = at + 1;
+                    if was_sent
+                        && is_unanswered
+                        && effect == RequestSideEffect::Change
+                        && self.is_chosen_current
+                    {
+                        resend_timeout = resend_timeouts.next();
+                        if resend_timeout.is_some() {
+                            self.replace_channel(at)?;
+                            continue;
+                        }
+                    }
                     error
                 }
             };
@@ -367,9 +404,34 @@ impl ApiConnection {
     }
 
     fn client(&self, at: usize) -> Control {
-        ControlClient::new(self.endpoints[at].channel.clone())
-            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
+        control(self.endpoints[at].channel.clone())
+    }
+
+    /// Abandons the connection to a manager, which may still be busy sending an earlier attempt.
+    fn replace_channel(&mut self, at: usize) -> Result<(), ClientError> {
+        if let Some(credential) = &self.credential {
+            self.endpoints[at].channel = channel(credential, &self.endpoints[at].address)?;
+        }
+        Ok(())
+    }
+
+    /// Returns a client on a new connection, which stays open while a request takes up to `limit` to send.
+    fn patient_client(&self, at: usize, limit: Duration) -> Result<Control, ClientError> {
+        let Some(credential) = &self.credential else {
+            return Ok(self.client(at));
+        };
+        let address = &self.endpoints[at].address;
+        let channel = tls::channel_with_ping_timeout(
+            credential.identity(),
+            address,
+            ExpectedServerIdentity::AnyManager,
+            limit,
+        );
+        Ok(control(channel.or_error(
+            Code::Unreachable,
+            address,
+            ADDRESS_HINT,
+        )?))
     }
 
     /// Requests one manager's status, with a short timeout and no retry.
@@ -475,7 +537,7 @@ impl ApiConnection {
             }
         }
         if let Some(at) = stale {
-            self.chosen = Some(at);
+            (self.chosen, self.is_chosen_current) = (Some(at), false);
             return Ok(at);
         }
         let reason = if reasons.is_empty() {
@@ -507,7 +569,7 @@ impl ApiConnection {
 
     /// Selects an up-to-date manager, saves the managers' addresses, and renews the certificate if that is due.
     async fn select_manager(&mut self, at: usize, status: &ClusterStatus) -> usize {
-        self.chosen = Some(at);
+        (self.chosen, self.is_chosen_current) = (Some(at), true);
         let Some(credential) = self.credential.clone() else {
             return at;
         };
@@ -524,6 +586,20 @@ impl ApiConnection {
     }
 }
 
+/// Returns a channel to the manager at `address` (`HOST:PORT`), for a caller that needs single attempts at that manager. It
+/// connects on first use, with the user's certificate at that time, and neither retries nor fails over.
+pub fn channel(credential: &ClientCredential, address: &str) -> Result<Channel, ClientError> {
+    let channel = tls::channel(credential.identity(), address, ExpectedServerIdentity::AnyManager);
+    channel.or_error(Code::Unreachable, address, ADDRESS_HINT)
+}
+
+/// Returns a client of the control service on `channel`, with the API's limits on the size of messages.
+pub fn control(channel: Channel) -> Control {
+    ControlClient::new(channel)
+        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
+}
+
 /// Returns a gRPC channel for each manager address. The channels connect on first use, with the user's
 /// current certificate.
 fn endpoints(
@@ -531,13 +607,7 @@ fn endpoints(
     addresses: Vec<String>,
 ) -> Result<Vec<ManagerEndpoint>, ClientError> {
     let endpoint = |address: String| {
-        let help = "correct the context's list of managers, or log in again";
-        let channel = tls::channel(
-            credential.identity(),
-            &address,
-            ExpectedServerIdentity::AnyManager,
-        );
-        let channel = channel.or_error(Code::Unreachable, &address, help)?;
+        let channel = channel(credential, &address)?;
         Ok(ManagerEndpoint { address, channel })
     };
     addresses.into_iter().map(endpoint).collect()

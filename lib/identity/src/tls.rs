@@ -20,7 +20,7 @@ use rustls_pki_types::CertificateDer;
 
 use crate::Credentials;
 
-pub use client::{ExpectedServerIdentity, bundle_channel, channel, fetch_clock};
+pub use client::{ExpectedServerIdentity, bundle_channel, channel, channel_with_ping_timeout, fetch_clock};
 pub(crate) use client::{
     client_config, connect_without_certificate, fetch_roots, get_root_unverified, unverified_channel,
 };

@@ -56,6 +56,7 @@ mod rootless;
 mod secret_exposure;
 mod signed_os_images;
 mod signed_services;
+mod slow_link;
 mod stack_build;
 mod stack_chaos;
 mod stacks;

@@ -54,9 +54,25 @@ pub fn channel(
     address: &str,
     expect: ExpectedServerIdentity,
 ) -> Result<Channel, DialError> {
+    channel_with_ping_timeout(identity, address, expect, KEEP_ALIVE_INTERVAL)
+}
+
+/// Like [`channel`], but waits `ping_timeout` for the response to a ping. On a slow link, a ping arrives only after the
+/// large request that was sent before it.
+///
+/// # Errors
+/// Fails if the address is not `host:port`.
+pub fn channel_with_ping_timeout(
+    identity: &Identity,
+    address: &str,
+    expect: ExpectedServerIdentity,
+    ping_timeout: Duration,
+) -> Result<Channel, DialError> {
     let cluster = identity.subject().cluster;
     let identity = identity.clone();
-    lazy_channel(address, cluster, move || identity.client_config(expect.clone()))
+    lazy_channel(address, cluster, ping_timeout, move || {
+        identity.client_config(expect.clone())
+    })
 }
 
 /// Returns a channel without a client certificate to a manager of the bundle's cluster, for joining or
@@ -70,15 +86,18 @@ pub fn bundle_channel(
     expect: ExpectedServerIdentity,
 ) -> Result<Channel, DialError> {
     let config = Arc::new(client_config(None, bundle, expect));
-    lazy_channel(address, bundle.cluster(), move || config.clone())
+    lazy_channel(address, bundle.cluster(), KEEP_ALIVE_INTERVAL, move || {
+        config.clone()
+    })
 }
 
 fn lazy_channel(
     address: &str,
     cluster: ClusterId,
+    ping_timeout: Duration,
     config: impl Fn() -> Arc<ClientConfig> + Send + 'static,
 ) -> Result<Channel, DialError> {
-    let endpoint = endpoint(address)?;
+    let endpoint = endpoint(address)?.keep_alive_timeout(ping_timeout);
     let address: Arc<str> = address.into();
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
         let (address, config) = (address.clone(), config());
