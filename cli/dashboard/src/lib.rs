@@ -18,25 +18,18 @@ mod server;
 mod store;
 mod ui;
 
-use bulkhead_proto::wire::control_client::ControlClient;
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_proto::wire::{AuditRecord, ClusterStatus, Grant, Group, Instance, ListItem, ServiceSpec};
-use tonic::transport::Channel;
+use bulkhead_proto::wire::{AuditRecord, Grant, Group, Instance, ListItem};
 
 pub use action::Action;
 pub use problem::Problem;
 pub use server::{Dashboard, LOGIN_LINK_LIFETIME};
 
-/// The client of one manager's API.
-type Control = ControlClient<Channel>;
-
-/// The dashboard's access to a cluster. The CLI implements it, because it holds the credential.
+/// The dashboard's access to a cluster. The CLI implements it, because it has the code of the commands.
 pub trait Cluster {
-    /// Selects a manager, renews the credential if that is due, and returns a client for that manager.
-    fn connect(&self) -> impl Future<Output = Result<ControlClient<Channel>, Problem>>;
-
-    /// Adopts the root CAs in `status`, and returns whether the credential should be renewed by connecting again.
-    fn review_credential(&self, status: &ClusterStatus) -> bool;
+    /// Returns the connection that has the user's credential.
+    fn connection(&self) -> &ApiConnection;
 
     /// Changes the cluster as the corresponding command does with `--detach`.
     fn perform(&self, action: &Action) -> impl Future<Output = Result<(), Problem>>;
@@ -45,8 +38,6 @@ pub trait Cluster {
 /// The functions with which the CLI describes objects, so that the dashboard and the commands use the same words.
 #[derive(Debug, Clone, Copy)]
 pub struct Descriptions {
-    /// Returns a line for each difference between an old and a new spec, without the values of environment variables.
-    pub spec_diff: fn(&ServiceSpec, &ServiceSpec) -> Vec<String>,
     /// Returns the state of an object after a change.
     pub event_detail: fn(&Any) -> String,
     /// Returns who caused an audit record.

@@ -99,7 +99,7 @@ pub(crate) async fn run(store: &Store, cluster: &impl Cluster) -> Infallible {
 
 /// Follows the cluster through one manager. Returns `Ok` if a new connection is needed although nothing has failed.
 async fn follow(store: &Store, cluster: &impl Cluster, cursor: &mut Option<Cursor>) -> Result<(), Problem> {
-    let mut control = cluster.connect().await?;
+    let mut control = Box::pin(cluster.connection().connect_to_any()).await?;
     let (status, access) = fetch_status(store, &mut control).await?;
     let kinds = readable_kinds(&access);
     cursor.take_if(|_| !continues(&store.data().snapshot, &status, &access));
@@ -258,8 +258,11 @@ async fn poll_status(store: &Store, cluster: &impl Cluster, mut control: Control
         }
         let (status, access) = fetch_status(store, &mut control).await?;
         polled_at = Instant::now();
-        let is_renewal_due =
-            cluster.review_credential(&status) && connected_at.elapsed() > MIN_CONNECTION_AGE;
+        let is_renewal_due = cluster
+            .connection()
+            .credential()
+            .is_some_and(|credential| credential.review(&status))
+            && connected_at.elapsed() > MIN_CONNECTION_AGE;
         if is_renewal_due || !continues(&store.data().snapshot, &status, &access) {
             return Ok(());
         }

@@ -1,5 +1,6 @@
 //! The errors that the dashboard shows.
 
+use bulkhead_client::ClientError;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::{Code, Exit, HINT_KEY, status_error};
 use tonic::Status;
@@ -25,6 +26,12 @@ impl Problem {
     /// Returns whether the user lacks a permission, or the managers do not accept the credential.
     pub(crate) fn is_denial(&self) -> bool {
         self.code.exit() == Exit::Denied
+    }
+}
+
+impl From<ClientError> for Problem {
+    fn from(error: ClientError) -> Self {
+        Self::new(error.code(), error.reason(), error.help())
     }
 }
 

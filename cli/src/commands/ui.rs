@@ -10,12 +10,11 @@ use tokio::sync::mpsc;
 
 use self::cluster::DashboardCluster;
 use crate::app::CliInvocation;
-use crate::commands::{audit, events, grant, group, service};
+use crate::commands::{audit, events, grant, group};
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 use crate::output::text;
 
 const DESCRIPTIONS: Descriptions = Descriptions {
-    spec_diff: service::difference::between,
     event_detail: events::detail,
     audit_actor: audit::format_actor,
     audit_detail: audit::detail,

@@ -396,6 +396,26 @@ impl ApiConnection {
         Ok(all)
     }
 
+    /// Selects a manager as a new command would, and returns a client for it, whose requests are not retried. It uses the
+    /// current certificate and the latest addresses of the managers.
+    pub async fn connect_to_any(&self) -> Result<Control, ClientError> {
+        let client = async |control| Ok(Response::new(control));
+        self.reopen()?
+            .call(
+                RequestSideEffect::Read,
+                RequestTimeouts::default(),
+                "managers",
+                client,
+            )
+            .await
+    }
+
+    /// Returns a new connection to the same cluster, with the current certificate and the latest addresses of the managers.
+    pub fn reopen(&self) -> Result<Self, ClientError> {
+        self.credential()
+            .map_or_else(|| Ok(self.clone()), Self::with_credential)
+    }
+
     /// Makes the next request select a manager again, as a new command would.
     pub fn reset_endpoint(&mut self) {
         if self.credential.is_some() {

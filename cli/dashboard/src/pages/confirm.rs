@@ -151,7 +151,8 @@ fn roll_back(cx: &PageContext<'_>, (service, spec): (&Service, &ServiceSpec)) ->
             .iter()
             .find(|version| version.number.to_string() == to)?,
     };
-    let changes = (cx.describe.spec_diff)(spec, &with_task_template(spec, version.spec.as_ref()?));
+    let changes =
+        bulkhead_client::spec::difference::between(spec, &with_task_template(spec, version.spec.as_ref()?));
     Some(Question {
         name: spec.name.clone(),
         body: html! {

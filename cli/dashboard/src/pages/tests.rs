@@ -23,7 +23,6 @@ const VARIABLE_VALUE: &str = "hunter2";
 const MAX_PAGE_BYTES: usize = 300_000;
 
 const DESCRIPTIONS: Descriptions = Descriptions {
-    spec_diff: |_, _| Vec::new(),
     event_detail: |_| String::new(),
     audit_actor: |_| String::new(),
     audit_detail: |_| String::new(),

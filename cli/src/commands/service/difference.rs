@@ -1,6 +1,6 @@
 //! `service diff`.
 
-pub(crate) use bulkhead_client::spec::difference::between;
+use bulkhead_client::spec::difference::between;
 use bulkhead_proto::wire::{Service, ServiceVersion};
 
 use crate::app::CliInvocation;

@@ -1,11 +1,10 @@
 //! Connects the dashboard to the cluster, and performs its actions with the code of the corresponding commands.
 
 use bulkhead_proto::object::with_task_template;
-use bulkhead_proto::wire::{Availability, ClusterStatus, NodeChange, ServiceSpec};
+use bulkhead_proto::wire::{Availability, NodeChange, ServiceSpec};
 use bulkhead_web::{Action, Cluster, Problem};
-use tonic::Response;
 
-use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
+use crate::client::connection::ApiConnection;
 use crate::commands::{node, service};
 use crate::error::CliError;
 
@@ -28,16 +27,8 @@ impl DashboardCluster {
         }
     }
 
-    /// Connects as a new command would, with the current certificate and the latest addresses of the managers.
-    fn new_connection(&self) -> Result<ApiConnection, CliError> {
-        match self.first_connection.credential() {
-            Some(credential) => ApiConnection::with_credential(credential),
-            None => Ok(self.first_connection.clone()),
-        }
-    }
-
     async fn send(&self, action: &Action) -> Result<(), CliError> {
-        let connection = &mut self.new_connection()?;
+        let connection = &mut self.first_connection.reopen()?;
         let drain = node::availability_update(Availability::Drain);
         let activate = node::availability_update(Availability::Active);
         match action {
@@ -64,21 +55,12 @@ impl DashboardCluster {
 }
 
 impl Cluster for DashboardCluster {
-    async fn connect(&self) -> Result<Control, Problem> {
-        let mut connection = self.new_connection().map_err(problem)?;
-        let timeouts = RequestTimeouts::default();
-        let client = async |control| Ok(Response::new(control));
-        let selected = connection.call(RequestSideEffect::Read, timeouts, "managers", client);
-        Box::pin(selected).await.map_err(problem)
-    }
-
-    fn review_credential(&self, status: &ClusterStatus) -> bool {
-        let credential = self.first_connection.credential();
-        credential.is_some_and(|credential| credential.review(status))
+    fn connection(&self) -> &ApiConnection {
+        &self.first_connection
     }
 
     async fn perform(&self, action: &Action) -> Result<(), Problem> {
-        Box::pin(self.send(action)).await.map_err(problem)
+        Box::pin(self.send(action)).await.map_err(Problem::from)
     }
 }
 
@@ -98,8 +80,4 @@ async fn decide(connection: &mut ApiConnection, id: &str, change: NodeChange) ->
     node::send_node_change(connection, id, change, (false, false))
         .await
         .map(drop)
-}
-
-fn problem(error: CliError) -> Problem {
-    Problem::new(error.code(), error.reason(), error.help())
 }

@@ -32,19 +32,19 @@ pub(super) fn render(cx: &PageContext<'_>, health: &ServiceHealth<'_>) -> Markup
                     }
                 }
             };
-            (ui::card_with(&format!("Version {}", version.number), aside, changes(cx, versions[..position].last(), version)))
+            (ui::card_with(&format!("Version {}", version.number), aside, changes(versions[..position].last(), version)))
         }
         (pagination)
     }
 }
 
-fn changes(cx: &PageContext<'_>, previous: Option<&ServiceVersion>, version: &ServiceVersion) -> Markup {
+fn changes(previous: Option<&ServiceVersion>, version: &ServiceVersion) -> Markup {
     let Some(new) = &version.spec else { return html! {} };
     let Some((number, old)) = previous.and_then(|previous| Some((previous.number, previous.spec.as_ref()?)))
     else {
         return html! { p.muted { "This is the oldest retained version. Its image is " code { (ui::text(&new.image_name)) } "." } };
     };
-    let lines = (cx.describe.spec_diff)(old, new);
+    let lines = bulkhead_client::spec::difference::between(old, new);
     html! {
         @if lines.is_empty() {
             p.muted { "Its settings are those of version " (number) ". A restart creates such a version." }
