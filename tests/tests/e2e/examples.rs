@@ -40,3 +40,33 @@ fn example_stacks_deploy_and_serve_requests() {
     wait_for_response(&cluster, "/call/api:80/call/db:80/health", "ok");
     wait_for_response(&cluster, "/call/db:80/health", "no such name");
 }
+
+#[test]
+fn example_program_deploys_a_stack_with_the_client_library() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/hello/docker-compose.yml");
+    let mut command = cluster.binary("bulkhead-example-deploy");
+    // Without a PATH, the program cannot use the `bulkhead` command.
+    command.env_remove("PATH").arg(file).arg("hello");
+    let output = CommandOutput::run(&mut command, b"").assert_contains(r#""subject":"hello_web.3""#);
+
+    let parse = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("a line of JSON");
+    let values = Vec::from_iter(output.success().lines().map(parse));
+    assert_eq!(values[0]["services"][0]["action"], "create");
+    assert_eq!(values[1]["service_names"][0], "hello_web");
+    assert_eq!(cluster.running("hello_web").len(), 3);
+}
+
+#[test]
+fn guide_quotes_the_example_program_verbatim() {
+    let guide = include_str!("../../../docs/how-to/deploy-from-a-program.md");
+    let quoted = guide.split("```").find_map(|block| block.strip_prefix("rust\n"));
+    assert!(
+        include_str!("../../../examples/deploy-stack/src/main.rs")
+            .contains(quoted.expect("the guide has Rust code"))
+    );
+}
