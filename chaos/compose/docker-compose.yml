@@ -99,7 +99,7 @@ services:
     depends_on: [manager-1, manager-2, manager-3, worker-1, worker-2]
     healthcheck: {disable: true}
     environment: {BULKHEAD_SOCKET: /run/bulkhead/manager.sock, XDG_CONFIG_HOME: /admin}
-    command: [bulkhead, cluster, init, --if-needed, --listen, "0.0.0.0:7443", --advertise, "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.201:7443",
+    command: [bulkhead, init, --if-needed, --listen, "0.0.0.0:7443", --advertise, "${BULKHEAD_COMPOSE_SUBNET:-10.78.0}.201:7443",
               --name, manager-1, --admin, admin, --allow-fault-injection, --token-dir, /tokens, --token-uses, "2",
               # The timeouts of a production cluster, so that applications see realistic outages.
               --election-timeout, "${BULKHEAD_COMPOSE_ELECTION_TIMEOUT:-2s}", --node-timeout, "${BULKHEAD_COMPOSE_NODE_TIMEOUT:-15s}"]

@@ -4,6 +4,9 @@ pub mod complete;
 mod examples;
 #[cfg(test)]
 mod golden;
+mod headings;
+#[cfg(test)]
+mod tree_tests;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -13,12 +16,13 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use serde_json::json;
 
+use self::headings::CommandHeadings as _;
 use crate::app::{CliInvocation, GlobalOptions, runtime};
 use crate::args::environment;
 use crate::commands::{
-    audit, auth, chaos, cluster, config, contexts, copy, dev, docker, events, exec, grant, group, health,
-    host, image, login, metrics, network, node, object, os, policy, registry, secret, service, stack, stats,
-    status, support_bundle, task, traffic, trust, ui, user, volume,
+    audit, auth, chaos, cluster, config, contexts, copy, debug, dev, docker, events, exec, explain, grant,
+    group, health, host, image, login, metrics, network, node, object, os, policy, registry, secret, service,
+    stack, stats, status, support_bundle, task, traffic, trust, ui, user, volume,
 };
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 
@@ -31,7 +35,8 @@ use crate::error::{CliError, CliResultExt as _, Code, Exit};
     after_help = "Run 'bulkhead help COMMAND' for details. Other help topics: exit-codes, errors, stack-keys (the keys \
      of stack files).",
     disable_help_subcommand = true,
-    mut_subcommands = examples::add
+    mut_subcommands = examples::add,
+    with_headings()
 )]
 pub struct CommandLine {
     #[command(flatten)]
@@ -57,44 +62,35 @@ impl CommandLine {
     }
 }
 
+// The help lists the commands in this order; `headings.rs` names the first command of each group.
 #[derive(Debug, Subcommand)]
 enum RootCommand {
     /// Create a cluster with this server as its first node
     Init(host::setup::HostInitArgs),
     /// Join this server to a cluster
     Join(host::setup::HostJoinArgs),
-    /// Check this server's kernel, cgroups, disks, ports, clock and connectivity to the managers
-    Doctor(host::doctor::DoctorArgs),
+    /// Log in to a cluster with a one-time login token
+    Login(login::LoginArgs),
+    /// Manage contexts, which select the cluster that commands use
+    #[command(subcommand)]
+    Context(contexts::ContextCommand),
     /// Show the cluster's health, and what needs attention
     ///
     /// Exits with 0 if nothing needs attention, with 12 for a warning, and with 13 for a critical condition. Any other exit
     /// code means that the health is unknown.
     Status,
-    /// Create, join, leave and inspect the cluster
-    #[command(subcommand)]
-    Cluster(cluster::ClusterCommand),
-    /// Manage nodes
-    #[command(subcommand)]
-    Node(node::NodeCommand),
-    /// Manage node groups, whose machines the cluster creates and replaces
-    #[command(subcommand)]
-    Group(group::GroupCommand),
-    /// Manage services, which run replicated containers
-    #[command(subcommand)]
-    Service(service::ServiceCommand),
+    /// Open the dashboard in a browser
+    ///
+    /// The dashboard listens on 127.0.0.1 and uses your credential, so it shows only what you may see. It runs until you stop
+    /// this command.
+    Ui(ui::UiArgs),
+
     /// Deploy and manage applications from stack (Compose) files
     #[command(subcommand)]
     Stack(stack::StackCommand),
-    /// Manage networks, in which services connect to each other by DNS name over mTLS
+    /// Manage services, which run replicated containers
     #[command(subcommand)]
-    Network(network::NetworkCommand),
-    /// Manage policies, which define the requests that a service accepts
-    #[command(subcommand)]
-    Policy(policy::PolicyCommand),
-    /// Show the traffic between services, including denied traffic
-    Traffic(traffic::TrafficOptions),
-    /// Show the live CPU and memory usage of tasks or nodes
-    Stats(stats::StatsArgs),
+    Service(service::ServiceCommand),
     /// List and inspect tasks, the containers of services
     #[command(subcommand)]
     Task(task::TaskCommand),
@@ -110,79 +106,114 @@ enum RootCommand {
     /// Manage configuration files for services
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Grant services access to bind mounts, devices, host ports or the host network
-    #[command(subcommand)]
-    Grant(grant::GrantCommand),
     /// Manage volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Manage networks, which connect services by DNS name over mTLS
+    #[command(subcommand)]
+    Network(network::NetworkCommand),
     /// Build, verify and store images
     #[command(subcommand)]
     Image(image::ImageCommand),
-    /// Build and verify the OS image that machines boot
-    #[command(subcommand)]
-    Os(os::OsCommand),
     /// Manage logins to image registries
     #[command(subcommand)]
     Registry(registry::RegistryCommand),
-    /// Manage the keys and signatures that decide what may run
-    Trust(trust::TrustArgs),
+
+    /// Manage the cluster's settings, join tokens and keys
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Manage nodes
+    #[command(subcommand)]
+    Node(node::NodeCommand),
+    /// Show or rotate the root CA
+    #[command(subcommand)]
+    Ca(cluster::ca::CaCommand),
+    /// Back up and restore the cluster and its volumes
+    #[command(subcommand)]
+    Backup(cluster::backup::BackupCommand),
+    /// Manage node groups, whose machines the cluster creates
+    #[command(subcommand)]
+    Group(group::GroupCommand),
+    /// Build and verify the OS image that machines boot
+    #[command(subcommand)]
+    Os(os::OsCommand),
+
     /// Manage users and their roles
     #[command(subcommand)]
     User(user::UserCommand),
-    /// Log in to a cluster with a one-time login token
-    Login(login::LoginArgs),
-    /// Check your permissions
+    /// Manage policies, which define the requests that a service accepts
     #[command(subcommand)]
-    Auth(auth::AuthCommand),
-    /// Manage contexts, which select the cluster that commands use
+    Policy(policy::PolicyCommand),
+    /// Grant services bind mounts, devices, host ports or the host network
     #[command(subcommand)]
-    Context(contexts::ContextCommand),
+    Grant(grant::GrantCommand),
+    /// Manage the keys and signatures that decide what may run
+    Trust(trust::TrustArgs),
+    /// Show, follow and verify the audit log
+    Audit(audit::AuditOptions),
+
+    /// Explain which nodes can run a service or a task, and why
+    Explain(explain::ExplainArgs),
+    /// Check this server, or a node that runs the OS image
+    ///
+    /// On a server, the checks cover its kernel, cgroups, disks, ports, clock and connectivity to the managers. On a node that
+    /// runs the OS image, they cover its hardening and its health.
+    Doctor(host::doctor::DoctorArgs),
+    /// Print cluster events
+    Events(events::EventsArgs),
+    /// Show the live CPU and memory usage of tasks or nodes
+    Stats(stats::StatsArgs),
+    /// Show the traffic between services, including denied traffic
+    Traffic(traffic::TrafficOptions),
+    /// Export metrics to Prometheus
+    #[command(subcommand)]
+    Metrics(metrics::MetricsCommand),
+    /// Show stored objects, or write a support bundle
+    #[command(subcommand)]
+    Debug(debug::DebugCommand),
+
     /// Run a development cluster on this machine
     Dev(dev::DevArgs),
     /// Test how a stack survives failures
     #[command(subcommand)]
     Chaos(chaos::ChaosCommand),
+
     /// Serve another API, such as Docker's, for existing tools
     #[command(subcommand)]
     Api(docker::ApiCommand),
-    /// Show stored objects of any kind, including kinds that have no command of their own
-    #[command(subcommand)]
-    Object(object::ObjectCommand),
-    /// Open the dashboard in a browser
+    /// Print a shell completion script
     ///
-    /// The dashboard listens on 127.0.0.1 and uses your credential, so it shows only what you may see. It runs until you stop
-    /// this command.
-    Ui(ui::UiArgs),
-    /// Print cluster events
-    Events(events::EventsArgs),
-    /// Show, follow and verify the audit log of changes, commands and denied requests
-    Audit(audit::AuditOptions),
-    /// Export metrics to Prometheus
-    #[command(subcommand)]
-    Metrics(metrics::MetricsCommand),
-    /// Write an archive with the cluster's status, events, metrics and daemon logs, and without secrets
-    SupportBundle(support_bundle::SupportBundleArgs),
-    /// Check whether the daemon at --socket is ready
-    #[command(hide = true)]
-    Health(health::HealthArgs),
-    /// Print the version
-    Version,
-    /// Print a shell completion script, which also completes the names of cluster objects
+    /// The script also completes the names of cluster objects.
     Completion {
         /// Shell to generate the script for
         shell: complete::Shell,
     },
+    /// Print the version
+    Version,
+    /// Print help for a command or a topic
+    Help {
+        /// Command, or one of the topics exit-codes, errors and stack-keys
+        topic: Vec<String>,
+    },
+
+    /// Check whether the daemon at --socket is ready
+    #[command(hide = true)]
+    Health(health::HealthArgs),
     /// Print the man page of a command
+    #[command(hide = true)]
     Man {
         /// Command, for example: image pack
         command: Vec<String>,
     },
-    /// Print help for a command or a topic (exit-codes, errors, stack-keys)
-    Help {
-        /// Command or topic
-        topic: Vec<String>,
-    },
+    /// Old spelling of 'user can-i'
+    #[command(subcommand, hide = true)]
+    Auth(auth::AuthCommand),
+    /// Old spelling of 'debug object'
+    #[command(subcommand, hide = true)]
+    Object(object::ObjectCommand),
+    /// Old spelling of 'debug bundle'
+    #[command(hide = true)]
+    SupportBundle(support_bundle::SupportBundleArgs),
 }
 
 /// Refresh interval of `--watch`.
@@ -217,6 +248,10 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Doctor(options) => host::doctor::run(options, app).await?,
         RootCommand::Status => return Box::pin(status::run(app)).await,
         RootCommand::Cluster(subcommand) => cluster::run(subcommand, app).await?,
+        RootCommand::Ca(subcommand) => cluster::ca::run(subcommand, app).await?,
+        RootCommand::Backup(subcommand) => Box::pin(cluster::backup::run(subcommand, app)).await?,
+        RootCommand::Explain(options) => explain::run(options, app).await?,
+        RootCommand::Debug(subcommand) => debug::run(subcommand, app).await?,
         RootCommand::Node(subcommand) => node::run(subcommand, app).await?,
         RootCommand::Group(subcommand) => return Box::pin(group::run(subcommand, app)).await,
         RootCommand::Service(subcommand) => return Box::pin(service::run(subcommand, app)).await,
@@ -238,9 +273,9 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Os(subcommand) => os::run(subcommand, app)?,
         RootCommand::Registry(subcommand) => registry::run(subcommand, app).await?,
         RootCommand::Trust(options) => return trust::run(options, app).await,
-        RootCommand::User(subcommand) => Box::pin(user::run(subcommand, app)).await?,
+        RootCommand::User(subcommand) => return Box::pin(user::run(subcommand, app)).await,
         RootCommand::Login(options) => Box::pin(login::run(options, app)).await?,
-        RootCommand::Auth(subcommand) => return auth::run(subcommand, app).await,
+        RootCommand::Auth(auth::AuthCommand::CanI(options)) => return auth::can_i(options, app).await,
         RootCommand::Context(subcommand) => contexts::run(subcommand, app).await?,
         RootCommand::Dev(options) => return dev::run(options, app).await,
         RootCommand::Chaos(subcommand) => chaos::run(subcommand, app).await?,
@@ -291,6 +326,7 @@ fn help(topic: &[String]) -> Result<String, CliError> {
             Ok(Code::ALL.iter().map(row).collect())
         }
         [one] if one == "stack-keys" => Ok(bulkhead_compose::key_reference()),
+        [] => Ok(CommandLine::command().render_help().to_string()),
         path => Ok(find_subcommand(path)?.render_long_help().to_string()),
     }
 }

@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod contexts;
 pub(crate) mod copy;
+pub(crate) mod debug;
 pub(crate) mod dev;
 pub(crate) mod docker;
 pub(crate) mod events;

@@ -580,7 +580,7 @@ fn not_signed(error: CaError) -> Status {
             Code::SignerFailed,
             tonic::Code::Unavailable,
             "the cluster's external signer is currently failing",
-            "try again; `bulkhead cluster ca status` shows the reason",
+            "try again; `bulkhead ca status` shows the reason",
         ),
         other => internal("cannot sign certificates now", &other),
     }

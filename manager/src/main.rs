@@ -28,7 +28,7 @@ const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
 
 /// Run a manager, which replicates the cluster state, issues certificates and schedules tasks.
 ///
-/// A new manager waits on its local socket for `bulkhead cluster init` or `bulkhead cluster join`.
+/// A new manager waits on its local socket for `bulkhead init --socket` or `bulkhead join --socket`.
 #[derive(Parser)]
 #[command(name = "bulkhead-manager", version)]
 struct ManagerArgs {
@@ -41,7 +41,7 @@ struct ManagerArgs {
     /// Join as a standby, which holds none of the cluster's state until `bulkhead node promote`
     #[arg(long)]
     standby: bool,
-    /// Join a cluster at startup through the manager at HOST:PORT, instead of with `bulkhead cluster join`;
+    /// Join a cluster at startup through the manager at HOST:PORT, instead of with `bulkhead join --socket`;
     /// may be repeated. A manager that has already joined looks for the other managers at these addresses too
     #[arg(long, value_name = "ADDR")]
     join: Vec<String>,

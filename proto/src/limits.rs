@@ -190,7 +190,7 @@ pub const MAX_BACKUP_BYTES: u64 = 2 << 30;
 pub const MAX_BACKUP_CHUNK_BYTES: usize = CHUNK_BYTES + MAX_TRANSACTION_BYTES + (64 << 10);
 /// Maximum size of a backup's header.
 pub const MAX_BACKUP_HEADER_BYTES: usize = 4 << 10;
-/// Maximum number of nodes and users that one `cluster restore` or `cluster recover` can remove from the
+/// Maximum number of nodes and users that one `backup restore` or `cluster recover` can remove from the
 /// state.
 pub const MAX_FORGET_ENTRIES: usize = 256;
 /// Default time that a root CA rotation waits for all nodes to renew their certificates.

@@ -203,7 +203,7 @@ pub struct FrameCipher {
     pub keys: Arc<DataKeys>,
     /// The Raft store's random id.
     pub store: [u8; 16],
-    /// The cluster epoch, which `cluster restore` and `cluster recover` increment.
+    /// The cluster epoch, which `backup restore` and `cluster recover` increment.
     pub cluster_epoch: u64,
     /// The Raft member that owns the store.
     pub member: u64,

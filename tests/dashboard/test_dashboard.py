@@ -179,7 +179,7 @@ class DashboardTest(unittest.TestCase):
         # A suspended worker holds the rotation, so that the page shows it for long enough.
         processes = self.cluster.json("dev status --filter name=worker-2")[0]["processes"]
         with suspended(next(process["pid"] for process in processes if process["name"] == "bulkhead-worker")):
-            self.cluster.run("cluster ca rotate --detach")
+            self.cluster.run("ca rotate --detach")
             until("a node that waits", lambda: "worker-2" in browser.text("tbody tr") and "not yet" in browser.text("tbody tr"))
             until("a node that is ahead", lambda: "yes" in browser.text("tbody tr:last-child"))
         until("the new root", lambda: browser.text("#issuer") not in ("", old_root))

@@ -61,10 +61,10 @@ groups:
     {role: worker, size: 1, provider: firmware, image: $image, labels: {generation: 1}, join_timeout: 15m, update: {monitor: 2s}}
 END
 bulkhead cluster up --wait-timeout 30m
-for node in $(node_names); do bulkhead node doctor "$node" >/dev/null || fail "a check of $node fails"; done
+for node in $(node_names); do bulkhead doctor "$node" >/dev/null || fail "a check of $node fails"; done
 echo "ok: cluster up boots a manager and a worker, and all their checks pass"
 worker=$(bulkhead node ls --filter role=worker --format '{{.Name}}')
-bulkhead node doctor "$worker" | grep 'secure_boot.*enabled' >/dev/null || fail "$worker does not report Secure Boot"
+bulkhead doctor "$worker" | grep 'secure_boot.*enabled' >/dev/null || fail "$worker does not report Secure Boot"
 echo "ok: the worker has booted with Secure Boot"
 
 bulkhead image pack "$bin/bulkhead-probe" -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve >/dev/null

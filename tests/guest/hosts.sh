@@ -238,20 +238,20 @@ phase_backup() {
     local count
     count=$(visit server1)
     on server1 bash --norc -euo pipefail <<'END'
-bulkhead --socket /var/lib/bulkhead-manager/manager.sock cluster recovery-key create -o recovery.key
+bulkhead --socket /var/lib/bulkhead-manager/manager.sock backup key create -o recovery.key
 echo 'BULKHEAD_BACKUP_OPTIONS="--keep 1 --volume db-data"' >>/etc/bulkhead/bulkhead.conf
 systemctl enable --now bulkhead-backup.timer
 systemctl start bulkhead-backup.service
 systemctl start bulkhead-backup.service
 backups=(/var/lib/bulkhead-backups/*.backup)
 [ ${#backups[@]} = 1 ]
-bulkhead cluster backup verify "$backups" --recovery-key recovery.key
+bulkhead backup verify "$backups" --recovery-key recovery.key
 END
     pass "the backup unit creates a valid backup, and deletes the old one"
 
     visit server1
     on -n server1 'bulkhead service scale db=0 &&
-        bulkhead volume restore --yes /var/lib/bulkhead-backups/*.backup --recovery-key recovery.key &&
+        bulkhead backup restore --yes /var/lib/bulkhead-backups/*.backup --all-volumes --recovery-key recovery.key &&
         bulkhead service scale db=1'
     expect_visits_above "$count"
     [ "$(cat "$state/wait.log")" = $((count + 1)) ] || fail "the volume does not have the content of the backup"

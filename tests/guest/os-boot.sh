@@ -95,7 +95,7 @@ check "a task sees no disk, no fw_cfg item and no file of init" \
     prints '' in_task 'for path in /dev/vd* /sys/firmware/* /run/bulkhead-init /run/nocloud; do [ ! -e $path ] || echo $path; done'
 check "the onboot step writes to the data disk" node_log_has os-worker 'count-boots.* kept .* boot *$'
 check "the image's service responds on the machine's network" agent_responds $WORKER_ADDRESS
-check "all checks of the worker pass" bulkhead node doctor os-worker
+check "all checks of the worker pass" bulkhead doctor os-worker
 check "init keeps the kernel's log" node_log_has os-worker 'Linux version'
 check "init renews the lease" was_renewed
 
@@ -119,7 +119,7 @@ boot manager 52:54:00:00:00:12 -fw_cfg "name=opt/bulkhead/config,file=$work/mana
     -drive "file=$work/other.img,format=raw,if=virtio" -device virtio-blk-pci,drive=data,serial=bulkhead-data
 check "the manager joins with the token from fw_cfg" has_two_managers
 check "the image's service also runs on a manager" agent_responds $MANAGER_ADDRESS
-check "all checks of the manager pass" bulkhead node doctor os-manager
+check "all checks of the manager pass" bulkhead doctor os-manager
 monitor 'sendkey ctrl-alt-delete'
 check "Ctrl-Alt-Del stops the manager gracefully" console_has 'init: manager exited with code 0'
 check "Ctrl-Alt-Del reboots the machine" console_has 'init: rebooting'

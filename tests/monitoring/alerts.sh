@@ -64,7 +64,7 @@ done
 
 step "rotating the root CA"
 bulkhead cluster update --cert-expiry 5m >/dev/null
-bulkhead cluster ca rotate >/dev/null
+bulkhead ca rotate >/dev/null
 expect_scrapes 5
 prints "" firing || fail "an alert fires for a healthy cluster"
 latest_expiry=$(($(date +%s) + 300))

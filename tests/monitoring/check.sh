@@ -141,7 +141,7 @@ check_support_bundle() {
     local managers workers name
     managers=$(nodes manager)
     workers=$(nodes worker)
-    bulkhead support-bundle -o "$work/bundle.tar.gz" >/dev/null
+    bulkhead debug bundle -o "$work/bundle.tar.gz" >/dev/null
     tar -xzf "$work/bundle.tar.gz" --strip-components 1 -C "$work"
     cmp -s /dev/null "$work/missing.txt" || fail "the bundle is incomplete: $(cat "$work/missing.txt")"
     expect "$work/events.jsonl" .

@@ -142,7 +142,7 @@ say "The root CA rotates under load. The two dead nodes miss the rotation, and s
 tasks() { bulkhead service ps shop_web --filter state=running -q | sort; }
 before=$(tasks)
 start_requests
-show bulkhead cluster ca rotate
+show bulkhead ca rotate
 # shellcheck disable=SC2086 # two names
 run bulkhead dev start $killed
 have_nodes_rejoined() { [ "$(bulkhead node ls --filter state=ready -q | wc -l)" = 6 ]; }

@@ -218,7 +218,7 @@ async fn wait_for_join(
     commands: &mut mpsc::Receiver<LocalApiCommand>,
 ) -> Result<(KeyStore, Option<ProgressSender>), WorkerError> {
     let config = &node.config;
-    tracing::info!(socket = %config.socket().display(), "not in a cluster; waiting for `bulkhead cluster join` on the local socket");
+    tracing::info!(socket = %config.socket().display(), "not in a cluster; waiting for `bulkhead join` on the local socket");
     if config.token_file.is_none() && !config.join.is_empty() {
         tracing::warn!(
             "this worker cannot join automatically, because --join was given without --token-file"
@@ -239,7 +239,7 @@ async fn wait_for_join(
         };
         let LocalApiCommand::Join { request, steps } = command else {
             let message = "this worker is not in a cluster";
-            let hint = "join a cluster first, with `bulkhead cluster join`";
+            let hint = "join a cluster first, with `bulkhead join`";
             command.reject(Code::NotMember, message, hint).await;
             continue;
         };

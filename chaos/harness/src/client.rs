@@ -26,7 +26,7 @@ use zeroize::Zeroizing;
 /// A gRPC client for one manager's control API. It uses a single connection.
 pub type Control = ControlClient<Channel>;
 
-/// A user's credentials, such as those that `cluster init` wrote. Clones share the same identity.
+/// A user's credentials, such as those that `init` wrote. Clones share the same identity.
 #[derive(Debug, Clone)]
 pub struct UserCredentials {
     identity: Identity,

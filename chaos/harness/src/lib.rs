@@ -211,7 +211,7 @@ impl TestCluster {
         try_join_all(joins.into_iter().map(join)).await.map(drop)
     }
 
-    /// Runs `cluster init` or `cluster join` on a node, as soon as the node's daemon has created its local
+    /// Runs `init` or `join` on a node, as soon as the node's daemon has created its local
     /// socket.
     async fn run_on_node(&self, machine: &TestMachine, subcommand: &[&str]) -> anyhow::Result<()> {
         let (socket, what) = (
@@ -220,7 +220,7 @@ impl TestCluster {
         );
         poll_until(&what, WAIT_TIMEOUT, async || socket.exists()).await?;
         let socket = socket.to_string_lossy();
-        let mut line = [&["cluster"], subcommand, &["--socket", &socket]].concat();
+        let mut line = [subcommand, &["--socket", &socket]].concat();
         if machine.role == Role::Manager {
             line.extend(["--listen", &machine.address, "--advertise", &machine.address]);
             line.extend(["--name", &machine.name]);

@@ -250,7 +250,7 @@ pub(super) async fn test_cluster_timeouts(
             }
             Ok(_) => bail!(
                 "this cluster was not created with --allow-fault-injection; create one that allows faults \
-                 with `bulkhead cluster init --allow-fault-injection` or `bulkhead dev up`"
+                 with `bulkhead init --socket PATH --allow-fault-injection` or `bulkhead dev up`"
             ),
             Err(error) => last = Some(error.message().to_owned()),
         }

@@ -369,6 +369,6 @@ mod tests {
                 .expect("a node")
                 .manager
         );
-        assert!(container("bulkhead cluster init").is_none());
+        assert!(container("bulkhead init").is_none());
     }
 }

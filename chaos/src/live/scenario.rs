@@ -152,7 +152,7 @@ pub(crate) enum TimeoutPreset {
     /// The shortest allowed timeouts, with which even a short fault causes a failover.
     #[default]
     Shortest,
-    /// The timeouts that `cluster init` sets by default.
+    /// The timeouts that `init` sets by default.
     Production,
 }
 

@@ -12,7 +12,7 @@ pub(crate) async fn join_with_progress(
     request: JoinRequest,
     mut show: impl FnMut(&JoinProgress, &str),
 ) -> Result<String, CliError> {
-    let to_error = |status| from_status(&status, "cluster join");
+    let to_error = |status| from_status(&status, "join");
     let mut stream = daemon.local().join(request).await.map_err(to_error)?.into_inner();
     let mut checklist = JoinProgressState::default();
     loop {
@@ -20,7 +20,7 @@ pub(crate) async fn join_with_progress(
             biased;
             _ = tokio::signal::ctrl_c() => {
                 let help = "run 'bulkhead health --socket' to check whether the daemon has joined";
-                return Err(CliError::new(Code::Interrupted, "cluster join", "the command was interrupted, but the daemon continues to join the cluster in the \
+                return Err(CliError::new(Code::Interrupted, "join", "the command was interrupted, but the daemon continues to join the cluster in the \
                      background", help));
             }
             step = stream.message() => step.map_err(to_error)?,
@@ -74,13 +74,13 @@ impl JoinProgressState {
             let help = "restart the daemon, and it will continue to wait for approval; check with \
                 'bulkhead health --socket'";
             let reason = "the daemon exited while waiting for approval";
-            let subject = "cluster join, step 'approval'";
+            let subject = "join, step 'approval'";
             return Err(CliError::new(Code::JoinFailed, subject, reason, help));
         }
         let failed = self.failed.unwrap_or_default();
         let subject = match failed.step.as_str() {
-            "" => "cluster join".to_owned(),
-            step => format!("cluster join, step '{step}'"),
+            "" => "join".to_owned(),
+            step => format!("join, step '{step}'"),
         };
         let code = Code::parse(&failed.code).unwrap_or(Code::JoinFailed);
         let reason = text::or(&failed.detail, "the daemon aborted the join");

@@ -31,9 +31,24 @@ const STACK: &str = "STACK";
 
 /// Prints completions and exits the process, if a shell requested them.
 pub fn complete_if_requested() {
-    CompleteEnv::with_factory(|| with_names(CommandLine::command()))
+    CompleteEnv::with_factory(completed_commands)
         .var(COMPLETE_ENV_VAR)
         .complete();
+}
+
+/// Returns the command tree that the shell completes.
+pub(super) fn completed_commands() -> Command {
+    with_names(without_hidden(CommandLine::command()))
+}
+
+/// Renames the hidden commands so that no prefix matches them. Clap cannot remove a command, and offers a hidden one if
+/// no other command matches.
+fn without_hidden(command: Command) -> Command {
+    if command.is_hide_set() {
+        let name = format!(" {}", command.get_name());
+        return command.name(&*name.leak());
+    }
+    command.mut_subcommands(without_hidden)
 }
 
 /// Returns the completion script for a shell.
@@ -59,9 +74,10 @@ fn with_names(command: Command) -> Command {
     command.mut_subcommands(with_names)
 }
 
-/// Returns the kind of object that an argument names, based on its value name in the help.
+/// Returns the kind of object that an argument names, based on its value name in the help. Of alternatives such as
+/// `SERVICE|TASK`, the first one is completed.
 fn object_kind(arg: &Arg) -> Option<&'static str> {
-    let value_name = arg.get_value_names()?.first()?.as_str();
+    let value_name = arg.get_value_names()?.first()?.split('|').next()?;
     let nouns = KINDS.iter().map(|kind| kind.noun).chain([STACK]);
     let is_match = |noun: &&str| {
         value_name.bytes().all(|byte| byte.is_ascii_uppercase()) && noun.eq_ignore_ascii_case(value_name)

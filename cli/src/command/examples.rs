@@ -52,14 +52,14 @@ mod tests {
         if !command.has_subcommands() && !has_example {
             return vec![path];
         }
-        let subcommands = command.get_subcommands();
+        let subcommands = command.get_subcommands().filter(|command| !command.is_hide_set());
         subcommands
             .flat_map(|subcommand| commands_without_example(&path, subcommand))
             .collect()
     }
 
     #[test]
-    fn every_command_has_an_example() {
+    fn every_visible_command_has_an_example() {
         assert_eq!(commands_without_example("", &CommandLine::command()), [""; 0]);
     }
 

@@ -1,4 +1,4 @@
-//! Compares the help of every command with `tests/golden/help.txt`, so that changes to it are reviewed.
+//! Compares the help of every visible command with `tests/golden/help.txt`, so that changes to it are reviewed.
 //!
 //! `UPDATE_GOLDEN=1 cargo test -p bulkhead-cli golden` rewrites the file.
 
@@ -33,7 +33,10 @@ fn render(path: &str, command: &mut Command, text: &mut String) {
         }
     }
     text.push('\n');
-    for subcommand in command.get_subcommands_mut() {
+    for subcommand in command
+        .get_subcommands_mut()
+        .filter(|command| !command.is_hide_set())
+    {
         let path = format!("{path} {}", subcommand.get_name());
         render(&path, subcommand, text);
     }

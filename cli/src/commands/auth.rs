@@ -1,9 +1,9 @@
-//! `auth can-i`: tells whether the current user has a permission.
+//! `user can-i`: tells whether the current user has a permission.
 
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{RoleBinding, UserRole};
-use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::app::CliInvocation;
@@ -11,19 +11,23 @@ use crate::args::parsers;
 use crate::error::{CliError, Exit, from_status};
 use crate::output::text;
 
-/// Subcommands of `auth`.
+/// Subcommands of `auth`, the old spelling of `user can-i`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuthCommand {
-    /// Check whether you have a permission. The exit code is 0 if you do, and 8 if you do not
+    /// Old spelling of 'user can-i'
     #[command(name = "can-i")]
-    CanI {
-        /// The permission to check
-        #[arg(value_parser = permission())]
-        permission: Permission,
-        /// Check the permission in this stack [default: in the whole cluster]
-        #[arg(long, value_name = "STACK", value_parser = parsers::name)]
-        stack: Option<String>,
-    },
+    CanI(CanIArgs),
+}
+
+/// Arguments of `user can-i`.
+#[derive(Debug, Args)]
+pub(crate) struct CanIArgs {
+    /// The permission to check
+    #[arg(value_parser = permission())]
+    permission: Permission,
+    /// Check the permission in this stack [default: in the whole cluster]
+    #[arg(long, value_name = "STACK", value_parser = parsers::name)]
+    stack: Option<String>,
 }
 
 fn permission() -> impl TypedValueParser<Value = Permission> {
@@ -31,8 +35,8 @@ fn permission() -> impl TypedValueParser<Value = Permission> {
         .try_map(|name| Permission::from_name(&name).ok_or("unknown permission"))
 }
 
-pub(crate) async fn run(command: AuthCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
-    let AuthCommand::CanI { permission, stack } = command;
+pub(crate) async fn can_i(args: CanIArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
+    let CanIArgs { permission, stack } = args;
     let access = app.connect()?.access().await?;
     let scope = stack.as_deref().unwrap_or_default();
     let allowed = access.allows(permission, scope);
@@ -47,7 +51,7 @@ pub(crate) async fn run(command: AuthCommand, app: &mut CliInvocation<'_>) -> Re
     Ok(Exit::Denied)
 }
 
-/// Returns the output of `auth can-i`: `yes`, or `no` followed by the user's roles.
+/// Returns the output of `user can-i`: `yes`, or `no` followed by the user's roles.
 fn answer(access: &UserAccess, permission: Permission, stack: &str) -> String {
     if access.allows(permission, stack) {
         return "yes".to_owned();
@@ -81,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auth_can_i_explains_a_denial_by_listing_the_users_roles() {
+    fn can_i_explains_a_denial_by_listing_the_users_roles() {
         let ci = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "shop")]);
         assert_eq!(answer(&ci, Permission::Exec, "shop"), "yes");
         for stack in ["billing", ""] {

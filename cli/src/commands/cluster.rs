@@ -1,9 +1,9 @@
-//! `cluster`: commands to create, join, leave and inspect the cluster.
+//! `cluster`: commands that create a cluster, and that manage its settings, join tokens and keys.
 
 pub(crate) mod backup;
 pub(crate) mod ca;
 mod down;
-mod join;
+pub(crate) mod join;
 pub(crate) mod join_token;
 mod key_ring;
 mod lock;
@@ -34,7 +34,7 @@ use crate::output::text;
 pub(crate) use join::read_join_token;
 pub(crate) use join_token::JoinToken;
 
-/// Timeout for `cluster init`. The manager generates two keys, commits one Raft entry and opens a listener.
+/// Timeout for `init`. The manager generates two keys, commits one Raft entry and opens a listener.
 /// Most of the time is spent on disk writes.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The hint for a failed key generation.
@@ -49,10 +49,6 @@ pub(crate) enum ClusterCommand {
     Up(up::ClusterUpArgs),
     /// Destroy the machines of a cluster that 'cluster up' has created, with all their data
     Down(ClusterFileArgs),
-    /// Create a cluster with the manager at --socket as its first node
-    Init(InitArgs),
-    /// Join the daemon at --socket to a cluster
-    Join(join::ClusterJoinArgs),
     /// Remove this server, or the daemon at --socket, from its cluster
     Leave {
         /// Kill running tasks, and leave even if the cluster cannot be notified or would lose its quorum
@@ -72,34 +68,40 @@ pub(crate) enum ClusterCommand {
     /// Show or rotate the unlock key that managers require when autolock is on
     #[command(subcommand)]
     UnlockKey(lock::UnlockKeyCommand),
-    /// Show or rotate the root CA
-    #[command(subcommand)]
-    Ca(ca::CaCommand),
-    /// Create or show the recovery key, which decrypts backups
-    #[command(subcommand)]
-    RecoveryKey(recovery_key::RecoveryKeyCommand),
-    /// Create backups, and inspect them offline
-    #[command(subcommand)]
-    Backup(backup::BackupCommand),
-    /// Restore a backup on the empty manager at --socket. Workers reconnect at the previous managers'
-    /// addresses
-    Restore(recover::RestoreArgs),
     /// Recover the cluster from the single manager at --socket after a permanent loss of quorum
     Recover(recover::RecoverArgs),
     /// Create, list and revoke join tokens
     JoinToken(join_token::JoinTokenArgs),
+    /// Old spelling of 'init --socket'
+    #[command(hide = true)]
+    Init(InitArgs),
+    /// Old spelling of 'join --socket'
+    #[command(hide = true)]
+    Join(join::ClusterJoinArgs),
+    /// Old spelling of 'ca'
+    #[command(subcommand, hide = true)]
+    Ca(ca::CaCommand),
+    /// Old spelling of 'backup'
+    #[command(subcommand, hide = true)]
+    Backup(backup::BackupCommand),
+    /// Old spelling of 'backup key'
+    #[command(subcommand, hide = true)]
+    RecoveryKey(recovery_key::RecoveryKeyCommand),
+    /// Old spelling of 'backup restore'
+    #[command(hide = true)]
+    Restore(recover::RestoreArgs),
 }
 
 /// The listen and advertise addresses of a manager.
 #[derive(Debug, Default, Args)]
-struct ManagerAddressArgs {
+pub(crate) struct ManagerAddressArgs {
     /// IP:PORT on which this manager listens [default: 0.0.0.0:7443]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
-    listen: Option<String>,
+    pub(crate) listen: Option<String>,
     /// HOST:PORT at which other nodes reach this manager; required if --listen is a wildcard address. A worker
     /// takes an IP address
     #[arg(long, value_name = "ADDRESS", value_parser = parse_advertise_address)]
-    advertise: Option<String>,
+    pub(crate) advertise: Option<String>,
 }
 
 /// Flags that set the heartbeat timeouts for detecting failed nodes.
@@ -113,11 +115,21 @@ pub(crate) struct TimeoutFlags {
     pub(crate) node_timeout: Option<Duration>,
 }
 
-/// Flags of `cluster init`.
+/// The first manager of a new cluster, and the cluster's settings.
 #[derive(Debug, Default, Args)]
 pub(crate) struct InitArgs {
     #[command(flatten)]
-    addresses: ManagerAddressArgs,
+    pub(crate) addresses: ManagerAddressArgs,
+    /// Name of this node [default: the host name]
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    #[command(flatten)]
+    pub(crate) cluster: NewClusterArgs,
+}
+
+/// Flags of `init` that apply only to the manager at `--socket`.
+#[derive(Debug, Default, Args)]
+pub(crate) struct NewClusterArgs {
     #[command(flatten)]
     timeouts: TimeoutFlags,
     /// Allow fault injection and start with the shortest timeouts. For testing only; never use in production
@@ -126,9 +138,6 @@ pub(crate) struct InitArgs {
     /// Require an unlock key when a manager restarts. The key is printed after the node ID
     #[arg(long)]
     autolock: bool,
-    /// Name of this node [default: the host name]
-    #[arg(long)]
-    name: Option<String>,
     /// Your user name, as the first administrator [default: your login name on this machine]
     #[arg(long, value_name = "NAME")]
     admin: Option<String>,
@@ -172,19 +181,53 @@ impl InitArgs {
         let advertise = None;
         Self {
             addresses: ManagerAddressArgs { listen, advertise },
-            timeouts: TimeoutFlags {
-                election_timeout: Some(timeouts.election),
-                node_timeout: Some(timeouts.node),
-            },
-            allow_fault_injection: true,
             name: Some(name),
-            ..Self::default()
+            cluster: NewClusterArgs {
+                timeouts: TimeoutFlags {
+                    election_timeout: Some(timeouts.election),
+                    node_timeout: Some(timeouts.node),
+                },
+                allow_fault_injection: true,
+                ..NewClusterArgs::default()
+            },
         }
     }
 }
 
-async fn init(options: InitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    if options.if_needed {
+impl NewClusterArgs {
+    /// Returns one of the flags that the user has set.
+    pub(crate) fn given_flag(&self) -> Option<&'static str> {
+        let Self {
+            timeouts:
+                TimeoutFlags {
+                    election_timeout,
+                    node_timeout,
+                },
+            allow_fault_injection,
+            autolock,
+            admin,
+            if_needed,
+            token_dir,
+            token_uses: _, // requires --token-dir
+        } = self;
+        let flags = [
+            ("--election-timeout", election_timeout.is_some()),
+            ("--node-timeout", node_timeout.is_some()),
+            ("--allow-fault-injection", *allow_fault_injection),
+            ("--autolock", *autolock),
+            ("--admin", admin.is_some()),
+            ("--if-needed", *if_needed),
+            ("--token-dir", token_dir.is_some()),
+        ];
+        flags
+            .into_iter()
+            .find_map(|(flag, is_given)| is_given.then_some(flag))
+    }
+}
+
+/// Creates a cluster on the manager at `--socket`.
+pub(crate) async fn init(options: InitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    if options.cluster.if_needed {
         let status = daemon::local_status(&app.connect_daemon()?).await?;
         if status.phase() == Phase::Member {
             let name = status.name;
@@ -208,12 +251,12 @@ async fn init(options: InitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliE
     write_join_tokens(&options, app).await
 }
 
-/// Writes the join token files that new nodes read. This is the last step of `cluster init`. If it fails, the
+/// Writes the join token files that new nodes read. This is the last step of `init`. If it fails, the
 /// user can repeat it by running the command again with `--if-needed`.
 async fn write_join_tokens(options: &InitArgs, app: &CliInvocation<'_>) -> Result<(), CliError> {
-    if let Some(directory) = &options.token_dir {
+    if let Some(directory) = &options.cluster.token_dir {
         // Use a new connection: one that was opened before the cluster existed can only initialize it.
-        join_token::write_files(&mut app.connect_daemon()?, directory, options.token_uses).await?;
+        join_token::write_files(&mut app.connect_daemon()?, directory, options.cluster.token_uses).await?;
     }
     Ok(())
 }
@@ -232,27 +275,21 @@ pub(crate) async fn create_cluster(
     let (listen, advertise) = options.addresses.resolve()?;
     let help =
         "a manager belongs to its cluster permanently; start another one with an empty --data directory";
-    let manager = connect_empty_manager(app, "cluster init", help).await?;
+    let manager = connect_empty_manager(app, "init", help).await?;
     let init = async |user_csr| {
         let request = InitRequest {
             listen,
             advertise,
-            allow_fault_injection: options.allow_fault_injection,
-            autolock: options.autolock,
-            election_timeout_ms: options.timeouts.election_timeout.map_or(0, as_millis),
-            node_timeout_ms: options.timeouts.node_timeout.map_or(0, as_millis),
+            allow_fault_injection: options.cluster.allow_fault_injection,
+            autolock: options.cluster.autolock,
+            election_timeout_ms: options.cluster.timeouts.election_timeout.map_or(0, as_millis),
+            node_timeout_ms: options.cluster.timeouts.node_timeout.map_or(0, as_millis),
             user_csr,
             user_id: text::new_id().to_vec(),
-            user_name: admin_name(options.admin.as_deref(), app),
+            user_name: admin_name(options.cluster.admin.as_deref(), app),
             name: options.name.clone().unwrap_or_default(),
         };
-        call_once(
-            "cluster init",
-            INIT_TIMEOUT,
-            READ_LOG_HINT,
-            manager.local().init(request),
-        )
-        .await
+        call_once("init", INIT_TIMEOUT, READ_LOG_HINT, manager.local().init(request)).await
     };
     become_admin(app, init, |response| response.user.clone()).await
 }

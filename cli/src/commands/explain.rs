@@ -2,19 +2,40 @@
 
 use bulkhead_compose::value::service::egress_text;
 use bulkhead_proto::wire::{Egress, ExplainRequest, ExplainResponse, Task, UpstreamCheck};
+use clap::Args;
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::commands::traffic::fetch_denial_hints;
-use crate::error::CliError;
+use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 use crate::resource::PrintableObject as _;
 use crate::view::spec::format_service_port;
 use crate::view::{policy_file, task};
 
+/// Arguments of `explain`.
+#[derive(Debug, Args)]
+pub(crate) struct ExplainArgs {
+    /// Name or ID of a service, or ID or unique prefix of a task. A service takes precedence
+    #[arg(value_name = "SERVICE|TASK")]
+    target: String,
+}
+
+pub(crate) async fn run(args: ExplainArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let no_service = match show(app, args.target.clone(), String::new()).await {
+        Err(error) if error.code() == Code::NotFound => error,
+        shown => return shown,
+    };
+    match show(app, String::new(), args.target).await {
+        // The error about the service suggests similar names.
+        Err(error) if error.code() == Code::NotFound => Err(no_service),
+        shown => shown,
+    }
+}
+
 /// Explains the scheduling of a service or a task. Exactly one of `service` and `task` is non-empty.
-pub(crate) async fn run(app: &mut CliInvocation<'_>, service: String, task: String) -> Result<(), CliError> {
+pub(crate) async fn show(app: &mut CliInvocation<'_>, service: String, task: String) -> Result<(), CliError> {
     let subject = if service.is_empty() {
         format!("task {task}")
     } else {

@@ -41,7 +41,7 @@ pub(crate) async fn run(options: HealthArgs, app: &mut CliInvocation<'_>) -> Res
         Phase::Locked => (Code::Locked, "unlock it with 'bulkhead cluster unlock'"),
         _ => (
             Code::NotReady,
-            "wait, or check the daemon's log; a daemon without a cluster needs 'bulkhead cluster init' or \
+            "wait, or check the daemon's log; a daemon without a cluster needs 'bulkhead init' or \
              'join'",
         ),
     };

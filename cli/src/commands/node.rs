@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::boot_report::degraded_warning;
 pub(crate) use self::machine::ClusterHost;
+pub(crate) use self::operations::doctor;
 use crate::app::CliInvocation;
 use crate::args::field;
 use crate::client::connection::{ApiConnection, Control, RequestTimeouts, removal};
@@ -82,7 +83,8 @@ pub(crate) enum NodeCommand {
     },
     /// Show the logs of the kernel and the daemons of a node that runs the OS image
     Logs(operations::NodeLogsArgs),
-    /// Check the hardening and the health of a node that runs the OS image
+    /// Old spelling of 'doctor'
+    #[command(hide = true)]
     Doctor {
         /// Name or ID; the first 12 characters of an ID are enough
         node: String,
@@ -224,7 +226,7 @@ pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Re
             app.inspect(&found)
         }
         NodeCommand::Logs(args) => operations::logs(app, args).await,
-        NodeCommand::Doctor { node } => operations::doctor(app, &node).await,
+        NodeCommand::Doctor { node } => doctor(app, &node).await,
         NodeCommand::Reboot(args) => Box::pin(operations::reboot(app, args)).await,
         NodeCommand::Update(update) => {
             if let Some(request) = update.addresses.into_request() {
@@ -287,7 +289,7 @@ fn report_manager_exposure(secrets: Vec<Secret>, app: &mut CliInvocation<'_>) {
         "the former manager could decrypt every secret and the root key: the key ring and the root \
          CA are rotated automatically",
     );
-    app.info("('bulkhead cluster status' and 'bulkhead cluster ca status' show the progress)");
+    app.info("('bulkhead cluster status' and 'bulkhead ca status' show the progress)");
     if !secrets.is_empty() {
         let names = Vec::from_iter(secrets.into_iter().map(|secret| secret.name)).join(", ");
         app.info(&format!(

@@ -1,4 +1,4 @@
-//! `object`: shows stored objects of any kind by their protobuf fields. A new kind needs no code here.
+//! `debug object`: shows stored objects of any kind by their protobuf fields. A new kind needs no code here.
 
 use bulkhead_proto::object::ObjectKindInfo;
 use bulkhead_proto::wire::{self, ListItem, ListRequest};
@@ -12,7 +12,7 @@ use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::resource::{self, RemoveCommandOutputFormat};
 use crate::view::message::message_json;
 
-/// Subcommands of `object`.
+/// Subcommands of `debug object`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ObjectCommand {
     /// List the objects of a kind

@@ -9,7 +9,7 @@ use std::path::Path;
 use bulkhead_proto::limits;
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceSpec, TrafficStats};
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
 
 use crate::app::CliInvocation;
@@ -62,7 +62,23 @@ pub(crate) enum PolicyCommand {
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
-    /// Check whether a policy file allows a request; exits with 8 if not
+    /// Explain whether a service or a policy file allows a client's request; exits with 8 if not
+    #[command(group(ArgGroup::new("policy").required(true)))]
+    Check {
+        /// Check the request against this service's current settings
+        #[arg(long, group = "policy")]
+        service: Option<String>,
+        /// Check the request against this policy file, or '-' for stdin. This needs no cluster
+        #[arg(long, group = "policy")]
+        file: Option<String>,
+        /// The client: a service name, or @outside for clients of published ports
+        #[arg(value_name = "CLIENT")]
+        caller: String,
+        #[command(flatten)]
+        request: PolicyRequestArgs,
+    },
+    /// Old spelling of 'policy check --file'
+    #[command(hide = true)]
     Test {
         /// The policy file, or '-' for stdin
         file: String,
@@ -71,7 +87,8 @@ pub(crate) enum PolicyCommand {
         #[command(flatten)]
         request: PolicyRequestArgs,
     },
-    /// Explain whether a service allows a client's request; exits with 8 if not
+    /// Old spelling of 'policy check --service'
+    #[command(hide = true)]
     Why {
         /// The client: a service name, or @outside for clients of published ports
         caller: String,
@@ -141,7 +158,13 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
                 app.print(&format!("{}\n", spec.name))?;
             }
         }
-        PolicyCommand::Test {
+        PolicyCommand::Check {
+            file: Some(file),
+            caller,
+            request,
+            ..
+        }
+        | PolicyCommand::Test {
             file,
             caller,
             request,
@@ -150,7 +173,13 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
             app.print(&format!("{file}: {why}\n"))?;
             return Ok(exit);
         }
-        PolicyCommand::Why {
+        PolicyCommand::Check {
+            service: Some(service),
+            caller,
+            request,
+            ..
+        }
+        | PolicyCommand::Why {
             caller,
             service,
             request,
@@ -159,6 +188,7 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
             app.print(&format!("{service}: {why}\n"))?;
             return Ok(exit);
         }
+        PolicyCommand::Check { .. } => unreachable!("clap requires --service or --file"),
         PolicyCommand::Suggest { service } => suggest(app, service).await?,
     }
     Ok(Exit::Done)

@@ -117,7 +117,8 @@ pub(crate) enum ServiceCommand {
         #[command(flatten)]
         waiting: WaitOptions,
     },
-    /// Explain for each node whether it can run a replica, and why
+    /// Old spelling of 'explain'
+    #[command(hide = true)]
     Explain {
         /// The service's name or ID; the first 12 characters of an ID are enough
         service: String,
@@ -167,7 +168,7 @@ pub(crate) async fn run(command: ServiceCommand, app: &mut CliInvocation<'_>) ->
         ServiceCommand::Logs(logs) => return logs::run(logs, app).await,
         ServiceCommand::Exec(exec) => return crate::commands::exec::run(exec, app).await,
         ServiceCommand::Rm { services, waiting } => return rm(app, services, waiting).await,
-        ServiceCommand::Explain { service } => explain::run(app, service, String::new()).await?,
+        ServiceCommand::Explain { service } => explain::show(app, service, String::new()).await?,
     }
     Ok(Exit::Done)
 }

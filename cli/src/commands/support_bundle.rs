@@ -1,4 +1,4 @@
-//! `support-bundle`: writes one archive with everything that is needed to diagnose a cluster, and with no secret.
+//! `debug bundle`: writes one archive with everything that is needed to diagnose a cluster, and with no secret.
 //!
 //! A cluster that needs a diagnosis is often partly broken. The command collects what it can, and lists the rest.
 
@@ -48,7 +48,7 @@ const EVENTS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of missing files that the command prints. The archive lists all of them.
 const MAX_PRINTED_FAILURES: usize = 10;
 
-/// Flags of `support-bundle`.
+/// Flags of `debug bundle`.
 #[derive(Debug, Args)]
 pub(crate) struct SupportBundleArgs {
     /// Archive to create, with mode 0600 [default: bulkhead-support-TIME.tar.gz]

@@ -23,7 +23,8 @@ pub(crate) enum TaskCommand {
         #[arg(required = true, value_name = "TASK")]
         tasks: Vec<String>,
     },
-    /// Explain why a task runs on its node, or why it is not scheduled
+    /// Old spelling of 'explain'
+    #[command(hide = true)]
     Explain {
         /// ID or unique prefix of an ID
         task: String,
@@ -97,6 +98,6 @@ pub(crate) async fn run(command: TaskCommand, app: &mut CliInvocation<'_>) -> Re
     match command {
         TaskCommand::Ls(which) => ls(app, which).await,
         TaskCommand::Inspect { tasks } => resource::inspect::<Task>(app, &tasks).await,
-        TaskCommand::Explain { task } => explain::run(app, String::new(), task).await,
+        TaskCommand::Explain { task } => explain::show(app, String::new(), task).await,
     }
 }

@@ -21,7 +21,8 @@ use crate::app::CliInvocation;
 use crate::args::parsers::{self, duration_in};
 use crate::args::quantity::in_millis;
 use crate::client::connection::Control;
-use crate::error::{CliError, Code};
+use crate::commands::auth;
+use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject, SelectorArgs};
 
@@ -61,6 +62,9 @@ pub(crate) enum UserCommand {
         #[arg(long, value_name = "DURATION", value_parser = duration_in(TOKEN_TTL_RANGE))]
         ttl: Option<Duration>,
     },
+    /// Check whether you have a permission. The exit code is 0 if you do, and 8 if you do not
+    #[command(name = "can-i")]
+    CanI(auth::CanIArgs),
 }
 
 /// Flags of `user create`.
@@ -122,7 +126,7 @@ fn ttl_ms_or_never(text: &str) -> Result<u64, String> {
     }
 }
 
-pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
         UserCommand::Create(args) => {
             let subject = format!("user {}", args.name);
@@ -157,7 +161,9 @@ pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Re
         UserCommand::Inspect(args) => resource::inspect::<User>(app, &args.selectors).await,
         UserCommand::Update(args) => update(app, args).await,
         UserCommand::Rm(args) => remove::run(app, args).await,
-    }
+        UserCommand::CanI(args) => return auth::can_i(args, app).await,
+    }?;
+    Ok(Exit::Done)
 }
 
 /// Returns a binding of each role to each stack, or to the whole cluster if there are no stacks.

@@ -25,6 +25,7 @@ use crate::output::new_file::binary_stdout;
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
 pub(crate) use bulkhead_client::volume::*;
+pub(crate) use replace::{RestoreVolumesArgs, restore};
 
 /// Subcommands of `volume`.
 #[derive(Debug, Subcommand)]
@@ -92,8 +93,9 @@ pub(crate) enum VolumeCommand {
         /// The worker that will store the volume
         node: String,
     },
-    /// Replace the content of volumes with their content in a backup
-    Restore(replace::RestoreVolumesArgs),
+    /// Old spelling of 'backup restore --volume'
+    #[command(hide = true)]
+    Restore(RestoreVolumesArgs),
     /// Remove all unused volumes, with their data
     Prune,
 }
@@ -145,7 +147,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
         }
         VolumeCommand::Export { volume, pause } => export(app, &volume, &pause).await,
         VolumeCommand::Move { volume, node } => replace::move_volume(app, &volume, &node).await,
-        VolumeCommand::Restore(args) => replace::restore(app, args).await,
+        VolumeCommand::Restore(args) => restore(app, args).await,
         VolumeCommand::Import {
             volume,
             node,

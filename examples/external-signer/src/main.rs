@@ -3,10 +3,10 @@
 //! would keep the key in an HSM.
 //!
 //! ```text
-//! bulkhead cluster ca roots > cluster.pem
+//! bulkhead ca roots > cluster.pem
 //! bulkhead-example-signer --listen 0.0.0.0:8443 --root root.pem --root-key root-key.pem \
 //!     --server-cert server.pem --server-key server-key.pem --trust cluster.pem
-//! bulkhead cluster ca rotate --ca-cert root.pem --external-signer https://signer.example:8443 --external-signer-ca server-ca.pem
+//! bulkhead ca rotate --ca-cert root.pem --external-signer https://signer.example:8443 --external-signer-ca server-ca.pem
 //! ```
 //!
 //! Each certificate is logged to standard output, with its requester and subject, before it is returned.

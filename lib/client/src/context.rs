@@ -80,7 +80,7 @@ impl ContextStore {
         let chosen = named.map(str::to_owned).or_else(|| self.current());
         let chosen = chosen.ok_or_else(|| {
             let reason = "no context is selected, and --context is not set";
-            let help = "if this host is in no cluster, run 'bulkhead init', 'bulkhead join' or 'bulkhead dev up'; on a \
+            let help = "if this host is in no cluster, run 'bulkhead init --socket PATH', 'bulkhead join' or 'bulkhead dev up'; on a \
                         manager, use sudo; elsewhere, run 'bulkhead login TOKEN' or 'bulkhead context use'";
             ClientError::new(Code::NoContext, "context", reason, help)
         })?;
@@ -92,7 +92,7 @@ impl ContextStore {
         let names = self.names()?;
         let help = match names.as_slice() {
             [] => {
-                "no contexts exist yet; create one with 'bulkhead login', 'bulkhead dev up' or 'bulkhead cluster init'".into()
+                "no contexts exist yet; create one with 'bulkhead login', 'bulkhead dev up' or 'bulkhead init'".into()
             }
             names => format!("available contexts: {}", names.join(", ")),
         };

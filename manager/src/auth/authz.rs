@@ -134,7 +134,7 @@ fn binding_removed_error(access: &UserAccess) -> Status {
             "a role binding of user {} was removed while this call was running",
             access.name()
         ),
-        "run the command again; `bulkhead auth can-i` shows what is still allowed",
+        "run the command again; `bulkhead user can-i` shows what is still allowed",
     )
 }
 

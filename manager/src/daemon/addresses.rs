@@ -133,7 +133,7 @@ pub(super) async fn set(
         DaemonStage::Empty(_) => Err(failed_precondition(
             Code::NotMember,
             "this manager is not in a cluster",
-            "pass the addresses to `bulkhead cluster init` or `bulkhead cluster join`",
+            "pass the addresses to `bulkhead init` or `bulkhead join`",
         )),
     }
 }

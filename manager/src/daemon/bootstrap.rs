@@ -244,11 +244,11 @@ fn invalid_backup(error: &ReadBackupError) -> Status {
     let (code, hint) = match error {
         ReadBackupError::File(BackupError::NotBackup | BackupError::Version) => (
             Code::NotBackup,
-            "specify a file that `bulkhead cluster backup create` wrote",
+            "specify a file that `bulkhead backup create` wrote",
         ),
         ReadBackupError::State(SnapshotError::NewerRelease) => (
             Code::NotBackup,
-            "install the release that `bulkhead cluster backup inspect` shows, or a newer one",
+            "install the release that `bulkhead backup inspect` shows, or a newer one",
         ),
         ReadBackupError::File(BackupError::Key { .. }) => (
             Code::WrongRecoveryKey,
@@ -260,7 +260,7 @@ fn invalid_backup(error: &ReadBackupError) -> Status {
         | ReadBackupError::Header => (
             Code::CorruptBackup,
             "use another copy of the backup, or an older one; \
-             `bulkhead cluster backup verify` checks one without a cluster",
+             `bulkhead backup verify` checks one without a cluster",
         ),
     };
     malformed(code, format!("cannot read the backup: {error}"), hint)

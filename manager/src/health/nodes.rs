@@ -115,7 +115,7 @@ fn failed_boot_checks(node: &Node) -> Option<Condition> {
             format!("{} is degraded", node.name),
         )
         .because(&format!("these checks failed: {}", names.join(", ")))
-        .suggest(&format!("node doctor {}", node.name))
+        .suggest(&format!("doctor {}", node.name))
     })
 }
 

@@ -46,7 +46,7 @@ pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Con
         )
         .since(signer.failing_since)
         .because(&signer.reason)
-        .suggest("cluster ca status")
+        .suggest("ca status")
     }));
     conditions.extend(signatures(observed, access));
     conditions.extend(
@@ -70,7 +70,7 @@ fn root_expiry(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
     let summary = format!("the root CA {}", expiry(observed, expires_at));
     let condition = Condition::new(Code::RootCertificateExpiring, severity, summary)
         .because("no node can connect without a valid root CA")
-        .suggest("cluster ca rotate");
+        .suggest("ca rotate");
     Some(condition)
 }
 
@@ -95,7 +95,7 @@ fn root_rotation(observed: &Observation, cluster: &Cluster) -> Option<Condition>
         condition
             .since(rotation.started_at)
             .because(&cause)
-            .suggest("cluster ca status"),
+            .suggest("ca status"),
     )
 }
 
@@ -142,7 +142,7 @@ fn member_names(observed: &Observation, is_selected: impl Fn(&MemberStatus) -> b
 fn backup(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
     let Some(key) = &cluster.recovery_key else {
         let condition = Condition::new(Code::NoBackup, Advice, "backups need a recovery key");
-        return Some(condition.suggest("help cluster recovery-key create"));
+        return Some(condition.suggest("help backup key create"));
     };
     let (latest, summary) = match cluster.last_backup_at {
         0 => (key.since, "no backup has been created yet".to_owned()),
@@ -161,7 +161,7 @@ fn backup(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
     } else {
         return None;
     };
-    Some(condition.suggest("help cluster backup create"))
+    Some(condition.suggest("help backup create"))
 }
 
 fn signatures(observed: &Observation, access: &UserAccess) -> Vec<Condition> {

@@ -236,7 +236,7 @@ impl<'a> ObservedService<'a> {
         )
         .since(created_at(oldest))
         .because(&task_reason(oldest, false));
-        Some(condition.suggest(&format!("service explain {name}")))
+        Some(condition.suggest(&format!("explain {name}")))
     }
 
     fn paused_update(&self) -> Option<Condition> {

@@ -104,12 +104,8 @@ fn rebooted_worker_rejoins_with_its_volume_after_the_cluster_is_restored_at_a_ne
     }
     let cluster = TestCluster::with_fast_failover(1, 1);
     let worker = start_database(&cluster);
-    on(
-        &cluster,
-        "manager-1",
-        "cluster recovery-key create -o recovery.key",
-    );
-    cluster.ok("cluster backup create -o cluster.backup");
+    on(&cluster, "manager-1", "backup key create -o recovery.key");
+    cluster.ok("backup create -o cluster.backup");
     cluster.ok("dev kill manager-1 worker-1");
 
     let manager = SpawnedManager::manager(&cluster, "restored");
@@ -159,10 +155,7 @@ fn reinstalled_worker_takes_over_its_old_node_with_a_join_token_for_that_name() 
     // The join fails until the old node is down.
     eventually("the worker joins", || {
         let socket = cluster.socket("worker-1");
-        let output = cluster.run(&format!(
-            "--socket {} cluster join --token-file token",
-            socket.display()
-        ));
+        let output = cluster.run(&format!("--socket {} join --token-file token", socket.display()));
         (output.code == 0).then_some(()).ok_or_else(|| output.describe())
     });
 

@@ -39,7 +39,7 @@ fn wrong_join_tokens_are_counted(cluster: &TestCluster) -> String {
     .expect("write the token file");
     let joiner = SpawnedManager::manager(cluster, "guesser");
     let line = format!(
-        "cluster join --socket {} --token-file token --listen {}.202:7443",
+        "join --socket {} --token-file token --listen {}.202:7443",
         joiner.socket().display(),
         cluster.network()
     );
@@ -111,13 +111,13 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
     // Data that leaves the cluster changes no object, but is recorded too.
     let socket = cluster.socket("manager-1");
     cluster.ok(&format!(
-        "--socket {} cluster recovery-key create -o recovery.key",
+        "--socket {} backup key create -o recovery.key",
         socket.display()
     ));
     for line in [
         "service logs web",
         "service logs web",
-        "cluster backup create -o cluster.backup",
+        "backup create -o cluster.backup",
     ] {
         cluster.ok(line);
     }
@@ -129,7 +129,7 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
     }
 
     // A root rotation and a quarantine.
-    cluster.ok("cluster ca rotate");
+    cluster.ok("ca rotate");
     let steps: Vec<String> = records(&cluster, "audit", "rotate")
         .into_iter()
         .map(|record| record.2)

@@ -167,7 +167,7 @@ fn autolocked_manager_leaves_no_plaintext_on_disk_whenever_it_crashes() {
         let mut changes = cluster.command("cluster unlock-key rotate");
         let mut changes = CommandOutputReader::start(&mut changes);
         let _renewed = cluster.run("cluster key-ring rotate -d"); // a rotation may already be in progress
-        let _begun = cluster.run("cluster ca rotate -d");
+        let _begun = cluster.run("ca rotate -d");
         thread::sleep(moment); // picks the time of the fault; not a wait for a condition
         cluster.ok("dev kill manager-1");
         // A key may be in use once it has been printed, but never before.

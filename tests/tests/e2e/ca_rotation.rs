@@ -60,7 +60,7 @@ fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
     wait_until_only_new_root_is_presented(&cluster, &after);
 
     // The offline worker misses a second rotation.
-    cluster.ok("cluster ca rotate");
+    cluster.ok("ca rotate");
     let after = issuer(&cluster);
     wait_until_only_new_root_is_presented(&cluster, &after);
 
@@ -71,13 +71,13 @@ fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
     cluster.ok("service scale web=4");
     // The next rotation has all nodes online, and continues under a new leader. A worker holds it until then.
     block_key_writes(&cluster, "worker-1", true);
-    cluster.ok("cluster ca rotate -d");
-    cluster.run("cluster ca rotate").assert_error(10, "BH-E0063");
+    cluster.ok("ca rotate -d");
+    cluster.run("ca rotate").assert_error(10, "BH-E0063");
     let leader = cluster.leader();
     cluster.ok(&format!("dev kill {leader}"));
     block_key_writes(&cluster, "worker-1", false);
     eventually("the rotation completes under a new leader", || {
-        let status = cluster.json("cluster ca status");
+        let status = cluster.json("ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
     assert_ne!(issuer(&cluster), after);
@@ -92,12 +92,12 @@ fn rotate_during_writes(cluster: &TestCluster, holder: &str) {
     let write = |n: u32| cluster.secret(&format!("during-{n}"), b"value");
     block_key_writes(cluster, holder, true);
     thread::scope(|scope| {
-        let rotation = scope.spawn(|| cluster.run("cluster ca rotate"));
+        let rotation = scope.spawn(|| cluster.run("ca rotate"));
         until_lagging(cluster, "bundle", &[holder]);
         for n in 0..OVERLAPPING_WRITES {
             write(n);
         }
-        assert_eq!(cluster.json("cluster ca status")["phase"], "bundle");
+        assert_eq!(cluster.json("ca status")["phase"], "bundle");
         block_key_writes(cluster, holder, false);
         for n in (OVERLAPPING_WRITES..).take_while(|_| !rotation.is_finished()) {
             write(n);
@@ -109,7 +109,7 @@ fn rotate_during_writes(cluster: &TestCluster, holder: &str) {
 }
 
 pub(crate) fn issuer(cluster: &TestCluster) -> String {
-    text(&cluster.json("cluster ca status"), "issuer")
+    text(&cluster.json("ca status"), "issuer")
 }
 
 fn cert_expiry_is_configurable(cluster: &TestCluster) {
@@ -157,7 +157,7 @@ fn openssl_accepts_the_certificates_in_each_phase_of_a_root_ca_rotation() {
     let old = pem(&cluster, "old-root.pem", "CERTIFICATE", &roots("manager-1")[0]);
 
     block_key_writes(&cluster, "worker-1", true);
-    cluster.ok("cluster ca rotate -d");
+    cluster.ok("ca rotate -d");
     until_lagging(&cluster, "bundle", &["worker-1"]);
     let new = pem(&cluster, "new-root.pem", "CERTIFICATE", &roots("manager-1")[1]);
     assert!(verifies(&new, None, &new) && !verifies(&old, None, &new));
@@ -197,7 +197,7 @@ fn openssl_accepts_the_certificates_in_each_phase_of_a_root_ca_rotation() {
 
     block_key_writes(&cluster, "worker-2", false);
     eventually("the rotation completes", || {
-        let status = cluster.json("cluster ca status");
+        let status = cluster.json("ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
     // Wait until every node has learned that the rotation is complete.
@@ -245,7 +245,7 @@ pub(crate) fn block_key_writes(cluster: &TestCluster, node: &str, held: bool) {
 /// Waits until the root CA rotation is in `phase` and is waiting for exactly these nodes.
 pub(crate) fn until_lagging(cluster: &TestCluster, phase: &str, nodes: &[&str]) {
     eventually(&format!("phase {phase} waits for {nodes:?}"), || {
-        let status = cluster.json("cluster ca status");
+        let status = cluster.json("ca status");
         let all = status["nodes"].as_array().expect("a list");
         let lags = |node: &&Value| node["waited_for"] == true && node["lag_reason"] != "";
         let lagging: Vec<String> = all.iter().filter(lags).map(|node| text(node, "name")).collect();
@@ -262,17 +262,17 @@ fn ca_rotation_can_be_canceled_and_can_use_a_custom_root_ca() {
     }
     let cluster = TestCluster::up(3, 1);
     let first = issuer(&cluster);
-    cluster.run("cluster ca cancel").assert_error(10, "BH-E0063");
+    cluster.run("ca cancel").assert_error(10, "BH-E0063");
 
     block_key_writes(&cluster, "worker-1", true);
-    cluster.ok("cluster ca rotate -d");
+    cluster.ok("ca rotate -d");
     until_lagging(&cluster, "bundle", &["worker-1"]);
     cluster
-        .run("cluster ca rotate")
+        .run("ca rotate")
         .assert_error(10, "BH-E0063")
-        .assert_contains("cluster ca cancel");
-    cluster.ok("cluster ca cancel");
-    let status = cluster.json("cluster ca status");
+        .assert_contains("ca cancel");
+    cluster.ok("ca cancel");
+    let status = cluster.json("ca status");
     assert!(status["phase"].is_null() && issuer(&cluster) == first, "{status}");
     eventually("every node trusts only the old root again", || {
         let late = cluster
@@ -288,11 +288,11 @@ fn ca_rotation_can_be_canceled_and_can_use_a_custom_root_ca() {
     let own = rotate_to(&cluster, "own");
     assert_ne!(own, first);
     // Rotate away from the custom root and back to it, with the same key.
-    cluster.ok("cluster ca rotate");
+    cluster.ok("ca rotate");
     assert_ne!(issuer(&cluster), own);
     assert_eq!(rotate_to(&cluster, "own"), own);
     cluster
-        .run("cluster ca rotate --ca-cert own.pem --ca-key own-key.pem")
+        .run("ca rotate --ca-cert own.pem --ca-key own-key.pem")
         .assert_error(1, "BH-E0092")
         .assert_contains("already");
     cluster.until_all_ready();
@@ -301,9 +301,7 @@ fn ca_rotation_can_be_canceled_and_can_use_a_custom_root_ca() {
 
 /// Rotates the cluster to the custom root CA `name`, and returns that CA's ID.
 fn rotate_to(cluster: &TestCluster, name: &str) -> String {
-    cluster.ok(&format!(
-        "cluster ca rotate --ca-cert {name}.pem --ca-key {name}-key.pem"
-    ));
+    cluster.ok(&format!("ca rotate --ca-cert {name}.pem --ca-key {name}-key.pem"));
     until_presented(cluster, name);
     issuer(cluster)
 }
@@ -375,11 +373,8 @@ pub(crate) fn make_root(cluster: &TestCluster, name: &str, params: RootCertifica
 }
 
 fn invalid_roots_are_rejected(cluster: &TestCluster) {
-    let rotate = |name: &str, key: &str| {
-        cluster.run(&format!(
-            "cluster ca rotate --ca-cert {name}.pem --ca-key {key}.pem"
-        ))
-    };
+    let rotate =
+        |name: &str, key: &str| cluster.run(&format!("ca rotate --ca-cert {name}.pem --ca-key {key}.pem"));
     let assert_rejected = |name: &str, expected: &str| {
         rotate(name, &format!("{name}-key"))
             .assert_error(1, "BH-E0092")
@@ -478,10 +473,10 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         .assert_error(1, "BH-E0092")
         .assert_contains("no 'CERTIFICATE'");
     rotate("absent", "good-key").assert_error(1, "BH-E0010");
-    let alone = cluster.run("cluster ca rotate --ca-cert good.pem");
+    let alone = cluster.run("ca rotate --ca-cert good.pem");
     assert_eq!(alone.code, 2, "{}", alone.describe());
     assert!(
-        cluster.json("cluster ca status")["phase"].is_null(),
+        cluster.json("ca status")["phase"].is_null(),
         "no rotation started"
     );
 }

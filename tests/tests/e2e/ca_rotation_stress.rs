@@ -64,7 +64,7 @@ fn rotate(cluster: &TestCluster, turn: usize) {
     let before = issuer(cluster);
     // The command fails until the previously killed manager is back with a certificate from the current root.
     eventually("a rotation begins", || {
-        let started = cluster.run("cluster ca rotate -d");
+        let started = cluster.run("ca rotate -d");
         (started.code == 0)
             .then_some(())
             .ok_or_else(|| started.describe())
@@ -72,7 +72,7 @@ fn rotate(cluster: &TestCluster, turn: usize) {
     let wanted = ["bundle", "issue"][turn % 2];
     // A phase may finish between polls, in which case the leader is killed in a later phase.
     eventually("the rotation is in progress", || {
-        let phase = &cluster.json("cluster ca status")["phase"];
+        let phase = &cluster.json("ca status")["phase"];
         (phase == wanted || phase != "bundle")
             .then_some(())
             .ok_or(phase.to_string())
@@ -80,7 +80,7 @@ fn rotate(cluster: &TestCluster, turn: usize) {
     let leader = cluster.leader();
     cluster.ok(&format!("dev kill {leader}"));
     eventually("the rotation completes under a new leader", || {
-        let status = cluster.json("cluster ca status");
+        let status = cluster.json("ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
     assert_ne!(issuer(cluster), before);
@@ -89,7 +89,7 @@ fn rotate(cluster: &TestCluster, turn: usize) {
 }
 
 fn issuer(cluster: &TestCluster) -> String {
-    text(&cluster.json("cluster ca status"), "issuer")
+    text(&cluster.json("ca status"), "issuer")
 }
 
 #[derive(Default)]

@@ -236,7 +236,7 @@ fn chaos_run_rejects_cluster_that_does_not_allow_fault_injection() {
     let manager = SpawnedManager::manager(&cluster, "own");
     let address = format!("{}.9:7443", cluster.network());
     cluster.ok(&format!(
-        "cluster init --socket {} --listen {address} --advertise {address} --name own",
+        "init --socket {} --listen {address} --advertise {address} --name own",
         manager.socket().display()
     ));
     let context = cluster.ok("context ls -q");

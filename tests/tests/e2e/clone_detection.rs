@@ -34,7 +34,7 @@ fn reuse_of_an_old_node_key_revokes_a_worker_but_only_raises_an_alarm_for_a_mana
     let worker_keys = fs::read(&path).expect("root can read the key file");
 
     // Every node switches to a new key and uses it.
-    cluster.ok("cluster ca rotate");
+    cluster.ok("ca rotate");
     let pids = cluster.pids("web");
     sleep(limits::SUPERSEDED_GRACE + Duration::from_secs(1));
     cluster.until_all_ready();

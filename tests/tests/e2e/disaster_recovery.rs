@@ -18,7 +18,7 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
     cluster.ok("service create -d --name web --replicas 2 --secret password --publish 8080:80 web:1");
     assert_serves(&cluster);
     backup_requires_recovery_key(&cluster);
-    cluster.ok("cluster backup create -o before.backup");
+    cluster.ok("backup create -o before.backup");
     cluster.secret("later", b"not in the backup");
     backup_is_inspected_offline(&cluster);
 
@@ -75,7 +75,7 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
     assert_serves(&cluster);
     root_rotates_after_restore(&cluster);
     another_manager_joins(&cluster);
-    cluster.ok("cluster backup create -o after.backup");
+    cluster.ok("backup create -o after.backup");
 }
 
 #[test]
@@ -94,12 +94,12 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     };
     until_logged("db");
     let socket = format!("--socket {}", cluster.socket("manager-1").display());
-    cluster.ok(&format!("{socket} cluster recovery-key create -o recovery.key"));
+    cluster.ok(&format!("{socket} backup key create -o recovery.key"));
 
     // This is the command of bulkhead-backup.service.
     let directory = cluster.directory().join("backups");
     fs::create_dir(&directory).expect("create the directory");
-    let back_up = format!("{socket} cluster backup create -o backups --keep 2 --all-volumes");
+    let back_up = format!("{socket} backup create -o backups --keep 2 --all-volumes");
     let backups = || {
         let entries = fs::read_dir(&directory).expect("list the backups").flatten();
         BTreeSet::from_iter(entries.map(|entry| entry.path()))
@@ -119,15 +119,13 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     );
     let newest = newest.display().to_string();
 
-    let piped = cluster
-        .command("cluster backup create -o - --volume data")
-        .output();
+    let piped = cluster.command("backup create -o - --volume data").output();
     fs::write(
         cluster.directory().join("piped.backup"),
         piped.expect("it runs").stdout,
     )
     .expect("written");
-    let verified = cluster.json("cluster backup verify piped.backup --recovery-key recovery.key");
+    let verified = cluster.json("backup verify piped.backup --recovery-key recovery.key");
     assert_eq!(verified["volumes"], serde_json::json!(["data"]));
 
     cluster.ok("dev kill worker-1");
@@ -144,7 +142,7 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
         restore(&cluster, &newest, "recovery.key")
     ));
     let join = format!(
-        "--socket {} cluster join --token-file - --name new-worker {}:7443",
+        "--socket {} join --token-file - --name new-worker {}:7443",
         cluster.socket("worker-1").display(),
         cluster.address("manager-1"),
     );
@@ -159,7 +157,7 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
         ready.contains("new-worker").then_some(()).ok_or(ready)
     });
     cluster.ok(&format!(
-        "volume restore {newest} --recovery-key recovery.key --node new-worker --yes"
+        "backup restore {newest} --all-volumes --recovery-key recovery.key --node new-worker --yes"
     ));
     cluster.pack("web:2");
     cluster.ok("service create -d --name reader --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:2 keep /data");
@@ -191,7 +189,7 @@ fn wiped_worker_rejoins_as_new_node() {
     let join_token = cluster.ok("cluster join-token create --role worker --quiet");
     fs::write(cluster.directory().join("token"), join_token).expect("written");
     cluster.ok(&format!(
-        "--socket {} cluster join --token-file token --name worker-1 {}:7443",
+        "--socket {} join --token-file token --name worker-1 {}:7443",
         cluster.socket("worker-1").display(),
         cluster.address("manager-1"),
     ));
@@ -228,41 +226,39 @@ fn assert_serves(cluster: &TestCluster) {
 }
 
 fn backup_requires_recovery_key(cluster: &TestCluster) {
-    cluster
-        .run("cluster recovery-key show")
-        .assert_error(1, "BH-E0113");
+    cluster.run("backup key show").assert_error(1, "BH-E0113");
     let rejected = cluster
-        .run("cluster backup create -o none.backup")
+        .run("backup create -o none.backup")
         .assert_error(1, "BH-E0113");
-    rejected.assert_contains("cluster recovery-key create");
+    rejected.assert_contains("backup key create");
     assert!(!cluster.directory().join("none.backup").exists());
     // Setting the key gives access to every secret, so it is allowed only on a manager's local socket, not
     // for users.
     cluster
-        .run("cluster recovery-key create -o mine.key")
+        .run("backup key create -o mine.key")
         .assert_error(2, "BH-E0002");
     let socket = format!("--socket {}", cluster.socket("manager-1").display());
-    let fingerprint = cluster.ok(&format!("{socket} cluster recovery-key create -o recovery.key"));
-    assert!(cluster.ok("cluster recovery-key show").starts_with(&fingerprint));
+    let fingerprint = cluster.ok(&format!("{socket} backup key create -o recovery.key"));
+    assert!(cluster.ok("backup key show").starts_with(&fingerprint));
     let mode = fs::metadata(cluster.directory().join("recovery.key"))
         .expect("written")
         .mode();
     assert_eq!(mode & 0o777, 0o600);
     // Neither the file nor the cluster's key can be replaced by accident.
     cluster
-        .run(&format!("{socket} cluster recovery-key create -o recovery.key"))
+        .run(&format!("{socket} backup key create -o recovery.key"))
         .assert_error(1, "BH-E0011");
     cluster
-        .run(&format!("{socket} cluster recovery-key create -o another.key"))
+        .run(&format!("{socket} backup key create -o another.key"))
         .assert_error(10, "BH-E0063");
     assert!(!cluster.directory().join("another.key").exists());
 }
 
 fn backup_is_inspected_offline(cluster: &TestCluster) {
     cluster
-        .run("cluster backup create -o before.backup")
+        .run("backup create -o before.backup")
         .assert_error(1, "BH-E0011");
-    let inspected = cluster.json("cluster backup inspect before.backup");
+    let inspected = cluster.json("backup inspect before.backup");
     assert_eq!(
         (inspected["epoch"].as_u64(), inspected["images"].as_bool()),
         (Some(1), Some(false))
@@ -271,7 +267,7 @@ fn backup_is_inspected_offline(cluster: &TestCluster) {
         (inspected["verified"].as_bool(), &inspected["objects"]),
         (Some(false), &serde_json::Value::Null)
     );
-    let verified = cluster.json("cluster backup verify before.backup --recovery-key recovery.key");
+    let verified = cluster.json("backup verify before.backup --recovery-key recovery.key");
     let objects = &verified["objects"];
     assert_eq!(
         (objects["secrets"].as_u64(), objects["workers"].as_u64()),
@@ -283,11 +279,7 @@ fn backup_is_inspected_offline(cluster: &TestCluster) {
     }
     let write = |name: &str, bytes: &[u8]| fs::write(cluster.directory().join(name), bytes).expect("written");
     write("cut.backup", &bytes[..bytes.len() - 1]);
-    let verify = |name: &str| {
-        cluster.run(&format!(
-            "cluster backup verify {name} --recovery-key recovery.key"
-        ))
-    };
+    let verify = |name: &str| cluster.run(&format!("backup verify {name} --recovery-key recovery.key"));
     verify("cut.backup")
         .assert_error(1, "BH-E0111")
         .assert_contains("its last chunk is missing");
@@ -300,20 +292,20 @@ fn backup_is_inspected_offline(cluster: &TestCluster) {
     }
     verify("recovery.key").assert_error(1, "BH-E0110");
     cluster
-        .run("cluster backup verify before.backup --recovery-key before.backup")
+        .run("backup verify before.backup --recovery-key before.backup")
         .assert_error(2, "BH-E0002");
     cluster.ok(&format!(
-        "--socket {} cluster recovery-key create --replace -o other.key",
+        "--socket {} backup key create --replace -o other.key",
         cluster.socket("manager-1").display()
     ));
     cluster
-        .run("cluster backup verify before.backup --recovery-key other.key")
+        .run("backup verify before.backup --recovery-key other.key")
         .assert_error(8, "BH-E0112");
 }
 
 pub(crate) fn restore(cluster: &TestCluster, backup: &str, key: &str) -> String {
     format!(
-        "--context restored --socket {} cluster restore {backup} --recovery-key {key} --listen {}:7443 --name manager-1",
+        "--context restored --socket {} backup restore {backup} --recovery-key {key} --listen {}:7443 --name manager-1",
         cluster.socket("manager-1").display(),
         cluster.address("manager-1"),
     )
@@ -342,12 +334,9 @@ fn invalid_restore_changes_nothing(cluster: &TestCluster) {
 }
 
 fn root_rotates_after_restore(cluster: &TestCluster) {
-    let before = text(
-        &cluster.json("cluster backup inspect before.backup"),
-        "cluster_id",
-    );
+    let before = text(&cluster.json("backup inspect before.backup"), "cluster_id");
     eventually("the post-restore rotation completes", || {
-        let status = cluster.json("cluster ca status");
+        let status = cluster.json("ca status");
         let over = status["phase"].is_null() && !status["previous_root_expires_at"].is_null();
         over.then_some(()).ok_or(status.to_string())
     });
@@ -363,7 +352,7 @@ fn another_manager_joins(cluster: &TestCluster) {
     fs::write(cluster.directory().join("token"), join_token).expect("written");
     let (first, second) = (cluster.address("manager-1"), cluster.address("manager-2"));
     cluster.ok(&format!(
-        "--socket {} cluster join --token-file token --listen {second}:7443 --name manager-2 {first}:7443",
+        "--socket {} join --token-file token --listen {second}:7443 --name manager-2 {first}:7443",
         cluster.socket("manager-2").display(),
     ));
     cluster.until("manager-2", "ready");

@@ -11,7 +11,7 @@ fn add_manager(cluster: &TestCluster, node: &str) -> SpawnedManager {
     ));
     // The command names no manager: the addresses are in the token.
     let join = format!(
-        "cluster join --socket {} --token-file - --listen {}.201:7443",
+        "join --socket {} --token-file - --listen {}.201:7443",
         manager.socket().display(),
         cluster.network()
     );

@@ -120,14 +120,14 @@ fn terminated_task(cluster: &TestCluster, service: &str) -> Value {
     })
 }
 
-/// Asserts that `service ps` shows the reason, and that `task explain` works for the task.
+/// Asserts that `service ps` shows the reason, and that `explain` works for the task.
 fn assert_shows_reason(cluster: &TestCluster, service: &str, reason: &str) {
     cluster
         .run(&format!("service ps {service}"))
         .assert_contains(reason);
     let task = text(&terminated_task(cluster, service), "id");
     cluster
-        .run(&format!("task explain {task}"))
+        .run(&format!("explain {task}"))
         .assert_contains(&task[..12]);
 }
 

@@ -92,7 +92,7 @@ fn create_server_cert(cluster: &TestCluster, ip: &str) {
 }
 
 fn status(cluster: &TestCluster) -> Value {
-    cluster.json("cluster ca status")
+    cluster.json("ca status")
 }
 
 /// Runs a command on every manager, because each one reports only its own requests to the signer.
@@ -106,7 +106,7 @@ fn on_each_manager(cluster: &TestCluster, line: &str) -> Vec<String> {
 /// report that it works (if it is false).
 fn wait_for_signer_state(cluster: &TestCluster, fails: bool) {
     eventually("the signer's state is known", || {
-        let statuses = on_each_manager(cluster, "cluster ca status --format json");
+        let statuses = on_each_manager(cluster, "ca status --format json");
         let mut signers = statuses
             .iter()
             .map(|status| serde_json::from_str::<Value>(status).expect("JSON")["signers"][0].take());
@@ -131,16 +131,12 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     make_root(&cluster, "outside", VALID_ROOT);
     make_root(&cluster, "other", VALID_ROOT);
     let kept_roots = || {
-        let roots = cluster.ok("cluster ca roots");
+        let roots = cluster.ok("ca roots");
         std::fs::write(cluster.directory().join("cluster.pem"), roots + "\n").expect("write the roots file");
     };
     kept_roots();
     let signer_flags = format!("--external-signer https://{address}/sign --external-signer-ca server-ca.pem");
-    let rotate = |more: &str| {
-        cluster.run(&format!(
-            "cluster ca rotate --ca-cert outside.pem {signer_flags} {more}"
-        ))
-    };
+    let rotate = |more: &str| cluster.run(&format!("ca rotate --ca-cert outside.pem {signer_flags} {more}"));
     let first = issuer(&cluster);
 
     // The rotation does not start until the signer has proved that it holds the key.
@@ -154,7 +150,7 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
             .assert_contains("another root");
     }
     let http = "--external-signer http://signer.example:1 --external-signer-ca server-ca.pem";
-    let plain = cluster.run(&format!("cluster ca rotate --ca-cert outside.pem {http}"));
+    let plain = cluster.run(&format!("ca rotate --ca-cert outside.pem {http}"));
     assert_eq!(plain.code, 2, "{}", plain.describe());
     assert!(status(&cluster)["phase"].is_null() && issuer(&cluster) == first);
 
@@ -183,19 +179,16 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     let signer = ExternalSignerProcess::start(&cluster, &address, "outside", &[]);
     wait_for_signer_state(&cluster, false);
     cluster.ok(&login);
-    cluster.ok(&format!(
-        "cluster ca move-signer {}",
-        signer_flags.replace("/sign", "/")
-    ));
+    cluster.ok(&format!("ca move-signer {}", signer_flags.replace("/sign", "/")));
 
     // Rotate back to an internal root. The signer cross-signs it only with --allow-cross.
     cluster
-        .run("cluster ca rotate")
+        .run("ca rotate")
         .assert_error(1, "BH-E0096")
         .assert_contains("--compromised");
     drop(signer);
     let signer = ExternalSignerProcess::start(&cluster, &address, "outside", &["--allow-cross"]);
-    cluster.ok("cluster ca rotate");
+    cluster.ok("ca rotate");
     let inside = issuer(&cluster);
     assert!(inside != outside && inside != first);
     assert_eq!(status(&cluster)["signers"], serde_json::json!([]));
@@ -219,12 +212,12 @@ fn ca_rotation_stuck_on_external_signer_can_be_canceled() {
     make_root(&cluster, "half", VALID_ROOT);
     std::fs::write(
         cluster.directory().join("cluster.pem"),
-        cluster.ok("cluster ca roots") + "\n",
+        cluster.ok("ca roots") + "\n",
     )
     .expect("write the roots file");
     let _signer = ExternalSignerProcess::start(&cluster, &address, "half", &["--only", "worker"]);
     let signer_flags = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
-    cluster.ok(&format!("cluster ca rotate -d --ca-cert half.pem {signer_flags}"));
+    cluster.ok(&format!("ca rotate -d --ca-cert half.pem {signer_flags}"));
     eventually("only the worker has renewed", || {
         let status = status(&cluster);
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -237,7 +230,7 @@ fn ca_rotation_stuck_on_external_signer_can_be_canceled() {
             .then_some(())
             .ok_or(status.to_string())
     });
-    cluster.ok("cluster ca cancel");
+    cluster.ok("ca cancel");
     assert_eq!(issuer(&cluster), first);
     let worker = |cluster: &TestCluster| key_file_of(cluster, "worker-1").credentials;
     eventually("the worker has a certificate of the old root again", || {
@@ -261,7 +254,7 @@ fn nodes_join(cluster: &TestCluster) {
     .expect("write the token file");
     let own = format!("{}.202:7443", cluster.network());
     cluster.ok(&format!(
-        "cluster join --socket {} --token-file token --listen {own} --advertise {own} {}:7443",
+        "join --socket {} --token-file token --listen {own} --advertise {own} {}:7443",
         joiner.socket().display(),
         cluster.address("manager-1")
     ));
@@ -277,9 +270,7 @@ fn rotation_waits_for_signer(cluster: &TestCluster, address: &str) {
     let signer_flags = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
     let signer = ExternalSignerProcess::start(cluster, address, "other", &[]);
     block_key_writes(cluster, "worker-1", true);
-    cluster.ok(&format!(
-        "cluster ca rotate -d --ca-cert other.pem {signer_flags}"
-    ));
+    cluster.ok(&format!("ca rotate -d --ca-cert other.pem {signer_flags}"));
     until_lagging(cluster, "bundle", &["worker-1"]);
     drop(signer);
     // Each manager detects the failure on its own, whichever is the leader.

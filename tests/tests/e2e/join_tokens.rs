@@ -47,7 +47,7 @@ fn invalid_join_token_is_rejected_with_a_reason() {
     tokens.as_manager(&join_token).success();
     let late = SpawnedManager::manager(&cluster, "late");
     let line = format!(
-        "cluster join --socket {} --token-file - --listen {}.203:7443",
+        "join --socket {} --token-file - --listen {}.203:7443",
         late.socket().display(),
         cluster.network()
     );
@@ -75,7 +75,7 @@ fn joining_node_withholds_its_token_from_the_wrong_cluster_and_foreign_users_are
     let address = format!("{}.201:7443", cluster.network());
     let socket = foreign_manager.socket();
     cluster.ok(&format!(
-        "cluster init --context other --socket {} --listen {address} --advertise {address} --name foreign",
+        "init --context other --socket {} --listen {address} --advertise {address} --name foreign",
         socket.display()
     ));
     cluster.ok("context use dev");
@@ -298,7 +298,7 @@ impl JoinTokens<'_> {
         let own = format!("{}.202:7443", self.cluster.network());
         let (socket, file) = (self.joiner.socket(), self.file(join_token));
         let line = format!(
-            "cluster join --socket {} --token-file {} --listen {own} --advertise {own} {address}",
+            "join --socket {} --token-file {} --listen {own} --advertise {own} {address}",
             socket.display(),
             file.display()
         );

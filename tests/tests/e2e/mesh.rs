@@ -88,7 +88,7 @@ fn connections_between_services_require_permission_from_the_destination() {
     assert_eq!(denied_and_failed(&cluster, "far", 81), (1, 0));
     assert_eq!(denied_and_failed(&cluster, "far", 82), (0, 1));
     assert_eq!(denied_and_failed(&cluster, "near", 81), (0, 1));
-    let explained = cluster.ok("service explain web");
+    let explained = cluster.ok("explain web");
     assert!(explained.contains("denied: web -> shut:80"), "{explained}");
     // The upstream application sees the client's own address.
     let (near, far) = (call(&cluster, "near:80/caller"), call(&cluster, "far:80/caller"));
@@ -211,11 +211,17 @@ fn each_http_request_between_services_is_checked_against_the_destinations_policy
     ] {
         until(port, method, path, expected);
     }
-    assert_eq!(cluster.run("policy why far api DELETE /user/7").code, 8);
-    assert_eq!(cluster.run("policy why near api DELETE /user/7").code, 0);
+    assert_eq!(
+        cluster.run("policy check --service api far DELETE /user/7").code,
+        8
+    );
+    assert_eq!(
+        cluster.run("policy check --service api near DELETE /user/7").code,
+        0
+    );
     assert!(
         cluster
-            .ok("service explain far")
+            .ok("explain far")
             .contains("to GET /health on port 80 only")
     );
 
@@ -525,7 +531,7 @@ fn egress_is_limited_to_declared_destinations() {
     assert_eq!(denied_and_failed(&cluster, at, 443), (1, 0));
     assert_eq!(denied_and_failed(&cluster, at, 81), (0, 1));
     assert_eq!(denied_and_failed(&cluster, link_local, 81), (1, 0));
-    let explained = cluster.ok("service explain web");
+    let explained = cluster.ok("explain web");
     for hint in [
         format!("--egress-add {at}:443"),
         format!("grant create host-port {port} --service web"),

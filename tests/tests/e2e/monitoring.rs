@@ -121,7 +121,7 @@ fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
             .0,
         401
     );
-    cluster.ok("cluster ca rotate");
+    cluster.ok("ca rotate");
     exporter.until("/metrics/manager/manager-2", "bulkhead_manager_has_quorum 1");
     exporter.until("/metrics/worker/worker-1", "bulkhead_worker_session_connected 1");
 
@@ -143,7 +143,7 @@ fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
 fn unpacked_bundle(cluster: &TestCluster, name: &str) -> (PathBuf, CommandOutput) {
     let directory = cluster.directory().join(name);
     let archive = directory.with_extension("tar.gz");
-    let output = cluster.run(&format!("support-bundle -o {}", archive.display()));
+    let output = cluster.run(&format!("debug bundle -o {}", archive.display()));
     assert_eq!(output.code, 0, "{}", output.describe());
     assert_eq!(
         archive

@@ -1,4 +1,4 @@
-//! `node logs`, `node doctor` and `node reboot`, on a manager and a worker that run under `bulkhead-init` in container mode.
+//! `node logs`, `doctor NODE` and `node reboot`, on a manager and a worker that run under `bulkhead-init` in container mode.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -117,9 +117,7 @@ fn logs_and_checks_are_readable(cluster: &TestCluster, machine: &InitMachine) {
         .wait_for_line("running the image demo");
 
     // The host's disk or memory may be nearly full, which fails a check.
-    let doctor = cluster
-        .run(&format!("node doctor {name}"))
-        .assert_contains("memory");
+    let doctor = cluster.run(&format!("doctor {name}")).assert_contains("memory");
     assert_eq!(
         doctor.code,
         i32::from(doctor.out.contains(" failed ")),

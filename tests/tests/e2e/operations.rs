@@ -93,7 +93,7 @@ fn events_report_changes(cluster: &TestCluster) {
     );
     assert_eq!(whole["node"], task["node"]);
     cluster
-        .run(&format!("task explain {id}"))
+        .run(&format!("explain {id}"))
         .assert_contains(&text(task, "node"));
     assert!(cluster.ok("task ls --service web").contains(&id[..12]));
 }
@@ -134,7 +134,7 @@ fn constraints_control_placement(cluster: &TestCluster) {
             .ok_or(tasks)
     });
     cluster
-        .run("service explain waits")
+        .run("explain waits")
         .assert_contains("no current node can")
         .assert_contains("zone")
         .assert_contains("worker-2");
@@ -190,7 +190,7 @@ fn manager_leaves_and_rejoins(cluster: &TestCluster) {
     let socket = cluster.socket(&node);
     let address = text(&cluster.json(&format!("node inspect {node}"))[0], "address");
     let root = |cluster: &TestCluster| {
-        let status = cluster.json("cluster ca status");
+        let status = cluster.json("ca status");
         (status["phase"].clone(), text(&status, "issuer"))
     };
     let (_, before) = root(cluster);
@@ -221,7 +221,7 @@ fn manager_leaves_and_rejoins(cluster: &TestCluster) {
     .expect("a file");
     let leader = text(&cluster.json(&format!("node inspect {leader}"))[0], "address");
     let join = format!(
-        "cluster join --socket {} --token-file {} --listen {address} --advertise {address} --name {node} {leader}",
+        "join --socket {} --token-file {} --listen {address} --advertise {address} --name {node} {leader}",
         socket.display(),
         join_token.display()
     );

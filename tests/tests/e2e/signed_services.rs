@@ -94,10 +94,10 @@ fn restored_cluster_fails_over_and_deploys_although_services_were_signed_after_t
     cluster.ok("node activate worker-2");
     let socket = cluster.socket("manager-1");
     cluster.ok(&format!(
-        "--socket {} cluster recovery-key create -o recovery.key",
+        "--socket {} backup key create -o recovery.key",
         socket.display()
     ));
-    cluster.ok("cluster backup create -o before.backup");
+    cluster.ok("backup create -o before.backup");
     // worker-2 accepts a newer role than the backup has, and has never run web.
     let create_later = "service create -y --name later --constraint node.hostname==worker-2 web:1";
     sign(&cluster, create_later);

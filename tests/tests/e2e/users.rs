@@ -50,7 +50,7 @@ fn ci_credential_is_limited_to_its_stack_survives_ca_rotations_and_can_be_revoke
     );
     builder_does_not_inherit_the_credential(&cluster, job("stack deploy -c build.yaml shop"));
 
-    let answer = ci("auth can-i exec --stack billing");
+    let answer = ci("user can-i exec --stack billing");
     assert_eq!(
         (answer.code, answer.out.trim()),
         (8, "no: ci is a deployer of shop only")
@@ -64,11 +64,11 @@ fn ci_credential_is_limited_to_its_stack_survives_ca_rotations_and_can_be_revoke
     ci("exec payroll true").assert_error(3, "BH-E0060");
     ci("user create heir --role viewer").assert_error(8, "BH-E0045");
 
-    cluster.ok("cluster ca rotate");
-    cluster.ok("cluster ca rotate");
+    cluster.ok("ca rotate");
+    cluster.ok("ca rotate");
     std::thread::scope(|scope| {
         for _ in 0..3 {
-            scope.spawn(|| assert_eq!(ci("auth can-i deploy --stack shop").success(), "yes"));
+            scope.spawn(|| assert_eq!(ci("user can-i deploy --stack shop").success(), "yes"));
         }
     });
     ci("stack deploy shop").success();
@@ -95,7 +95,7 @@ fn command_does_not_present_what_a_user_may_see_as_the_whole_cluster() {
     cluster.ok("stack limit shop");
     cluster.run("stack limit billing").assert_error(8, "BH-E0045");
     cluster
-        .run("cluster backup create --all-volumes -o backup")
+        .run("backup create --all-volumes -o backup")
         .assert_error(8, "BH-E0045")
         .assert_contains("--role-add exec`");
     cluster.ok("context use dev");

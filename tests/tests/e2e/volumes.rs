@@ -68,7 +68,7 @@ fn volume_persists_until_removed() {
     cluster.until(&node, "killed");
     cluster.ok("service create -d --name third --volume shop_data:/data web:1");
     let why = format!("volume shop_data is on {node}");
-    cluster.run("service explain third").assert_contains(&why);
+    cluster.run("explain third").assert_contains(&why);
     eventually("node removal is rejected because of the volume", || {
         let output = cluster.run(&format!("node rm -y {node}")).describe();
         output.contains("shop_data").then_some(()).ok_or(output)

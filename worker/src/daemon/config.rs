@@ -13,7 +13,7 @@ pub struct WorkerConfig {
     /// Directory for the worker's key, task records and images
     #[arg(long, value_name = "DIR")]
     pub data: PathBuf,
-    /// Local socket for `bulkhead cluster join` and status [default: worker.sock in the data directory]
+    /// Local socket for `bulkhead join` and status [default: worker.sock in the data directory]
     #[arg(long, value_name = "PATH")]
     pub socket: Option<PathBuf>,
     /// Local address on which published ports and the mesh port listen; `::` is every IPv4 and IPv6 address

@@ -141,7 +141,7 @@ impl local_server::Local for LocalApi {
     async fn init(&self, _: Request<wire::InitRequest>) -> RpcResult<wire::InitResponse> {
         Err(unsupported(
             "a cluster can only be initialized on a manager; this node is a worker",
-            "run `bulkhead cluster init` with the --socket of a bulkhead-manager",
+            "run `bulkhead init` with the --socket of a bulkhead-manager",
         ))
     }
 
@@ -202,7 +202,7 @@ impl local_server::Local for LocalApi {
     async fn restore(&self, _: Request<Streaming<wire::RestoreRequest>>) -> RpcResult<wire::RestoreResponse> {
         Err(unsupported(
             "a cluster can only be restored on a manager; this node is a worker",
-            "run `bulkhead cluster restore` with the --socket of a bulkhead-manager; workers rejoin \
+            "run `bulkhead backup restore` with the --socket of a bulkhead-manager; workers rejoin \
              automatically",
         ))
     }
@@ -227,7 +227,7 @@ fn local_status(node_phase: &ClusterMembershipState) -> wire::LocalStatus {
     match node_phase {
         ClusterMembershipState::Uninitialized => not_member(
             wire::Phase::Uninitialized,
-            "waiting for `bulkhead cluster join --token-file FILE ADDRESS`",
+            "waiting for `bulkhead join --socket PATH --token-file FILE`",
         ),
         ClusterMembershipState::Joining(detail) => not_member(wire::Phase::Joining, detail),
         ClusterMembershipState::Member(member) => {

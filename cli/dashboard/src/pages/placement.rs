@@ -1,4 +1,4 @@
-//! Shows where a task could run and why the other nodes are rejected, as `bulkhead service explain` does.
+//! Shows where a task could run and why the other nodes are rejected, as `bulkhead explain` does.
 
 use bulkhead_proto::describe::service_port;
 use bulkhead_proto::wire::{ExplainRequest, ExplainResponse, NodeVerdict, UpstreamCheck};

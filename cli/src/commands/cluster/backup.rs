@@ -1,4 +1,4 @@
-//! `cluster backup`: creates a backup, or examines a backup file without a cluster.
+//! `backup`: creates and restores backups, or examines a backup file without a cluster.
 
 mod create;
 mod directory;
@@ -13,14 +13,15 @@ use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_proto::StateDigest;
 use bulkhead_proto::object::{noun, plural};
 use bulkhead_proto::wire::{AuditRecord, BackupHeader, BackupManifest, Object, object::Object as Any};
-use clap::Subcommand;
+use clap::{ArgGroup, Args, Subcommand};
 use prost::Message as _;
 use serde_json::{Value, json};
 use zeroize::Zeroize as _;
 
 use self::parts::BackupFile;
-use super::{ca, recovery_key};
+use super::{ca, recover, recovery_key};
 use crate::app::CliInvocation;
+use crate::commands::volume::{self, RestoreVolumesArgs};
 use crate::error::{CliError, Code};
 use crate::output::{lines, text};
 
@@ -29,7 +30,7 @@ const OTHER_COPY_HINT: &str = "use another copy of the file, or an older backup"
 /// The hint for a recovery key that does not decrypt a backup.
 pub(super) const OTHER_KEY_HINT: &str = "use the recovery key that was active when the backup was created";
 
-/// Subcommands of `cluster backup`.
+/// Subcommands of `backup`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
     /// Back up the cluster's state and chosen volumes. The backup is encrypted to the recovery key
@@ -50,9 +51,43 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "FILE")]
         recovery_key: PathBuf,
     },
+    /// Restore the cluster, or the content of volumes, from a backup
+    ///
+    /// Without --volume or --all-volumes, the cluster's state is restored on the empty manager at --socket, and workers
+    /// reconnect at the previous managers' addresses. With them, only the content of volumes is replaced, in a running
+    /// cluster.
+    Restore(RestoreBackupArgs),
+    /// Create or show the recovery key, which decrypts backups
+    #[command(subcommand)]
+    Key(recovery_key::RecoveryKeyCommand),
 }
 
-pub(super) async fn run(command: BackupCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+/// The flags of `backup restore` that apply only to a restore of the cluster.
+const MANAGER_FLAGS: [&str; 5] = ["listen", "advertise", "name", "admin", "forget"];
+
+/// Flags of `backup restore`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("content").conflicts_with_all(MANAGER_FLAGS)))]
+pub(crate) struct RestoreBackupArgs {
+    #[command(flatten)]
+    cluster: recover::RestoreArgs,
+    /// Replace the content of this volume; may be repeated
+    #[arg(
+        long = "volume",
+        value_name = "VOLUME",
+        group = "content",
+        help_heading = "Volumes"
+    )]
+    volumes: Vec<String>,
+    /// Replace the content of all volumes that are in the backup
+    #[arg(long, group = "content", help_heading = "Volumes")]
+    all_volumes: bool,
+    /// The worker that will store the volumes [default: each volume's current node]
+    #[arg(long, requires = "content", conflicts_with_all = MANAGER_FLAGS, help_heading = "Volumes")]
+    node: Option<String>,
+}
+
+pub(crate) async fn run(command: BackupCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         BackupCommand::Create(args) => Box::pin(create::run(&args, app)).await,
         BackupCommand::Inspect { file, recovery_key } => match recovery_key {
@@ -64,6 +99,17 @@ pub(super) async fn run(command: BackupCommand, app: &mut CliInvocation<'_>) -> 
             app.info("all chunks were decrypted, and the backup is complete");
             summary.show(app)
         }
+        BackupCommand::Restore(args) if args.all_volumes || !args.volumes.is_empty() => {
+            let volumes = RestoreVolumesArgs {
+                file: args.cluster.file,
+                recovery_key: args.cluster.recovery_key,
+                volumes: args.volumes,
+                node: args.node,
+            };
+            Box::pin(volume::restore(app, volumes)).await
+        }
+        BackupCommand::Restore(args) => Box::pin(recover::restore(args.cluster, app)).await,
+        BackupCommand::Key(command) => Box::pin(recovery_key::run(command, app)).await,
     }
 }
 
@@ -89,7 +135,7 @@ struct BackupContents {
     manifest: BackupManifest,
     objects: u64,
     digest: StateDigest,
-    /// The root CA that signs certificates, as `cluster ca status` displays it.
+    /// The root CA that signs certificates, as `ca status` displays it.
     root: String,
     kinds: BTreeMap<String, u64>,
     /// The names of the volumes whose content is in the backup.
@@ -220,7 +266,7 @@ fn backup_error(path: &Path, error: &BackupError) -> CliError {
     let (code, help) = match error {
         BackupError::NotBackup | BackupError::Version => (
             Code::NotBackup,
-            "specify a file that was created by 'bulkhead cluster backup create'",
+            "specify a file that was created by 'bulkhead backup create'",
         ),
         BackupError::Key { .. } => (Code::WrongRecoveryKey, OTHER_KEY_HINT),
         BackupError::Header

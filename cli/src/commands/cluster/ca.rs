@@ -1,4 +1,4 @@
-//! `cluster ca`, which shows and rotates the root CA, and `cluster update`.
+//! `ca`, which shows and rotates the root CA, and `cluster update`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,9 +25,9 @@ use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::{lines, table, text};
 
 /// The command name that is shown in errors about a root CA rotation.
-const ROTATE_SUBJECT: &str = "cluster ca rotate";
+const ROTATE_SUBJECT: &str = "ca rotate";
 
-/// Subcommands of `cluster ca`.
+/// Subcommands of `ca`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CaCommand {
     /// Create a new root CA, migrate every node to it, and wait until the old root is removed
@@ -42,7 +42,7 @@ pub(crate) enum CaCommand {
     MoveSigner(MoveSignerArgs),
 }
 
-/// Flags of `cluster ca move-signer`.
+/// Flags of `ca move-signer`.
 #[derive(Debug, Args)]
 pub(crate) struct MoveSignerArgs {
     /// URL of the signer: https://HOST:PORT/PATH
@@ -53,7 +53,7 @@ pub(crate) struct MoveSignerArgs {
     external_signer_ca: PathBuf,
 }
 
-/// Flags of `cluster ca rotate`.
+/// Flags of `ca rotate`.
 #[derive(Debug, Args)]
 pub(crate) struct RotateCaArgs {
     /// Maximum time to wait for nodes. A node that misses the deadline can re-enroll with its key for 30 days
@@ -180,7 +180,7 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
     }
 }
 
-pub(super) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         CaCommand::Rotate(options) => rotate(options, app).await,
         CaCommand::Status => show(&mut app.connect()?, app).await,
@@ -188,7 +188,7 @@ pub(super) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Resu
             let request_id = text::new_id().to_vec();
             let mut connection = app.connect()?;
             let request = CancelRotationRequest { request_id };
-            let cancelled = connection.change("cluster ca cancel", request, Control::cancel_rotation);
+            let cancelled = connection.change("ca cancel", request, Control::cancel_rotation);
             cancelled.await?;
             show(&mut connection, app).await
         }
@@ -202,7 +202,7 @@ pub(super) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Resu
                 external_signer: Some(signer(&to.external_signer, &to.external_signer_ca)?),
             };
             let mut connection = app.connect()?;
-            let subject = "cluster ca move-signer";
+            let subject = "ca move-signer";
             let moved =
                 connection.change_within(RequestTimeouts::SIGNING, subject, request, Control::move_signer);
             moved.await?;
@@ -235,9 +235,7 @@ fn read_pem<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) ->
 
 async fn rotation_status(connection: &mut ApiConnection) -> Result<RotationStatus, CliError> {
     let request = GetRotationRequest {};
-    connection
-        .query("cluster ca", request, Control::get_rotation)
-        .await
+    connection.query("ca", request, Control::get_rotation).await
 }
 
 /// Prints the cluster's root CA and the state of the root CA rotation.
@@ -270,7 +268,7 @@ async fn rotate(options: RotateCaArgs, app: &mut CliInvocation<'_>) -> Result<()
     );
     started.await?;
     if !options.waiting.detach {
-        let help = "run 'bulkhead cluster ca status' to see the progress";
+        let help = "run 'bulkhead ca status' to see the progress";
         let finished = watch_rotation(&mut connection, app);
         wait::with_timeout(options.waiting.patience, ROTATE_SUBJECT, help, finished).await?;
         connection = app.connect()?;
@@ -292,7 +290,7 @@ async fn watch_rotation(connection: &mut ApiConnection, app: &mut CliInvocation<
                 return Ok(());
             }
             let reason = "the rotation was canceled; the old root is still signing";
-            let help = "run 'bulkhead cluster ca rotate' to start a new rotation";
+            let help = "run 'bulkhead ca rotate' to start a new rotation";
             return Err(CliError::new(Code::Conflict, ROTATE_SUBJECT, reason, help));
         }
         next.clone_from(&status.next);

@@ -1,4 +1,4 @@
-//! `cluster join`: joins a cluster, and prints each step as a line of a checklist.
+//! `join --socket`: joins one daemon to a cluster, and prints each step as a line of a checklist.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
@@ -15,24 +15,24 @@ use crate::client::join::join_with_progress;
 use crate::client::{addresses, daemon};
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 
-/// Flags of `cluster join`.
+/// The join token, and the settings of the daemon that joins.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterJoinArgs {
     /// File that contains the join token, or '-' for stdin. Passing the token itself on the command line
     /// works with a warning, because other users can read it there
     #[arg(long, value_name = "FILE")]
-    token_file: PathBuf,
+    pub(crate) token_file: PathBuf,
     /// Addresses of the cluster's managers, as HOST:PORT [default: the addresses in the join token]
     #[arg(value_name = "ADDRESS", value_parser = super::parse_advertise_address)]
-    addresses: Vec<String>,
+    pub(crate) addresses: Vec<String>,
     #[command(flatten)]
-    manager: super::ManagerAddressArgs,
+    pub(crate) manager: super::ManagerAddressArgs,
     /// Name of this node [default: the host name]
     #[arg(long)]
-    name: Option<String>,
+    pub(crate) name: Option<String>,
 }
 
-pub(super) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let join_token = read_join_token(&options.token_file)?;
     let daemon = app.connect_daemon()?;
     let before = daemon::local_status(&daemon).await?;

@@ -250,9 +250,7 @@ fn next_steps(options: &CreateJoinTokenArgs, expires_at: i64) -> Vec<String> {
         until.as_str().unwrap_or("it is revoked")
     );
     let command = match role {
-        Role::Standby => {
-            "bulkhead cluster join --socket DIR/manager.sock --token-file FILE --advertise HOST:PORT"
-        }
+        Role::Standby => "bulkhead join --socket DIR/manager.sock --token-file FILE --advertise HOST:PORT",
         Role::Manager | Role::Worker | Role::User | Role::Unspecified => "sudo bulkhead join TOKEN",
     };
     let mut steps = vec![

@@ -1,4 +1,4 @@
-//! `cluster restore` and `cluster recover`: disaster recovery after the loss of all managers or of their
+//! `backup restore` and `cluster recover`: disaster recovery after the loss of all managers or of their
 //! quorum.
 
 use std::path::PathBuf;
@@ -32,14 +32,14 @@ const RECOVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Flags of `cluster restore`.
+/// The backup to restore, and the settings of the manager that restores it.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     /// Backup file
-    file: PathBuf,
+    pub(super) file: PathBuf,
     /// File that contains the recovery key, or '-' for stdin
     #[arg(long, value_name = "FILE")]
-    recovery_key: PathBuf,
+    pub(super) recovery_key: PathBuf,
     #[command(flatten)]
     addresses: ManagerAddressArgs,
     /// Name of this node [default: the host name]
@@ -80,7 +80,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     }
     let help = "restore on a manager with an empty --data directory; for a manager that still has its data, try \
      'bulkhead cluster recover'";
-    let connection = connect_empty_manager(app, "cluster restore", help).await?;
+    let connection = connect_empty_manager(app, "backup restore", help).await?;
     let restore = async |user_csr| {
         let restore_options = RestoreOptions {
             recovery_key: key.expose().to_vec(),
@@ -100,7 +100,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
         }));
         let mut manager = connection.local();
         call_once(
-            "cluster restore",
+            "backup restore",
             RESTORE_TIMEOUT,
             READ_LOG_HINT,
             manager.restore(messages),
@@ -126,14 +126,16 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     print_consequences(app, &summary);
     app.info("the backup does not include images; push them again, or the tasks that need them stay pending");
     if header.volumes > 0 {
-        app.info("volumes are unchanged; 'bulkhead volume restore' restores those whose nodes were lost");
+        app.info(
+            "volumes are unchanged; 'bulkhead backup restore --volume' restores those whose nodes were lost",
+        );
     }
     app.info(&format!(
         "workers reconnect at the previous managers' addresses; if {advertise} is not one of them, run \
          'bulkhead node update NAME --manager {advertise}' on each worker's machine"
     ));
     app.info(
-        "next: a root CA rotation starts automatically ('bulkhead cluster ca status'); create a backup when \
+        "next: a root CA rotation starts automatically ('bulkhead ca status'); create a backup when \
      it is complete,",
     );
     app.info("      and add managers: 'bulkhead cluster join-token create --role manager'");
@@ -173,7 +175,7 @@ pub(super) async fn recover(options: RecoverArgs, app: &mut CliInvocation<'_>) -
         "next: add managers ('bulkhead cluster join-token create --role manager'), each with an empty \
          data directory;",
     );
-    app.info("      a root CA rotation starts automatically: 'bulkhead cluster ca status'");
+    app.info("      a root CA rotation starts automatically: 'bulkhead ca status'");
     Ok(())
 }
 

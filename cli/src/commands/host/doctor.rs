@@ -18,6 +18,7 @@ use super::setup;
 use crate::app::CliInvocation;
 use crate::args::environment::child_command;
 use crate::client::daemon::DaemonKind;
+use crate::commands::node;
 use crate::error::{CliError, Code};
 use crate::output::{lines, text};
 
@@ -28,8 +29,11 @@ const RAMFS_MAGIC: FsType = FsType(0x8584_58f6);
 
 /// Flags of `doctor`.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  sudo bulkhead doctor")]
+#[command(after_help = "Examples:\n  sudo bulkhead doctor\n  bulkhead doctor server2")]
 pub(crate) struct DoctorArgs {
+    /// Name or ID of a node that runs the OS image [default: this server]
+    #[arg(value_name = "NODE", conflicts_with = "token_file")]
+    node: Option<String>,
     /// Also check connectivity to the managers in this join token; '-' reads it from stdin
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
@@ -98,6 +102,9 @@ impl HostCheckResult {
 }
 
 pub(crate) async fn run(options: DoctorArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    if let Some(node) = &options.node {
+        return Box::pin(node::doctor(app, node)).await;
+    }
     setup::require_root("doctor")?;
     let token = options.token_file.as_deref().map(setup::read_token).transpose()?;
     let mut managers = token.map(|(_, hints)| hints.managers).unwrap_or_default();
@@ -221,7 +228,7 @@ fn check_systemd() -> HostCheckResult {
     if Path::new("/run/systemd/system").is_dir() {
         return HostCheckResult::ok("systemd", "running");
     }
-    let fix = "use a host with systemd, or start the daemons yourself and use 'bulkhead cluster init' or 'cluster join'";
+    let fix = "use a host with systemd, or start the daemons yourself and use 'bulkhead init' or 'bulkhead join' with --socket";
     HostCheckResult::error("systemd", "this host was not booted with systemd", fix)
 }
 

@@ -1,4 +1,5 @@
-//! `init` and `join`: start the daemons of this host and make it a node of a cluster.
+//! `init` and `join`: start the daemons of this host and make it a node of a cluster. With `--socket`, they set up
+//! only that daemon, which the user has started.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -16,13 +17,16 @@ use crate::client::connection::{READ_LOG_HINT, call_once};
 use crate::client::daemon::{DaemonKind, READY_TIMEOUT};
 use crate::client::{addresses, join};
 use crate::commands::cluster::join_token::CreateJoinTokenArgs;
-use crate::commands::cluster::{self, join_token, read_join_token};
+use crate::commands::cluster::{self, ManagerAddressArgs, join_token, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 
 /// Number of times that the join token printed by `init` can be used. Two more machines can join with it,
 /// which gives a cluster of three managers.
 const INITIAL_TOKEN_USES: u32 = 2;
+
+/// The help's heading for the flags that require `--socket`.
+const SOCKET_HEADING: &str = "With --socket";
 
 /// Flags that describe the node, for `init`, `join` and `node add`.
 #[derive(Debug, Args)]
@@ -41,7 +45,10 @@ pub(crate) struct NodeSetupArgs {
 /// Flags of `init`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  sudo bulkhead init\n  bulkhead init --ssh root@server1 --package bulkhead_0.1.0_amd64.deb"
+    after_help = "The command starts this server's systemd units. With --socket, it uses a manager that you have started \
+                  instead, and creates a context with the first administrator's key.\n\n\
+                  Examples:\n  sudo bulkhead init\n  bulkhead init --ssh root@server1 --package bulkhead_0.1.0_amd64.deb\n  \
+                  bulkhead init --socket /data/manager.sock --advertise 192.0.2.10:7443"
 )]
 pub(crate) struct HostInitArgs {
     #[command(flatten)]
@@ -52,14 +59,21 @@ pub(crate) struct HostInitArgs {
     /// Debian package to install on the server first
     #[arg(long, value_name = "FILE", requires = "ssh")]
     package: Option<PathBuf>,
+    /// IP:PORT on which the manager listens [default: 0.0.0.0:7443]. A wildcard address requires --advertise
+    #[arg(long, value_name = "ADDRESS", value_parser = cluster::parse_listen_address, help_heading = SOCKET_HEADING)]
+    listen: Option<String>,
+    #[command(flatten, next_help_heading = SOCKET_HEADING)]
+    cluster: cluster::NewClusterArgs,
 }
 
 /// Flags of `join`.
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "bulkhead join [OPTIONS] <TOKEN | --token-file FILE>",
-    after_help = "A manager token makes the machine a manager and a worker. A worker token makes it a worker.\n\n\
-                  Examples:\n  sudo bulkhead join BULKHEAD-1-...\n  sudo bulkhead join --token-file token.txt"
+    override_usage = "bulkhead join [OPTIONS] <TOKEN | --token-file FILE> [ADDRESS]...",
+    after_help = "A manager token makes the machine a manager and a worker. A worker token makes it a worker. With \
+                  --socket, only that daemon joins, and no systemd unit is started.\n\n\
+                  Examples:\n  sudo bulkhead join BULKHEAD-1-...\n  sudo bulkhead join --token-file token.txt\n  \
+                  bulkhead join --socket /data/worker/worker.sock --token-file token.txt"
 )]
 pub(crate) struct HostJoinArgs {
     // `hide_token` replaces a token among the arguments with `--token-file -` before they are parsed.
@@ -68,6 +82,12 @@ pub(crate) struct HostJoinArgs {
     token_file: PathBuf,
     #[command(flatten)]
     node: NodeSetupArgs,
+    /// Addresses of the cluster's managers, as HOST:PORT [default: the addresses in the join token]
+    #[arg(value_name = "ADDRESS", value_parser = cluster::parse_advertise_address, help_heading = SOCKET_HEADING)]
+    addresses: Vec<String>,
+    /// IP:PORT on which a manager listens [default: 0.0.0.0:7443]. A wildcard address requires --advertise
+    #[arg(long, value_name = "ADDRESS", value_parser = cluster::parse_listen_address, help_heading = SOCKET_HEADING)]
+    listen: Option<String>,
 }
 
 /// Validates a node name as a DNS label (RFC 1123), so that the cluster does not change it into a different
@@ -112,6 +132,86 @@ impl NodeSetupArgs {
 }
 
 pub(crate) async fn init(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    if app.global.socket.is_none() {
+        require_socket_for(
+            options
+                .listen
+                .as_ref()
+                .map(|_| "--listen")
+                .or(options.cluster.given_flag()),
+        )?;
+        return Box::pin(init_host(options, app)).await;
+    }
+    let NodeSetupArgs {
+        advertise,
+        name,
+        no_worker,
+    } = options.node;
+    reject_with_socket(
+        options
+            .ssh
+            .map(|_| "--ssh")
+            .or(no_worker.then_some("--no-worker")),
+    )?;
+    let options = cluster::InitArgs {
+        addresses: ManagerAddressArgs {
+            listen: options.listen,
+            advertise,
+        },
+        name,
+        cluster: options.cluster,
+    };
+    Box::pin(cluster::init(options, app)).await
+}
+
+pub(crate) async fn join(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    if app.global.socket.is_none() {
+        require_socket_for(
+            options
+                .listen
+                .as_ref()
+                .map(|_| "--listen")
+                .or(options.addresses.first().map(|_| "ADDRESS")),
+        )?;
+        return Box::pin(join_host(options, app)).await;
+    }
+    let NodeSetupArgs {
+        advertise,
+        name,
+        no_worker,
+    } = options.node;
+    reject_with_socket(no_worker.then_some("--no-worker"))?;
+    let options = cluster::join::ClusterJoinArgs {
+        token_file: options.token_file,
+        addresses: options.addresses,
+        manager: ManagerAddressArgs {
+            listen: options.listen,
+            advertise,
+        },
+        name,
+    };
+    Box::pin(cluster::join::run(options, app)).await
+}
+
+/// Fails if the user has given an argument that applies only with `--socket`.
+///
+/// Clap cannot check this, because a global flag may precede the command.
+fn require_socket_for(argument: Option<&str>) -> Result<(), CliError> {
+    let Some(argument) = argument else { return Ok(()) };
+    let reason = "this argument applies only to a daemon that you have started yourself";
+    let help = "add --socket with the path of the daemon's socket, or omit the argument";
+    Err(CliError::new(Code::BadField, argument, reason, help))
+}
+
+/// Fails if the user has given a flag that does not apply with `--socket`.
+fn reject_with_socket(flag: Option<&str>) -> Result<(), CliError> {
+    let Some(flag) = flag else { return Ok(()) };
+    let reason = "this flag applies to a whole server, but --socket selects one daemon";
+    let help = "omit the flag, or omit --socket and unset BULKHEAD_SOCKET";
+    Err(CliError::new(Code::BadField, flag, reason, help))
+}
+
+async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let node = &options.node;
     if let Some(destination) = options.ssh {
         return ssh::init(&destination, options.package.as_deref(), node, app).await;
@@ -167,7 +267,7 @@ pub(crate) async fn init(options: HostInitArgs, app: &mut CliInvocation<'_>) -> 
     Ok(())
 }
 
-pub(crate) async fn join(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+async fn join_host(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let (token, hints) = read_token(&options.token_file)?;
     let node = &options.node;
     let daemons = daemons_for(hints.role, node)?;

@@ -28,7 +28,7 @@ pub(super) fn describe_failures(report: &OsReport) -> Option<String> {
 pub(crate) fn degraded_warning(node: &Node) -> Option<String> {
     let (name, failures) = (&node.name, describe_failures(of(node)?)?);
     Some(format!(
-        "{name} is degraded, because {failures}; see 'bulkhead node doctor {name}'"
+        "{name} is degraded, because {failures}; see 'bulkhead doctor {name}'"
     ))
 }
 

@@ -1,4 +1,4 @@
-//! `node logs`, `node reboot` and `node doctor`, which replace a shell on the machines that run the OS image.
+//! `node logs`, `node reboot` and `doctor NODE`, which replace a shell on the machines that run the OS image.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::output::{table, text};
 
 /// Maximum time without output from a node, unless the command follows its logs.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of the report that `node doctor` receives.
+/// Maximum size of the report that `doctor NODE` receives.
 const MAX_REPORT_BYTES: usize = 256 << 10;
 const CHECK_NODE_HINT: &str = "'bulkhead node ls' shows the state of the node";
 
@@ -66,7 +66,7 @@ pub(super) async fn logs(app: &mut CliInvocation<'_>, args: NodeLogsArgs) -> Res
     operate(&mut connection, &args.node, &args.node, operation, print).await
 }
 
-pub(super) async fn doctor(app: &mut CliInvocation<'_>, node: &str) -> Result<(), CliError> {
+pub(crate) async fn doctor(app: &mut CliInvocation<'_>, node: &str) -> Result<(), CliError> {
     let subject = format!("node {node}");
     let help = "the node may be compromised; see 'bulkhead help node quarantine'";
     let mut encoded = Vec::new();

@@ -325,7 +325,7 @@ async fn rotate_manager_key(
         }
     };
     Box::pin(session.submit(app, "rotate the managers' key", edit)).await?;
-    app.info("next, run 'bulkhead cluster backup create'; an older backup may lack the managers' new key");
+    app.info("next, run 'bulkhead backup create'; an older backup may lack the managers' new key");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! `volume move` and `volume restore`. Both fill a new volume, which replaces the original only when it is complete.
+//! `volume move` and `backup restore --volume`. Both fill a new volume, which replaces the original only when it is complete.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,20 +19,20 @@ use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 use bulkhead_client::volume::{find_or_create, replace};
 
-/// Flags of `volume restore`.
+/// The volumes to restore from a backup.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreVolumesArgs {
     /// Backup file
-    file: PathBuf,
+    pub(crate) file: PathBuf,
     /// Names of the volumes to restore [default: all volumes in the backup]
     #[arg(value_name = "VOLUME")]
-    volumes: Vec<String>,
+    pub(crate) volumes: Vec<String>,
     /// File that contains the recovery key, or '-' for stdin
     #[arg(long, value_name = "FILE")]
-    recovery_key: PathBuf,
+    pub(crate) recovery_key: PathBuf,
     /// The worker that will store the volumes [default: each volume's current node]
     #[arg(long)]
-    node: Option<String>,
+    pub(crate) node: Option<String>,
 }
 
 pub(super) async fn move_volume(
@@ -91,7 +91,7 @@ async fn relay(
     Ok(warnings)
 }
 
-pub(super) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArgs) -> Result<(), CliError> {
+pub(crate) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArgs) -> Result<(), CliError> {
     let key = Arc::new(recovery_key::read(&args.recovery_key, app)?);
     let volumes = choose(BackupFile::open(&args.file)?.volumes(&key)?, &args)?;
     let names: Vec<&str> = volumes.iter().map(|stored| &*stored.volume.name).collect();
@@ -131,7 +131,7 @@ fn choose(
             return Ok(volumes);
         }
     };
-    let help = "'bulkhead cluster backup verify' lists the volumes of a backup";
+    let help = "'bulkhead backup verify' lists the volumes of a backup";
     Err(CliError::new(
         Code::NotFound,
         args.file.display().to_string(),

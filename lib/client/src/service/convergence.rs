@@ -202,7 +202,7 @@ pub async fn wait(
                 let subject = format!("service {}", names.join(", "));
                 let reason = format!("timed out after {} without progress", text::rough_duration(deadline - progressed_at));
                 let help = format!(
-                    "the cluster keeps converging: 'bulkhead service ps {first}' shows the progress, and 'explain' \
+                    "the cluster keeps converging: 'bulkhead service ps {first}' shows the progress, and 'bulkhead explain {first}' \
                      the reason for a delay"
                 );
                 ClientError::new(Code::NotConverged, subject, reason, help)

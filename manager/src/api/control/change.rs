@@ -16,7 +16,7 @@ pub(crate) fn cluster(state: &State) -> Result<&Cluster, Status> {
     state.cluster().ok_or_else(|| {
         Code::NotMember.to_status(
             "this manager is not part of a cluster yet",
-            "create one with `bulkhead cluster init`",
+            "create one with `bulkhead init`",
         )
     })
 }

@@ -249,8 +249,8 @@ pub(super) fn validate_rotation(
         return Err(failed_precondition(
             Code::Conflict,
             "a root rotation is already in progress",
-            "`bulkhead cluster ca status` shows its progress; start the next one after it finishes, or \
-             cancel this one with `bulkhead cluster ca cancel` while the old root still signs",
+            "`bulkhead ca status` shows its progress; start the next one after it finishes, or \
+             cancel this one with `bulkhead ca cancel` while the old root still signs",
         ));
     }
     if let (Some(manager), false) = (behind, request.compromised) {
@@ -346,7 +346,7 @@ pub(super) fn validate_signer_update(
         return Err(failed_precondition(
             Code::Conflict,
             "this cluster has no external signer",
-            "`bulkhead cluster ca rotate --ca-cert FILE --external-signer URL --external-signer-ca FILE` rotates to one",
+            "`bulkhead ca rotate --ca-cert FILE --external-signer URL --external-signer-ca FILE` rotates to one",
         ));
     }
     Ok(signer)
@@ -369,12 +369,12 @@ pub(super) fn cancel(cluster: &Cluster, most_renewed: impl FnOnce() -> bool) -> 
         let (message, hint) = match error {
             CancelRotationError::NoRotation => (
                 "no root rotation is in progress",
-                "there is nothing to cancel; `bulkhead cluster ca status` shows the root",
+                "there is nothing to cancel; `bulkhead ca status` shows the root",
             ),
             CancelRotationError::Issuing => (
                 "the new root is already signing certificates; cancelling would disconnect the nodes \
                  that have one",
-                "let it finish (see `bulkhead cluster ca status`), then rotate again to replace the new root",
+                "let it finish (see `bulkhead ca status`), then rotate again to replace the new root",
             ),
         };
         failed_precondition(Code::Conflict, message, hint)
@@ -504,7 +504,7 @@ mod tests {
             ..cluster()
         };
         let status = validate_rotation(&rotating, &request(0), None).expect_err("the second");
-        assert_error(&status, Code::Conflict, "in progress", "cluster ca status");
+        assert_error(&status, Code::Conflict, "in progress", "ca status");
         let status = validate_rotation(&cluster(), &request(0), Some("m2")).expect_err("m2 could not rejoin");
         assert_error(&status, Code::Unsafe, "manager m2", "node rm --force");
         let compromised = RotateRootRequest {

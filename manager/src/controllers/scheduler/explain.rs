@@ -63,7 +63,7 @@ pub(crate) fn explain(
 }
 
 impl PendingTaskExplanation {
-    /// Returns each node with its rejection reasons, for the table of `service explain`.
+    /// Returns each node with its rejection reasons, for the table of `explain`.
     pub(crate) fn verdicts(&self, state: &State) -> Vec<NodeVerdict> {
         let verdict = |reasons: &[NodeRejectionReason], name: &str| {
             let texts = reasons.iter().map(|reason| reason.describe(name));

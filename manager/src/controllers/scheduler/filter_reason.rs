@@ -12,11 +12,11 @@ use bulkhead_proto::text::is_alphanumeric_or;
 
 /// The text that tells the user why the scheduler rejected a node for a task.
 pub(super) struct NodeRejectionMessage {
-    /// The name of the filter in the output of `service explain`.
+    /// The name of the filter in the output of `explain`.
     pub(super) filter: &'static str,
     /// The reason why the node is rejected.
     pub(super) reason: String,
-    /// The suggested fix for this node in the output of `service explain`.
+    /// The suggested fix for this node in the output of `explain`.
     pub(super) advice: String,
     /// A suggested change that would let the task be scheduled, worded to complete the sentence "would fit if
     /// …, after …". `None` if there is no simple fix.

@@ -18,9 +18,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let mut times = Vec::new();
     for _ in 0..count {
         let start = Instant::now();
-        cluster
-            .bulkhead(&["cluster", "ca", "rotate", "--progress", "none"])
-            .await?;
+        cluster.bulkhead(&["ca", "rotate", "--progress", "none"]).await?;
         times.push(start.elapsed().as_secs_f64());
     }
     let summary =

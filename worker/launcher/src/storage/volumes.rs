@@ -77,7 +77,7 @@ impl VolumeStore {
             return Ok(());
         }
         Err(LauncherError::invalid(format!(
-            "the data of {subject} is missing on this node; restore it with `bulkhead volume restore` or \
+            "the data of {subject} is missing on this node; restore it with `bulkhead backup restore --volume` or \
              `bulkhead volume import --replace`, or remove the volume and its services to start again"
         )))
     }

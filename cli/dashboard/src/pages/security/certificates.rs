@@ -32,7 +32,7 @@ pub(super) fn render(cx: &PageContext<'_>) -> Markup {
     })
 }
 
-/// Renders the start of a key ID, as `bulkhead cluster ca status` does.
+/// Renders the start of a key ID, as `bulkhead ca status` does.
 fn key_id(id: &[u8]) -> Markup {
     html! { @if let Some(start) = id.get(..8) { code { (HEXLOWER.encode(start)) } } }
 }
@@ -56,7 +56,7 @@ fn root(cx: &PageContext<'_>, status: &RotationStatus) -> Markup {
                 }
             }),
         ]))
-        (ui::command("bulkhead cluster ca rotate"))
+        (ui::command("bulkhead ca rotate"))
     };
     ui::card_with("Root CA", ui::badge(Tone::Good, "no rotation in progress"), body)
 }

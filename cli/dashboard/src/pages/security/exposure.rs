@@ -45,7 +45,7 @@ pub(in crate::pages) fn render(cx: &PageContext<'_>, name: &str) -> Page {
             @if is_manager(node) {
                 p { "First disconnect the machine from the network. Then run both commands without a pause." }
                 (ui::command(&format!("bulkhead node quarantine --force {name}")))
-                (ui::command("bulkhead cluster ca rotate --compromised"))
+                (ui::command("bulkhead ca rotate --compromised"))
             } @else {
                 (ui::command(&format!("bulkhead node quarantine {name}")))
             }

@@ -1,4 +1,4 @@
-//! `cluster backup create`: writes the cluster state and chosen volumes to a file, a directory or stdout.
+//! `backup create`: writes the cluster state and chosen volumes to a file, a directory or stdout.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -27,7 +27,7 @@ use crate::output::text;
 /// Maximum time to wait for the next chunk from the manager.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Flags of `cluster backup create`.
+/// Flags of `backup create`.
 #[derive(Debug, Args)]
 pub(crate) struct CreateBackupArgs {
     /// File to create, an existing directory to add the backup to, or '-' for stdout
@@ -70,7 +70,7 @@ pub(super) async fn run(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) ->
     };
     app.info("the backup does not include images; keep their archives and push them again after a restore");
     app.info(&format!(
-        "to verify it, run 'bulkhead cluster backup verify {} --recovery-key FILE'",
+        "to verify it, run 'bulkhead backup verify {} --recovery-key FILE'",
         path.display()
     ));
     inspect_header(&path)?.show(app)

@@ -72,7 +72,7 @@ pub(crate) fn create(
         CreateBackupError::NoRecoveryKey => Code::NoRecoveryKey.to_status(
             "cannot create a backup: backups are encrypted to the cluster's recovery key, and no recovery \
              key exists yet",
-            "on a manager's machine, run `bulkhead --socket DIR/manager.sock cluster recovery-key create \
+            "on a manager's machine, run `bulkhead --socket DIR/manager.sock backup key create \
              -o FILE`; store that file elsewhere",
         ),
         error => internal("cannot create a backup", &error),
